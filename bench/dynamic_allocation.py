@@ -20,7 +20,7 @@ import pyspark
 from pyspark.sql import SparkSession
 
 import sparkdl
-from sparkdl.data.spark.session import count_slots
+from sparkdl.data.spark.session import count_task_slots
 
 ROOT = Path(__file__).resolve().parents[1]
 TARGET = 1.3
@@ -34,7 +34,7 @@ def measure(dynamic: bool, repeats: int) -> tuple[list[float], bytes]:
     with SparkSession.builder.master("local-cluster[2,1,1024]").config(map=settings).getOrCreate() as spark:
         df = spark.read.csv(str(ROOT / "data/income/train.csv"), header=True, inferSchema=True)
         deadline = time.monotonic() + 120
-        while not dynamic and count_slots(spark.sparkContext) < 2 and time.monotonic() < deadline:
+        while not dynamic and count_task_slots(spark.sparkContext) < 2 and time.monotonic() < deadline:
             time.sleep(0.1)
         spec = sparkdl.DataSpec(features=tuple(name for name in df.columns if name != "income"), label="income")
         seconds = []

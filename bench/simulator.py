@@ -37,7 +37,7 @@ from report import Row, arguments, report
 from sparkdl.api import fit
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import TransportOptions, connect
-from sparkdl.comm.measure import measure_link, save_links
+from sparkdl.comm.measure import measure_link, save_link_costs
 from sparkdl.config import load_links
 from sparkdl.data import DataSpec, synthetic
 from sparkdl.nn import Dense, Sequential
@@ -126,7 +126,7 @@ def _measure(rank: int, hosts: tuple[str, ...], folder: Path, secret: bytes, pat
     with connect(rank, len(hosts), _by_files(folder, rank, len(hosts)), secret, job_id="links", options=options) as t:
         link = measure_link(t, [range(len(hosts))])
     if rank == 0:
-        save_links(path, link)
+        save_link_costs(path, link)
 
 
 def _by_files(folder: Path, rank: int, size: int) -> Callable[[str], list[str]]:

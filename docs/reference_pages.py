@@ -15,7 +15,7 @@ from typing import Any, get_type_hints
 from sparkdl import config, errors
 from sparkdl._compat import aliases, list_public_names
 from sparkdl.codec import NamedVariants
-from sparkdl.codec.annotations import describe_type, list_keys, split_annotated, split_union
+from sparkdl.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
 from sparkdl.nn.zoo import ZOO
 
 PACKAGE = Path(errors.__file__).parent
@@ -123,9 +123,12 @@ def _render_dataclass(cls: Any) -> Iterator[str]:
     """Render a dataclass's docstring, the docstrings of its inlined dataclasses, and a table of its keys."""
     yield _render_docstring(cls)
     hints = get_type_hints(cls, include_extras=True)
-    for part in dict.fromkeys(slot.path[0] for slot in list_keys(cls).values() if len(slot.path) > 1):
+    for part in dict.fromkeys(slot.path[0] for slot in list_config_keys(cls).values() if len(slot.path) > 1):
         yield f"\n{_render_docstring(split_annotated(hints[part])[0])}"
-    rows = [(name, describe_type(slot.kind), _format_default(cls, slot.path)) for name, slot in list_keys(cls).items()]
+    rows = [
+        (name, describe_type(slot.kind), _format_default(cls, slot.path))
+        for name, slot in list_config_keys(cls).items()
+    ]
     if rows:
         yield "\n| Key | Type | Default |\n|---|---|---|"
         yield from (f"| `{name}` | {_escape_cell(what)} | {_escape_cell(default)} |" for name, what, default in rows)

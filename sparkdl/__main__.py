@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from sparkdl import __version__
-from sparkdl._text import format_table, suggest
+from sparkdl._text import format_suggestion, format_table
 from sparkdl.cli.commands import COMMANDS
 
 __all__ = ["main"]
@@ -47,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.exit(2, parser.format_help())
     name = parser.parse_args(argv[:1]).command
     if name not in COMMANDS:
-        parser.error(f"unknown command {name!r}. {suggest(name, COMMANDS, noun='commands')}")
+        parser.error(f"unknown command {name!r}. {format_suggestion(name, COMMANDS, noun='commands')}")
 
     from sparkdl.cli.command import run_job  # imports PySpark, which --help and --version should not wait for
 

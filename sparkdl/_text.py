@@ -8,15 +8,15 @@ from collections.abc import Iterable, Sequence
 MAX_CHOICES = 30
 
 
-def find_closest(name: str, choices: Iterable[str], *, cutoff: float = 0.6) -> str | None:
+def find_closest_choice(name: str, choices: Iterable[str], *, cutoff: float = 0.6) -> str | None:
     """Return the choice most similar to `name`, or None if no similarity ratio reaches `cutoff`."""
     return next(iter(difflib.get_close_matches(name, list(choices), n=1, cutoff=cutoff)), None)
 
 
-def suggest(name: str, choices: Iterable[str], *, noun: str = "choices") -> str:
+def format_suggestion(name: str, choices: Iterable[str], *, noun: str = "choices") -> str:
     """Build the hint for an unknown name: "Did you mean 'adam'?" or "Available choices: adam, sgd."."""
     names = list(choices)
-    if (closest := find_closest(name, names)) is not None:
+    if (closest := find_closest_choice(name, names)) is not None:
         return f"Did you mean {closest!r}?"
     more = f", ... ({len(names)} in total)" if len(names) > MAX_CHOICES else ""
     return f"Available {noun}: {', '.join(names[:MAX_CHOICES]) or 'none'}{more}."

@@ -53,13 +53,13 @@ def redact(value: Any, key: str = "") -> Any:
         return items if isinstance(value, list) else tuple(items)
     if value is None or isinstance(value, bool) or key.endswith("lake.sql"):  # the stored query is run for scoring
         return value
-    if _OPTION_SCOPE.search(key) and _is_secret(key):
-        return _mask(str(value))
+    if _OPTION_SCOPE.search(key) and _is_secret_name(key):
+        return _mask_secret(str(value))
     if not isinstance(value, str):
         return value
     text = _URL.sub(_mask_url, value)
-    text = _CONNECTION_SECRET.sub(lambda match: match[1] + _mask(match[2]), text)
-    text = _LOGIN_SECRET.sub(lambda match: match[1] + _mask(match[2]), text)
+    text = _CONNECTION_SECRET.sub(lambda match: match[1] + _mask_secret(match[2]), text)
+    text = _LOGIN_SECRET.sub(lambda match: match[1] + _mask_secret(match[2]), text)
     scope = _OPTION_SCOPE.search(text)
     return text if scope is None else text[: scope.start()] + _ASSIGNMENT.sub(_mask_assignment, text[scope.start() :])
 
@@ -76,21 +76,23 @@ def is_masked(value: object) -> bool:
     return isinstance(value, str) and MASK in value
 
 
-def _is_secret(name: str) -> bool:
+def _is_secret_name(name: str) -> bool:
     return bool(_SECRET_NAME.search(name)) and not _PUBLIC_NAME.search(name) and name != "data.key"
 
 
-def _mask(secret: str) -> str:
+def _mask_secret(secret: str) -> str:
     if len(secret) >= MIN_SECRET_LENGTH:
         _known_secrets.add(secret)
     return MASK
 
 
 def _mask_url(match: re.Match[str]) -> str:
-    url = _URL_PASSWORD.sub(lambda part: part[1] + _mask(part[2]), match[0])
-    return _URL_PARAMETER.sub(lambda part: part[1] + _mask(part[3]) if _is_secret(part[2]) else part[0], url)
+    url = _URL_PASSWORD.sub(lambda part: part[1] + _mask_secret(part[2]), match[0])
+    return _URL_PARAMETER.sub(
+        lambda part: part[1] + _mask_secret(part[3]) if _is_secret_name(part[2]) else part[0], url
+    )
 
 
 def _mask_assignment(match: re.Match[str]) -> str:
     name, separator, value = match.groups()
-    return name + separator + _mask(value.strip("\"'")) if _is_secret(name) else match[0]
+    return name + separator + _mask_secret(value.strip("\"'")) if _is_secret_name(name) else match[0]

@@ -95,7 +95,7 @@ def _list_literals(annotation: Any) -> tuple[object, ...]:
 
 
 @functools.cache
-def _find_choices(cls: type) -> dict[str, tuple[object, ...]]:
+def _find_literal_choices(cls: type) -> dict[str, tuple[object, ...]]:
     """Map each Literal-typed field of a dataclass to its allowed values."""
     choices = {}
     for f in fields(cls):
@@ -122,7 +122,7 @@ def check_fields(obj: Any) -> None:
         InvalidValueError: If a value is out of range or not one of the choices.
     """
     cls: type = type(obj)
-    for name, allowed in _find_choices(cls).items():
+    for name, allowed in _find_literal_choices(cls).items():
         check_choice(cls.__name__, name, getattr(obj, name), allowed)
     for f in fields(obj):
         within, value = f.metadata.get("within"), getattr(obj, f.name)

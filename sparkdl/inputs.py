@@ -78,7 +78,7 @@ class Inputs(tuple[int, ...]):
     def __hash__(self) -> int:
         return hash(tuple(self))
 
-    def slices(self) -> Iterator[tuple[Input, slice]]:
+    def iter_column_slices(self) -> Iterator[tuple[Input, slice]]:
         """Yield each input with the slice of array columns that it occupies."""
         start = 0
         for part in self.parts:
@@ -110,7 +110,7 @@ class Bags(NamedTuple):
     weights: Array
 
     @staticmethod
-    def are_cells(column: Array) -> bool:
+    def is_sparse_column(column: Array) -> bool:
         """Return whether a column (N,) of a sample array holds sparse vectors rather than numbers."""
         return len(column) > 0 and isinstance(column[0], bytes)
 
@@ -120,7 +120,7 @@ class Bags(NamedTuple):
 
         In a column of plain integers, each integer becomes a one-hot vector.
         """
-        if not cls.are_cells(column):
+        if not cls.is_sparse_column(column):
             return cls(np.arange(len(column) + 1), column.astype(np.intp), np.ones(len(column), np.float32))
         entries = np.frombuffer(b"".join(column.tolist()), BAG_ENTRY)
         offsets = np.cumsum([0, *map(len, column)]) // BAG_ENTRY.itemsize

@@ -26,7 +26,7 @@ __all__ = [
     "StrEnum",
     "add_note",
     "check",
-    "check_connect",
+    "check_connect_supported",
     "create_dataframe",
     "from_arrow_schema",
     "from_arrow_type",
@@ -53,14 +53,14 @@ def check() -> None:
     interpreter = f"{sys.executable or 'the interpreter'} on {os.uname().nodename}"
     if sys.version_info[:2] < PYTHON:
         raise MissingDependencyError(
-            f"sparkdl requires Python {_format(PYTHON)} or newer, but {interpreter} is Python "
-            f"{_format(sys.version_info[:2])}. On Spark executors, set PYSPARK_PYTHON to a newer interpreter."
+            f"sparkdl requires Python {_format_version(PYTHON)} or newer, but {interpreter} is Python "
+            f"{_format_version(sys.version_info[:2])}. On Spark executors, set PYSPARK_PYTHON to a newer interpreter."
         )
     spark = spark_version()
     if spark is not None and not SPARK <= spark < FIRST_UNSUPPORTED_SPARK:
         raise MissingDependencyError(
-            f"sparkdl requires PySpark >={_format(SPARK)},<{_format(FIRST_UNSUPPORTED_SPARK)}, but {interpreter} has "
-            f"PySpark {_format(spark)}. Install a supported version."
+            f"sparkdl requires PySpark >={_format_version(SPARK)},<{_format_version(FIRST_UNSUPPORTED_SPARK)}, but {interpreter} has "
+            f"PySpark {_format_version(spark)}. Install a supported version."
         )
 
 
@@ -78,7 +78,7 @@ def spark_version() -> tuple[int, int] | None:
     return None if match is None else (int(match[1]), int(match[2]))
 
 
-def _format(version: tuple[int, ...]) -> str:
+def _format_version(version: tuple[int, ...]) -> str:
     return ".".join(map(str, version))
 
 
@@ -129,7 +129,7 @@ def _is_spark_3() -> bool:
     return pyspark.__version__.startswith("3.")
 
 
-def check_connect() -> None:
+def check_connect_supported() -> None:
     """Raise MissingDependencyError on Spark 3.5, whose Connect client lacks checkpoints and progress reports."""
     if _is_spark_3():
         raise MissingDependencyError(

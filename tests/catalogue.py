@@ -144,7 +144,7 @@ def workers_of(strategy: Strategy, readers: int) -> int:
     """Return the fewest workers that give the requested number of data readers, besides servers and later stages."""
     for workers in range(readers, 100):
         with suppress(ConfigError):
-            if len(strategy.placement(workers).readers) >= readers:
+            if len(strategy.placement(workers).partition_ranks) >= readers:
                 return workers
     raise AssertionError(strategy)
 

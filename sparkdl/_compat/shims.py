@@ -14,7 +14,7 @@ from typing import Any
 
 from sparkdl._compat.deprecation import adapt_calls, warn_deprecated
 
-EXCHANGE_HOOKS = {"ready": "ready", "sync": "allreduce", "outer": "outer"}  # field of Ctx -> field of Exchange
+EXCHANGE_HOOKS = {"ready": "ready", "sync": "allreduce", "outer": "outer"}  # field of Ctx -> hook name
 
 
 def digest(config: Any) -> str:
@@ -29,8 +29,8 @@ def restore_exchange_hooks(cls: Any) -> Any:
 
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
         for old in EXCHANGE_HOOKS.keys() & kwargs.keys():
-            warn_deprecated(f"Ctx({old}=...)", f"exchange=Exchange({EXCHANGE_HOOKS[old]}=...)")
-            exchange = kwargs.get("exchange") or import_module("sparkdl.nn").Exchange()
+            warn_deprecated(f"Ctx({old}=...)", f"exchange=CommunicationHooks({EXCHANGE_HOOKS[old]}=...)")
+            exchange = kwargs.get("exchange") or import_module("sparkdl.nn").CommunicationHooks()
             kwargs["exchange"] = dataclasses.replace(exchange, **{EXCHANGE_HOOKS[old]: kwargs.pop(old)})
 
     cls.__init__ = adapt_calls(cls.__init__, adapt, dict.fromkeys(EXCHANGE_HOOKS))
@@ -103,7 +103,7 @@ def restore_handle_argument(cls: Any) -> Any:
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
         data = import_module("sparkdl.data")
         values, key = _locate(args, kwargs, 2, "reader")
-        if isinstance(values[key], data.Handle):
+        if isinstance(values[key], data.ShardHandle):
             warn_deprecated("Passing a Handle to ShardWorker", "a ShardReader")
             values[key] = data.ShardReader(values[key], (kwargs.get("task") or args[1]).info)
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote, open_files
 
-__all__ = ["locate", "resolve_filesystem"]
+__all__ = ["resolve_filesystem", "resolve_read_path"]
 
 
 def resolve_filesystem(path: str) -> Files:
@@ -28,7 +28,7 @@ def resolve_filesystem(path: str) -> Files:
     return get_session_filesystem(path, spark)
 
 
-def locate(path: str) -> str:
+def resolve_read_path(path: str) -> str:
     """Resolve a path for reading: on Spark's default file system if it exists there, otherwise on the local disk."""
     if is_remote(path) or not os.path.exists(path) or isinstance(files := resolve_filesystem(path), LocalFiles):
         return path

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from sparkdl._typing import Array, Label
-from sparkdl.api._filesystem import locate, resolve_filesystem
+from sparkdl.api._filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import read_features
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
@@ -22,7 +22,7 @@ from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
-from sparkdl.data.tabular.columns import record_type
+from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.text.encoders import pack_encoders, restore_encoders
 from sparkdl.errors import DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
@@ -30,7 +30,7 @@ from sparkdl.nn import Layer, Loss, Model, summary
 from sparkdl.nn.summary import DisplayText
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.train import History, Metric, Profile
-from sparkdl.train.checkpoint.model_io import ModelState, load_model, model_files, save_model
+from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model, serialize_model_files
 
 # Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ class TrainedModel:
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
         """
-        if self._scorer.probabilistic and self.targets:
+        if self._scorer.predicts_probabilities and self.targets:
             return self._scorer.decode_tags(self.predict(x))
         if not self._scorer.classes:
             raise DataError("predict_labels requires a classifier; this model predicts values. Call predict instead.")
@@ -302,9 +302,9 @@ class TrainedModel:
         if not (names := scorer.vocabulary_slices):
             return {}
         if is_spark_frame(data):
-            from sparkdl.api.inference.spark import count_unseen
+            from sparkdl.api.inference.spark import count_unseen_categories
 
-            counts, rows = count_unseen(data, scorer)
+            counts, rows = count_unseen_categories(data, scorer)
         else:
             totals, rows = Counter[str](), 0
             for scored in scorer.score_batches(read_features(data, self.data)):
@@ -432,7 +432,7 @@ class TrainedModel:
 
     def files(self) -> dict[str, bytes]:
         """Serialize the model in memory, as a mapping from file name to the bytes that `save` would write."""
-        return model_files(self._state)
+        return serialize_model_files(self._state)
 
     @property
     def _state(self) -> ModelState:
@@ -502,7 +502,7 @@ def load(
     Raises:
         ModelFormatError: If the folder is missing or corrupt, needs an unknown custom class, or has a newer format.
     """
-    path = locate(os.fspath(path))
+    path = resolve_read_path(os.fspath(path))
     state = load_model(resolve_filesystem(path), path, layers, losses)
     info, model = restore_encoders(parse_data_info(state.data, path), state.encoders), state.model
     classes = None if info.labels is None else len(info.labels.classes)
@@ -528,7 +528,7 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
         preprocess = info.preprocess
         with np.errstate(all="ignore"):  # a dummy row exposes stored values of the wrong type
             if isinstance(preprocess, TableEncoder):
-                preprocess(np.zeros(1, record_type(preprocess.columns)))
+                preprocess(np.zeros(1, build_record_dtype(preprocess.columns)))
             else:
                 preprocess(np.zeros((1, *info.shape), np.float32))
     except Exception as e:  # corrupt JSON can cause any exception in the constructors

@@ -17,9 +17,9 @@ from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
 from sparkdl.data.io.files import FileTable, open_files
-from sparkdl.data.stats.grouped_split import write_with_validation
+from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
 from sparkdl.data.tabular.column_types import Kind, PretrainedKind
-from sparkdl.data.text.detection import SAMPLE_ROWS, detect_kind, is_detectable
+from sparkdl.data.text.detection import SAMPLE_ROWS, detect_kind, needs_value_sample
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.resources import available_cpus
@@ -31,12 +31,12 @@ __all__ = [
     "Detect",
     "Master",
     "Refine",
-    "as_table",
     "create_backend",
     "is_spark_frame",
     "materialize_shards",
     "read_rows",
     "to_arrow_table",
+    "to_tabular_spec",
 ]
 
 Master = Literal["threads", "processes"]
@@ -56,9 +56,9 @@ def create_backend(data: object, workers: int = 0, master: Master | Backend = "t
     """
     if is_spark_frame(data):
         # Imported lazily: Spark Connect needs no JVM gateway, classic Spark no gRPC, and local training neither.
-        from sparkdl.data.spark.session import is_connect
+        from sparkdl.data.spark.session import is_connect_session
 
-        if is_connect(data.sparkSession):
+        if is_connect_session(data.sparkSession):
             from sparkdl.backends.spark.connect.backend import ConnectBackend
 
             return ConnectBackend(data.sparkSession)
@@ -70,7 +70,7 @@ def create_backend(data: object, workers: int = 0, master: Master | Backend = "t
     return (ProcessBackend if master == "processes" else LocalBackend)(workers or available_cpus())
 
 
-def as_table(data: object, spec: DataSpec) -> DataSpec:
+def to_tabular_spec(data: object, spec: DataSpec) -> DataSpec:
     """Adapt a spec for a tabular model: each element of a Spark vector or array column becomes its own feature."""
     if not is_spark_frame(data):
         return spec
@@ -115,21 +115,21 @@ def materialize_shards(
     if is_spark_frame(data):
         from sparkdl.backends.spark.broadcast import broadcast_cached
         from sparkdl.data.spark.materialize import write_shards
-        from sparkdl.data.spark.sampling import detect_kinds
-        from sparkdl.data.spark.session import parallelism
-        from sparkdl.data.spark.vector_metadata import check_attributes, record_attributes
+        from sparkdl.data.spark.sampling import detect_column_kinds
+        from sparkdl.data.spark.session import get_default_parallelism
+        from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
 
         if info is not None:
-            check_attributes(data, info, spec.read_columns)
-        ranks = placement(workers or parallelism(data.sparkSession))
-        spec = spec if refine is None else refine(spec, partial(detect_kinds, data))
+            check_ml_attributes(data, info, spec.read_columns)
+        ranks = placement(workers or get_default_parallelism(data.sparkSession))
+        spec = spec if refine is None else refine(spec, partial(detect_column_kinds, data))
         has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
         share = partial(broadcast_cached, data.sparkSession) if has_encoder else None
         options: dict[str, Any] = {"valid_df": valid, "labels": labels, "preprocess": preprocess, "share": share}
-        with write_with_validation(lambda split: write_shards(data, split, ranks, **options), spec) as shards:
-            shards.info = record_attributes(data, shards.info)
+        with write_with_nonempty_splits(lambda split: write_shards(data, split, ranks, **options), spec) as shards:
+            shards.info = record_ml_attributes(data, shards.info)
             if valid is not None:
-                check_attributes(valid, shards.info, spec.read_columns)
+                check_ml_attributes(valid, shards.info, spec.read_columns)
             yield create_backend(data), shards
         return
     workers = workers or available_cpus()
@@ -154,10 +154,10 @@ def _materialize_locally(
     refine: Refine | None,
     **fitted: Any,
 ) -> Iterator[LocalShards]:
-    train = _open(data, spec, info)
-    spec = spec if refine is None else refine(spec, partial(_detect_kinds, train))
+    train = _open_local_data(data, spec, info)
+    spec = spec if refine is None else refine(spec, partial(_detect_column_kinds, train))
     files = train if isinstance(train, FileTable) else None
-    held_out = None if valid is None else _open(valid, spec, info, files)
+    held_out = None if valid is None else _open_local_data(valid, spec, info, files)
     with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
 
         def write(spec: DataSpec, ranks: Placement, **known: Any) -> LocalShards:
@@ -167,15 +167,15 @@ def _materialize_locally(
                 shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
             return shards
 
-        with write_with_validation(partial(write, ranks=placement, **fitted), spec) as local:
+        with write_with_nonempty_splits(partial(write, ranks=placement, **fitted), spec) as local:
             local.over = partial(write, local.info.spec, labels=local.info.labels, preprocess=local.info.preprocess)
             yield local
 
 
-def _detect_kinds(table: FileTable | pa.Table, names: Sequence[str], missing: Sequence[str]) -> dict[str, Kind]:
+def _detect_column_kinds(table: FileTable | pa.Table, names: Sequence[str], missing: Sequence[str]) -> dict[str, Kind]:
     """Find free text and wide sparse vectors among the named columns, from the first rows."""
     schema, batches, remaining = table.schema, [], SAMPLE_ROWS
-    names = [name for name in names if schema.names.count(name) == 1 and is_detectable(schema.field(name).type)]
+    names = [name for name in names if schema.names.count(name) == 1 and needs_value_sample(schema.field(name).type)]
     for batch in _iterate_batches(table) if names else ():
         batches.append(batch.select(names).slice(0, remaining))
         if not (remaining := remaining - batches[-1].num_rows):
@@ -189,14 +189,16 @@ def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[
 
     Text files are read with the model's column types and reader choices. `labelled` also reads the label and weight.
     """
-    return _iterate_batches(_open(data, info.evaluation_spec if labelled else info.scoring_spec, info))
+    return _iterate_batches(_open_local_data(data, info.evaluation_spec if labelled else info.scoring_spec, info))
 
 
-def _open(data: object, spec: DataSpec, info: DataInfo | None, like: FileTable | None = None) -> FileTable | pa.Table:
+def _open_local_data(
+    data: object, spec: DataSpec, info: DataInfo | None, like: FileTable | None = None
+) -> FileTable | pa.Table:
     if not isinstance(data, str | os.PathLike):
         return to_arrow_table(data, spec.read_columns)
     files = open_files(data, spec=spec, info=info, like=like, columns=spec.read_columns)
-    files.require(spec.read_columns, data)
+    files.require_columns(spec.read_columns, data)
     return files
 
 

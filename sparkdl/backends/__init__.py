@@ -1,6 +1,6 @@
 """Execution backends: threads, processes and Spark. Import `backends.spark` explicitly, since it loads PySpark."""
 
-from sparkdl.backends.base import Backend, BroadcastRef, Endpoint, GroupId, Member, Peers, Shards, Slots
+from sparkdl.backends.base import Backend, BroadcastRef, Endpoint, GroupId, LaunchedRank, LaunchHandle, Shards, Slots
 from sparkdl.backends.processes import ProcessBackend
 from sparkdl.backends.threads import LocalBackend
 
@@ -9,9 +9,9 @@ __all__ = [
     "BroadcastRef",
     "Endpoint",
     "GroupId",
+    "LaunchHandle",
+    "LaunchedRank",
     "LocalBackend",
-    "Member",
-    "Peers",
     "ProcessBackend",
     "Shards",
     "Slots",

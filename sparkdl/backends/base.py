@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Literal, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from sparkdl.comm import AllGather, Transport, TransportOptions
-from sparkdl.data import DataInfo, Handle, Placement
+from sparkdl.data import DataInfo, Placement, ShardHandle
 from sparkdl.storage.files import Files
 
 __all__ = [
@@ -16,9 +16,9 @@ __all__ = [
     "BroadcastRef",
     "Endpoint",
     "GroupId",
-    "Member",
-    "Peers",
-    "ScheduledPeers",
+    "LaunchHandle",
+    "LaunchedRank",
+    "ScheduledLaunchHandle",
     "Shards",
     "Slots",
     "StartProgress",
@@ -45,7 +45,7 @@ class Shards(Protocol):
     @property
     def info(self) -> DataInfo: ...
     @property
-    def handles(self) -> tuple[Handle, ...]: ...
+    def handles(self) -> tuple[ShardHandle, ...]: ...
     def delete(self) -> None:
         """Delete the shard files."""
 
@@ -90,7 +90,7 @@ class AdaptiveTimeout:
         """Record the time that passed until the next task of a job finished."""
         self._longest_s = max(seconds, self._longest_s or 0.0)
 
-    def patience_s(self) -> float:
+    def get_timeout_s(self) -> float:
         """Return the seconds to wait for a task to finish before its worker counts as hung."""
         known = self.timeout_s if self._longest_s is None else max(LEAST_S, FACTOR * self._longest_s)
         return min(self.timeout_s, known)
@@ -115,7 +115,7 @@ class Endpoint(NamedTuple):
     peers: tuple[int, ...] | None = None
 
 
-class Member(Protocol):
+class LaunchedRank(Protocol):
     """A running rank's view of its launch: its rank, the number of ranks and its shard."""
 
     @property
@@ -123,7 +123,7 @@ class Member(Protocol):
     @property
     def size(self) -> int: ...
     @property
-    def handle(self) -> Handle: ...
+    def handle(self) -> ShardHandle: ...
     def connect(
         self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
     ) -> Transport:
@@ -144,7 +144,7 @@ class Member(Protocol):
         """
 
 
-class Peers(Protocol):
+class LaunchHandle(Protocol):
     """The driver's handle on a launched set of ranks."""
 
     def running(self) -> bool:
@@ -177,7 +177,7 @@ class StartProgress(NamedTuple):
 
 
 @runtime_checkable
-class ScheduledPeers(Peers, Protocol):
+class ScheduledLaunchHandle(LaunchHandle, Protocol):
     """Launched ranks that have to get their slots from a cluster scheduler."""
 
     def start_progress(self) -> StartProgress | None:
@@ -186,7 +186,7 @@ class ScheduledPeers(Peers, Protocol):
     def mark_connected(self) -> None:
         """Record that all ranks have connected, which lets the next fit of this driver start."""
 
-    def has_competitor(self) -> bool:
+    def another_fit_holds_slots(self) -> bool:
         """Return whether another training run on this driver currently occupies task slots."""
 
 
@@ -206,7 +206,7 @@ class Backend(Protocol):
     def tree_aggregate(
         self,
         shards: Shards,
-        fn: Callable[[Handle], T],
+        fn: Callable[[ShardHandle], T],
         plus: Callable[[T, T], T],
         depth: int,
         pace: AdaptiveTimeout | None = None,
@@ -262,7 +262,7 @@ class Backend(Protocol):
             The new shards.
         """
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         """Start `fn` concurrently as one rank per shard, and return a handle without waiting.
 
         Args:

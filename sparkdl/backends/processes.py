@@ -16,12 +16,12 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, Member, Peers, Shards, Slots
+from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, LaunchedRank, LaunchHandle, Shards, Slots
 from sparkdl.backends.errors import WorkerExitError
-from sparkdl.backends.rendezvous import connect_member
+from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.comm import AllGather, Transport, TransportOptions
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
 
 __all__ = ["ProcessBackend", "new_process"]
@@ -71,18 +71,18 @@ class ProcessBackend(LocalBackend):
                 yield held
             return
         with tempfile.TemporaryDirectory(prefix="sparkdl-array-") as folder:
-            large: BroadcastRef[Any] = _LargeArray(value, os.path.join(folder, "array"))
+            large: BroadcastRef[Any] = _FileBackedArray(value, os.path.join(folder, "array"))
             del value  # or this frame would keep it in memory
             yield large
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         """Start `fn` in one process per shard, and return a handle without waiting."""
         size = len(shards.handles)
         members = (_ProcessMember(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))
         return _Processes(members, fn, self._prepare)
 
 
-class _LargeArray:
+class _FileBackedArray:
     """An array that is moved from memory to a local file when it is first pickled."""
 
     def __init__(self, array: Any, path: str) -> None:
@@ -109,22 +109,22 @@ class _LargeArray:
 class _ProcessMember:
     rank: int
     size: int
-    handle: Handle
+    handle: ShardHandle
     driver_host: str
 
     def connect(
         self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
     ) -> Transport:
-        return connect_member(self, group, options, allgather, endpoint, self.driver_host)
+        return join_process_group(self, group, options, allgather, endpoint, self.driver_host)
 
 
 class _Processes:
     def __init__(
-        self, members: Iterable[Member], fn: Callable[[Member], None], prepare: Callable[[int], None] | None
+        self, members: Iterable[LaunchedRank], fn: Callable[[LaunchedRank], None], prepare: Callable[[int], None] | None
     ) -> None:
         self._processes: list[BaseProcess] = []
         for member in members:
-            process = new_process(_run, (member, fn, prepare), f"sparkdl-rank-{member.rank}")
+            process = new_process(_run_worker_process, (member, fn, prepare), f"sparkdl-rank-{member.rank}")
             self._processes.append(process)
             process.start()
 
@@ -158,11 +158,11 @@ def new_process(target: Callable[..., None], args: tuple[Any, ...], name: str) -
     """Create an unstarted daemon process that is forked from the shared fork server."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
-    _start_server()
+    _start_fork_server()
     return context.Process(target=target, args=args, name=name, daemon=True)
 
 
-def _start_server() -> None:
+def _start_fork_server() -> None:
     """Start the fork server once, with single-threaded BLAS unless the environment sets a thread count.
 
     Otherwise every process would start one BLAS thread per core and oversubscribe the machine.
@@ -176,7 +176,9 @@ def _start_server() -> None:
             del os.environ[name]
 
 
-def _run(member: Member, fn: Callable[[Member], None], prepare: Callable[[int], None] | None) -> None:
+def _run_worker_process(
+    member: LaunchedRank, fn: Callable[[LaunchedRank], None], prepare: Callable[[int], None] | None
+) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the driver stops these
     if prepare is not None:
         prepare(member.rank)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from sparkdl.backends.base import Endpoint, GroupId, Member
+from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank
 from sparkdl.comm import AllGather, Transport, TransportOptions, connect
 
-__all__ = ["connect_member", "route_to_driver"]
+__all__ = ["join_process_group", "route_to_driver"]
 
 
-def connect_member(
-    member: Member,
+def join_process_group(
+    member: LaunchedRank,
     group: GroupId,
     options: TransportOptions,
     allgather: AllGather,

@@ -10,9 +10,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Endpoint, GroupId, Member, Peers, Shards, Slots
+from sparkdl.backends.base import (
+    AdaptiveTimeout,
+    BroadcastRef,
+    Endpoint,
+    GroupId,
+    LaunchedRank,
+    LaunchHandle,
+    Shards,
+    Slots,
+)
 from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
-from sparkdl.data import Handle, LocalShards, Placement
+from sparkdl.data import LocalShards, Placement, ShardHandle
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files
 from sparkdl.storage.filesystems import open_files
@@ -59,7 +68,7 @@ class LocalBackend:
     def tree_aggregate(
         self,
         shards: Shards,
-        fn: Callable[[Handle], T],
+        fn: Callable[[ShardHandle], T],
         plus: Callable[[T, T], T],
         depth: int,
         pace: AdaptiveTimeout | None = None,
@@ -88,13 +97,13 @@ class LocalBackend:
         assert isinstance(shards, LocalShards)
         return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         """Start `fn` in one thread per shard, and return a handle without waiting."""
         return _LocalPeers(shards.handles, fn)
 
 
 @dataclass
-class _Groups:
+class _ProcessGroupRegistry:
     """The transports of each process group, made by the first thread that asks for them."""
 
     size: int
@@ -111,8 +120,8 @@ class _Groups:
 @dataclass(frozen=True)
 class _LocalMember:
     rank: int
-    handle: Handle
-    groups: _Groups
+    handle: ShardHandle
+    groups: _ProcessGroupRegistry
 
     @property
     def size(self) -> int:
@@ -128,8 +137,8 @@ class _LocalMember:
 class _LocalPeers:
     """A launch that runs each rank in a thread."""
 
-    def __init__(self, handles: tuple[Handle, ...], fn: Callable[[Member], None]) -> None:
-        self._groups = _Groups(len(handles))
+    def __init__(self, handles: tuple[ShardHandle, ...], fn: Callable[[LaunchedRank], None]) -> None:
+        self._groups = _ProcessGroupRegistry(len(handles))
         pool = ThreadPoolExecutor(len(handles), thread_name_prefix="sparkdl-rank")
         members = (_LocalMember(rank, handle, self._groups) for rank, handle in enumerate(handles))
         self._futures: list[Future[None]] = [pool.submit(fn, member) for member in members]

@@ -17,17 +17,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.spark.hadoop_fs import spark_path
+from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles
-from sparkdl.data.io.arrow import fits_int64, is_list, is_number, is_text, is_vector, logical_type
+from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_number, is_text, is_vector
 from sparkdl.data.io.files import open_files
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.tabular.column_types import infer, kind_to_json
+from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.text.detection import detect_kind
 from sparkdl.errors import DataError
 from sparkdl.versions import to_arrow, tomllib
@@ -121,7 +121,7 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
             f"{data.train} has no usable feature besides the label {label!r}. Features must be numbers, strings, "
             "timestamps or lists. For images, write a configuration file that sets data.image."
         )
-    dtype, several = logical_type(sample[spec.label_columns[0]].type), len(spec.label_columns) > 1
+    dtype, several = get_logical_type(sample[spec.label_columns[0]].type), len(spec.label_columns) > 1
     tags = is_list(dtype) and is_text(dtype.value_type)
     if args.task or tags:
         regression = args.task == "regression"
@@ -145,7 +145,7 @@ def _read_sample(spark: SparkSession | None, data: DataConfig) -> tuple[pa.Table
         first = next((batch for batch in source.batches() if batch.num_rows), None)
         sample = source.schema.empty_table() if first is None else pa.Table.from_batches([first[:SAMPLE_ROWS]])
         return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches() for label in labels)
-    rows = read_files(spark, spark_path(path, spark), data.format, data.options, expect=labels)
+    rows = read_files(spark, to_spark_url(path, spark), data.format, data.options, expect=labels)
     check_columns(labels, rows.columns)
 
     def collect_labels() -> Iterable[Sequence[Any]]:
@@ -164,17 +164,17 @@ def _infer_column_type(name: str, values: pa.ChunkedArray, *, alone: bool) -> di
     """Return a column's entry for [data.columns], or None if the column cannot be a feature."""
     if detected := detect_kind(values):
         return {"kind": kind_to_json(detected)["kind"]}
-    dtype = logical_type(values.type)
+    dtype = get_logical_type(values.type)
     if alone and is_vector(dtype):
         return {"kind": "array"}
-    if is_list(dtype) and (is_number(element := logical_type(dtype.value_type)) or is_text(element)):
+    if is_list(dtype) and (is_number(element := get_logical_type(dtype.value_type)) or is_text(element)):
         lengths = pc.min_max(pc.list_value_length(values)).as_py()
         if alone and is_number(element) and lengths["min"] == lengths["max"]:
             return {"kind": "array"}
         kind = "categories" if is_text(element) or fits_int64(element) else "sequence"
         return {"kind": kind, "length": min(lengths["max"] or 1, MAX_LIST_LENGTH)}
     try:
-        return {"kind": kind_to_json(infer(name, dtype))["kind"]}
+        return {"kind": kind_to_json(infer_column_kind(name, dtype))["kind"]}
     except DataError:
         return None
 

@@ -20,7 +20,7 @@ from pyspark.sql import SparkSession
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.cli.spark_install import find_conf_folder
 from sparkdl.credentials import redact, redact_text
-from sparkdl.data.spark.session import is_connect, use_driver_python
+from sparkdl.data.spark.session import is_connect_session, use_driver_python
 from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
 __all__ = [
@@ -32,7 +32,7 @@ __all__ = [
     "add_reader_options",
     "add_verbose_option",
     "create_parser",
-    "import_code",
+    "import_allowed_modules",
     "parse_columns",
     "parse_worker_counts",
     "quiet_jvm_environment",
@@ -129,7 +129,7 @@ def parse_worker_counts(text: str) -> list[int]:
     return sorted(counts)
 
 
-def import_code(modules: Sequence[str]) -> None:
+def import_allowed_modules(modules: Sequence[str]) -> None:
     """Import the modules passed to `--allow-code`, raising ConfigError if one cannot be imported."""
     for name in modules:
         try:
@@ -166,13 +166,13 @@ def start_session(name: str, master: str | None = None) -> SparkSession:
     use_driver_python(spark)
     if threading.current_thread() is threading.main_thread():  # Spark's SIGINT handler is not reentrant
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    if not is_connect(spark):
+    if not is_connect_session(spark):
         spark.sparkContext.setLogLevel(level)
     return spark
 
 
 @contextmanager
-def _clean_interrupts() -> Iterator[None]:
+def _handle_interrupts_quietly() -> Iterator[None]:
     """Make Ctrl-C stop the command reliably and without tracebacks.
 
     Python discards a KeyboardInterrupt raised in a finalizer, so the signal is sent again. Py4J logs an interrupted JVM
@@ -217,7 +217,7 @@ def run_job(main: Callable[[argparse.Namespace], int], args: argparse.Namespace,
     if getattr(args, "allow_code", None) and os.getcwd() not in sys.path:
         sys.path.append(os.getcwd())  # as under `python -m`; console scripts leave it out
     try:
-        with _clean_interrupts():
+        with _handle_interrupts_quietly():
             return main(args)
     except KeyboardInterrupt as e:
         print(f"stopped: {e}" if str(e) else "stopped", file=sys.stderr)

@@ -12,11 +12,18 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
-from sparkdl.api._filesystem import locate, resolve_filesystem
+from sparkdl.api._filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_config
-from sparkdl.backends.spark.hadoop_fs import spark_path
-from sparkdl.cli.saving import METRICS, check_model, check_output, find_legacy_metrics, save, save_report
+from sparkdl.backends.spark.hadoop_fs import to_spark_url
+from sparkdl.cli.saving import (
+    METRICS,
+    check_model_can_be_saved,
+    check_output_paths,
+    find_legacy_metrics,
+    save,
+    save_report,
+)
 from sparkdl.config import Config, DataConfig, TrackingConfig, to_dict
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles, DataInfo, synthetic
@@ -26,7 +33,7 @@ from sparkdl.data.spark.files import read_files
 from sparkdl.data.spark.materialize import resolve_packing
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
-from sparkdl.nn import parameter_table, summary
+from sparkdl.nn import format_parameter_table, summary
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
 from sparkdl.tracking import MlflowRun, TensorBoard, Tracker
@@ -37,12 +44,12 @@ from sparkdl.versions import create_dataframe
 __all__ = [
     "JobOutcome",
     "create_trackers",
-    "finish",
     "format_config",
     "format_network",
     "infer_file_format",
+    "open_dataset",
     "open_splits",
-    "read",
+    "save_and_test_model",
     "train",
 ]
 
@@ -88,7 +95,7 @@ def format_config(config: Config) -> str:
 
 def format_network(task: FitSpec, parameters: bool = False) -> str:
     """Format the layer summary and, if `parameters` is true, the list of parameter arrays."""
-    return summary(task.model) + (f"\n\n{parameter_table(task.model)}" if parameters else "")
+    return summary(task.model) + (f"\n\n{format_parameter_table(task.model)}" if parameters else "")
 
 
 def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpec], None] | None = None) -> JobOutcome:
@@ -104,7 +111,7 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpe
         TrainingError: If training fails, or the model had to be saved to a fallback location.
     """
     data, output = config.data, config.output
-    check_output(output)
+    check_output_paths(output)
     rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     checkpoints = config.checkpoint.folder
     history: list[Callback] = (
@@ -120,10 +127,10 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpe
         callbacks=[*history, *trackers, Progress()],
         on_start=partial(_on_start, output.model, on_start),
     )
-    outcome = finish(config, model, test)
+    outcome = save_and_test_model(config, model, test)
     if model.stop_reason != INTERRUPTED:
         for tracker in trackers:
-            tracker.conclude(outcome.metrics, model)
+            tracker.log_final_results(outcome.metrics, model)
     return outcome
 
 
@@ -137,7 +144,7 @@ def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
     return trackers
 
 
-def finish(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
+def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
     """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
     Nothing is written if training was interrupted.
@@ -146,8 +153,12 @@ def finish(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
         TrainingError: If the model had to be saved to a fallback location.
     """
     output, checkpoints = config.output, config.checkpoint.folder
-    metrics = {f"train.{name}": value for name, value in _last_epoch(model).items() if not name.startswith("val_")}
-    metrics |= {f"valid.{n.removeprefix('val_')}": v for n, v in _last_epoch(model).items() if n.startswith("val_")}
+    metrics = {
+        f"train.{name}": value for name, value in _get_last_epoch_record(model).items() if not name.startswith("val_")
+    }
+    metrics |= {
+        f"valid.{n.removeprefix('val_')}": v for n, v in _get_last_epoch_record(model).items() if n.startswith("val_")
+    }
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
         return JobOutcome(model, metrics, None, None, checkpoints)
     metrics_path = output.metrics
@@ -169,7 +180,7 @@ def finish(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
     return JobOutcome(model, metrics, output.model, metrics_path, checkpoints, report_path)
 
 
-def read(
+def open_dataset(
     spark: SparkSession | None,
     path: str,
     form: str | None = None,
@@ -184,7 +195,7 @@ def read(
         if not is_remote(path):
             require_local_path(path)  # report a missing test set before training
         return DataFiles(path, form, options or {})
-    path = spark_path(path, spark)
+    path = to_spark_url(path, spark)
     if schema is None:
         return read_files(spark, path, form, options)
     return spark.read.load(path, form or infer_file_format(path), schema, **{"header": True, **(options or {})})
@@ -197,7 +208,7 @@ def infer_file_format(path: str) -> str:
 
 def _on_start(path: str | None, then: Callable[[FitSpec], None] | None, task: FitSpec) -> None:
     if path is not None:
-        check_model(task, path)
+        check_model_can_be_saved(task, path)
     if then is not None:
         then(task)
 
@@ -212,12 +223,12 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
         return (table if spark is None else create_dataframe(spark, table)), None, None
     if data.train is None:
         raise ConfigError("data.train is required. To train on the [lake] section, use `sparkdl retrain`.")
-    info = None if weights is None or spark is None else _read_data_info(locate(weights))
+    info = None if weights is None or spark is None else _read_data_info(resolve_read_path(weights))
 
     def open_split(path: str | None, like: Any = None) -> Any:
         if path is None or spark is None:
-            return path and read(None, path, data.format, data.options)
-        path, columns = spark_path(path, spark), data.spec.read_columns
+            return path and open_dataset(None, path, data.format, data.options)
+        path, columns = to_spark_url(path, spark), data.spec.read_columns
         return read_files(spark, path, data.format, data.options, spec=data.spec, info=info, like=like, columns=columns)
 
     train = open_split(data.train)
@@ -246,6 +257,6 @@ def _generate_rows(rows: int, data: DataConfig) -> pa.Table:
     return table.rename_columns([columns.features[0], columns.label])
 
 
-def _last_epoch(model: TrainedModel) -> Mapping[str, Any]:
+def _get_last_epoch_record(model: TrainedModel) -> Mapping[str, Any]:
     """Return the history record of the last epoch, or an empty dict if no epoch finished."""
     return model.history[-1] if len(model.history) else {}

@@ -15,7 +15,7 @@ from pyspark.sql import types as T
 
 from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.backends.spark.hadoop_fs import spark_path
+from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.data import DataInfo
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.schema import check_columns
@@ -25,7 +25,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, make_temporary_path
 from sparkdl.storage.folders import replace_folder
 
-__all__ = ["Output", "read_for_model", "write"]
+__all__ = ["PredictionOutput", "read_for_model", "write_predictions"]
 
 FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
@@ -35,7 +35,7 @@ FORMULA = r"^(?![+-][\d.,]*(?:[eE][+-]?\d+)?$)(?=\s*[=+@-])"
 
 
 @dataclass(frozen=True)
-class Output:
+class PredictionOutput:
     """Destination and format of predictions.
 
     Args:
@@ -69,10 +69,10 @@ def read_for_model(
     info: DataInfo, spark: SparkSession, path: str, form: str | None = None, options: Mapping[str, Any] | None = None
 ) -> DataFrame:
     """Read data files with the column types and parser options used in training. `form` is the file format."""
-    return read_files(spark, spark_path(path, spark), form, options, info=info)
+    return read_files(spark, to_spark_url(path, spark), form, options, info=info)
 
 
-def write(scored: DataFrame, inputs: Sequence[str], output: Output) -> None:
+def write_predictions(scored: DataFrame, inputs: Sequence[str], output: PredictionOutput) -> None:
     """Write predictions. Existing output is replaced only after the new output is complete.
 
     Vectors are written as arrays. In CSV files, nested values are written as JSON.
@@ -93,7 +93,7 @@ def write(scored: DataFrame, inputs: Sequence[str], output: Output) -> None:
         if name not in names:
             raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
     writer = _create_writer(scored, names, output)
-    files, path = resolve_filesystem(output.path), spark_path(output.path, scored.sparkSession)
+    files, path = resolve_filesystem(output.path), to_spark_url(output.path, scored.sparkSession)
     with translate_spark_errors():
         if output.single_file:
             _write_single_file(writer, files, path)
@@ -109,7 +109,7 @@ def write(scored: DataFrame, inputs: Sequence[str], output: Output) -> None:
                 writer.save(draft)
 
 
-def _create_writer(scored: DataFrame, names: Sequence[str], output: Output) -> DataFrameWriter:
+def _create_writer(scored: DataFrame, names: Sequence[str], output: PredictionOutput) -> DataFrameWriter:
     is_csv = output.format == "csv"
     options = {
         key.lower(): value for key, value in merge_options(STANDARD_CSV if is_csv else {}, output.options).items()
@@ -148,7 +148,7 @@ def _write_single_file(writer: DataFrameWriter, files: Files, path: str) -> None
     files.delete(draft)
 
 
-def _check_partition_folders(entries: Sequence[str], output: Output) -> None:
+def _check_partition_folders(entries: Sequence[str], output: PredictionOutput) -> None:
     """Raise ConfigError if the output folder has entries that readers would mix up with the new partitions."""
     first = output.partition_by[0]
     for entry in entries:

@@ -146,7 +146,7 @@ def _format_versions(registry: Registry) -> str:
 def _diff_versions(registry: Registry, old: Version, new: Version) -> Iterator[str]:
     """Yield one line for each difference between two versions."""
     yield f"{old.name} -> {new.name}"
-    before, after = (Manifest.from_json(registry.note(version, "manifest.json")) for version in (old, new))
+    before, after = (Manifest.from_json(registry.read_version_json(version, "manifest.json")) for version in (old, new))
     yield str(after.diff(before))
     a, b = map(_flatten_metadata, (old, new))
     for key in dict.fromkeys([*a, *b]):

@@ -20,7 +20,7 @@ from sparkdl.nn.codec import encode
 from sparkdl.train import FitSpec
 from sparkdl.train.checkpoint.model_io import FILES, model_exists
 
-__all__ = ["check_model", "check_output", "find_legacy_metrics", "save", "save_report"]
+__all__ = ["check_model_can_be_saved", "check_output_paths", "find_legacy_metrics", "save", "save_report"]
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ REPORT = "report.html"
 METRICS = "metrics.json"
 
 
-def check_output(output: OutputConfig) -> None:
+def check_output_paths(output: OutputConfig) -> None:
     """Raise ConfigError if the model or metrics file exists and output.overwrite is false.
 
     A path that holds something other than a model is never overwritten.
@@ -57,7 +57,7 @@ def _holds_other_files(path: str, output: OutputConfig) -> bool:
     return names.isdisjoint(FILES) and not names <= own
 
 
-def check_model(task: FitSpec, path: str) -> None:
+def check_model_can_be_saved(task: FitSpec, path: str) -> None:
     """Raise ConfigError before training if the network cannot be serialized or the disk is too full."""
     try:
         for part in (task.model.net, task.model.loss):

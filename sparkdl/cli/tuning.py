@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
-from sparkdl.cli.job import JobOutcome, finish, open_splits
-from sparkdl.cli.saving import check_output
+from sparkdl.cli.job import JobOutcome, open_splits, save_and_test_model
+from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config
 from sparkdl.train import INTERRUPTED
 from sparkdl.tuning import SearchResult, TrialSettings, run_search
@@ -37,10 +37,10 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
         ConfigError: If the output exists and output.overwrite is false. This is checked before the first trial.
     """
     data, model = config.data, config.model
-    check_output(config.output)
+    check_output_paths(config.output)
     rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     search = run_search(
-        TrialSettings.of_config(config),
+        TrialSettings.from_config(config),
         config.tune,
         rows,
         valid=valid,
@@ -50,4 +50,6 @@ def run_tuning(config: Config, spark: SparkSession | None, on_trial: Callable[[T
         master="processes" if config.training.backend == "processes" else "threads",
         on_trial=on_trial,
     )
-    return TuneOutcome(search, None if search.stop_reason == INTERRUPTED else finish(config, search.model, test))
+    return TuneOutcome(
+        search, None if search.stop_reason == INTERRUPTED else save_and_test_model(config, search.model, test)
+    )

@@ -1,7 +1,7 @@
 """Conversion between dataclasses and plain data, shared by configurations, saved models and Spark ML params."""
 
-from sparkdl.codec.annotations import ConfigKey, Inline, describe_type, list_keys, split_annotated, split_union
-from sparkdl.codec.location import ConfigLocation, Overridden, format_value, resolve_path
+from sparkdl.codec.annotations import ConfigKey, Inline, describe_type, list_config_keys, split_annotated, split_union
+from sparkdl.codec.location import ConfigLocation, SectionOverride, format_value, resolve_path
 from sparkdl.codec.schema import Codec, NamedVariants, NotSerializableError, Schema
 
 __all__ = [
@@ -11,11 +11,11 @@ __all__ = [
     "Inline",
     "NamedVariants",
     "NotSerializableError",
-    "Overridden",
     "Schema",
+    "SectionOverride",
     "describe_type",
     "format_value",
-    "list_keys",
+    "list_config_keys",
     "resolve_path",
     "split_annotated",
     "split_union",

@@ -48,12 +48,12 @@ class ConfigKey(NamedTuple):
     required: bool
 
 
-def list_keys(cls: type) -> dict[str, ConfigKey]:
+def list_config_keys(cls: type) -> dict[str, ConfigKey]:
     """Return the configuration keys of a dataclass, in field order."""
     return dict(_walk_fields(cls, (), "", None))
 
 
-def get_default(field: Field[Any]) -> Any:
+def get_field_default(field: Field[Any]) -> Any:
     """Return the default value of a dataclass field, or `dataclasses.MISSING` if it has none."""
     return field.default if field.default_factory is MISSING else field.default_factory()
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from sparkdl._text import find_closest
+from sparkdl._text import find_closest_choice
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_CONFIG_DEPTH
@@ -22,7 +22,7 @@ MAX_SHOWN_CHARS = 80
 SUGGESTION_CUTOFF = 0.5  # minimum similarity for a "did you mean" hint
 
 
-class Overridden(NamedTuple):
+class SectionOverride(NamedTuple):
     """A section's original contents in the file, and the keys that `--set` overrides changed."""
 
     file: Mapping[str, Any]
@@ -45,11 +45,11 @@ class ConfigLocation(NamedTuple):
     key: str = ""
     folder: str = ""
     allow_code: Collection[str] = ()
-    overridden: Mapping[str, Overridden] = MappingProxyType({})
+    overridden: Mapping[str, SectionOverride] = MappingProxyType({})
     python: bool = False
 
     @property
-    def mapping_noun(self) -> str:
+    def mapping_type_name(self) -> str:
         """The term for a mapping in messages: "a dict" in Python, "a table" in TOML."""
         return "a dict" if self.python else "a table"
 
@@ -60,9 +60,9 @@ class ConfigLocation(NamedTuple):
 
     def error(self, text: str) -> ConfigError:
         """Build a ConfigError whose message is the file name and the key, followed by `text`."""
-        return self._build_error(f"{self.key} {text}")
+        return self._build_prefixed_error(f"{self.key} {text}")
 
-    def must_be(self, rule: str, value: Any, hint: str = "") -> ConfigError:
+    def build_value_error(self, rule: str, value: Any, hint: str = "") -> ConfigError:
         """Build the error "KEY must be rule; got value.", followed by `hint`. Credentials are masked.
 
         Args:
@@ -78,23 +78,23 @@ class ConfigLocation(NamedTuple):
             masked = "***"  # malformed options have no keys by which to recognize a credential
         return self.error(f"must be {rule}; got {format_value(masked, python=self.python)}.{hint}")
 
-    def required(self, rule: str) -> ConfigError:
+    def build_missing_key_error(self, rule: str) -> ConfigError:
         """Build the error for a missing key. `rule` describes the expected value."""
         return self.error(f"is required: {rule}.")
 
-    def unknown(self, name: str, known: Iterable[str]) -> ConfigError:
+    def build_unknown_key_error(self, name: str, known: Iterable[str]) -> ConfigError:
         """Build the error for the unknown child key `name`, suggesting the closest of the `known` keys."""
         keys = list(known)
-        closest = find_closest(name, keys, cutoff=SUGGESTION_CUTOFF)
+        closest = find_closest_choice(name, keys, cutoff=SUGGESTION_CUTOFF)
         hint = f"did you mean {self.at(closest).key}?" if closest else f"valid keys: {', '.join(keys) or 'none'}."
-        return self._build_error(f"unknown key {self.at(name).key}; {hint}")
+        return self._build_prefixed_error(f"unknown key {self.at(name).key}; {hint}")
 
-    def not_one_of(self, options: Iterable[str], value: Any) -> ConfigError:
+    def build_choice_error(self, options: Iterable[str], value: Any) -> ConfigError:
         """Build the error for a value that is not among `options`, suggesting the closest option."""
         choices = list(options)
-        closest = find_closest(str(value), choices, cutoff=SUGGESTION_CUTOFF)
+        closest = find_closest_choice(str(value), choices, cutoff=SUGGESTION_CUTOFF)
         hint = f" Did you mean {format_value(closest, python=self.python)}?" if closest else ""
-        return self.must_be(format_choices(choices, python=self.python), value, hint)
+        return self.build_value_error(format_choices(choices, python=self.python), value, hint)
 
     def wrap_error(self, error: Exception, keys: Iterable[str]) -> ConfigError:
         """Convert a constructor's exception to a ConfigError that names this file and key.
@@ -103,24 +103,24 @@ class ConfigLocation(NamedTuple):
         """
         text = str(error).removeprefix(f"{self.key}.")
         if text.partition(" ")[0].partition(".")[0] in keys or not self.key:
-            return self._build_error(self.at(text).key)
-        return self._build_error(f"{self.key}: {error}" if self.python else f"[{self.key}] {error}")
+            return self._build_prefixed_error(self.at(text).key)
+        return self._build_prefixed_error(f"{self.key}: {error}" if self.python else f"[{self.key}] {error}")
 
-    def check_depth(self, value: Any) -> None:
+    def check_nesting_depth(self, value: Any) -> None:
         """Raise ConfigError if mappings and lists are nested more than MAX_CONFIG_DEPTH levels deep."""
         stack = [(value, self, 0)]
         while stack:
             item, where, depth = stack.pop()
             if depth > MAX_CONFIG_DEPTH:
-                raise where.too_deep()
+                raise where.build_nesting_error()
             if isinstance(item, Mapping | list | tuple):
                 children = item.items() if isinstance(item, Mapping) else enumerate(item)
                 stack += [(child, where.at(name), depth + 1) for name, child in children]
 
-    def too_deep(self) -> ConfigError:
+    def build_nesting_error(self) -> ConfigError:
         """Build the error for a value that exceeds the nesting limit."""
-        return self._build_error(
-            f"{_shorten(self.key)} is nested more than {MAX_CONFIG_DEPTH} levels deep. Flatten the configuration."
+        return self._build_prefixed_error(
+            f"{_truncate_text(self.key)} is nested more than {MAX_CONFIG_DEPTH} levels deep. Flatten the configuration."
         )
 
     def drop_stale_keys(
@@ -146,7 +146,7 @@ class ConfigLocation(NamedTuple):
             log.warning("%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(tag)))
         return {key: value for key, value in table.items() if key not in dropped}
 
-    def _build_error(self, text: str) -> ConfigError:
+    def _build_prefixed_error(self, text: str) -> ConfigError:
         return ConfigError(redact_text(f"{self.source}: {text}" if self.source else text))
 
 
@@ -169,7 +169,7 @@ def format_value(value: Any, *, python: bool = False) -> str:
         python: Whether to use Python syntax instead of TOML.
     """
     value = redact(value)
-    return _shorten(repr(value) if python else _format_toml(value))
+    return _truncate_text(repr(value) if python else _format_toml(value))
 
 
 def _format_toml(value: Any) -> str:
@@ -180,5 +180,5 @@ def _format_toml(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False) if isinstance(value, str | bool) else str(value)
 
 
-def _shorten(text: str) -> str:
+def _truncate_text(text: str) -> str:
     return text if len(text) <= MAX_SHOWN_CHARS else f"{text[: MAX_SHOWN_CHARS - 3]}..."

@@ -21,9 +21,9 @@ from sparkdl.codec.annotations import (
     UNIONS,
     ConfigKey,
     describe_type,
-    get_default,
+    get_field_default,
     is_variadic,
-    list_keys,
+    list_config_keys,
     matches_outer_type,
     split_annotated,
     split_union,
@@ -66,10 +66,10 @@ class NamedVariants(NamedTuple):
             ConfigError: If there is no default or the keys belong to other classes.
         """
         if self.usual is None:
-            raise where.at(self.tag).required(format_choices(self.classes, python=where.python))
-        matching = [name for name, cls in self.classes.items() if table.keys() <= list_keys(cls).keys()]
+            raise where.at(self.tag).build_missing_key_error(format_choices(self.classes, python=where.python))
+        matching = [name for name, cls in self.classes.items() if table.keys() <= list_config_keys(cls).keys()]
         if matching and self.usual not in matching:
-            raise where.at(self.tag).required(format_choices(matching, python=where.python))
+            raise where.at(self.tag).build_missing_key_error(format_choices(matching, python=where.python))
         return self.usual
 
     def find_class(self, name: object, where: ConfigLocation) -> type[Any]:
@@ -86,7 +86,7 @@ class NamedVariants(NamedTuple):
             return self.classes[name]  # type: ignore[no-any-return]
         if isinstance(name, str) and self.find_custom is not None:
             return self.find_custom(name, where)
-        raise where.at(self.tag).not_one_of(self.classes, name)
+        raise where.at(self.tag).build_choice_error(self.classes, name)
 
     def find_name(self, cls: type) -> str:
         """Return the name under which a class is written. Raise NotSerializableError if it has none."""
@@ -105,7 +105,7 @@ class NamedVariants(NamedTuple):
         if where.key not in where.overridden:
             return dict(arguments)
         old = self.classes.get(str(where.overridden[where.key].file.get(self.tag)))
-        new_keys, old_keys = list_keys(self.classes[name]), list_keys(old) if old else {}
+        new_keys, old_keys = list_config_keys(self.classes[name]), list_config_keys(old) if old else {}
         table = where.drop_stale_keys({self.tag: name, **arguments}, self.tag, new_keys, old_keys)
         return {key: value for key, value in table.items() if key != self.tag}
 
@@ -152,7 +152,7 @@ class Schema:
             ConfigError: If a key is unknown or missing, or a value is invalid.
         """
         where = ConfigLocation("", name, python=True)
-        where.check_depth(value)
+        where.check_nesting_depth(value)
         return self.convert(kind, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
 
     def build(self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
@@ -172,14 +172,14 @@ class Schema:
         keys = self._list_keys(cls)
         for name in table:
             if name not in keys:
-                raise where.unknown(str(name), keys)
+                raise where.build_unknown_key_error(str(name), keys)
         values: dict[tuple[str, ...], Any] = {}
         for name, key in keys.items():
             if name in table:
                 values[key.path] = self.convert(key.kind, table[name], where.at(name))
             elif key.required:
-                raise where.at(name).required(describe_type(key.kind, python=where.python))
-        return self._construct(cls, values, (), where)
+                raise where.at(name).build_missing_key_error(describe_type(key.kind, python=where.python))
+        return self._construct_dataclass(cls, values, (), where)
 
     def convert(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
         """Convert plain data to the annotation `kind`.
@@ -199,10 +199,10 @@ class Schema:
         origin, args = get_origin(plain), get_args(plain)
         if plain in type(value).__mro__ and (is_dataclass(plain) or plain in self.choices):
             return value
-        if choice := self._find_choice(kind):
-            return self._convert_choice(choice, value, where)
+        if choice := self._find_type_codec(kind):
+            return self._convert_with_codec(choice, value, where)
         if self.tagged and isinstance(value, Mapping):
-            return self._convert_choice(self.tagged, value, where)
+            return self._convert_with_codec(self.tagged, value, where)
         if self.tagged and isinstance(value, list | tuple):
             return tuple(self.convert(Any, item, where.at(i)) for i, item in enumerate(value))
         if where.python and (origin is not None or plain in (bool, int, float, str)):
@@ -212,7 +212,7 @@ class Schema:
         if not matches_outer_type(plain, value):
             listed = origin in LISTS and args[0] is str and isinstance(value, str) and not {*value} & {*'["'}
             hint = f" Write {format_value([part.strip() for part in value.split(',')])}." if listed else ""
-            raise where.must_be(describe_type(kind, python=where.python), value, hint)
+            raise where.build_value_error(describe_type(kind, python=where.python), value, hint)
         if is_dataclass(plain):
             return self.build(plain, value, where)  # type: ignore[arg-type]
         if origin in LISTS:
@@ -233,7 +233,7 @@ class Schema:
         Raises:
             NotSerializableError: If the object, or one nested in it, has no representation in this schema.
         """
-        choice = next((choice for member in split_union(kind) if (choice := self._find_choice(member))), None)
+        choice = next((choice for member in split_union(kind) if (choice := self._find_type_codec(member))), None)
         if isinstance(choice, Codec):
             return choice.write(value)
         if choice is not None or (is_dataclass(value) and not isinstance(value, type)):
@@ -252,7 +252,7 @@ class Schema:
 
     def _dump_fields(self, obj: Any) -> dict[str, Any]:
         table: dict[str, Any] = {}
-        defaults = {f.name: get_default(f) for f in fields(obj)} if self.omit_defaults else {}
+        defaults = {f.name: get_field_default(f) for f in fields(obj)} if self.omit_defaults else {}
         for name, key in self._list_keys(type(obj)).items():
             value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
             if value is None and not self.tagged:  # TOML has no null
@@ -267,19 +267,19 @@ class Schema:
 
     def _list_keys(self, cls: type) -> dict[str, ConfigKey]:
         if self.tagged:
-            return {f.name: ConfigKey((f.name,), Any, get_default(f) is MISSING) for f in fields(cls) if f.init}
-        return list_keys(cls)
+            return {f.name: ConfigKey((f.name,), Any, get_field_default(f) is MISSING) for f in fields(cls) if f.init}
+        return list_config_keys(cls)
 
-    def _find_choice(self, kind: Any) -> NamedVariants | Codec | None:
+    def _find_type_codec(self, kind: Any) -> NamedVariants | Codec | None:
         return self.choices.get(split_annotated(kind)[0])
 
-    def _convert_choice(self, choice: NamedVariants | Codec, value: Any, where: ConfigLocation) -> Any:
+    def _convert_with_codec(self, choice: NamedVariants | Codec, value: Any, where: ConfigLocation) -> Any:
         if isinstance(choice, Codec):
             return choice.read(value, where)
         if type(value) in choice.classes.values():
             return value
         if not isinstance(value, str | Mapping):
-            raise where.must_be(f"a name or {where.mapping_noun}", value)
+            raise where.build_value_error(f"a name or {where.mapping_type_name}", value)
         arguments = {choice.tag: value} if isinstance(value, str) else dict(value)
         name = arguments.pop(choice.tag) if choice.tag in arguments else choice.infer_name(arguments, where)
         return self.build(choice.find_class(name, where), choice.drop_stale_keys(name, arguments, where), where)
@@ -290,17 +290,19 @@ class Schema:
         If only one type is a candidate, that type's own error is raised, because it is more specific.
         """
         members = split_union(kind)
-        candidates = [m for m in members if self._find_choice(m) or matches_outer_type(split_annotated(m)[0], value)]
-        if len(candidates) == 1 and (self._find_choice(candidates[0]) or isinstance(value, Mapping | list | tuple)):
+        candidates = [
+            m for m in members if self._find_type_codec(m) or matches_outer_type(split_annotated(m)[0], value)
+        ]
+        if len(candidates) == 1 and (self._find_type_codec(candidates[0]) or isinstance(value, Mapping | list | tuple)):
             return self.convert(candidates[0], value, where)
         for member in candidates:
             try:
                 return self.convert(member, value, where)
             except ConfigError:
                 continue
-        raise where.must_be(describe_type(kind, python=where.python), value)
+        raise where.build_value_error(describe_type(kind, python=where.python), value)
 
-    def _construct(
+    def _construct_dataclass(
         self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], where: ConfigLocation
     ) -> T:
         """Instantiate a dataclass from parsed field values, building its nested `Inline` dataclasses recursively."""
@@ -309,7 +311,7 @@ class Schema:
             if (field_path := (*path, name)) in values:
                 arguments[name] = values[field_path]
             else:
-                arguments[name] = self._construct(get_type_hints(cls)[name], values, field_path, where)
+                arguments[name] = self._construct_dataclass(get_type_hints(cls)[name], values, field_path, where)
         try:
             return cls(**arguments)
         except (TypeError, ValueError) as e:
@@ -326,9 +328,9 @@ def _to_builtin(value: Any) -> Any:
 def _convert_scalar(plain: Any, markers: Iterable[Any], value: Any, where: ConfigLocation) -> Any:
     """Check that a scalar is in its annotated range. Resolve a relative path against the base directory."""
     if plain is float and not abs(value) <= sys.float_info.max:  # NaN, infinity, or an integer too large for a float
-        raise where.must_be("a finite number", value)
+        raise where.build_value_error("a finite number", value)
     if (PATH in markers and not value) or not all(value in m for m in markers if isinstance(m, Interval)):
-        raise where.must_be(describe_type(Annotated[(plain, *markers)]), value)
+        raise where.build_value_error(describe_type(Annotated[(plain, *markers)]), value)
     if PATH in markers:
         return resolve_path(value, where.folder)
     return float(value) if plain is float and not isinstance(value, float) else value

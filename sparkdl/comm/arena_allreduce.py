@@ -57,12 +57,16 @@ class SharedMemoryAllreduce:
         layout = group_ranks_by_arena(t, tag)
         if not vec.size or t.size == 1:
             return
-        if t.arena is None or len(layout.members) == t.size:
+        if t.arena is None or len(layout.ranks_by_host) == t.size:
             execute(t, compile_schedule(self.between, t.rank, t.size, vec.size, vec.size), vec, op, tag)
             return
         try:
-            if len(layout.members) == 1 and is_small_vector(t.size, vec.nbytes) and vec.nbytes <= t.arena.slot_bytes:
-                _reduce_short(t.arena, vec, op, tag)
+            if (
+                len(layout.ranks_by_host) == 1
+                and is_small_vector(t.size, vec.nbytes)
+                and vec.nbytes <= t.arena.slot_bytes
+            ):
+                _allreduce_small_vector(t.arena, vec, op, tag)
             else:
                 _PipelinedAllreduce(t, t.arena, layout, self.between, vec, op, tag).run()
         except CommError as error:
@@ -88,7 +92,7 @@ def group_ranks_by_arena(t: Transport, tag: int = 0) -> Hosts:
         rows[t.rank, list(arena.members)] = 1
         _allgather_rows(t, rows, tag)
         agreed = all((rows[peer] == rows[t.rank]).all() for peer in arena.members)
-        slot_bytes = _slot_bytes(int(rows.sum(axis=1).max()))
+        slot_bytes = _choose_shared_buffer_bytes(int(rows.sum(axis=1).max()))
         memory = None
         if agreed and len(arena.members) > 1:
             memory = map_shared_memory(t, arena.members, arena_bytes(len(arena.members), slot_bytes), tag)
@@ -115,12 +119,12 @@ def zeros(t: Transport, count: int, dtype: np.dtype[Any], tag: int = 0) -> Array
 
 def matches_recursive_doubling(layout: Hosts) -> bool:
     """Return whether shared-memory allreduce on this layout is bitwise identical to recursive doubling."""
-    sizes = {len(members) for members in layout.members}
+    sizes = {len(members) for members in layout.ranks_by_host}
     size, consecutive = (
         len(layout.groups),
-        all(m == (*range(m[0], m[0] + len(m)),) for m in map(tuple, layout.members)),
+        all(m == (*range(m[0], m[0] + len(m)),) for m in map(tuple, layout.ranks_by_host)),
     )
-    return len(layout.members) in (1, size) or (len(sizes) == 1 and consecutive and size & (size - 1) == 0)
+    return len(layout.ranks_by_host) in (1, size) or (len(sizes) == 1 and consecutive and size & (size - 1) == 0)
 
 
 def _allgather_rows(t: Transport, rows: Array, tag: int) -> None:
@@ -129,23 +133,23 @@ def _allgather_rows(t: Transport, rows: Array, tag: int) -> None:
     execute(t, compile_schedule(RingAllgather(bounds), t.rank, t.size, rows.size, 1), rows.reshape(-1), tag=tag)
 
 
-def _slot_bytes(members: int) -> int:
+def _choose_shared_buffer_bytes(members: int) -> int:
     """Choose the size in bytes, a power of two, of each rank's shared-memory staging buffer."""
     limit = max(MIN_SLOT_BYTES, min(MAX_SLOT_BYTES, ARENA_BYTES // (SLOTS * members)))
     return 1 << (limit.bit_length() - 1)
 
 
-def _reduce_short(arena: Arena, vec: Array, op: Op, tag: int) -> None:
+def _allreduce_small_vector(arena: Arena, vec: Array, op: Op, tag: int) -> None:
     """Allreduce a short vector in one round, with every rank reducing the whole vector."""
     number = arena.round
     arena.round += 1
     arena.wait(TAKEN, number - SLOTS, tag, vec)
-    slots = [arena.slot(index, number, vec.dtype)[: vec.size] for index in range(len(arena.members))]
+    slots = [arena.get_round_buffer(index, number, vec.dtype)[: vec.size] for index in range(len(arena.members))]
     slots[arena.index][:] = vec
-    arena.announce(number, tag, vec)
+    arena.publish_header(number, tag, vec)
     arena.post(COPIED, number)
     arena.wait(COPIED, number, tag, vec)
-    arena.compare(number, tag, vec)
+    arena.verify_headers(number, tag, vec)
     _reduce_arrays(slots, vec, op)
     arena.post(TAKEN, number)
 
@@ -160,8 +164,8 @@ class _PipelinedAllreduce:
         self.parts = split_range(0, vec.size, arena.slot_bytes // vec.itemsize)
         self.first = arena.round
         arena.round += len(self.parts)
-        self.leaders = layout.leaders
-        peers = tuple(ranks[arena.index] for ranks in layout.members) if arena.index < self.leaders else ()
+        self.leaders = layout.max_leaders_per_host
+        peers = tuple(ranks[arena.index] for ranks in layout.ranks_by_host) if arena.index < self.leaders else ()
         self.between = _GroupSchedule(peers, between) if len(peers) > 1 else None
         self.zero_copy = False  # True if vec itself is in shared memory
         self.vectors: list[Array | None] = []
@@ -175,15 +179,15 @@ class _PipelinedAllreduce:
         else:
             for i in range(rounds + 2):
                 if i < rounds:
-                    self._copy(i)
+                    self._copy_to_shared_memory(i)
                 if 1 <= i <= rounds:
-                    self._reduce(i - 1)
+                    self._reduce_local_slice(i - 1)
                 if i > 1:
-                    self._gather(i - 2)
+                    self._gather_reduced_slices(i - 2)
             if self.zero_copy:
                 self.arena.wait(TAKEN, self.first + rounds - 1, self.tag, self.vec)
 
-    def _slices(self, i: int) -> Iterator[tuple[slice, slice]]:
+    def _iter_rank_slices(self, i: int) -> Iterator[tuple[slice, slice]]:
         """Yield the range that each rank reduces in round i, within the staging buffer and within the vector."""
         a, b = self.parts[i]
         bounds = chunk_bounds(b - a, self.leaders) + (b - a,) * (len(self.arena.members) - self.leaders)
@@ -193,16 +197,16 @@ class _PipelinedAllreduce:
     def _member_view(self, index: int, i: int, inner: slice, outer: slice) -> Array:
         """Return a view of a rank's data, from its vector if that is shared, otherwise from its staging buffer."""
         vec = self.vectors[index]
-        return self.arena.slot(index, self.first + i, self.vec.dtype)[inner] if vec is None else vec[outer]
+        return self.arena.get_round_buffer(index, self.first + i, self.vec.dtype)[inner] if vec is None else vec[outer]
 
-    def _copy(self, i: int) -> None:
+    def _copy_to_shared_memory(self, i: int) -> None:
         arena, number = self.arena, self.first + i
         arena.wait(TAKEN, number - SLOTS, self.tag, self.vec)
         if i == 0:
-            self.zero_copy = arena.announce(number, self.tag, self.vec)
+            self.zero_copy = arena.publish_header(number, self.tag, self.vec)
         if not self.zero_copy:
-            own = arena.slot(arena.index, number, self.vec.dtype)
-            for index, (inner, outer) in enumerate(self._slices(i)):
+            own = arena.get_round_buffer(arena.index, number, self.vec.dtype)
+            for index, (inner, outer) in enumerate(self._iter_rank_slices(i)):
                 if index != arena.index:
                     own[inner] = self.vec[outer]
         arena.post(COPIED, number)
@@ -212,12 +216,12 @@ class _PipelinedAllreduce:
         number = self.first + i
         self.arena.wait(COPIED, number, self.tag, self.vec)
         if i == 0:
-            self.vectors = self.arena.compare(number, self.tag, self.vec)
+            self.vectors = self.arena.verify_headers(number, self.tag, self.vec)
 
-    def _reduce(self, i: int) -> None:
+    def _reduce_local_slice(self, i: int) -> None:
         self._wait_for_copies(i)
         arena = self.arena
-        inner, outer = list(self._slices(i))[arena.index]
+        inner, outer = list(self._iter_rank_slices(i))[arena.index]
         operands = [self._member_view(index, i, inner, outer) for index in range(len(arena.members))]
         operands[arena.index] = own = self.vec[outer]
         _reduce_arrays(operands, own, self.op)
@@ -226,10 +230,10 @@ class _PipelinedAllreduce:
             self._member_view(arena.index, i, inner, outer)[:] = own
         arena.post(REDUCED, self.first + i)
 
-    def _gather(self, i: int) -> None:
+    def _gather_reduced_slices(self, i: int) -> None:
         arena, number = self.arena, self.first + i
         arena.wait(REDUCED, number, self.tag, self.vec)
-        for index, (inner, outer) in enumerate(self._slices(i)):
+        for index, (inner, outer) in enumerate(self._iter_rank_slices(i)):
             if index != arena.index:
                 self.vec[outer] = self._member_view(index, i, inner, outer)
         arena.post(TAKEN, number)
@@ -260,14 +264,14 @@ def _reduce_arrays(operands: list[Array], out: Array, op: Op) -> None:
         if wide == out.dtype and len(operands) == 2:
             fold(*operands, out=out)
             return
-        leaves = _leaves(len(operands))
+        leaves = _group_ranks_into_leaves(len(operands))
         buffers = [np.empty(min(step, out.size), wide) for _ in range(len(leaves).bit_length())]
         for block in (slice(a, a + step) for a in range(0, out.size, step)):
             parts = [buffer[: out[block].size] for buffer in buffers]
             out[block] = _reduce_tree([o[block] for o in operands], leaves, parts, fold)
 
 
-def _leaves(size: int) -> list[tuple[int, ...]]:
+def _group_ranks_into_leaves(size: int) -> list[tuple[int, ...]]:
     """Group the ranks into the leaves of the recursive doubling tree, pairing those beyond a power of two."""
     pairs = size - (1 << (size.bit_length() - 1))
     return [(2 * i, 2 * i + 1) for i in range(pairs)] + [(i,) for i in range(2 * pairs, size)]

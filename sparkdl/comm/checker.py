@@ -86,7 +86,7 @@ class _SymbolicRun:
         while self.ready:
             state = self.ready.popleft()
             while state.pending and (offers := self.offers.get((state.pending[0].peer, state.rank))):
-                self._deliver(state, offers.popleft())
+                self._deliver_message(state, offers.popleft())
         stuck = [p.wait_reason for p in self.states if not p.done]
         if stuck:
             raise ScheduleError(f"{len(stuck)} ranks are stuck: {'; '.join(stuck[:8])}")
@@ -103,7 +103,7 @@ class _SymbolicRun:
             self.offers.setdefault((state.rank, send.peer), deque()).append(send)
             self.ready.append(self.states[send.peer])
 
-    def _deliver(self, state: _SymbolicRank, send: Send) -> None:
+    def _deliver_message(self, state: _SymbolicRank, send: Send) -> None:
         """Deliver the message that the rank waits for."""
         recv = state.pending.popleft()
         sender = self.states[recv.peer]
@@ -116,29 +116,29 @@ class _SymbolicRun:
         if recv.how == "merge":
             state.staged.append((recv, incoming))
         else:
-            self._store(state, recv, incoming)
+            self._store_received_terms(state, recv, incoming)
         sender.unsent -= 1
-        self._advance(sender)
-        self._advance(state)
+        self._advance_rank(sender)
+        self._advance_rank(state)
 
-    def _advance(self, state: _SymbolicRank) -> None:
+    def _advance_rank(self, state: _SymbolicRank) -> None:
         """Advance the rank to its next step if all messages of the current step have been delivered."""
         if state.unsent or state.pending or state.done:
             return
         for recv, incoming in state.staged:
-            self._store(state, recv, incoming)
+            self._store_received_terms(state, recv, incoming)
         self._start_step(state)
         self.ready.append(state)
 
-    def _store(self, state: _SymbolicRank, recv: Recv, incoming: list[SymbolicSum]) -> None:
+    def _store_received_terms(self, state: _SymbolicRank, recv: Recv, incoming: list[SymbolicSum]) -> None:
         into = slice(self.number[recv.start], self.number[recv.stop])
         if recv.how != "copy":
             own = state.values[into]
             first, second = (incoming, own) if recv.how == "merge" and recv.peer < state.rank else (own, incoming)
-            incoming = [self._add(a, b, state) for a, b in zip(first, second, strict=True)]
+            incoming = [self._add_terms(a, b, state) for a, b in zip(first, second, strict=True)]
         state.values[into] = incoming
 
-    def _add(self, a: SymbolicSum, b: SymbolicSum, state: _SymbolicRank) -> SymbolicSum:
+    def _add_terms(self, a: SymbolicSum, b: SymbolicSum, state: _SymbolicRank) -> SymbolicSum:
         if a.ranks & b.ranks:
             raise ScheduleError(
                 f"rank {state.rank}, step {state.at}: rank mask {a.ranks & b.ranks:b} is added twice. "
@@ -201,7 +201,7 @@ def check_allreduce(schedule: CollectiveSchedule, size: int, count: int, segment
 def check_reduce(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
     """Raise ScheduleError unless `root` ends with each rank's contribution exactly once."""
     values, edges = run_symbolically(schedule, size, count, segment)
-    _check_full(values[root], edges, size)
+    _check_all_ranks_contributed(values[root], edges, size)
 
 
 def check_reduce_scatter(
@@ -212,13 +212,13 @@ def check_reduce_scatter(
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
     for rank in range(size):
         a, b = edges.index(bounds[rank]), edges.index(bounds[rank + 1])
-        _check_full(values[rank][a:b], edges[a:], size)
+        _check_all_ranks_contributed(values[rank][a:b], edges[a:], size)
 
 
 def check_broadcast(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
     """Raise ScheduleError unless all ranks end with the root's vector."""
     values, edges = run_symbolically(schedule, size, count, segment)
-    _check_owners(values, edges, [(0, count, root)])
+    _check_chunk_sources(values, edges, [(0, count, root)])
 
 
 def check_allgather(
@@ -227,16 +227,16 @@ def check_allgather(
     """Raise ScheduleError unless chunk r of rank r ends on all ranks."""
     bounds = bounds or chunk_bounds(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
-    _check_owners(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
+    _check_chunk_sources(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
 
 
-def _check_full(terms: Sequence[SymbolicSum], edges: Sequence[int], size: int) -> None:
+def _check_all_ranks_contributed(terms: Sequence[SymbolicSum], edges: Sequence[int], size: int) -> None:
     for at, term in zip(pairwise(edges), terms, strict=False):
         if term.ranks != (1 << size) - 1:
             raise ScheduleError(f"elements {at} need all {size} contributions; got the rank mask {term.ranks:b}")
 
 
-def _check_owners(
+def _check_chunk_sources(
     values: list[list[SymbolicSum]], edges: Sequence[int], owners: Iterable[tuple[int, int, int]]
 ) -> None:
     for start, stop, owner in owners:

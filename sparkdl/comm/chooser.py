@@ -16,12 +16,12 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import group_ranks_by_arena, is_small_vector, matches_recursive_doubling, zeros
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES, AllreduceName, Reduction, allreduce, broadcast
-from sparkdl.comm.cost import COSTS, LinkCost, best_segment, hierarchical_cost, shared_cost
-from sparkdl.comm.measure import Candidate, measure_link, time_candidates
+from sparkdl.comm.cost import COSTS, LinkCost, choose_best_segment_bytes, hierarchical_cost, shared_cost
+from sparkdl.comm.measure import AlgorithmCandidate, measure_link, time_candidates
 from sparkdl.comm.schedules import HierarchicalSchedule
 from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.base import Transport
@@ -33,8 +33,8 @@ __all__ = [
     "MeasuredLinks",
     "available_algorithms",
     "build_choice_table",
-    "rank_algorithms",
     "select_benchmark_candidates",
+    "sort_algorithms_by_cost",
 ]
 
 logger = logging.getLogger(__name__)
@@ -84,37 +84,37 @@ def available_algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
     available = dict(ALLREDUCE_ALGORITHMS)
     if hosts.nested:
         available["hierarchical"] = HierarchicalSchedule(hosts)
-        if hosts.leaders > 1:
-            available["hierarchical_sliced"] = HierarchicalSchedule(hosts, hosts.leaders)
+        if hosts.max_leaders_per_host > 1:
+            available["hierarchical_sliced"] = HierarchicalSchedule(hosts, hosts.max_leaders_per_host)
     return available
 
 
-def rank_algorithms(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Candidate]:
+def sort_algorithms_by_cost(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[AlgorithmCandidate]:
     """Return the allowed algorithms with their predicted times for `nbytes`, fastest first."""
     p = len(hosts.groups)
     estimates = []
     for name, cost in COSTS.items():
         segment = _choose_segment_bytes(name, p, nbytes, links.flat)
-        estimates.append(Candidate(name, segment, cost(p, nbytes, links.flat, segment)))
+        estimates.append(AlgorithmCandidate(name, segment, cost(p, nbytes, links.flat, segment)))
     if links.within and links.between:
         for name in available_algorithms(hosts).keys() - ALLREDUCE_ALGORITHMS:
-            leaders = 1 if name == "hierarchical" else hosts.leaders
+            leaders = 1 if name == "hierarchical" else hosts.max_leaders_per_host
             seconds = hierarchical_cost(hosts, nbytes, links.within, links.between, leaders)
-            estimates.append(Candidate(name, SEGMENT_BYTES, seconds))
+            estimates.append(AlgorithmCandidate(name, SEGMENT_BYTES, seconds))
     if links.arenas:
         within, between = links.within or links.flat, links.between or links.flat
         seconds = shared_cost(links.arenas, nbytes, within, between, is_small_vector(p, nbytes))
-        estimates.append(Candidate("shared", SEGMENT_BYTES, seconds))
+        estimates.append(AlgorithmCandidate("shared", SEGMENT_BYTES, seconds))
     allowed = [e for e in estimates if links.names is None or e.name in links.names]
     return sorted(allowed, key=lambda e: (e.predicted_s, e.name))
 
 
-def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[Candidate]:
+def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[AlgorithmCandidate]:
     """Select the allreduce algorithms to benchmark: those with the lowest predicted time.
 
     If there are more ranks than cores, the algorithms with the least total CPU work are included too.
     """
-    ranked = rank_algorithms(hosts, links, nbytes)
+    ranked = sort_algorithms_by_cost(hosts, links, nbytes)
     flat, pair = links.flat, links.pair or links.flat
     crowded = flat.alpha > CONTENTION_RATIO * pair.alpha or flat.beta > CONTENTION_RATIO * pair.beta
     cheap = LOW_CPU if crowded and nbytes <= LOW_CPU_MAX_BYTES else ()
@@ -124,10 +124,10 @@ def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int)
 def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[AlgorithmChoice, ...]:
     """Choose an algorithm for each size range, from predicted times corrected by the benchmark `times`."""
     far = EXTRAPOLATION_LIMIT * max((nbytes for timed in times.values() for nbytes in timed), default=0)
-    corrections = _corrections(hosts, links, times, far)
+    corrections = _compute_cost_corrections(hosts, links, times, far)
     best = []
     for nbytes in LENGTHS:
-        ranked = rank_algorithms(hosts, links, nbytes)
+        ranked = sort_algorithms_by_cost(hosts, links, nbytes)
         factors = {name: float(np.interp(math.log(nbytes), *curve)) for name, curve in corrections.items()}
         unknown = max([0.0, *factors.values()])  # unmeasured algorithms get the worst measured correction
         seconds = {e: e.predicted_s * math.exp(factors.get(e.name, unknown)) for e in ranked}
@@ -145,7 +145,7 @@ def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tupl
     return tuple(rows)
 
 
-def _corrections(
+def _compute_cost_corrections(
     hosts: Hosts, links: MeasuredLinks, times: Times, far: int
 ) -> dict[str, tuple[list[float], list[float]]]:
     """Compute each algorithm's measured-to-predicted time ratio, relative to the median algorithm.
@@ -156,7 +156,7 @@ def _corrections(
     ratios: dict[int, dict[str, float]] = {}
     for name, timed in times.items():
         for nbytes, seconds in timed.items():
-            predicted = next(e.predicted_s for e in rank_algorithms(hosts, links, nbytes) if e.name == name)
+            predicted = next(e.predicted_s for e in sort_algorithms_by_cost(hosts, links, nbytes) if e.name == name)
             ratios.setdefault(nbytes, {})[name] = math.log(seconds / predicted)
     curves: dict[str, tuple[list[float], list[float]]] = {name: ([], []) for name in times}
     for nbytes in sorted(ratios):
@@ -175,7 +175,7 @@ def _choose_segment_bytes(name: str, p: int, nbytes: int, link: LinkCost) -> int
     """Return an algorithm's segment size in bytes, rounded to a power of two so that similar sizes share it."""
     if name != "chain":
         return SEGMENT_BYTES
-    return 1 << round(math.log2(best_segment(p, nbytes, link)))
+    return 1 << round(math.log2(choose_best_segment_bytes(p, nbytes, link)))
 
 
 class AllReducer:
@@ -213,7 +213,7 @@ class AllReducer:
             )
         self.schedules = available_algorithms(self.hosts)
         if algorithm is not None and algorithm not in self.schedules:
-            hint = suggest(algorithm, self.schedules)
+            hint = format_suggestion(algorithm, self.schedules)
             raise InvalidValueError(f"Allreduce algorithm {algorithm!r} is not available on these hosts. {hint}")
         self.links: MeasuredLinks | None = None
         self._automatic = algorithm is None
@@ -222,7 +222,7 @@ class AllReducer:
         elif table is not None:
             self.table = tuple(table)
         else:
-            self.table = self._tune(budget_s, reproducible)
+            self.table = self._benchmark_algorithms(budget_s, reproducible)
         self._limits = [choice.limit for choice in self.table]
 
     def choice(self, nbytes: int) -> AlgorithmChoice:
@@ -271,15 +271,15 @@ class AllReducer:
         arena = self.transport.arena
         return arena is not None and len(arena.members) == self.transport.size and arena.find(vec)[0] >= 0
 
-    def _tune(self, budget_s: float, reproducible: bool) -> tuple[AlgorithmChoice, ...]:
+    def _benchmark_algorithms(self, budget_s: float, reproducible: bool) -> tuple[AlgorithmChoice, ...]:
         t, hosts = self.transport, self.hosts
         flat = measure_link(t, [range(t.size)])
         links = MeasuredLinks(flat, flat if t.size == 2 else measure_link(t, [range(2)]))
         if hosts.nested:
-            heads = [ranks[0] for ranks in hosts.members]
-            links = links._replace(within=measure_link(t, hosts.members), between=measure_link(t, [heads]))
+            heads = [ranks[0] for ranks in hosts.ranks_by_host]
+            links = links._replace(within=measure_link(t, hosts.ranks_by_host), between=measure_link(t, [heads]))
         layout = group_ranks_by_arena(t)
-        if len(layout.members) < t.size:
+        if len(layout.ranks_by_host) < t.size:
             links = links._replace(arenas=layout)
         if reproducible:
             links = links._replace(

@@ -14,7 +14,7 @@ from typing import Literal
 
 import numpy as np
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
 from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute
@@ -106,7 +106,7 @@ def allreduce(
     if isinstance(algorithm, str):
         if algorithm not in ALLREDUCE_ALGORITHMS:
             raise InvalidValueError(
-                f"Unknown allreduce algorithm {algorithm!r}. {suggest(algorithm, ALLREDUCE_ALGORITHMS)}"
+                f"Unknown allreduce algorithm {algorithm!r}. {format_suggestion(algorithm, ALLREDUCE_ALGORITHMS)}"
             )
         algorithm = ALLREDUCE_ALGORITHMS[algorithm]
     if isinstance(algorithm, SharedMemoryAllreduce):
@@ -220,7 +220,7 @@ def hierarchical_allreduce(
         leaders: Ranks per host that communicate with other hosts. Defaults to the size of the smallest host.
         tag: Message tag, which must match on all ranks.
     """
-    allreduce(t, vec, op, HierarchicalSchedule(hosts, leaders or hosts.leaders), tag=tag)
+    allreduce(t, vec, op, HierarchicalSchedule(hosts, leaders or hosts.max_leaders_per_host), tag=tag)
 
 
 def shared_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
@@ -249,7 +249,7 @@ def broadcast(t: Transport, vec: Array, root: int = 0, tag: int = 0) -> None:
     """
     _check_vector(vec)
     schedule = tree_broadcast if vec.nbytes <= TREE_BYTES else chain_broadcast
-    _run_schedule(t, _with_root(t, schedule, root), vec, "sum", SEGMENT_BYTES, tag)
+    _run_schedule(t, _reroot_schedule(t, schedule, root), vec, "sum", SEGMENT_BYTES, tag)
 
 
 def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: int = 0, tag: int = 0) -> None:
@@ -267,7 +267,7 @@ def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: in
     """
     _check_vector(vec)
     schedule = tree_reduce if vec.nbytes <= TREE_BYTES else chain_reduce
-    _run_schedule(t, _with_root(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
+    _run_schedule(t, _reroot_schedule(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
 
 
 def reduce_scatter(
@@ -292,7 +292,7 @@ def reduce_scatter(
     Raises:
         CommError: If communication fails.
     """
-    bounds = _resolve_bounds(t, vec, bounds)
+    bounds = _resolve_chunk_bounds(t, vec, bounds)
     _run_schedule(t, RingReduceScatter(bounds), vec, op, 1, tag)
     return vec[bounds[t.rank] : bounds[t.rank + 1]]
 
@@ -309,7 +309,7 @@ def allgather(t: Transport, vec: Array, bounds: tuple[int, ...] | None = None, t
     Raises:
         CommError: If communication fails.
     """
-    _run_schedule(t, RingAllgather(_resolve_bounds(t, vec, bounds)), vec, "sum", 1, tag)
+    _run_schedule(t, RingAllgather(_resolve_chunk_bounds(t, vec, bounds)), vec, "sum", 1, tag)
 
 
 def allgatherv(t: Transport, part: Array, tag: int = 0) -> list[Array]:
@@ -398,13 +398,13 @@ def _run_schedule(
     execute(t, compile_schedule(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)
 
 
-def _with_root(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
+def _reroot_schedule(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
     if not 0 <= root < t.size:
         raise InvalidValueError(f"root must be a rank below {t.size}; got {root}")
     return RerootedSchedule(schedule, root) if root else schedule
 
 
-def _resolve_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[int, ...]:
+def _resolve_chunk_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | None) -> tuple[int, ...]:
     _check_vector(vec)
     if bounds is None:
         return chunk_bounds(vec.size, t.size)

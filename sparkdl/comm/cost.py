@@ -19,15 +19,15 @@ __all__ = [
     "COSTS",
     "AllreduceCost",
     "LinkCost",
-    "best_segment",
     "chain_cost",
+    "choose_best_segment_bytes",
     "hierarchical_cost",
     "rabenseifner_cost",
     "recursive_doubling_cost",
     "ring_cost",
-    "schedule_seconds",
     "segmented_ring_cost",
     "shared_cost",
+    "simulate_schedule_seconds",
     "star_cost",
     "tree_cost",
 ]
@@ -62,7 +62,9 @@ def recursive_doubling_cost(p: int, n: float, link: LinkCost, segment: float = 0
 
     q is the largest power of two <= p. If q < p, the extra ranks add one exchange.
     """
-    return (p.bit_length() - 1) * (link.alpha + n * (link.beta + link.gamma)) + _extra_ranks_cost(p, n, link)
+    return (p.bit_length() - 1) * (link.alpha + n * (link.beta + link.gamma)) + _estimate_non_power_of_two_cost(
+        p, n, link
+    )
 
 
 def rabenseifner_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
@@ -72,7 +74,7 @@ def rabenseifner_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> f
     """
     rounds = p.bit_length() - 1
     core = 2 * rounds * link.alpha + (1 - 0.5**rounds) * n * (2 * link.beta + link.gamma)
-    return core + _extra_ranks_cost(p, n, link)
+    return core + _estimate_non_power_of_two_cost(p, n, link)
 
 
 def ring_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
@@ -98,10 +100,10 @@ def hierarchical_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCos
     The largest host uses a tree, or a ring if it has several leaders. Between hosts, Rabenseifner's algorithm runs over
     one link per host.
     """
-    k = max(map(len, hosts.members))
+    k = max(map(len, hosts.ranks_by_host))
     inner = tree_cost(k, n, within) if leaders == 1 else ring_cost(k, n, within)
     shared = between._replace(gamma=between.gamma / leaders)
-    return inner + rabenseifner_cost(len(hosts.members), n, shared)
+    return inner + rabenseifner_cost(len(hosts.ranks_by_host), n, shared)
 
 
 def shared_cost(arenas: Hosts, n: float, within: LinkCost, between: LinkCost, short: bool = False) -> float:
@@ -111,12 +113,12 @@ def shared_cost(arenas: Hosts, n: float, within: LinkCost, between: LinkCost, sh
     A message is copied twice within beta, but mostly in cache. Short vectors take alpha + n (c + (k - 1) gamma).
     Between hosts, the time of Rabenseifner's algorithm is added.
     """
-    k = max(map(len, arenas.members))
-    if len(arenas.members) == 1 and short:
+    k = max(map(len, arenas.ranks_by_host))
+    if len(arenas.ranks_by_host) == 1 and short:
         return within.alpha + n * (COPY * within.beta + (k - 1) * within.gamma)
     inner = 3 * within.alpha + n * ((2 - 1 / k) * COPY * within.beta + (1 - 1 / k) * within.gamma)
-    shared = between._replace(gamma=between.gamma / arenas.leaders)
-    return inner + rabenseifner_cost(len(arenas.members), n, shared)
+    shared = between._replace(gamma=between.gamma / arenas.max_leaders_per_host)
+    return inner + rabenseifner_cost(len(arenas.ranks_by_host), n, shared)
 
 
 COSTS: dict[str, AllreduceCost] = {
@@ -130,17 +132,17 @@ COSTS: dict[str, AllreduceCost] = {
 }
 
 
-def best_segment(p: int, n: float, link: LinkCost, least: float = 4096) -> float:
+def choose_best_segment_bytes(p: int, n: float, link: LinkCost, least: float = 4096) -> float:
     """Return the segment size in bytes, at least `least`, that minimizes `chain_cost`."""
     s = sqrt((p - 2) * n * (2 * link.beta + link.gamma) / (2 * link.alpha)) if p > 2 else 1.0
     return max(least, n / max(1.0, s))
 
 
-def _extra_ranks_cost(p: int, n: float, link: LinkCost) -> float:
+def _estimate_non_power_of_two_cost(p: int, n: float, link: LinkCost) -> float:
     return 0.0 if p & (p - 1) == 0 else 2 * (link.alpha + n * link.beta) + n * link.gamma
 
 
-def schedule_seconds(
+def simulate_schedule_seconds(
     schedule: CollectiveSchedule,
     size: int,
     count: int,
@@ -154,7 +156,7 @@ def schedule_seconds(
     ).run()
 
 
-class _Rank:
+class _SimulatedRank:
     """One simulated rank's progress through its schedule, and when it can next send and receive."""
 
     def __init__(self, steps: tuple[ScheduleStep, ...]) -> None:
@@ -179,7 +181,7 @@ class _Simulation:
     def __init__(
         self, plans: list[tuple[ScheduleStep, ...]], itemsize: int, link: Callable[[int, int], LinkCost]
     ) -> None:
-        self.ranks = [_Rank(steps) for steps in plans]
+        self.ranks = [_SimulatedRank(steps) for steps in plans]
         self.itemsize, self.link = itemsize, link
 
     def run(self) -> float:

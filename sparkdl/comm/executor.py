@@ -15,7 +15,7 @@ from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, 
 from sparkdl.comm.transport.base import CommError, Op, Pending, Transport
 from sparkdl.versions import add_note
 
-__all__ = ["MAX_IN_FLIGHT", "REDUCERS", "Instruction", "OpCode", "Program", "compile_schedule", "execute"]
+__all__ = ["MAX_IN_FLIGHT", "REDUCERS", "CompiledSchedule", "Instruction", "OpCode", "compile_schedule", "execute"]
 
 REDUCERS = {"sum": np.add, "max": np.maximum}
 MAX_IN_FLIGHT = 8  # enough outstanding sends to keep a link busy, while bounding the queue
@@ -44,7 +44,7 @@ class Instruction(NamedTuple):
     extra: int
 
 
-class Program(NamedTuple):
+class CompiledSchedule(NamedTuple):
     """One rank's compiled schedule: its instructions and the number of scratch elements that they need."""
 
     instructions: tuple[Instruction, ...]
@@ -52,17 +52,17 @@ class Program(NamedTuple):
 
 
 @lru_cache(maxsize=128)
-def compile_schedule(schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int) -> Program:
+def compile_schedule(schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int) -> CompiledSchedule:
     """Translate one rank's schedule into instructions.
 
     A send is awaited only before its slice is overwritten, when too many sends are outstanding, or at the end. A slow
     peer therefore delays a rank only when the rank needs its data.
     """
-    code = tuple(_Compiler().run(materialize_steps(schedule, rank, size, count, segment), rank))
-    return Program(code, max((i.extra + i.stop - i.start for i in code if i.act is OpCode.STAGE), default=0))
+    code = tuple(_ScheduleCompiler().run(materialize_steps(schedule, rank, size, count, segment), rank))
+    return CompiledSchedule(code, max((i.extra + i.stop - i.start for i in code if i.act is OpCode.STAGE), default=0))
 
 
-class _Compiler:
+class _ScheduleCompiler:
     def __init__(self) -> None:
         self.sends = 0
         self.in_flight: dict[int, Send] = {}
@@ -70,16 +70,16 @@ class _Compiler:
     def run(self, steps: tuple[ScheduleStep, ...], rank: int) -> Iterator[Instruction]:
         for step in steps:
             for number in list(self.in_flight)[: max(0, len(self.in_flight) - MAX_IN_FLIGHT)]:
-                yield self._wait(number)
+                yield self._emit_wait(number)
             for send in step.sends:
                 self.in_flight[self.sends] = send
                 self.sends += 1
                 yield Instruction(OpCode.SEND, *send, 0)
-            yield from self._receive(step, rank)
+            yield from self._emit_receives(step, rank)
         for number in list(self.in_flight):
-            yield self._wait(number)
+            yield self._emit_wait(number)
 
-    def _receive(self, step: ScheduleStep, rank: int) -> Iterator[Instruction]:
+    def _emit_receives(self, step: ScheduleStep, rank: int) -> Iterator[Instruction]:
         merges, at = [], 0
         for recv in step.recvs:
             if recv.how == "merge":
@@ -97,13 +97,13 @@ class _Compiler:
         """Emit waits for outstanding sends whose data `recv` would overwrite."""
         for number, send in list(self.in_flight.items()):
             if send.start < recv.stop and recv.start < send.stop:
-                yield self._wait(number)
+                yield self._emit_wait(number)
 
-    def _wait(self, number: int) -> Instruction:
+    def _emit_wait(self, number: int) -> Instruction:
         return Instruction(OpCode.WAIT, *self.in_flight.pop(number), number)
 
 
-class _Scratch(threading.local):
+class _ScratchBuffer(threading.local):
     """One growing buffer per thread, so that a step in a training loop allocates nothing."""
 
     def __init__(self) -> None:
@@ -118,10 +118,10 @@ class _Scratch(threading.local):
         return self.block[:nbytes].view(dtype)
 
 
-_scratch = _Scratch()
+_scratch = _ScratchBuffer()
 
 
-def execute(t: Transport, program: Program, vec: Array, op: Op = "sum", tag: int = 0) -> None:
+def execute(t: Transport, program: CompiledSchedule, vec: Array, op: Op = "sum", tag: int = 0) -> None:
     """Run this rank's compiled schedule on `vec`, in place. Add the failed operation to any CommError."""
     sends: list[Pending] = []
     scratch = _scratch.take(program.scratch, vec.dtype)

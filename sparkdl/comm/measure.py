@@ -19,7 +19,7 @@ from sparkdl.comm.collectives import AllreduceName, allreduce, barrier
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.transport.base import Transport
 
-__all__ = ["Candidate", "measure_link", "save_links", "time_candidates"]
+__all__ = ["AlgorithmCandidate", "measure_link", "save_link_costs", "time_candidates"]
 
 LINKS_FORMAT_VERSION = 1
 PROBE_BYTES = (8, 1 << 16, 1 << 20)
@@ -28,7 +28,7 @@ TIMED_BYTES = tuple(1 << k for k in (9, 12, 15, 18, 20, 22))
 ROUNDS = 3, 25  # minimum and maximum repetitions per benchmark
 
 
-class Candidate(NamedTuple):
+class AlgorithmCandidate(NamedTuple):
     """An allreduce algorithm, its segment size and its predicted time."""
 
     name: str
@@ -50,7 +50,7 @@ def measure_link(t: Transport, rings: Sequence[Sequence[int]]) -> LinkCost:
     return LinkCost(max(alpha, 1e-7), max(moved - alpha, 0.1 * moved, 1e-9) / nbytes, max(summed, 1e-9) / nbytes)
 
 
-def save_links(path: str | Path, between: LinkCost, within: LinkCost | None = None) -> None:
+def save_link_costs(path: str | Path, between: LinkCost, within: LinkCost | None = None) -> None:
     """Write measured link costs for `simulate.link_file`: as JSON if the path ends in .json, else as TOML."""
     tables = {
         name: {"alpha_us": link.alpha * 1e6, "gbit_s": 8e-9 / link.beta, "gamma": link.gamma}
@@ -70,7 +70,7 @@ def save_links(path: str | Path, between: LinkCost, within: LinkCost | None = No
 def time_candidates(
     t: Transport,
     known: Mapping[str, AllreduceName],
-    candidates: Callable[[int], Sequence[Candidate]],
+    candidates: Callable[[int], Sequence[AlgorithmCandidate]],
     budget_s: float,
 ) -> dict[str, dict[int, float]]:
     """Benchmark the candidates at increasing sizes within `budget_s`. Return {name: {bytes: seconds}}."""
@@ -94,7 +94,7 @@ def time_candidates(
     return times
 
 
-def _time_allreduce(t: Transport, algorithm: AllreduceName, candidate: Candidate, vec: Array) -> float:
+def _time_allreduce(t: Transport, algorithm: AllreduceName, candidate: AlgorithmCandidate, vec: Array) -> float:
     barrier(t)
     start = time.perf_counter()
     allreduce(t, vec, "sum", algorithm, candidate.segment_bytes)

@@ -16,7 +16,7 @@ from sparkdl.comm.transport.auth import Identity
 from sparkdl.comm.transport.base import CommError, RendezvousError, Transport
 from sparkdl.comm.transport.channel import Channel
 from sparkdl.comm.transport.connector import Connector
-from sparkdl.comm.transport.memory_sharing import can_share, host_id
+from sparkdl.comm.transport.memory_sharing import host_id, supports_shared_memory
 from sparkdl.comm.transport.mesh import Mesh
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Stream
@@ -93,7 +93,7 @@ def connect(
             connector.run()
         except Exception as error:  # of any kind: the others must know, or they would wait for ever
             failure = error
-        _exchange(allgather, _describe_outcome(rank, failure), size)
+        _allgather_rank_info(allgather, _describe_outcome(rank, failure), size)
         hosts = tuple(info.host for info in infos)
         mesh = Mesh(
             rank,
@@ -122,14 +122,14 @@ def _exchange_addresses(
             port=port,
             host=host_id() or address,
             process=os.getpid(),
-            memory=options.shared_memory and can_share(),
+            memory=options.shared_memory and supports_shared_memory(),
             streams=options.streams,
             peers=None if peers is None else sorted(peers),
         )
     except Exception as error:
         info = _describe_outcome(rank, error)
     try:
-        infos = _exchange(allgather, info, size)
+        infos = _allgather_rank_info(allgather, info, size)
         _check_loopback(rank, infos)
     except BaseException:
         if listener is not None:
@@ -139,7 +139,7 @@ def _exchange_addresses(
     return listener, infos
 
 
-def _exchange(allgather: AllGather, info: _RankInfo, size: int) -> list[_RankInfo]:
+def _allgather_rank_info(allgather: AllGather, info: _RankInfo, size: int) -> list[_RankInfo]:
     """Allgather the rendezvous records in rank order. If one holds an error, all ranks raise it."""
     infos = sorted(
         (_RankInfo(**json.loads(text)) for text in allgather(json.dumps(asdict(info)))), key=lambda c: c.rank
@@ -186,14 +186,16 @@ def _create_connector(
     options: TransportOptions,
 ) -> Connector:
     me = infos[identity.rank]
-    others = [info for info in infos if info is not me and (_lists_peer(me, info) or _lists_peer(info, me))]
+    others = [
+        info for info in infos if info is not me and (_wants_connection_to(me, info) or _wants_connection_to(info, me))
+    ]
     addresses = {info.rank: (info.address, info.port) for info in others}
     sharing = [info.rank for info in others if info.memory and me.memory and info.host == me.host]
     options = replace(options, streams=min(info.streams for info in infos))
     return Connector(identity, listener, addresses, sharing, wake_event, options)
 
 
-def _lists_peer(one: _RankInfo, other: _RankInfo) -> bool:
+def _wants_connection_to(one: _RankInfo, other: _RankInfo) -> bool:
     return one.peers is None or other.rank in one.peers
 
 

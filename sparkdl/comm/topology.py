@@ -33,7 +33,7 @@ class Hosts:
         return cls(tuple(numbers.setdefault(g, len(numbers)) for g in groups))
 
     @cached_property
-    def members(self) -> tuple[tuple[int, ...], ...]:
+    def ranks_by_host(self) -> tuple[tuple[int, ...], ...]:
         """The sorted ranks of each host, with hosts ordered by their lowest rank."""
         hosts: dict[Hashable, list[int]] = {}
         for rank, group in enumerate(self.groups):
@@ -41,16 +41,16 @@ class Hosts:
         return tuple(tuple(ranks) for ranks in hosts.values())
 
     @property
-    def leaders(self) -> int:
+    def max_leaders_per_host(self) -> int:
         """The maximum number of leaders per host in a hierarchical allreduce: the size of the smallest host."""
-        return min(map(len, self.members), default=0)
+        return min(map(len, self.ranks_by_host), default=0)
 
     @property
     def nested(self) -> bool:
         """True if there are several hosts and at least one of them has several ranks."""
-        return 1 < len(self.members) < len(self.groups)
+        return 1 < len(self.ranks_by_host) < len(self.groups)
 
-    def host_of(self, rank: int) -> tuple[int, ...]:
+    def get_colocated_ranks(self, rank: int) -> tuple[int, ...]:
         """Find the ranks on the same host as a given rank.
 
         Args:
@@ -59,4 +59,4 @@ class Hosts:
         Returns:
             The sorted ranks of that host, including `rank`.
         """
-        return next(ranks for ranks in self.members if rank in ranks)
+        return next(ranks for ranks in self.ranks_by_host if rank in ranks)

@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from sparkdl.compiled.cache import LOCK_TIMEOUT_S, find_writable_folder, lock
+from sparkdl.compiled.cache import LOCK_TIMEOUT_S, find_writable_folder, hold_compile_lock
 from sparkdl.compiled.dispatch import diagnose_numba
 from sparkdl.compiled.fingerprint import list_kernel_modules
 from sparkdl.compiled.kernels import KERNEL_DTYPES, KERNELS, Kernel
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.worker:
         compile_modules(dtypes)
         return 0
-    if _is_complete(dtypes):
+    if _are_all_kernels_cached(dtypes):
         if not args.quiet:
             print("All kernels are already compiled.")
         return 0
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     environment = os.environ | {"NUMBA_CACHE_DIR": str(folder.parent)}
     for process in [subprocess.Popen(command, env=environment) for _ in range(min(available_cpus(), MAX_PROCESSES))]:
         process.wait()
-    return 0 if _is_complete(dtypes) else 1
+    return 0 if _are_all_kernels_cached(dtypes) else 1
 
 
 def compile_modules(dtypes: Sequence[str]) -> None:
@@ -61,20 +61,20 @@ def compile_modules(dtypes: Sequence[str]) -> None:
     for timeout_s in (0.0, LOCK_TIMEOUT_S):
         for dtype in dtypes:
             for module in modules:
-                with lock(f"{module}-{dtype}", timeout_s) as acquired:
+                with hold_compile_lock(f"{module}-{dtype}", timeout_s) as acquired:
                     if acquired or timeout_s:
-                        for kernel in _find_missing(module, dtype):
-                            kernel.prepare(dtype)
+                        for kernel in _find_missing_kernels(module, dtype):
+                            kernel.load_or_compile(dtype)
 
 
-def _find_missing(module: str, dtype: str) -> list[Kernel]:
+def _find_missing_kernels(module: str, dtype: str) -> list[Kernel]:
     importlib.import_module(module)
     kernels = [k for k in KERNELS if k.function.__module__ == module and dtype in k.dtypes]
     return [k for k in kernels if k.cache is not None and k.cache.read(k.signature(dtype)) is None]
 
 
-def _is_complete(dtypes: Sequence[str]) -> bool:
-    return not any(_find_missing(module, dtype) for module in list_kernel_modules() for dtype in dtypes)
+def _are_all_kernels_cached(dtypes: Sequence[str]) -> bool:
+    return not any(_find_missing_kernels(module, dtype) for module in list_kernel_modules() for dtype in dtypes)
 
 
 if __name__ == "__main__":

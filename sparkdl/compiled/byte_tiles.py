@@ -13,7 +13,7 @@ from typing import Any
 
 from sparkdl.compiled.fingerprint import cpu_features
 
-__all__ = ["COLUMNS", "GROUP", "byte_tile", "register_bytes"]
+__all__ = ["COLUMNS", "GROUP", "build_int8_tile_intrinsic", "get_int8_register_bytes"]
 
 COLUMNS, GROUP = 16, 16  # columns per tile, and products accumulated per iteration
 INSTRUCTIONS = {  # by register size in bytes
@@ -23,12 +23,12 @@ INSTRUCTIONS = {  # by register size in bytes
 
 
 @functools.cache
-def register_bytes() -> int:
+def get_int8_register_bytes() -> int:
     """Return the register size for int8 instructions: 64 for AVX-512, 32 for AVX2, otherwise 0."""
     return 64 if "avx512bw" in cpu_features() else 32 if "avx2" in cpu_features() else 0
 
 
-def byte_tile(rows: int) -> Callable[..., None]:
+def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
     """Build the intrinsic tile(a, b, c, d, e, count), which computes `rows` x 16 entries of an int8 product.
 
         Y[c0 + t ct + f] = (S[t, f] - zero[t] totals[f]) step[t] scale[f] + bias[f]
@@ -43,7 +43,7 @@ def byte_tile(rows: int) -> Callable[..., None]:
 
     def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> Any:
         def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            _TileEmitter(context, builder, signature, rows).emit(*args)
+            _TileEmitter(context, builder, signature, rows).emit_tile(*args)
             return context.get_dummy_value()
 
         return types.void(a, b, c, d, e, count), generate
@@ -59,14 +59,18 @@ class _TileEmitter:
         from llvmlite import ir
 
         self.ir, self.context, self.builder, self.signature = ir, context, builder, signature
-        self.rows, self.bytes, self.instructions = rows, register_bytes() or 32, INSTRUCTIONS.get(register_bytes())
+        self.rows, self.bytes, self.instructions = (
+            rows,
+            get_int8_register_bytes() or 32,
+            INSTRUCTIONS.get(get_int8_register_bytes()),
+        )
         self.parts = 4 * COLUMNS // self.bytes
         self.byte, self.short, self.int, self.index = (ir.IntType(bits) for bits in (8, 16, 32, 64))
         self.bytes_of, self.shorts_of, self.ints_of = (
             ir.VectorType(kind, self.bytes // size) for kind, size in ((self.byte, 1), (self.short, 2), (self.int, 4))
         )
 
-    def emit(self, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> None:
+    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> None:
         """Emit the multiply-add loop, which keeps all accumulators in registers."""
         from numba.core import cgutils
 
@@ -77,17 +81,21 @@ class _TileEmitter:
         for place in sums.values():
             builder.store(ir.Constant(self.ints_of, [0] * self.ints_of.count), place)
         with cgutils.for_range(builder, count) as group:
-            fours = [self._offset(a0, group.index, GROUP, k) for k in range(0, GROUP, 4)]
+            fours = [self._emit_element_offset(a0, group.index, GROUP, k) for k in range(0, GROUP, 4)]
             factors = [
                 [
-                    self._load(pb, self._offset(b0, group.index, GROUP * COLUMNS, COLUMNS * k + here), self.ints_of)
+                    self._emit_load(
+                        pb,
+                        self._emit_element_offset(b0, group.index, GROUP * COLUMNS, COLUMNS * k + here),
+                        self.ints_of,
+                    )
                     for k in range(0, GROUP, 4)
                 ]
                 for here in range(0, 4 * COLUMNS, self.bytes)
             ]
             for t in range(self.rows):
                 row = builder.mul(self.index(t), at)
-                xs = [self._broadcast(self._load(pa, builder.add(place, row), self.int)) for place in fours]
+                xs = [self._broadcast_scalar(self._emit_load(pa, builder.add(place, row), self.int)) for place in fours]
                 for q, others in enumerate(factors):
                     self._add_products(sums[t, q], xs, others)
         self._dequantize(sums, c, d, e)
@@ -101,9 +109,9 @@ class _TileEmitter:
         numbers_of = self.ir.VectorType(number, self.bytes // 4)
         for (t, q), place in sums.items():
             f, row = self.index(q * self.bytes // 4), builder.add(t0, self.index(t))
-            step, zero = (self._broadcast(self._load(each, row, number)) for each in (steps, zeros))
+            step, zero = (self._broadcast_scalar(self._emit_load(each, row, number)) for each in (steps, zeros))
             scale, total, bias = (
-                self._load(pe, builder.add(builder.add(f0, f), builder.mul(line, self.index(i))), numbers_of)
+                self._emit_load(pe, builder.add(builder.add(f0, f), builder.mul(line, self.index(i))), numbers_of)
                 for i in range(3)
             )
             output = builder.sitofp(builder.load(place), numbers_of)
@@ -148,13 +156,13 @@ class _TileEmitter:
             for kind, member in zip(kinds, members, strict=True)
         ]
 
-    def _offset(self, start: Any, count: Any, step: int, more: int) -> Any:
+    def _emit_element_offset(self, start: Any, count: Any, step: int, more: int) -> Any:
         return self.builder.add(start, self.builder.add(self.builder.mul(count, self.index(step)), self.index(more)))
 
-    def _load(self, memory: Any, place: Any, kind: Any) -> Any:
+    def _emit_load(self, memory: Any, place: Any, kind: Any) -> Any:
         return self.builder.load(self.builder.bitcast(self.builder.gep(memory, [place]), kind.as_pointer()), align=1)
 
-    def _broadcast(self, value: Any) -> Any:
+    def _broadcast_scalar(self, value: Any) -> Any:
         """Broadcast a scalar to all lanes of a vector."""
         kind, lanes = (self.ir.VectorType(each, self.bytes // 4) for each in (value.type, self.int))
         unset = self.ir.Constant(kind, self.ir.Undefined)

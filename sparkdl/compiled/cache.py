@@ -24,9 +24,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from sparkdl.compiled.fingerprint import hash_target
+from sparkdl.compiled.fingerprint import hash_compile_target
 
-__all__ = ["KernelCache", "find_writable_folder", "lock"]
+__all__ = ["KernelCache", "find_writable_folder", "hold_compile_lock"]
 
 log = logging.getLogger(__name__)
 
@@ -44,18 +44,18 @@ def find_writable_folder(*, prefer_package: bool = False) -> Path | None:
         prefer_package: Try the installed package's folder before the user's cache, so that the machine code becomes
             part of a container image or a packed environment.
     """
-    for root in _candidate_roots(prefer_package):
-        folder = root / _folder_name()
+    for root in _list_cache_roots(prefer_package):
+        folder = root / _make_cache_folder_name()
         with suppress(OSError):
             root.mkdir(mode=0o755, parents=True, exist_ok=True)
             folder.mkdir(mode=0o755, exist_ok=True)
-            if _is_trusted(folder.lstat()):
+            if _has_trusted_permissions(folder.lstat()):
                 tempfile.TemporaryFile(dir=folder).close()
                 return folder
     return None
 
 
-def _candidate_roots(prefer_package: bool) -> Iterator[Path]:
+def _list_cache_roots(prefer_package: bool) -> Iterator[Path]:
     if configured := os.environ.get("NUMBA_CACHE_DIR"):
         yield Path(configured).absolute()
     else:
@@ -69,19 +69,19 @@ def _candidate_roots(prefer_package: bool) -> Iterator[Path]:
     yield from (Path(root, name) for root in os.environ.get("SPARK_LOCAL_DIRS", "").split(",") if root)
 
 
-def _search_path() -> Iterator[Path]:
+def _iter_cache_folders() -> Iterator[Path]:
     """Yield the kernel cache folders to search: the writable folder and any read-only ones of higher priority."""
-    for root in _candidate_roots(prefer_package=True):
-        yield (folder := root / _folder_name())
+    for root in _list_cache_roots(prefer_package=True):
+        yield (folder := root / _make_cache_folder_name())
         if folder == find_writable_folder():
             return
 
 
-def _folder_name() -> str:
-    return f"kernels-v{FORMAT_VERSION}-{hash_target()}"
+def _make_cache_folder_name() -> str:
+    return f"kernels-v{FORMAT_VERSION}-{hash_compile_target()}"
 
 
-def _is_trusted(info: os.stat_result) -> bool:
+def _has_trusted_permissions(info: os.stat_result) -> bool:
     owners = {0, os.getuid()}
     with suppress(OSError):  # imported from a zip
         owners.add(Path(__file__).stat().st_uid)
@@ -102,18 +102,18 @@ class KernelCache:
 
     def read(self, signature: tuple[Any, ...]) -> bytes | None:
         """Return the serialized machine code for the argument types, or None if no intact, trusted file exists."""
-        name = self._file_name(signature)
-        for folder in _search_path():
+        name = self._make_file_name(signature)
+        for folder in _iter_cache_folders():
             with suppress(OSError), os.fdopen(os.open(folder / name, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-                if _is_trusted(os.fstat(file.fileno())):
+                if _has_trusted_permissions(os.fstat(file.fileno())):
                     checksum, payload = file.read(CHECKSUM_BYTES), file.read()
-                    if checksum == _checksum(name, payload):
+                    if checksum == _compute_checksum(name, payload):
                         return payload
         return None
 
     def write(self, signature: tuple[Any, ...], payload: bytes) -> None:
         """Store serialized machine code. A failure is only logged, because the kernel still runs from memory."""
-        name, folder = self._file_name(signature), find_writable_folder()
+        name, folder = self._make_file_name(signature), find_writable_folder()
         if folder is None:
             _warn_not_cached("no cache folder is writable")
             return
@@ -121,7 +121,7 @@ class KernelCache:
             folder.mkdir(mode=0o755, parents=True, exist_ok=True)  # the cache may be deleted at any time
             with tempfile.TemporaryDirectory(dir=folder) as staging:
                 path = Path(staging, name)
-                path.write_bytes(_checksum(name, payload) + payload)
+                path.write_bytes(_compute_checksum(name, payload) + payload)
                 path.chmod(0o644)
                 path.replace(folder / name)
         except OSError as error:
@@ -143,13 +143,13 @@ class KernelCache:
         if not result.library.has_dynamic_globals:  # such code contains addresses of this process
             self.write(signature, dumps(result._reduce()))  # type: ignore[no-untyped-call]
 
-    def _file_name(self, signature: tuple[Any, ...]) -> str:
+    def _make_file_name(self, signature: tuple[Any, ...]) -> str:
         return f"{self.name}-{hashlib.sha256(' '.join(map(str, signature)).encode()).hexdigest()[:12]}.kernel"
 
 
-def _checksum(name: str, payload: bytes) -> bytes:
+def _compute_checksum(name: str, payload: bytes) -> bytes:
     """Hash a cache file's content together with its key, so that a misplaced file is rejected too."""
-    return hashlib.sha256(f"{_folder_name()}/{name}".encode() + payload).digest()
+    return hashlib.sha256(f"{_make_cache_folder_name()}/{name}".encode() + payload).digest()
 
 
 @functools.cache
@@ -162,7 +162,7 @@ def _warn_not_cached(cause: str) -> None:
 
 
 @contextmanager
-def lock(name: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[bool]:
+def hold_compile_lock(name: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[bool]:
     """Hold a named lock across threads and processes. Yield False if it is still taken after `timeout_s`.
 
     The lock only avoids duplicate compilation, so it is skipped where the file system cannot provide it.
@@ -175,12 +175,12 @@ def lock(name: str, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[bool]:
         yield True
         return
     try:
-        yield _acquire(descriptor, time.monotonic() + timeout_s)
+        yield _acquire_file_lock(descriptor, time.monotonic() + timeout_s)
     finally:
         os.close(descriptor)
 
 
-def _acquire(descriptor: int, deadline: float) -> bool:
+def _acquire_file_lock(descriptor: int, deadline: float) -> bool:
     while True:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

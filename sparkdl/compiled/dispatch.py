@@ -18,10 +18,10 @@ from typing import Any, ParamSpec, TypeVar, cast
 import numpy as np
 from numpy.typing import DTypeLike
 
-from sparkdl.compiled.fingerprint import kernels_digest
+from sparkdl.compiled.fingerprint import hash_all_kernels
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["compiling", "diagnose_numba", "dispatch_to", "enabled", "is_requested", "kernels_in_use"]
+__all__ = ["are_kernels_requested", "compiling", "diagnose_numba", "dispatch_to", "enabled", "kernels_in_use"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -42,7 +42,7 @@ def enabled(dtype: DTypeLike = "float32") -> bool:
     Raises:
         ValueError: If the environment variable SPARKDL_COMPILED has an invalid value.
     """
-    return np.dtype(dtype).char in "fd" and _is_active()
+    return np.dtype(dtype).char in "fd" and _are_kernels_active()
 
 
 def kernels_in_use(dtype: DTypeLike = "float32") -> str:
@@ -54,7 +54,7 @@ def kernels_in_use(dtype: DTypeLike = "float32") -> str:
     Returns:
         "NumPy", or "compiled" followed by a hash of the kernels' source code.
     """
-    return f"compiled {kernels_digest()}" if enabled(dtype) else "NumPy"
+    return f"compiled {hash_all_kernels()}" if enabled(dtype) else "NumPy"
 
 
 @contextmanager
@@ -96,7 +96,7 @@ def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     def decorate(fallback: Callable[P, R]) -> Callable[P, R]:
         @functools.wraps(fallback)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            if _is_active():
+            if _are_kernels_active():
                 result = _import_function(module, fallback.__name__)(*args, **kwargs)
                 if result is not NotImplemented:
                     return cast(R, result)
@@ -107,7 +107,7 @@ def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     return decorate
 
 
-def is_requested() -> bool:
+def are_kernels_requested() -> bool:
     """Return False if the user turned compiled kernels off, with `compiling` or SPARKDL_COMPILED=0."""
     if _override is not None:
         return _override
@@ -133,13 +133,13 @@ def diagnose_numba() -> str:
     return ""
 
 
-def _is_active() -> bool:
-    return _is_active_by_default() if _override is None else _override
+def _are_kernels_active() -> bool:
+    return _are_kernels_active_by_default() if _override is None else _override
 
 
 @functools.cache
-def _is_active_by_default() -> bool:
-    if not is_requested():
+def _are_kernels_active_by_default() -> bool:
+    if not are_kernels_requested():
         return False
     if problem := diagnose_numba():
         log.warning("Using the slower NumPy kernels: %s Set SPARKDL_COMPILED=0 to silence this warning.", problem)

@@ -14,7 +14,7 @@ import numpy as np
 
 import sparkdl
 
-__all__ = ["cpu_features", "cpu_name", "hash_source", "hash_target", "kernels_digest", "list_kernel_modules"]
+__all__ = ["cpu_features", "cpu_name", "hash_all_kernels", "hash_compile_target", "hash_source", "list_kernel_modules"]
 
 # The numba settings that affect code generation.
 NUMBA_SETTINGS = ("OPT", "BOUNDSCHECK", "LOOP_VECTORIZE", "SLP_VECTORIZE", "USING_SVML", "DEBUGINFO_DEFAULT")
@@ -52,7 +52,7 @@ def cpu_features() -> frozenset[str]:
 
 
 @functools.cache
-def hash_target() -> str:
+def hash_compile_target() -> str:
     """Hash the CPU, compiler and Python ABI that machine code is generated for.
 
     The OS release and /proc/cpuinfo are left out: they differ between hosts that can run the same machine code.
@@ -62,7 +62,7 @@ def hash_target() -> str:
 
     versions = sys.implementation.cache_tag, numba.__version__, llvmlite.__version__, np.__version__.split(".")[:2]
     settings = [getattr(numba.config, name, None) for name in NUMBA_SETTINGS]
-    return _hash(sys.platform, platform.machine(), cpu_name(), sorted(cpu_features()), versions, settings)
+    return _hash_parts(sys.platform, platform.machine(), cpu_name(), sorted(cpu_features()), versions, settings)
 
 
 @functools.cache
@@ -71,18 +71,18 @@ def hash_source(module: str) -> str:
     digests, pending = {}, [module, DECORATORS]
     while pending:
         if (name := pending.pop()) not in digests:
-            digests[name], dependencies = _scan(name)
+            digests[name], dependencies = _scan_module_source(name)
             pending += dependencies
-    return _hash(sorted(digests.items()))
+    return _hash_parts(sorted(digests.items()))
 
 
-def kernels_digest() -> str:
+def hash_all_kernels() -> str:
     """Hash the code of all kernel modules."""
-    return _hash(*map(hash_source, list_kernel_modules()))
+    return _hash_parts(*map(hash_source, list_kernel_modules()))
 
 
 @functools.cache
-def _scan(module: str) -> tuple[str, list[str]]:
+def _scan_module_source(module: str) -> tuple[str, list[str]]:
     """Return a hash of the module's code, ignoring docstrings, comments and layout, and the module's dependencies."""
     package, _, name = module.rpartition(".")
     try:
@@ -100,7 +100,7 @@ def _scan(module: str) -> tuple[str, list[str]]:
                 dependencies += [f"{node.module}.{alias.name}" for alias in node.names]
             elif node.module.startswith(INLINED) or any(alias.name.isupper() for alias in node.names):
                 dependencies.append(node.module)
-    return _hash(ast.dump(tree)), dependencies
+    return _hash_parts(ast.dump(tree)), dependencies
 
 
 def _strip_docstrings(node: ast.AST) -> None:
@@ -111,5 +111,5 @@ def _strip_docstrings(node: ast.AST) -> None:
             _strip_docstrings(child)
 
 
-def _hash(*values: object) -> str:
+def _hash_parts(*values: object) -> str:
     return hashlib.sha256(repr(values).encode()).hexdigest()[:12]

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from sparkdl.compiled.cache import KernelCache, lock
+from sparkdl.compiled.cache import KernelCache, hold_compile_lock
 from sparkdl.errors import TrainingError
 
 __all__ = ["COMPILE_SECONDS", "create_dispatcher"]
@@ -38,7 +38,7 @@ def _compile_once(load_or_compile: Callable[[Any], Any], cache: KernelCache, sig
             entry_point = load_or_compile(signature)
         else:
             _log_first_compilation()
-            with lock(cache.name):
+            with hold_compile_lock(cache.name):
                 entry_point = load_or_compile(signature)
     except Exception as error:
         # Falling back to NumPy here is unsafe: callers have already chosen algorithms that rely on compiled kernels.

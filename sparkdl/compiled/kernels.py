@@ -86,7 +86,7 @@ class Kernel:
         fastmath = False if self.exact else FAST_MATH
         return create_dispatcher(self.function, self.cache, nogil=True, error_model="numpy", fastmath=fastmath)
 
-    def prepare(self, dtype: str) -> None:
+    def load_or_compile(self, dtype: str) -> None:
         """Load or compile the machine code for `dtype`. Do nothing if the kernel does not support that dtype."""
         if dtype in self.dtypes:
             self.compiled.compile(self.signature(dtype))
@@ -94,7 +94,7 @@ class Kernel:
     def signature(self, dtype: str) -> tuple[Any, ...]:
         """Return the numba types of the kernel's arguments for `dtype`."""
         names = [text for name, text in self.function.__annotations__.items() if name != "return"]
-        return tuple(_numba_type(text, dtype) for text in names)
+        return tuple(_to_numba_type(text, dtype) for text in names)
 
 
 def kernel(function: F) -> F:
@@ -106,7 +106,7 @@ def kernel(function: F) -> F:
     Returns:
         A callable that compiles the function on first use and releases the GIL while it runs.
     """
-    return _register(function)
+    return _register_kernel(function)
 
 
 def exact_kernel(function: F) -> F:
@@ -118,7 +118,7 @@ def exact_kernel(function: F) -> F:
     Returns:
         The kernel.
     """
-    return _register(function, exact=True)
+    return _register_kernel(function, exact=True)
 
 
 def float32_kernel(function: F) -> F:
@@ -130,7 +130,7 @@ def float32_kernel(function: F) -> F:
     Returns:
         The kernel.
     """
-    return _register(function, dtypes=("float32",))
+    return _register_kernel(function, dtypes=("float32",))
 
 
 def inline(function: F) -> F:
@@ -163,7 +163,7 @@ def supports_dtypes(*arrays: Array) -> bool:
     return dtype.char in "fd" and dtype.isnative
 
 
-def _register(function: F, exact: bool = False, dtypes: tuple[str, ...] = KERNEL_DTYPES) -> F:
+def _register_kernel(function: F, exact: bool = False, dtypes: tuple[str, ...] = KERNEL_DTYPES) -> F:
     module, cache = function.__module__, None
     if module.startswith("sparkdl."):  # hash now, in case the package is upgraded before the first call
         cache = KernelCache(f"{module}.{function.__qualname__}-{hash_source(module)}")
@@ -172,7 +172,7 @@ def _register(function: F, exact: bool = False, dtypes: tuple[str, ...] = KERNEL
     return cast(F, wrapper)
 
 
-def _numba_type(text: str, dtype: str) -> Any:
+def _to_numba_type(text: str, dtype: str) -> Any:
     import numba
 
     if text == "int":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sparkdl.compiled.dispatch import diagnose_numba, enabled, is_requested
+from sparkdl.compiled.dispatch import are_kernels_requested, diagnose_numba, enabled
 from sparkdl.compiled.fingerprint import cpu_name
 from sparkdl.compiled.jit import COMPILE_SECONDS
 
@@ -45,6 +45,6 @@ def kernel_status() -> KernelStatus:
         'numpy'
     """
     if not enabled():
-        return KernelStatus("numpy", problem=diagnose_numba() if is_requested() else "")
+        return KernelStatus("numpy", problem=diagnose_numba() if are_kernels_requested() else "")
     seconds = list(COMPILE_SECONDS.values())
     return KernelStatus("compiled", cpu_name(), loaded=len(seconds), compile_s=sum(seconds, 0.0))

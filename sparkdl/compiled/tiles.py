@@ -14,7 +14,7 @@ from typing import Any
 
 from sparkdl.compiled.fingerprint import cpu_features
 
-__all__ = ["BYTES", "has_avx512", "make_block_copy", "tile"]
+__all__ = ["BYTES", "build_tile_intrinsic", "has_avx512", "make_block_copy"]
 
 BYTES = 64  # size of one vector
 
@@ -25,7 +25,7 @@ def has_avx512() -> bool:
     return "avx512f" in cpu_features()
 
 
-def tile(rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
+def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
     """Build the intrinsic tile(a, b, c, d, (I, K), width), which computes `rows` x `vectors` vectors of a product.
 
         C[c0 + t ct + f] = sum_ik A[a0 + t at + i ai + k ak] B[b0 + i bi + k bk + f] + D[d0 + t dt + f]
@@ -46,7 +46,7 @@ def tile(rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -
 
     def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, size: Any, width: Any) -> Any:
         def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            _TileEmitter(context, builder, signature, rows, vectors, whole, lanewise).emit(*args)
+            _TileEmitter(context, builder, signature, rows, vectors, whole, lanewise).emit_tile(*args)
             return context.get_dummy_value()
 
         return types.void(a, b, c, d, size, width), generate
@@ -67,7 +67,7 @@ def make_block_copy(turned: bool) -> Callable[..., None]:
 
     def infer_types(context: Any, a: Any, b: Any) -> Any:
         def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            _VectorEmitter(context, builder, signature).square(args[0], args[1], turned)
+            _VectorEmitter(context, builder, signature).emit_block_copy(args[0], args[1], turned)
             return context.get_dummy_value()
 
         return types.void(a, b), generate
@@ -90,26 +90,28 @@ class _VectorEmitter:
         self.vector, self.mask = (ir.VectorType(kind, self.lanes) for kind in (self.number, ir.IntType(1)))
         self.zero = ir.Constant(self.vector, [0.0] * self.lanes)
 
-    def square(self, a: Any, b: Any, turned: bool) -> None:
+    def emit_block_copy(self, a: Any, b: Any, turned: bool) -> None:
         """Emit a copy of a square block from `a` to `b`, optionally transposed."""
         (pa, a0, ak), (pb, b0, bk) = map(self._unpack_operand, range(2), (a, b))
-        rows = [self._load(pa, self._offset(a0, (self.index(k), ak)), None) for k in range(self.lanes)]
+        rows = [
+            self._load_vector(pa, self._emit_element_offset(a0, (self.index(k), ak)), None) for k in range(self.lanes)
+        ]
         for k, row in enumerate(self._transpose(rows) if turned else rows):
-            self._store(row, pb, self._offset(b0, (self.index(k), bk)), None)
+            self._store_vector(row, pb, self._emit_element_offset(b0, (self.index(k), bk)), None)
 
     def _transpose(self, rows: list[Any]) -> list[Any]:
         """Transpose a block in registers by swapping off-diagonal sub-blocks of size 1, 2, 4 and so on."""
         n, rows = self.lanes, list(rows)
         for d in (1 << i for i in range(n.bit_length() - 1)):
-            upper = self._shuffle_mask([n + lane - d if lane & d else lane for lane in range(n)])
-            lower = self._shuffle_mask([n + lane if lane & d else lane + d for lane in range(n)])
+            upper = self._build_shuffle_mask([n + lane - d if lane & d else lane for lane in range(n)])
+            lower = self._build_shuffle_mask([n + lane if lane & d else lane + d for lane in range(n)])
             for i in range(n):
                 if not i & d:
                     pair = rows[i], rows[i + d]
                     rows[i], rows[i + d] = (self.builder.shuffle_vector(*pair, order) for order in (upper, lower))
         return rows
 
-    def _shuffle_mask(self, lanes: list[int]) -> Any:
+    def _build_shuffle_mask(self, lanes: list[int]) -> Any:
         return self.ir.Constant(self.ir.VectorType(self.ir.IntType(32), len(lanes)), lanes)
 
     def _unpack_operand(self, place: int, value: Any) -> list[Any]:
@@ -120,25 +122,27 @@ class _VectorEmitter:
         kind = self.signature.args[place][0]
         return [self.context.make_array(kind)(self.context, self.builder, array).data, *steps]
 
-    def _offset(self, start: Any, step: tuple[Any, Any]) -> Any:
+    def _emit_element_offset(self, start: Any, step: tuple[Any, Any]) -> Any:
         return self.builder.add(start, self.builder.mul(*step))
 
-    def _load(self, memory: Any, place: Any, mask: Any) -> Any:
+    def _load_vector(self, memory: Any, place: Any, mask: Any) -> Any:
         if mask is None:
-            return self.builder.load(self._vector_pointer(memory, place), align=self.bytes)
+            return self.builder.load(self._emit_vector_pointer(memory, place), align=self.bytes)
         kinds = [self.vector.as_pointer(), self.ir.IntType(32), self.mask, self.vector]
-        call = self._masked_intrinsic("load", self.vector, kinds)
+        call = self._declare_masked_intrinsic("load", self.vector, kinds)
         return self.builder.call(
-            call, [self._vector_pointer(memory, place), self.ir.IntType(32)(self.bytes), mask, self.zero]
+            call, [self._emit_vector_pointer(memory, place), self.ir.IntType(32)(self.bytes), mask, self.zero]
         )
 
-    def _store(self, value: Any, memory: Any, place: Any, mask: Any) -> None:
+    def _store_vector(self, value: Any, memory: Any, place: Any, mask: Any) -> None:
         if mask is None:
-            self.builder.store(value, self._vector_pointer(memory, place), align=self.bytes)
+            self.builder.store(value, self._emit_vector_pointer(memory, place), align=self.bytes)
             return
         kinds = [self.vector, self.vector.as_pointer(), self.ir.IntType(32), self.mask]
-        call = self._masked_intrinsic("store", self.ir.VoidType(), kinds)
-        self.builder.call(call, [value, self._vector_pointer(memory, place), self.ir.IntType(32)(self.bytes), mask])
+        call = self._declare_masked_intrinsic("store", self.ir.VoidType(), kinds)
+        self.builder.call(
+            call, [value, self._emit_vector_pointer(memory, place), self.ir.IntType(32)(self.bytes), mask]
+        )
 
     def _prefetch(self, memory: Any, place: Any) -> None:
         """Prefetch the address that the result will be written to."""
@@ -150,13 +154,13 @@ class _VectorEmitter:
         where = self.builder.bitcast(self.builder.gep(memory, [place]), byte)
         self.builder.call(function, [where, number(1), number(3), number(1)])  # for writing, all levels, data cache
 
-    def _masked_intrinsic(self, what: str, result: Any, kinds: list[Any]) -> Any:
+    def _declare_masked_intrinsic(self, what: str, result: Any, kinds: list[Any]) -> Any:
         from numba.core import cgutils
 
         name = f"llvm.masked.{what}.v{self.lanes}f{8 * self.bytes}.p0"
         return cgutils.get_or_insert_function(self.builder.module, self.ir.FunctionType(result, kinds), name)
 
-    def _vector_pointer(self, memory: Any, place: Any) -> Any:
+    def _emit_vector_pointer(self, memory: Any, place: Any) -> Any:
         return self.builder.bitcast(self.builder.gep(memory, [place]), self.vector.as_pointer())
 
 
@@ -170,7 +174,7 @@ class _TileEmitter(_VectorEmitter):
         self.places = list(itertools.product(range(rows), range(vectors)))
         self.rows, self.vectors, self.whole, self.lanewise = rows, vectors, whole, lanewise
 
-    def emit(self, a: Any, b: Any, c: Any, d: Any, size: Any, width: Any) -> None:
+    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, size: Any, width: Any) -> None:
         """Emit code that zeroes the accumulators, runs the multiply-add loops and stores the results."""
         from numba.core import cgutils
 
@@ -178,46 +182,53 @@ class _TileEmitter(_VectorEmitter):
             self._unpack_operand, range(4), (a, b, c, d)
         )
         (count_i, count_k), builder = cgutils.unpack_tuple(self.builder, size), self.builder
-        masks = [None if self.whole else self._mask(width, q) for q in range(self.vectors)]
+        masks = [None if self.whole else self._build_lane_mask(width, q) for q in range(self.vectors)]
         sums = {place: cgutils.alloca_once(builder, self.vector) for place in self.places}
         for (t, q), place in sums.items():
             builder.store(self.zero, place)
-            self._prefetch(pc, self._lane(self._offset(c0, (self.index(t), ct)), q))
+            self._prefetch(pc, self._emit_vector_offset(self._emit_element_offset(c0, (self.index(t), ct)), q))
         with cgutils.for_range(builder, count_i) as i:
-            first, second = self._offset(a0, (i.index, ai)), self._offset(b0, (i.index, bi))
-            lines = [builder.gep(pa, [self._offset(first, (self.index(t), at))]) for t in range(self.rows)]
+            first, second = self._emit_element_offset(a0, (i.index, ai)), self._emit_element_offset(b0, (i.index, bi))
+            lines = [builder.gep(pa, [self._emit_element_offset(first, (self.index(t), at))]) for t in range(self.rows)]
             with cgutils.for_range(builder, count_k) as k:
-                here = self._offset(second, (k.index, bk))
-                factors = [self._load(pb, self._lane(here, q), masks[q]) for q in range(self.vectors)]
+                here = self._emit_element_offset(second, (k.index, bk))
+                factors = [
+                    self._load_vector(pb, self._emit_vector_offset(here, q), masks[q]) for q in range(self.vectors)
+                ]
                 for t, line in enumerate(lines):
-                    others = self._load_left(line, builder.mul(k.index, ak), masks)
+                    others = self._load_left_operands(line, builder.mul(k.index, ak), masks)
                     for q, (other, factor) in enumerate(zip(others, factors, strict=True)):
                         self._add_product(sums[t, q], other, factor)
         for (t, q), place in sums.items():
-            row, addend = self._offset(c0, (self.index(t), ct)), self._offset(d0, (self.index(t), dt))
-            total = builder.fadd(builder.load(place), self._load(pd, self._lane(addend, q), masks[q]))
-            self._store(total, pc, self._lane(row, q), masks[q])
+            row, addend = (
+                self._emit_element_offset(c0, (self.index(t), ct)),
+                self._emit_element_offset(d0, (self.index(t), dt)),
+            )
+            total = builder.fadd(
+                builder.load(place), self._load_vector(pd, self._emit_vector_offset(addend, q), masks[q])
+            )
+            self._store_vector(total, pc, self._emit_vector_offset(row, q), masks[q])
 
-    def _load_left(self, line: Any, step: Any, masks: list[Any]) -> list[Any]:
+    def _load_left_operands(self, line: Any, step: Any, masks: list[Any]) -> list[Any]:
         """Load a row's left operands: one vector per accumulator if lanewise, otherwise one broadcast scalar."""
         if self.lanewise:
-            return [self._load(line, self._lane(step, q), mask) for q, mask in enumerate(masks)]
-        return [self._broadcast(self.builder.load(self.builder.gep(line, [step])), self.vector)] * self.vectors
+            return [self._load_vector(line, self._emit_vector_offset(step, q), mask) for q, mask in enumerate(masks)]
+        return [self._broadcast_scalar(self.builder.load(self.builder.gep(line, [step])), self.vector)] * self.vectors
 
-    def _lane(self, start: Any, q: int) -> Any:
+    def _emit_vector_offset(self, start: Any, q: int) -> Any:
         return self.builder.add(start, self.index(q * self.lanes))
 
-    def _mask(self, width: Any, q: int) -> Any:
+    def _build_lane_mask(self, width: Any, q: int) -> Any:
         """Build the mask of the lanes of vector `q` that are within `width`."""
         indices = self.ir.VectorType(self.index, self.lanes)
         lanes = self.ir.Constant(indices, [q * self.lanes + lane for lane in range(self.lanes)])
-        return self.builder.icmp_signed("<", lanes, self._broadcast(width, indices))
+        return self.builder.icmp_signed("<", lanes, self._broadcast_scalar(width, indices))
 
-    def _broadcast(self, value: Any, kind: Any) -> Any:
+    def _broadcast_scalar(self, value: Any, kind: Any) -> Any:
         """Broadcast a scalar to all lanes of a vector."""
         unset, first = self.ir.Constant(kind, self.ir.Undefined), self.ir.IntType(32)(0)
         return self.builder.shuffle_vector(
-            self.builder.insert_element(unset, value, first), unset, self._shuffle_mask([0] * self.lanes)
+            self.builder.insert_element(unset, value, first), unset, self._build_shuffle_mask([0] * self.lanes)
         )
 
     def _add_product(self, place: Any, other: Any, factor: Any) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from sparkdl._compat import resolve_key
 from sparkdl.codec import ConfigLocation, NotSerializableError
-from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_forms
+from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_network_keys
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
@@ -52,14 +52,14 @@ def apply_overrides(
     """
     module = (value.function or "").partition(":")[0] if isinstance(value, ModelConfig) else ""
     kind, where = SECTIONS[section], ConfigLocation(source, section, allow_code=(module,), python=python)
-    where.check_depth(keys)
+    where.check_nesting_depth(keys)
     overrides = {resolve_key(f"{section}.{key}").partition(".")[2]: item for key, item in keys.items()}
     if "" in overrides:
         value = SCHEMA.convert(kind, overrides.pop(""), where)
     if not overrides:
         return value
     try:
-        table = {} if find_forms(overrides) else SCHEMA.dump(value, kind)
+        table = {} if find_network_keys(overrides) else SCHEMA.dump(value, kind)
     except NotSerializableError:
         return _replace_fields(value, overrides, where)
     if overrides.keys() & {*WARM_UP}:  # warmup_steps and warmup_epochs replace each other

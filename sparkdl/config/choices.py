@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, get_type_hints
 
-from sparkdl._text import find_closest
+from sparkdl._text import find_closest_choice
 from sparkdl._typing import Shape
-from sparkdl.codec import Codec, ConfigLocation, NamedVariants, Schema, describe_type, list_keys
+from sparkdl.codec import Codec, ConfigLocation, NamedVariants, Schema, describe_type, list_config_keys
 from sparkdl.comm.compress import COMPRESSORS, Compressor
 from sparkdl.comm.gossip import TOPOLOGIES, Topology
 from sparkdl.config.search_space import read_space, write_space
@@ -63,9 +63,13 @@ class ModelConfig:
     freeze: tuple[str, ...] = ()
 
     @property
-    def arguments(self) -> dict[str, Any]:
+    def builder_arguments(self) -> dict[str, Any]:
         """The builder's keyword arguments, including defaults. Empty for a list of layers."""
-        return {} if self.layers else {**defaults(_find_builder(self, _trusted_location(self))), **self.args}
+        return (
+            {}
+            if self.layers
+            else {**get_parameter_defaults(_find_model_builder(self, _allow_builder_import(self))), **self.args}
+        )
 
     def net(self, in_shape: Shape, classes: int) -> Layer:
         """Build the network.
@@ -79,11 +83,11 @@ class ModelConfig:
         """
         if self.layers:
             return Sequential(self.layers)
-        builder = _find_builder(self, _trusted_location(self))
+        builder = _find_model_builder(self, _allow_builder_import(self))
         given = {
             key: value
             for key, value in zip(INFERRED_ARGUMENTS, (in_shape, classes), strict=True)
-            if _accepts(builder, key)
+            if _accepts_keyword(builder, key)
         }
         try:
             net = builder(**given, **self.args)
@@ -94,17 +98,17 @@ class ModelConfig:
         return net
 
 
-def defaults(function: Callable[..., Any]) -> dict[str, Any]:
+def get_parameter_defaults(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the default values of a function's parameters, by name."""
     parameters = inspect.signature(function).parameters.values()
     return {p.name: p.default for p in parameters if p.default is not p.empty}
 
 
-def find_function(text: str, where: ConfigLocation) -> Callable[..., Any]:
+def import_allowed_function(text: str, where: ConfigLocation) -> Callable[..., Any]:
     """Import "module:function". Raise ConfigError unless the module is allowed, since importing runs code."""
     module_name, _, name = text.partition(":")
     if not module_name or not name:
-        raise where.must_be('"module:function"', text)
+        raise where.build_value_error('"module:function"', text)
     if module_name not in where.allow_code:
         raise where.error(
             f"runs code of the module {module_name}, which you have not allowed. If you trust it, add "
@@ -119,18 +123,18 @@ def find_function(text: str, where: ConfigLocation) -> Callable[..., Any]:
         ) from e
     function = getattr(module, name, None)
     if not callable(function):
-        closest = find_closest(name, (n for n, f in vars(module).items() if callable(f)))
+        closest = find_closest_choice(name, (n for n, f in vars(module).items() if callable(f)))
         hint = f" Did you mean {module_name}:{closest}?" if closest else ""
         raise where.error(f"was not found: the module {module_name} has no function {name}.{hint}")
     return function  # type: ignore[no-any-return]
 
 
-def _accepts(builder: Callable[..., Any], key: str) -> bool:
+def _accepts_keyword(builder: Callable[..., Any], key: str) -> bool:
     parameters = inspect.signature(builder).parameters
     return key in parameters or any(p.kind is p.VAR_KEYWORD for p in parameters.values())
 
 
-def find_forms(table: Mapping[str, Any]) -> list[str]:
+def find_network_keys(table: Mapping[str, Any]) -> list[str]:
     """Return which of the keys "name", "function" and "layers" define the network in a [model] section.
 
     An integer `layers` does not count, because it is an argument of builders such as `lstm_classifier`.
@@ -138,15 +142,15 @@ def find_forms(table: Mapping[str, Any]) -> list[str]:
     return [key for key in FORMS if key in table and not (key == "layers" and isinstance(table[key], int))]
 
 
-def _read_model(value: Any, where: ConfigLocation) -> ModelConfig:
+def _read_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
     if not isinstance(value, str | Mapping):
-        raise where.must_be(f"a name or {where.mapping_noun}", value)
+        raise where.build_value_error(f"a name or {where.mapping_type_name}", value)
     table = {"name": value} if isinstance(value, str) else value
-    forms = find_forms(table)
+    forms = find_network_keys(table)
     if where.key in where.overridden and (new := where.overridden[where.key].keys & {*forms}):
         table = {key: value for key, value in table.items() if key not in forms or key in new}
     table = table if forms else {"name": DEFAULT, **table}
-    forms = find_forms(table)
+    forms = find_network_keys(table)
     if len(forms) != 1:
         raise where.error(f"must have exactly one of {', '.join(FORMS)}; got {' and '.join(forms)}.")
     form, rest = forms[0], {key: value for key, value in table.items() if key not in (*forms, *TRANSFER_KEYS)}
@@ -154,14 +158,14 @@ def _read_model(value: Any, where: ConfigLocation) -> ModelConfig:
     fields = {key: SCHEMA.convert(kinds[key], table[key], where.at(key)) for key in table if key not in rest}
     if form == "layers":
         for name in where.drop_stale_keys({**rest, form: table[form]}, form, ()).keys() - {form}:
-            raise where.unknown(name, ("layers", *TRANSFER_KEYS))
+            raise where.build_unknown_key_error(name, ("layers", *TRANSFER_KEYS))
         if not fields["layers"]:
-            raise where.at("layers").must_be("a list of at least one layer", table["layers"])
+            raise where.at("layers").build_value_error("a list of at least one layer", table["layers"])
         return ModelConfig(**fields)
     if form == "name" and fields["name"] not in ZOO:
-        raise where.at("name").not_one_of(ZOO, fields["name"])
-    builder = _find_builder(ModelConfig(**fields), where)
-    known = [key for key in rest if _accepts(builder, key)]
+        raise where.at("name").build_choice_error(ZOO, fields["name"])
+    builder = _find_model_builder(ModelConfig(**fields), where)
+    known = [key for key in rest if _accepts_keyword(builder, key)]
     rest = {
         key: value
         for key, value in where.drop_stale_keys({**rest, form: table[form]}, form, known).items()
@@ -172,44 +176,44 @@ def _read_model(value: Any, where: ConfigLocation) -> ModelConfig:
 
 def _convert_arguments(builder: Callable[..., Any], table: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
     """Validate and convert the builder's keyword arguments, using its signature and annotations."""
-    parameters, hints = inspect.signature(builder).parameters, _resolve_hints(builder)
+    parameters, hints = inspect.signature(builder).parameters, _resolve_type_hints(builder)
     named = {
         n: p
         for n, p in parameters.items()
         if n not in INFERRED_ARGUMENTS and p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)
     }
     for name in table:
-        if not _accepts(builder, name) or name in INFERRED_ARGUMENTS:
-            raise where.unknown(name, (*named, *TRANSFER_KEYS))
+        if not _accepts_keyword(builder, name) or name in INFERRED_ARGUMENTS:
+            raise where.build_unknown_key_error(name, (*named, *TRANSFER_KEYS))
     for name, parameter in named.items():
         if parameter.default is parameter.empty and name not in table:
-            raise where.at(name).required(
+            raise where.at(name).build_missing_key_error(
                 describe_type(hints[name]) if name in hints else f"an argument of {where.key}"
             )
     return {name: SCHEMA.convert(hints.get(name, Any), value, where.at(name)) for name, value in table.items()}
 
 
-def _resolve_hints(builder: Callable[..., Any]) -> dict[str, Any]:
+def _resolve_type_hints(builder: Callable[..., Any]) -> dict[str, Any]:
     try:
         return get_type_hints(builder, include_extras=True)
     except (NameError, TypeError):  # the annotations are missing or cannot be resolved at run time
         return {}
 
 
-def _write_model(model: ModelConfig) -> dict[str, Any]:
+def _write_model_section(model: ModelConfig) -> dict[str, Any]:
     fields = {"name": model.name, "function": model.function, "weights": model.weights, "freeze": list(model.freeze)}
     table = {key: value for key, value in fields.items() if value}
     if model.layers:
         return table | {"layers": SCHEMA.dump(model.layers, tuple[Layer, ...])}
-    hints = _resolve_hints(_find_builder(model, _trusted_location(model)))
+    hints = _resolve_type_hints(_find_model_builder(model, _allow_builder_import(model)))
     return table | {key: SCHEMA.dump(value, hints.get(key, Any)) for key, value in model.args.items()}
 
 
-def _find_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., Any]:
-    return ZOO[model.name] if model.name else find_function(model.function or "", where.at("function"))
+def _find_model_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., Any]:
+    return ZOO[model.name] if model.name else import_allowed_function(model.function or "", where.at("function"))
 
 
-def _trusted_location(model: ModelConfig) -> ConfigLocation:
+def _allow_builder_import(model: ModelConfig) -> ConfigLocation:
     """Return a ConfigLocation that permits importing the model's builder function.
 
     The user already allowed this import when the configuration was loaded.
@@ -225,12 +229,12 @@ def _read_schedule(value: Any, where: ConfigLocation) -> Schedule:
     name = rest.get("name")
     if isinstance(name, str) and name in SCHEDULES:
         rest = {"name": name, **NamedVariants(SCHEDULES).drop_stale_keys(name, rest, where)}
-        known = ("name", *list_keys(SCHEDULES[name]), *WARM_UP)
+        known = ("name", *list_config_keys(SCHEDULES[name]), *WARM_UP)
         for key in rest:
             if key not in known:
-                raise where.unknown(key, known)
+                raise where.build_unknown_key_error(key, known)
     schedule: Schedule = _SCHEDULES.convert(Schedule, rest, where)
-    kinds = {name: config_key.kind for name, config_key in list_keys(WarmUp).items()}
+    kinds = {name: config_key.kind for name, config_key in list_config_keys(WarmUp).items()}
     warm = {n: _SCHEDULES.convert(kinds[n], value[key], where.at(key)) for key, n in WARM_UP.items() if key in value}
     try:
         return WarmUp(**warm, then=schedule) if warm else schedule
@@ -256,7 +260,7 @@ SCHEMA = Schema(
         Layer: NamedVariants(LAYERS, tag="kind"),
         Loss: NamedVariants(LOSSES, usual="softmax_cross_entropy"),
         Metric: NamedVariants(METRICS),
-        ModelConfig: Codec(_read_model, _write_model),
+        ModelConfig: Codec(_read_model_section, _write_model_section),
         Optimizer: NamedVariants(OPTIMIZERS, usual="adam"),
         OuterOptimizer: NamedVariants(OUTER),
         Sampler: NamedVariants(SAMPLERS),

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
 from sparkdl._compat import check_format_version, resolve_key, upgrade_keys
-from sparkdl.codec import ConfigLocation, Overridden, format_value, list_keys, split_annotated, split_union
+from sparkdl.codec import ConfigLocation, SectionOverride, format_value, list_config_keys, split_annotated, split_union
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config, LinksConfig
 from sparkdl.credentials import redact
@@ -58,7 +58,7 @@ def load(
         ConfigError: If the file is unreadable or invalid. The message names the file and the key.
     """
     table = upgrade_keys(copy.deepcopy(defaults or {}) if path is None else _parse_file(path))
-    overridden: dict[str, Overridden] = {}
+    overridden: dict[str, SectionOverride] = {}
     for text in overrides:
         _apply_override(table, text, overridden, os.getcwd())
     folder = os.getcwd() if path is None else os.path.dirname(os.path.abspath(path))
@@ -141,7 +141,7 @@ def from_python(kind: Any, value: Any, name: str) -> Any:
 
 
 def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
-    where.check_depth(table)
+    where.check_nesting_depth(table)
     redact(table)  # registers the credentials, so that later error messages mask them too
     config = SCHEMA.build(Config, table, where)
     keys = (
@@ -200,14 +200,14 @@ def _check_nesting(text: str, where: ConfigLocation) -> None:
         dots = 0 if token in (",", "=", "\n") else dots + (token == ".")
         if max(depth, dots) > MAX_CONFIG_DEPTH:
             key = text[start : match.end()].partition("=")[0].strip()
-            raise (where.at(key[1:]) if key.startswith("[") else where.at(section).at(key)).too_deep()
+            raise (where.at(key[1:]) if key.startswith("[") else where.at(section).at(key)).build_nesting_error()
         if token == "\n" and depth == 0:
             if (line := text[start : match.start()].strip()).startswith("["):
                 section = line.partition("]")[0].strip("[ ")
             start = match.end()
 
 
-def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Overridden], folder: str) -> None:
+def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, SectionOverride], folder: str) -> None:
     """Apply one `section.key=value` override in place and record it. Paths are resolved against `folder`, if set."""
     _check_nesting(text, ConfigLocation("--set"))
     path, equals, value = text.partition("=")
@@ -222,10 +222,10 @@ def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Over
             table[name] = {"name": table[name]}  # expand the shorthand `optimizer = "adam"`
         table = table.setdefault(name, {})
         if not isinstance(table, dict):
-            raise ConfigLocation(f"--set {path}", ".".join(sections[: i + 1])).must_be(
+            raise ConfigLocation(f"--set {path}", ".".join(sections[: i + 1])).build_value_error(
                 "a table to have nested keys", table
             )
-    record = overridden.setdefault(".".join(sections), Overridden(dict(table), set()))
+    record = overridden.setdefault(".".join(sections), SectionOverride(dict(table), set()))
     record.keys.add(key)
     name, parsed = ".".join((*sections, key)), _parse_value(value.strip())
     kind = _list_path_keys().get(name)
@@ -252,7 +252,7 @@ def _list_path_keys() -> dict[str, Any]:
         for section in fields(Config)
         for table in split_union(hints[section.name])
         if is_dataclass(table)
-        for name, config_key in list_keys(table).items()  # type: ignore[arg-type]
+        for name, config_key in list_config_keys(table).items()  # type: ignore[arg-type]
         if any(PATH in split_annotated(member)[1] for member in split_union(config_key.kind))
     }
     return kinds | {"model.weights": Annotated[str, PATH]}

@@ -22,7 +22,7 @@ RULE = "a list of values, or a range such as { log = [0.001, 0.1] }"
 def read_space(table: Any, where: ConfigLocation) -> Space:
     """Parse the [tune.space] section. Raise ConfigError if an entry is neither a list nor a range."""
     if not isinstance(table, Mapping):
-        raise where.must_be(where.mapping_noun, table)
+        raise where.build_value_error(where.mapping_type_name, table)
     return Space(dict(_flatten_space(table, "", where)))
 
 
@@ -44,13 +44,13 @@ def _read_distribution(value: Any, where: ConfigLocation) -> Distribution:
     if isinstance(value, list | tuple) and value:
         return OneOf(tuple(value))
     if not isinstance(value, Mapping) or len(value) != 1:
-        raise where.must_be(RULE, value)
+        raise where.build_value_error(RULE, value)
     ((name, bounds),) = value.items()
     if name not in DISTRIBUTIONS:
-        raise where.must_be(RULE, value)
+        raise where.build_value_error(RULE, value)
     numbers = isinstance(bounds, list | tuple) and all(type(end) in (int, float) for end in bounds)
     if not numbers or len(bounds) != 2:
-        raise where.at(name).must_be("a list of 2 numbers", bounds)
+        raise where.at(name).build_value_error("a list of 2 numbers", bounds)
     try:
         return DISTRIBUTIONS[name](*bounds)
     except (ValueError, OverflowError) as e:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._compat import resolve_key
-from sparkdl.codec import NamedVariants, format_value, list_keys
+from sparkdl.codec import NamedVariants, format_value, list_config_keys
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
@@ -78,7 +78,7 @@ def flatten_settings(**sections: Any) -> Settings:
     Args:
         sections: Objects by section name, such as `optimizer=Adam()`.
     """
-    entries = (entry for name, value in sections.items() for entry in _flatten(name, value))
+    entries = (entry for name, value in sections.items() for entry in _flatten_to_dotted_keys(name, value))
     return {
         key: value for key, value in entries if not any(f"{key}.".startswith(f"{skip}.") for skip in IGNORED_ON_RESUME)
     }
@@ -97,12 +97,12 @@ def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) 
     overrides = [name for name in OVERRIDE_SECTIONS if f"{name}.name" not in old and f"{name}.name" not in new]
     for key in [*new, *(key for key in old if key not in new)]:
         before, after = old.get(key), new.get(key)
-        if before == after or any(key.startswith(f"{object_}.") for object_ in map(_get_object_key, messages)):
+        if before == after or any(key.startswith(f"{object_}.") for object_ in map(_strip_type_suffix, messages)):
             continue
         asynchronous = any(settings.get("strategy.asynchronous") for settings in (old, new))
         if key == "strategy.name" and {before, after} <= {*EXACT_STRATEGIES} and not asynchronous:
             continue
-        if _get_object_key(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
+        if _strip_type_suffix(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
             messages[key] = f"{key} was {_format_value(before)}, is {_format_value(after)}"
     lines = list(messages.values())
     return (
@@ -112,7 +112,7 @@ def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) 
     )
 
 
-def _get_object_key(key: str) -> str:
+def _strip_type_suffix(key: str) -> str:
     """Return the prefix of a key that ends in ".name" or ".kind", or "" for any other key."""
     rest, _, last = key.rpartition(".")
     return rest if last in ("name", "kind") else ""
@@ -122,14 +122,14 @@ def _format_value(value: Any) -> str:
     return "absent" if value is None else format_value(value)
 
 
-def _flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Training):  # nested objects such as Clip have their keys directly under [training]
-        for name, slot in list_keys(TrainingConfig).items():
+        for name, slot in list_config_keys(TrainingConfig).items():
             if slot.path[0] == "settings":
                 field_value = value
                 for attribute in slot.path[1:]:
                     field_value = getattr(field_value, attribute)
-                yield from _flatten(f"{key}.{name}", field_value)
+                yield from _flatten_to_dotted_keys(f"{key}.{name}", field_value)
     elif is_dataclass(value) and not isinstance(value, type):
         if value == Uncompressed():
             return
@@ -137,13 +137,13 @@ def _flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield f"{key}.{tag}", name
         for f in fields(value):
             if f.init:
-                yield from _flatten(f"{key}.{f.name}", getattr(value, f.name))
+                yield from _flatten_to_dotted_keys(f"{key}.{f.name}", getattr(value, f.name))
     elif isinstance(value, Mapping):
         for name, item in value.items():
-            yield from _flatten(f"{key}.{name}", item)
+            yield from _flatten_to_dotted_keys(f"{key}.{name}", item)
     elif isinstance(value, list | tuple) and any(is_dataclass(item) for item in value):
         for i, item in enumerate(value):
-            yield from _flatten(f"{key}[{i}]", item)
+            yield from _flatten_to_dotted_keys(f"{key}[{i}]", item)
     else:
         yield key, _to_json(value)
 

@@ -38,7 +38,7 @@ class DashboardRegistry:
         with self._lock:
             self.fits[fit.number] = fit
             for number, old in [*self.fits.items()]:
-                if len(self.fits) > MAX_FITS and old.ended:
+                if len(self.fits) > MAX_FITS and old.has_ended:
                     del self.fits[number]
 
     @property
@@ -62,12 +62,12 @@ class DashboardRegistry:
     def _start_server(self, host: str, port: int) -> PageServer | None:
         for candidate in dict.fromkeys((port, 0)):
             try:
-                return PageServer(host, candidate, self._route)
+                return PageServer(host, candidate, self._route_request)
             except OSError as e:
                 log.warning("the dashboard cannot listen on %s port %d: %s", host, candidate, e)
         return None
 
-    def _route(self, path: str, query: dict[str, str]) -> ResponseBody | None:
+    def _route_request(self, path: str, query: dict[str, str]) -> ResponseBody | None:
         if path == "/":
             return ResponseBody("text/html", render_page().encode())
         if path == "/data":

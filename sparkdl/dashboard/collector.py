@@ -92,20 +92,20 @@ class Collector(Callback):
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: object) -> None:
         listener.remove(self._messages.append)
         if error is not None and self._ended is None:
-            self._end("failed", f"{type(error).__name__}: {error}")
+            self._record_final_status("failed", f"{type(error).__name__}: {error}")
 
     @property
-    def ended(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the fit has finished, stopped or failed."""
         return self._ended is not None
 
     @_log_errors
-    def describe(self, task: FitSpec, settings: Mapping[str, Any]) -> None:
+    def record_fit_metadata(self, task: FitSpec, settings: Mapping[str, Any]) -> None:
         """Record the network, data and hyperparameters of the fit."""
         self._about = describe_fit(task.model, task.info, settings)
 
     @_log_errors
-    def phase(self, name: str) -> None:
+    def start_phase(self, name: str) -> None:
         self._phase = name
 
     @_log_errors
@@ -117,7 +117,7 @@ class Collector(Callback):
             self._previous = (run.epoch, run.epoch_rows, run.epoch_seconds)
             for record in run.history:
                 self._epochs.add(record)
-            self._record_position(run)
+            self._record_progress(run)
         self.status, self._phase = "training", ""
 
     @_log_errors
@@ -130,21 +130,21 @@ class Collector(Callback):
         with self._lock:
             self._workers.sample(run.workers, now + self._clock)
             self._updates.add(run.step, now, logs, run.epoch_rows - rows, run.epoch_seconds - seconds)
-            self._record_position(run)
+            self._record_progress(run)
 
     @_log_errors
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         with self._lock:
             self._epochs.add(logs)
-            self._record_position(run)
+            self._record_progress(run)
 
     @_log_errors
     def end(self, run: TrainState) -> None:
-        self._end("done" if run.stop_reason is None else "stopped", run.stop_reason or "")
+        self._record_final_status("done" if run.stop_reason is None else "stopped", run.stop_reason or "")
 
     @_log_errors
     def failed(self, run: TrainState, error: BaseException) -> None:
-        self._end("failed", f"{type(error).__name__}: {error}")
+        self._record_final_status("failed", f"{type(error).__name__}: {error}")
 
     def kept(self) -> dict[str, Any] | None:
         """Return the final record to attach to the trained model, or None if building it fails."""
@@ -159,7 +159,7 @@ class Collector(Callback):
         with self._lock:
             seconds = self._elapsed()
             if self._run is not None:
-                self._sample_workers(self._run)
+                self._sample_worker_usage(self._run)
             record = {
                 "version": FORMAT_VERSION,
                 "number": self.number,
@@ -200,10 +200,10 @@ class Collector(Callback):
 
     @property
     def settings(self) -> Mapping[str, str]:
-        """The hyperparameters of the fit, or an empty dict before `describe` is called."""
+        """The hyperparameters of the fit, or an empty dict before `record_fit_metadata` is called."""
         return {} if self._about is None else self._about["settings"]
 
-    def _sample_workers(self, run: TrainState) -> None:
+    def _sample_worker_usage(self, run: TrainState) -> None:
         self._workers.sample(run.workers, time.monotonic())
         if run.workers is not None:
             self._kernels = [status and status._asdict() for status in run.workers.kernels]
@@ -213,7 +213,7 @@ class Collector(Callback):
                 path: {direction: round(s, 6) for direction, s in layer.items()} for path, layer in times.items()
             }
 
-    def _record_position(self, run: TrainState) -> None:
+    def _record_progress(self, run: TrainState) -> None:
         self._position = {"epoch": run.epoch, "step": run.step, "step_in_epoch": run.step_in_epoch}
 
     def _elapsed(self) -> float:
@@ -228,10 +228,10 @@ class Collector(Callback):
             return float("nan")
         return (seconds - at) / done * max(0, total - self._position["step"])
 
-    def _end(self, status: Status, reason: str) -> None:
+    def _record_final_status(self, status: Status, reason: str) -> None:
         with self._lock:
             if self._run is not None:
-                self._sample_workers(self._run)
+                self._sample_worker_usage(self._run)
             self._ended = time.monotonic()
             self.status, self._reason, self._phase = status, redact_text(reason), ""
             self._run = None  # release the weights

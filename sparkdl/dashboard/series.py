@@ -50,9 +50,9 @@ class StepSeries:
             self.points.append((step, time, *means, logs["lr"], self._rows, self._seconds))
             self._clear()
             if len(self.points) >= self.capacity:
-                self._halve()
+                self._merge_adjacent_points()
 
-    def _halve(self) -> None:
+    def _merge_adjacent_points(self) -> None:
         self.points = [_merge_points(*pair) for pair in zip(self.points[::2], self.points[1::2], strict=True)]
         self._rounded = []
         self.stride *= 2

@@ -99,18 +99,20 @@ class PageServer:
         line, *headers = request.split("\r\n")
         method, target, *_ = [*line.split(" "), "", ""]
         if method != "GET":
-            return "405 Method Not Allowed", _plain_text("Only GET requests are supported.")
+            return "405 Method Not Allowed", _build_text_response("Only GET requests are supported.")
         parsed = urlsplit(target)
         query = {name: values[0] for name, values in parse_qs(parsed.query).items()}
         authorized = secrets.compare_digest(query.get("token", "").encode(), self.token.encode())
         if not (authorized or self._is_local(headers)):
-            return "403 Forbidden", _plain_text("Missing or invalid token. Use the full URL that the job printed.")
+            return "403 Forbidden", _build_text_response(
+                "Missing or invalid token. Use the full URL that the job printed."
+            )
         try:
             answer = self._find(parsed.path, query)
         except Exception as e:  # keep serving other requests
             log.info("could not render %s: %s", parsed.path, e)
-            return "500 Internal Server Error", _plain_text("The page could not be rendered.")
-        return ("404 Not Found", _plain_text("Not found.")) if answer is None else ("200 OK", answer)
+            return "500 Internal Server Error", _build_text_response("The page could not be rendered.")
+        return ("404 Not Found", _build_text_response("Not found.")) if answer is None else ("200 OK", answer)
 
     def _is_local(self, headers: list[str]) -> bool:
         """Return whether both the listening address and the Host header are loopback."""
@@ -131,5 +133,5 @@ def _format_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
-def _plain_text(message: str) -> ResponseBody:
+def _build_text_response(message: str) -> ResponseBody:
     return ResponseBody("text/plain", f"{message}\n".encode())

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.train.profiling.usage import Usage, WorkerUsage
 
-__all__ = ["WorkerTimeline", "split_time"]
+__all__ = ["WorkerTimeline", "split_time_by_activity"]
 
 RECENT_S = 15.0  # length of the sliding window
 WARMUP_S = 2.0  # after the first report; imports, kernel compilation and cold caches distort this period
@@ -19,7 +19,7 @@ MIN_INTERVAL_S = 1.0  # between snapshots
 DATA, COMPUTE, EXPOSED, CPU, SENT, MEMORY = range(len(Usage._fields))
 
 
-class _Snapshot(NamedTuple):
+class _UsageSnapshot(NamedTuple):
     """Cumulative resource usage of all workers at one time."""
 
     time: float
@@ -37,8 +37,8 @@ class WorkerTimeline:
         self._interval = MIN_INTERVAL_S
         self._warm_at = np.inf
         self._table: WorkerUsage | None = None
-        self._timeline: list[_Snapshot] = []
-        self._recent: list[_Snapshot] = []
+        self._timeline: list[_UsageSnapshot] = []
+        self._recent: list[_UsageSnapshot] = []
 
     def sample(self, table: WorkerUsage | None, now: float) -> None:
         """Record the workers' resource usage if a snapshot is due. The timeline resets when workers restart."""
@@ -46,8 +46,8 @@ class WorkerTimeline:
             return
         if table is not self._table:
             self._table, self._interval, self._warm_at = table, MIN_INTERVAL_S, np.inf
-            self._timeline = self._recent = [_Snapshot(table.began, np.zeros_like(table.spent))]
-        snapshot = _Snapshot(now, table.spent.copy())
+            self._timeline = self._recent = [_UsageSnapshot(table.began, np.zeros_like(table.spent))]
+        snapshot = _UsageSnapshot(now, table.spent.copy())
         if table.spent[:, :CPU].any():
             self._warm_at = min(self._warm_at, now + WARMUP_S)
         # Keep the previous snapshot even if one step takes longer than the window.
@@ -60,7 +60,7 @@ class WorkerTimeline:
     def to_json(self, now: float, began: float) -> dict[str, Any] | None:
         """Summarize the usage per rank, or return None if no worker has reported yet.
 
-        "recent" and "total" come from `split_time`. "steady" says whether the recent window excludes warm-up and is
+        "recent" and "total" come from `split_time_by_activity`. "steady" says whether the recent window excludes warm-up and is
         long enough to diagnose. "cpu" holds recent CPU seconds. "course" has one digit per worker and interval, from 0
         (waiting) to 9 (busy); "course_times" holds the interval bounds in seconds since `began`.
         """
@@ -68,15 +68,15 @@ class WorkerTimeline:
         if table is None or not table.spent[:, :CPU].any():
             return None
         warm = [m for m in self._recent if self._warm_at <= m.time <= now - MIN_STEADY_S]
-        first, last = (warm or self._recent)[0], _Snapshot(now, table.spent)
+        first, last = (warm or self._recent)[0], _UsageSnapshot(now, table.spent)
         spent, elapsed = last.spent - first.spent, max(last.time - first.time, 1e-9)
-        busy = [_utilization_digits(after.spent - before.spent) for before, after in pairwise(self._timeline)]
+        busy = [_encode_utilization_as_digits(after.spent - before.spent) for before, after in pairwise(self._timeline)]
         digits = np.stack(busy, axis=1) if busy else np.zeros((len(table.spent), 0), np.int64)
         return {
             "places": table.places,
             "steady": bool(warm),
-            "recent": split_time(spent),
-            "total": split_time(table.spent),
+            "recent": split_time_by_activity(spent),
+            "total": split_time_by_activity(table.spent),
             "recent_s": round(elapsed, 3),
             "cpu": _round_to_list(spent[:, CPU]),
             "sent_per_s": _round_to_list(spent[:, SENT] / elapsed, 0),
@@ -86,7 +86,7 @@ class WorkerTimeline:
         }
 
 
-def split_time(spent: Array) -> dict[str, list[float]]:
+def split_time_by_activity(spent: Array) -> dict[str, list[float]]:
     """Split each rank's elapsed seconds into "data", "compute", "communication" and "waiting".
 
     Communication is the shortest time that any training rank was blocked on its peers. Any excess counts as waiting.
@@ -102,7 +102,7 @@ def split_time(spent: Array) -> dict[str, list[float]]:
     return {name: _round_to_list(column) for name, column in columns.items()}
 
 
-def _utilization_digits(spent: Array) -> Array:
+def _encode_utilization_as_digits(spent: Array) -> Array:
     """Return each worker's utilization as a digit from 0 to 9."""
     own = spent[:, DATA] + spent[:, COMPUTE]
     share = own / np.maximum(own + spent[:, EXPOSED], 1e-9)

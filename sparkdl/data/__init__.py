@@ -11,7 +11,7 @@ from sparkdl.data.shards.local import LocalShards, write_local_shards
 from sparkdl.data.shards.pack import pack_features
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.reader import ShardReader
-from sparkdl.data.shards.shard import Handle, Shard, ShardFile, ShardMissing
+from sparkdl.data.shards.shard import Shard, ShardFile, ShardHandle, ShardMissing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import synthetic
 from sparkdl.data.tabular.column_types import (
@@ -42,7 +42,6 @@ __all__ = [
     "DataInfo",
     "DataSpec",
     "Flip",
-    "Handle",
     "Image",
     "Kind",
     "LabelMap",
@@ -56,6 +55,7 @@ __all__ = [
     "Sequence",
     "Shard",
     "ShardFile",
+    "ShardHandle",
     "ShardMissing",
     "ShardReader",
     "SparseVector",

@@ -12,7 +12,7 @@ from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import PackingSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import PretrainedKind, kind_from_json, kind_to_json
-from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_model
+from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
 from sparkdl.data.text.values import max_batch_rows
 
 if TYPE_CHECKING:
@@ -114,9 +114,9 @@ class DataInfo:
         Raises:
             DataError: If a column cannot be converted.
         """
-        return match_model(packing, self.preprocess)
+        return match_training_types(packing, self.preprocess)
 
-    def train_offset(self, part: int) -> int:
+    def get_shard_start_row(self, part: int) -> int:
         """Return the global index of a shard's first training row. `part` is the shard index."""
         return sum(self.train_counts[:part])
 

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl._text import find_closest
+from sparkdl._text import find_closest_choice
 from sparkdl._typing import Array, Label
 from sparkdl.data.io.normalize import normalize_text
 from sparkdl.errors import DataError
@@ -39,7 +39,7 @@ def find_label_typos(rows: Mapping[Any, int]) -> Iterator[str]:
             frequent = [
                 other for other, more in texts.items() if more >= MIN_FREQUENCY_RATIO * count and other != label
             ]
-            similar = find_closest(label, frequent, cutoff=MIN_SIMILARITY) or label
+            similar = find_closest_choice(label, frequent, cutoff=MIN_SIMILARITY) or label
         if similar != label:
             yield (
                 f"class {label!r} ({count:,} row{'s' * (count != 1)}) looks like a misspelling of {similar!r} "
@@ -190,7 +190,7 @@ class LabelMap:
     def _suggest_class(self, label: Label) -> str:
         """Return a "Did you mean" hint if a class is similar to `label`, else an empty string."""
         known = [c for c in self.classes if isinstance(c, str)]
-        closest = find_closest(label, known, cutoff=MIN_SIMILARITY) if isinstance(label, str) else None
+        closest = find_closest_choice(label, known, cutoff=MIN_SIMILARITY) if isinstance(label, str) else None
         return f"Did you mean {closest!r}? " if closest else ""
 
     @property

@@ -11,26 +11,26 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pyarrow as pa
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
 from sparkdl.data.io.arrow import (
     fits_int64,
+    get_logical_type,
     is_bytes,
-    is_identifier,
     is_image,
+    is_integral_type,
     is_list,
     is_number,
     is_text,
     is_vector,
-    logical_type,
 )
-from sparkdl.data.shards.records import common_type, record
+from sparkdl.data.shards.records import format_column_dtypes, parse_record_layout
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.columns import TableColumn, check_sources, record_type, resolve_column
+from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype, resolve_column
 from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.errors import DataError
 
-__all__ = ["Field", "PackingSpec", "Shape", "align_packing", "check_columns", "resolve"]
+__all__ = ["PackingSpec", "Shape", "StorageField", "align_packing", "check_columns", "resolve"]
 
 TEXT_REMEDY = "Convert strings to numbers first, for example with StringIndexer and OneHotEncoder."
 TIME_REMEDY = "Convert times to numbers first, for example with unix_timestamp, hour or dayofweek."
@@ -40,7 +40,7 @@ SCALAR_LABELS = ("bool", "int", "float", "string")
 
 
 @dataclass(frozen=True)
-class Field:
+class StorageField:
     """How the features or the label of a row are read from its columns and stored.
 
     Attributes:
@@ -90,7 +90,7 @@ class Field:
     def row_bytes(self) -> int:
         """Stored size of one sample in bytes. Valid once the shape is known."""
         size = np.dtype(self.dtype).itemsize
-        return size if record(self.dtype) else size * math.prod(self.shape or ())
+        return size if parse_record_layout(self.dtype) else size * math.prod(self.shape or ())
 
 
 @dataclass(frozen=True)
@@ -104,8 +104,8 @@ class PackingSpec:
     """
 
     spec: DataSpec
-    features: Field
-    label: Field | None
+    features: StorageField
+    label: StorageField | None
 
     @property
     def validation_spec(self) -> DataSpec:
@@ -129,20 +129,22 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
         DataError: If a column is missing, duplicated or has an unsupported type.
     """
     check_columns(spec.read_columns, schema.names)
-    features = _resolve_features(spec, _add_entry_fields(spec, schema))
+    features = _resolve_features(spec, _add_vector_element_fields(spec, schema))
     label = None if spec.label is None else _resolve_targets(spec, schema)
-    if spec.weight is not None and not is_number(logical_type(schema.field(spec.weight).type)):
+    if spec.weight is not None and not is_number(get_logical_type(schema.field(spec.weight).type)):
         raise _build_type_error(
             spec.weight, schema, "a weight must be a number", "Cast it, or name another column in data.weight."
         )
-    if spec.valid_column is not None and not pa.types.is_boolean(logical_type(schema.field(spec.valid_column).type)):
+    if spec.valid_column is not None and not pa.types.is_boolean(
+        get_logical_type(schema.field(spec.valid_column).type)
+    ):
         rule = "data.valid_column must be a boolean column, true for validation rows"
         raise _build_type_error(spec.valid_column, schema, rule, "Cast it to boolean.")
     for name in spec.text:
-        if not is_text(logical_type(schema.field(name).type)):
+        if not is_text(get_logical_type(schema.field(name).type)):
             raise _build_type_error(name, schema, "data.text requires strings", UNTYPED_REMEDY)
     for name in spec.key:
-        kind = logical_type(schema.field(name).type)
+        kind = get_logical_type(schema.field(name).type)
         if pa.types.is_nested(kind) or pa.types.is_null(kind):
             raise _build_type_error(
                 name, schema, "a key must be a number, a string, bytes, a date or a time", PARTS_REMEDY
@@ -155,7 +157,7 @@ def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
     counts = Counter(names)
     for name in wanted:
         if not counts[name]:
-            hint = suggest(name, names, noun="columns")
+            hint = format_suggestion(name, names, noun="columns")
             if re.fullmatch(r"_c\d+", name):
                 hint += " Names of this form need the reader option header set to false."
             raise DataError(f"column {name!r} is not in the data. {hint}")
@@ -168,15 +170,15 @@ def align_packing(packing: PackingSpec, first: PackingSpec) -> PackingSpec:
 
     `packing` describes the validation data, and `first` the training data.
     """
-    features = _align_field(packing.features, first.features)
+    features = _align_validation_field(packing.features, first.features)
     if packing.label is None or first.label is None:
         return replace(packing, features=features)
-    return replace(packing, features=features, label=_align_field(packing.label, first.label))
+    return replace(packing, features=features, label=_align_validation_field(packing.label, first.label))
 
 
-def _align_field(valid: Field, train: Field) -> Field:
+def _align_validation_field(valid: StorageField, train: StorageField) -> StorageField:
     if valid.table:
-        return replace(valid, table=check_sources(train.table, valid.table, "the training data has"))
+        return replace(valid, table=align_column_types(train.table, valid.table, "the training data has"))
     same_kind = valid.kind == train.kind or valid.kind not in SCALAR_LABELS
     for name, a, b in zip(valid.columns, valid.types, train.types, strict=True):
         if not same_kind or (valid.kind != "string" and not np.can_cast(a, b, "safe")):
@@ -188,19 +190,19 @@ def _align_field(valid: Field, train: Field) -> Field:
     return replace(valid, dtype=train.dtype)
 
 
-def _add_entry_fields(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
+def _add_vector_element_fields(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
     """Append a float64 field for each named vector element in `spec.entries`."""
     check_columns(spec.entries, schema.names)
     for name, entries in spec.entries.items():
-        if not _is_array([logical_type(schema.field(name).type)]):
+        if not _is_single_array_column([get_logical_type(schema.field(name).type)]):
             raise _build_type_error(name, schema, "it must be a vector or an array of numbers, as in training")
         for entry in entries:
             schema = schema.append(pa.field(entry, pa.float64()))
     return schema
 
 
-def _resolve_features(spec: DataSpec, schema: pa.Schema) -> Field:
-    kinds = [logical_type(schema.field(name).type) for name in spec.features]
+def _resolve_features(spec: DataSpec, schema: pa.Schema) -> StorageField:
+    kinds = [get_logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
     if spec.image == "encoded" and not (len(kinds) == 1 and is_bytes(kind)):
         raise _build_type_error(spec.features[0], schema, "encoded images must be one column of bytes")
@@ -210,35 +212,35 @@ def _resolve_features(spec: DataSpec, schema: pa.Schema) -> Field:
         )
     scoring_numbers = spec.label is None and not spec.columns and math.prod(spec.shape or (0,)) == len(kinds)
     if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
-        return _resolve_scalars(spec, kinds)
-    if spec.image == "none" and (spec.columns or not (_is_array(kinds) or all(map(is_number, kinds)))):
-        return _resolve_tabular(declare_integer_categories(spec, schema), kinds)
+        return _resolve_scalar_columns(spec, kinds)
+    if spec.image == "none" and (spec.columns or not (_is_single_array_column(kinds) or all(map(is_number, kinds)))):
+        return _resolve_tabular_features(declare_integer_categories(spec, schema), kinds)
     if spec.numbers is not None:
         if not all(map(is_number, kinds)):
             rule = 'data.numbers and the default model, "tabular", need one column per feature'
             raise _build_type_error(spec.features[0], schema, rule, "Choose another model, such as mlp.")
-        return _resolve_tabular(declare_integer_categories(spec, schema), kinds)
+        return _resolve_tabular_features(declare_integer_categories(spec, schema), kinds)
     if all(map(is_number, kinds)):
-        return _resolve_scalars(spec, kinds)
+        return _resolve_scalar_columns(spec, kinds)
     if spec.image != "none":
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
-        return Field(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
+        return StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
     if is_bytes(kind):
-        return Field(spec.features, "binary", "uint8", spec.shape)
-    field = _resolve_array(spec.features, kind, spec.shape, spec.dtype)
+        return StorageField(spec.features, "binary", "uint8", spec.shape)
+    field = _resolve_array_column(spec.features, kind, spec.shape, spec.dtype)
     # NaN in place of a null needs a float.
     return replace(field, dtype=str(np.result_type(field.dtype, spec.dtype)), keep=True) if keep else field
 
 
-def _is_array(kinds: list[pa.DataType]) -> bool:
+def _is_single_array_column(kinds: list[pa.DataType]) -> bool:
     """Return whether the features are a single column of numeric arrays, vectors or bytes."""
     element = kinds[0]
     while is_list(element):
-        element = logical_type(element.value_type)
+        element = get_logical_type(element.value_type)
     return len(kinds) == 1 and (is_vector(kinds[0]) or is_bytes(kinds[0]) or (is_list(kinds[0]) and is_number(element)))
 
 
-def _resolve_tabular(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
+def _resolve_tabular_features(spec: DataSpec, kinds: list[pa.DataType]) -> StorageField:
     """Choose how to read and store tabular features, which take one fixed-size record per row."""
     array_options = {
         "shape": spec.shape,
@@ -259,10 +261,10 @@ def _resolve_tabular(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
         resolve_column(name, kind, spec.columns.get(name), spec.numbers)
         for name, kind in zip(spec.features, kinds, strict=True)
     )
-    return Field(spec.features, "table", f"V{record_type(table).itemsize}", (), table=table)
+    return StorageField(spec.features, "table", f"V{build_record_dtype(table).itemsize}", (), table=table)
 
 
-def _resolve_scalars(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
+def _resolve_scalar_columns(spec: DataSpec, kinds: list[pa.DataType]) -> StorageField:
     """Choose how to store numeric scalar columns. Each keeps its own dtype, so nothing is rounded or widened."""
     n, keep = len(kinds), spec.handle_invalid == "keep"
     if spec.shape is not None and math.prod(spec.shape) != n:
@@ -270,19 +272,21 @@ def _resolve_scalars(spec: DataSpec, kinds: list[pa.DataType]) -> Field:
             f"data.shape {spec.shape} holds {math.prod(spec.shape)} values, but data.features names {n} columns. "
             "Correct one of them."
         )
-    types = [_element_dtype(kind, "float64") for kind in kinds]
+    types = [_choose_storage_dtype(kind, "float64") for kind in kinds]
     if keep:  # NaN in place of a null needs a float
         types = [str(np.result_type(t, np.float32)) for t in types]
-    field = Field(spec.features, "scalars", common_type(types), spec.shape or (n,), keep=keep)
+    field = StorageField(spec.features, "scalars", format_column_dtypes(types), spec.shape or (n,), keep=keep)
     if spec.standardize or spec.mean is not None:
         return field
     return replace(field, largest=min(field.largest, _max_float(spec.dtype) / abs(spec.scale)))
 
 
-def _resolve_array(columns: tuple[str, ...], kind: pa.DataType, shape: Shape | None, training: str) -> Field:
+def _resolve_array_column(
+    columns: tuple[str, ...], kind: pa.DataType, shape: Shape | None, training: str
+) -> StorageField:
     """Choose the storage dtype and shape of a list or vector column. `training` is the training dtype."""
     if is_vector(kind):
-        return Field(columns, "vector", training, shape)
+        return StorageField(columns, "vector", training, shape)
     depth, element = 0, kind
     while is_list(element):
         depth, element = depth + 1, element.value_type
@@ -294,10 +298,10 @@ def _resolve_array(columns: tuple[str, ...], kind: pa.DataType, shape: Shape | N
             f"column {columns[0]!r} holds lists nested {depth} deep, which needs a data.shape of {depth} sizes; "
             + ("none was given." if shape is None else f"got {shape}.")
         )
-    return Field(columns, "list", _element_dtype(element, training), shape, depth)
+    return StorageField(columns, "list", _choose_storage_dtype(element, training), shape, depth)
 
 
-def _element_dtype(element: pa.DataType, training: str) -> str:
+def _choose_storage_dtype(element: pa.DataType, training: str) -> str:
     """Choose the storage dtype for an Arrow type. Unsigned integers become the signed type that Spark uses."""
     signed = {"bool": "uint8", "uint8": "int16", "uint16": "int32", "uint32": "int64"}
     if fits_int64(element):
@@ -311,15 +315,15 @@ def _max_float(dtype: str) -> float:
     return float(np.finfo(dtype).max)
 
 
-def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> Field:
+def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> StorageField:
     """Choose how to read and store the targets: one column, several columns, or a list column for multi-label."""
     names = spec.label_columns
-    kinds = [logical_type(schema.field(name).type) for name in names]
+    kinds = [get_logical_type(schema.field(name).type) for name in names]
     if spec.tags:
         accepts, noun = (is_text, "strings") if isinstance(spec.tags[0], str) else (fits_int64, "integers")
         if not (is_list(kinds[0]) and (accepts(kinds[0].value_type) or kinds[0].value_type == pa.null())):
             raise _build_type_error(names[0], schema, f"data.tags needs lists of {noun}", "Split or cast the column.")
-        return Field(names, "tags", "uint8", (len(spec.tags),))
+        return StorageField(names, "tags", "uint8", (len(spec.tags),))
     if len(names) == 1:
         if is_list(kinds[0]) and is_text(kinds[0].value_type):
             raise _build_type_error(names[0], schema, 'lists of tags need the loss "binary_cross_entropy"')
@@ -328,34 +332,38 @@ def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> Field:
         if not is_number(kind):
             remedy = "Convert it to 0 and 1, or train a separate model for its classes."
             raise _build_type_error(name, schema, "each of several labels must be a number or a boolean", remedy)
-    return Field(names, "scalars", "float64", (len(names),), largest=_max_float(spec.dtype))
+    return StorageField(names, "scalars", "float64", (len(names),), largest=_max_float(spec.dtype))
 
 
-def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> Field:
-    kind = logical_type(schema.field(name).type)
+def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> StorageField:
+    kind = get_logical_type(schema.field(name).type)
     if target == "values":
         if is_number(kind):
-            return Field((name,), "float", "float64", largest=_max_float(training))
+            return StorageField((name,), "float", "float64", largest=_max_float(training))
         if not (is_list(kind) or is_vector(kind)):
             classes = "For classification, use the loss softmax_cross_entropy."
             remedy = classes if is_text(kind) else _advise_conversion(kind)
             raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
-        return replace(_resolve_array((name,), kind, None, "float64"), dtype="float64", largest=_max_float(training))
+        return replace(
+            _resolve_array_column((name,), kind, None, "float64"), dtype="float64", largest=_max_float(training)
+        )
     if is_text(kind):
-        return Field((name,), "string", "str")
+        return StorageField((name,), "string", "str")
     if not is_number(kind):
         remedy = "Cast it to a string or a number."
         if is_list(kind) or is_vector(kind):
             remedy = 'For array targets, use a regression loss, such as "mse".'
         raise _build_type_error(name, schema, "a class label must be a number, a boolean or a string", remedy)
     if pa.types.is_boolean(kind):
-        return Field((name,), "bool", "int64")
-    return Field((name,), "int", "int64") if is_identifier(kind) else Field((name,), "float", "float64")
+        return StorageField((name,), "bool", "int64")
+    return (
+        StorageField((name,), "int", "int64") if is_integral_type(kind) else StorageField((name,), "float", "float64")
+    )
 
 
 def _advise_conversion(kind: pa.DataType) -> str:
     """Return advice on converting a column of this type to numbers."""
-    kind = logical_type(kind)
+    kind = get_logical_type(kind)
     if is_text(kind):
         return TEXT_REMEDY
     if pa.types.is_temporal(kind):

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import numpy as np
 
 from sparkdl.codec import Schema
-from sparkdl.data.tabular.column_types import Kind, Number, kind_of_column
+from sparkdl.data.tabular.column_types import Kind, Number, parse_column_kind
 from sparkdl.errors import ConfigError
 from sparkdl.fields import DefaultFloat, DefaultInt
 from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
@@ -143,8 +143,8 @@ class DataSpec:
         if self.task is not None and type(self.task) is not _DerivedTask:
             object.__setattr__(self, "target", TARGETS[self.task])
         object.__setattr__(self, "task", _DerivedTask("regression" if self.target == "values" else "classification"))
-        self._check_numbers()
-        self._check_combinations()
+        self._check_value_ranges()
+        self._check_option_conflicts()
 
     def _coerce_arguments(self) -> None:
         """Convert lists, arrays, pandas indexes and single values to tuples, and dicts to column kinds."""
@@ -156,8 +156,8 @@ class DataSpec:
             raise ConfigError(
                 f'data.columns must map column names to kinds, as in {{"id": "category"}}; got {columns!r}.'
             )
-        object.__setattr__(self, "columns", {name: kind_of_column(name, kind) for name, kind in columns.items()})
-        object.__setattr__(self, "numbers", _to_number(self.numbers))
+        object.__setattr__(self, "columns", {name: parse_column_kind(name, kind) for name, kind in columns.items()})
+        object.__setattr__(self, "numbers", _to_number_encoding(self.numbers))
         for name in ("weight", "valid_column"):
             if not isinstance(value := getattr(self, name), str | None):
                 raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
@@ -181,7 +181,7 @@ class DataSpec:
             raise ConfigError(f"data.tags needs a single label column that holds lists; got {self.label_name}.")
         object.__setattr__(self, "standardize_target", False)
 
-    def _check_numbers(self) -> None:
+    def _check_value_ranges(self) -> None:
         if not self.features:
             raise ConfigError("data.features must name at least one column; got none.")
         if self.shape is not None and not (self.shape and all(isinstance(n, int) and n > 0 for n in self.shape)):
@@ -195,10 +195,10 @@ class DataSpec:
         if not math.isfinite(self.scale) or self.scale == 0.0:
             raise ConfigError(f"data.scale must be finite and nonzero; got {self.scale}. Use 1.0 for no scaling.")
 
-        _check_moments("", "channel", self.mean, self.std)
-        _check_moments("target_", "target", self.target_mean, self.target_std)
+        _check_mean_and_std("", "channel", self.mean, self.std)
+        _check_mean_and_std("target_", "target", self.target_mean, self.target_std)
 
-    def _check_combinations(self) -> None:
+    def _check_option_conflicts(self) -> None:
         if self.standardize and self.mean is not None:
             raise ConfigError("data.standardize and data.mean cannot be combined. Remove one of them.")
         if self.valid_fraction and self.valid_column:
@@ -279,7 +279,7 @@ def _to_tuple(value: Any) -> tuple[Any, ...]:
     return tuple(item.item() if isinstance(item, np.generic) else item for item in items)
 
 
-def _to_number(value: object) -> Number | None:
+def _to_number_encoding(value: object) -> Number | None:
     """Convert the `numbers` argument: a Number, a dict of its arguments, or the name of a scaling method."""
     if value is None or isinstance(value, Number):
         return value
@@ -287,7 +287,7 @@ def _to_number(value: object) -> Number | None:
     return number
 
 
-def _check_moments(prefix: str, unit: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:
+def _check_mean_and_std(prefix: str, unit: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:
     """Raise ConfigError unless `mean` and `std` are finite and of equal length, and `std` is positive."""
     means, stds = mean or (), std or ()
     if (mean is None) != (std is None) or len(means) != len(stds):

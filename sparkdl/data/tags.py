@@ -11,13 +11,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import column, null_mask
+from sparkdl.data.io.columns import get_decoded_column, null_mask
 from sparkdl.data.io.normalize import normalize_text
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.errors import ConfigError
 
-__all__ = ["encode_tags", "keep_tags"]
+__all__ = ["encode_tags", "reuse_trained_tags"]
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], pro
 
     `tags` lists the known labels. Other labels are ignored, and a null list makes its row invalid.
     """
-    lists, known = column(batch, name), pa.array(tags)
+    lists, known = get_decoded_column(batch, name), pa.array(tags)
     problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
     values = lists.flatten().cast(known.type)
     if isinstance(tags[0], str):
@@ -39,7 +39,7 @@ def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], pro
     return y
 
 
-def keep_tags(spec: DataSpec, trained: DataSpec) -> DataSpec:
+def reuse_trained_tags(spec: DataSpec, trained: DataSpec) -> DataSpec:
     """Copy the initial model's multi-label classes into the data spec, so that fine-tuning keeps their order."""
     if not (spec.tags and trained.tags):
         return spec

@@ -60,10 +60,10 @@ class WorkerContext:
             self.spent_s[name] += seconds
             self.total_s[name] += seconds
 
-    def usage(self, sent_bytes: float) -> dict[str, Any]:
+    def build_usage_report(self, sent_bytes: float) -> dict[str, Any]:
         """Return the payload of a USAGE message: resources used since the launch. Thread-safe."""
         spent, profile = self.total_s, self.run.profile
-        usage = Usage.of_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
+        usage = Usage.measure_current_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
         return usage._asdict() | {"profile": None if profile is None else profile.to_dict()}
 
     def restore_rank_state(self, arrays: Mapping[str, Array], rank: int | None = None) -> bool:
@@ -132,18 +132,18 @@ class WorkerSteps(Steps):
         own = self.per_rank_state() if rows is None else rows.take(self.per_rank_state())
         return self.context.run.strategy_state | gather_rank_state(self.context.comm, own)
 
-    def survivor_state(self) -> Mapping[str, Array] | None:
+    def get_recovery_state(self) -> Mapping[str, Array] | None:
         """Return the arrays that `PeerStrategy.recover` needs after another rank fails, or None."""
         return None
 
-    def counts_own_skips(self) -> bool:
+    def reports_skipped_updates(self) -> bool:
         """Return whether this rank contributes to the global count of skipped non-finite updates.
 
         When several ranks skip the same update, only one of them reports it.
         """
         return self.context.comm.rank == 0
 
-    def totals(self, sums: Array) -> Array:
+    def reduce_metric_sums(self, sums: Array) -> Array:
         total = sums.copy()
         self.allreduce(total)
         return total
@@ -153,7 +153,7 @@ class WorkerSteps(Steps):
         self.allreduce(sums)
         return sums
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         """Return each rank's timings for the epoch.
 
         Communication time is the minimum over the ranks. Anything beyond that counts as waiting for stragglers.
@@ -198,7 +198,7 @@ def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Ar
         for part in (np.array([len(text)]), text, *own.values()):
             comm.isend(0, 0, np.ascontiguousarray(part).reshape(-1)).wait()
         return {}
-    specs_by_rank = [specs, *(_receive_specs(comm, rank) for rank in range(1, comm.size))]
+    specs_by_rank = [specs, *(_receive_array_specs(comm, rank) for rank in range(1, comm.size))]
     common = set.intersection(*map(set, specs_by_rank))
     gathered: dict[str, Array] = {}
     for rank, specs in enumerate(specs_by_rank):
@@ -234,7 +234,7 @@ def split_rank_state(state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[s
     return own, rest
 
 
-def _receive_specs(comm: Transport, rank: int) -> list[tuple[str, str, tuple[int, ...]]]:
+def _receive_array_specs(comm: Transport, rank: int) -> list[tuple[str, str, tuple[int, ...]]]:
     length = np.empty(1, np.int64)
     comm.recv(rank, 0, length)
     text = np.empty(int(length[0]), np.uint8)

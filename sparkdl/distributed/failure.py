@@ -104,7 +104,7 @@ class FailureEvidence:
     failed: dict[int, RankFailure] = field(default_factory=dict)
     lost: dict[int, str] = field(default_factory=dict)
 
-    def cause(self, job_error: Exception) -> Failure:
+    def find_root_cause(self, job_error: Exception) -> Failure:
         """Find the root cause: a rank's own exception, otherwise a lost rank, otherwise the job's error."""
         for rank, failure in self.failed.items():
             if failure.own:

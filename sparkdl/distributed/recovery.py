@@ -1,7 +1,7 @@
 """Recover from a lost worker using the state of the surviving workers.
 
 The driver's latest state may be an epoch old. In some strategies the survivors hold a newer one. They send it to the
-driver before exiting (`WorkerSteps.survivor_state`), and `PeerStrategy.recover` builds the next launch's state from it.
+driver before exiting (`WorkerSteps.get_recovery_state`), and `PeerStrategy.recover` builds the next launch's state from it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.distributed.protocol.messages import Message, MessageKind
-from sparkdl.distributed.worker.link import Link
+from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.errors import TrainingError
 from sparkdl.train import TrainState
 
@@ -26,12 +26,14 @@ log = logging.getLogger(__name__)
 METRIC_SUMS = "metrics"
 
 
-def send_survivor_state(link: Link, run: TrainState, arrays: Mapping[str, Array] | None) -> None:
+def send_survivor_state(link: DriverConnection, run: TrainState, arrays: Mapping[str, Array] | None) -> None:
     """Send this rank's counters and `arrays` to the driver, unless `arrays` is None."""
     if arrays is None:
         return
     try:
-        link.send(MessageKind.SURVIVOR, {"run": run.counters()}, {METRIC_SUMS: run.epoch_metrics, **arrays})
+        link.send(
+            MessageKind.SURVIVOR, {"run": run.get_progress_counters()}, {METRIC_SUMS: run.epoch_metrics, **arrays}
+        )
     except TrainingError as e:  # the driver is gone too
         log.warning("a surviving worker's state did not reach the driver: %s", e)
 

@@ -14,7 +14,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.distributed.context import BY_RANK
-from sparkdl.distributed.driver.coordinator import Report
+from sparkdl.distributed.driver.coordinator import RankMessage
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.errors import TrainingError
@@ -22,7 +22,7 @@ from sparkdl.nn import Layout
 from sparkdl.storage.mapped import mapped_zeros
 from sparkdl.train import TrainState
 
-__all__ = ["ModelPart", "ParameterSlice", "PartCollector", "StateParts", "is_partitioned"]
+__all__ = ["ModelPart", "ParameterSlice", "StatePartitionCollector", "StatePartitioning", "is_partitioned"]
 
 STATES = (MessageKind.STATE, MessageKind.EPOCH)
 MEMORIES = f"strategy/{BY_RANK}{MEMORY}"
@@ -65,25 +65,25 @@ class ModelPart:
 
     def take(self, whole: Array) -> Array:
         """Copy this partition out of a full parameter or optimizer state vector."""
-        own = mapped_zeros((self._length(whole),), whole.dtype)
-        for local, full in self._views(own, whole):
+        own = mapped_zeros((self._count_values(whole),), whole.dtype)
+        for local, full in self._iter_matching_views(own, whole):
             local[...] = full
         return own
 
     def put(self, own: Array, whole: Array) -> None:
         """Write this partition into the full vector, in place."""
-        if own.shape != (self._length(whole),) or own.dtype != whole.dtype:
+        if own.shape != (self._count_values(whole),) or own.dtype != whole.dtype:
             raise TrainingError(
-                f"A worker's model partition must have {self._length(whole):,} {whole.dtype} values; "
+                f"A worker's model partition must have {self._count_values(whole):,} {whole.dtype} values; "
                 f"got {own.dtype} of shape {own.shape}."
             )
-        for local, full in self._views(own, whole):
+        for local, full in self._iter_matching_views(own, whole):
             full[...] = local
 
-    def _length(self, whole: Array) -> int:
+    def _count_values(self, whole: Array) -> int:
         return self.own.size if whole.size == self.whole.size else self.own.num_trainable
 
-    def _views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array]]:
+    def _iter_matching_views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array]]:
         """Yield matching views of each parameter in both vectors. Optimizer state excludes buffers."""
         places = {s.name: s for s in self.whole.segments}
         for s in self.own.segments[: None if own.size == self.own.size else len(self.own.trainable_segments)]:
@@ -93,7 +93,7 @@ class ModelPart:
 
 
 @dataclass(frozen=True)
-class StateParts:
+class StatePartitioning:
     """The partitioning of the training state: rank r holds `parts[of_rank[r]]`, possibly as one of several replicas.
 
     The error-feedback residuals of rank r go into row `rows[r]` of the full residual array, without overlap.
@@ -128,19 +128,19 @@ class StateParts:
                 np.copyto(whole[name], a)
 
 
-class PartCollector:
+class StatePartitionCollector:
     """Assemble a full training state on the driver from the PART messages of all ranks.
 
     Each rank sends its error-feedback residuals, and the first replica of each partition also sends the partition. The
     rest comes from rank 0. States cannot interleave, because rank 0 waits for the driver's answer to each.
     """
 
-    def __init__(self, parts: StateParts, run: TrainState) -> None:
+    def __init__(self, parts: StatePartitioning, run: TrainState) -> None:
         self._parts, self._run = parts, run
         self._received: dict[int, Mapping[str, Array]] = {}
-        self._state: Report | None = None
+        self._state: RankMessage | None = None
 
-    def take(self, report: Report) -> Report | None:
+    def take(self, report: RankMessage) -> RankMessage | None:
         """Collect one rank's part of the training state. Return the full report once complete, otherwise None.
 
         Reports that carry no training state are returned unchanged.
@@ -157,9 +157,9 @@ class PartCollector:
         if self._state is None or len(self._received) < len(self._parts.of_rank):
             return None
         (rank, message), self._state = self._state, None
-        return Report(rank, Message(message.kind, message.data, {**message.arrays, **self._assemble()}))
+        return RankMessage(rank, Message(message.kind, message.data, {**message.arrays, **self._assemble_full_state()}))
 
-    def _assemble(self) -> dict[str, Array]:
+    def _assemble_full_state(self) -> dict[str, Array]:
         run = self._run
         whole = {"params": run.params} | {f"opt/{name}": slot for name, slot in run.opt_state.items()}
         while self._received:  # free each partition before copying the next

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from sparkdl.doctor.findings import CheckResult
 from sparkdl.doctor.host import PACKAGES
-from sparkdl.doctor.network import NetworkTrial
+from sparkdl.doctor.network import NetworkProbeResult
 
-__all__ = ["HostInfo", "check_hosts", "check_network", "task_memory"]
+__all__ = ["HostInfo", "check_hosts", "check_network", "find_min_task_memory"]
 
 MAX_HOSTS_LISTED = 3  # per message
 MIN_MEMORY_BYTES, MIN_SCRATCH_BYTES = 512 << 20, 2 << 30  # a worker needs 200 MB for its libraries alone
@@ -54,11 +54,11 @@ def check_hosts(
         _check_kernels(facts),
         _check_blas(facts, cpus),
         _check_memory(facts, container_bytes),
-        _check_scratch(facts),
+        _check_scratch_folder(facts),
     ]
 
 
-def check_network(trials: Sequence[NetworkTrial]) -> list[CheckResult]:
+def check_network(trials: Sequence[NetworkProbeResult]) -> list[CheckResult]:
     """Check driver reachability, connections between tasks, clock skew and compute speed."""
     return [_check_driver(trials), _check_connections(trials), _check_clocks(trials), _check_speed(trials)]
 
@@ -102,13 +102,13 @@ def _check_kernels(facts: Sequence[HostInfo]) -> CheckResult:
     slow = [f for f in facts if f.kernels != "ready"]
     if not slow:
         return CheckResult("compiled kernels", "ok", "ready")
-    value = f"{_format_probe(slow[0].kernels)} (on {_format_hosts(f.host for f in slow)})"
+    value = f"{_format_probe_result(slow[0].kernels)} (on {_format_hosts(f.host for f in slow)})"
     return CheckResult("compiled kernels", "warning", value, "make numba available to the executors for full speed")
 
 
 def _check_blas(facts: Sequence[HostInfo], cpus: int) -> CheckResult:
     if unknown := [f for f in facts if isinstance(f.blas_threads, tuple)]:
-        value = f"unknown on {_format_hosts(f.host for f in unknown)}: {_format_probe(unknown[0].blas_threads)}"
+        value = f"unknown on {_format_hosts(f.host for f in unknown)}: {_format_probe_result(unknown[0].blas_threads)}"
         return CheckResult("BLAS threads", "warning", value, "install threadpoolctl")
     most = max(facts, key=lambda f: f.blas_threads)
     value = f"{most.blas_threads} in a task of {cpus} core{'s' * (cpus != 1)}"
@@ -122,7 +122,7 @@ def _check_blas(facts: Sequence[HostInfo], cpus: int) -> CheckResult:
     )
 
 
-def task_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> tuple[int, str] | None:
+def find_min_task_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> tuple[int, str] | None:
     """Return the smallest memory budget of any task in bytes and its host, or None if unknown."""
     tasks = Counter(f.host for f in facts)
     known = [(f.memory_bytes // tasks[f.host], f.host) for f in facts if isinstance(f.memory_bytes, int)]
@@ -130,12 +130,12 @@ def task_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> tuple
 
 
 def _check_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> CheckResult:
-    least = task_memory(facts, container_bytes)
+    least = find_min_task_memory(facts, container_bytes)
     if least is None:
         return CheckResult(
             "memory",
             "warning",
-            f"unknown: {_format_probe(facts[0].memory_bytes)}",
+            f"unknown: {_format_probe_result(facts[0].memory_bytes)}",
             "check the free memory on the nodes",
         )
     value = f"{_format_gigabytes(least[0])} per Python worker, on {least[1]}"
@@ -144,7 +144,7 @@ def _check_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> Che
     return CheckResult("memory", "warning", value, "raise spark.executor.memoryOverhead, or run fewer tasks on a host")
 
 
-def _check_scratch(facts: Sequence[HostInfo]) -> CheckResult:
+def _check_scratch_folder(facts: Sequence[HostInfo]) -> CheckResult:
     check, remedy = "scratch space", "set spark.local.dir to a writable folder on a larger disk"
     for fact in facts:
         if len(fact.scratch) == 1:
@@ -156,7 +156,7 @@ def _check_scratch(facts: Sequence[HostInfo]) -> CheckResult:
     )
 
 
-def _check_driver(trials: Sequence[NetworkTrial]) -> CheckResult:
+def _check_driver(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     if lost := [trial for trial in trials if trial.unreached]:
         value = f"unreachable from {_format_hosts(trial.host for trial in lost)}: {lost[0].unreached}"
         remedy = 'open a port range and set strategy.network.port_range, or train with strategy.name = "tree_aggregate"'
@@ -164,7 +164,7 @@ def _check_driver(trials: Sequence[NetworkTrial]) -> CheckResult:
     return CheckResult("driver", "ok", "reachable from every task")
 
 
-def _check_connections(trials: Sequence[NetworkTrial]) -> CheckResult:
+def _check_connections(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     check, first = "connections", trials[0]
     if first.separated:
         remedy = (
@@ -180,7 +180,7 @@ def _check_connections(trials: Sequence[NetworkTrial]) -> CheckResult:
     return CheckResult(check, "warning", f"{value}; tasks on one host cannot share memory and use TCP", remedy)
 
 
-def _check_clocks(trials: Sequence[NetworkTrial]) -> CheckResult:
+def _check_clocks(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     reached = [trial for trial in trials if not trial.unreached]
     if not reached:
         return CheckResult(
@@ -193,7 +193,7 @@ def _check_clocks(trials: Sequence[NetworkTrial]) -> CheckResult:
     return CheckResult("clocks", "warning", value, "synchronize all nodes with NTP (chrony, systemd-timesyncd)")
 
 
-def _check_speed(trials: Sequence[NetworkTrial]) -> CheckResult:
+def _check_speed(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     hosts = {host: median(t.gflops for t in trials if t.host == host) for host in {t.host for t in trials}}
     typical = median(hosts.values())
     value = f"{typical:.0f} GFLOP/s per task with all tasks running"
@@ -211,7 +211,7 @@ def _format_hosts(hosts: Iterable[str]) -> str:
     return ", ".join(distinct[:MAX_HOSTS_LISTED]) + (f" and {more} more" if more > 0 else "")
 
 
-def _format_probe(value: Any) -> str:
+def _format_probe_result(value: Any) -> str:
     """Format the value of a probe, or its error message."""
     return str(value[0] if isinstance(value, tuple) else value)
 

@@ -12,13 +12,13 @@ from pyspark.sql import SparkSession
 from sparkdl.backends.rendezvous import route_to_driver
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
-from sparkdl.data.spark.session import is_connect
+from sparkdl.data.spark.session import is_connect_session
 from sparkdl.doctor.checks import HostInfo, check_hosts, check_network
 from sparkdl.doctor.findings import CheckResult, Diagnosis
 from sparkdl.doctor.host import inspect_host
 from sparkdl.doctor.tasks import (
-    busy_slots,
-    container_bytes,
+    count_running_tasks,
+    get_task_memory_limit,
     inspect_executors,
     run_network_probe,
     task_cpus,
@@ -46,7 +46,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
     Raises:
         ConfigError: If `spark` is a Spark Connect session.
     """
-    if is_connect(spark):
+    if is_connect_session(spark):
         raise ConfigError("Cluster checks do not work over Spark Connect. Run `sparkdl submit doctor` on the cluster.")
     context, backend = spark.sparkContext, SparkBackend(spark)
     findings = [*_check_versions(context)]
@@ -56,7 +56,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
         available = min(workers or slots.default or 1, slots.limit or MAX_TASKS)
         summary = f"{slots.tasks or 0} now, up to {slots.limit or 'any number'} on demand"
     else:
-        available = max(0, (slots.tasks or 0) - busy_slots(context))
+        available = max(0, (slots.tasks or 0) - count_running_tasks(context))
         summary = f"{available} free of {slots.tasks or 0}"
     findings.append(_check_slots(summary, available, workers))
     if tasks := min(MAX_TASKS, available, workers or MAX_TASKS):
@@ -96,7 +96,7 @@ def _run_host_checks(context: SparkContext, tasks: int) -> list[CheckResult]:
         remedy = "set PYSPARK_PYTHON to an interpreter that exists on every node and matches the driver's version"
         return [CheckResult("Python", "error", value, remedy)]
     driver = HostInfo(**next(inspect_host(())))
-    return check_hosts(facts, driver, task_cpus(context), container_bytes(context))
+    return check_hosts(facts, driver, task_cpus(context), get_task_memory_limit(context))
 
 
 def _run_network_checks(context: SparkContext, tasks: int, options: TransportOptions) -> list[CheckResult]:

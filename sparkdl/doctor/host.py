@@ -32,16 +32,16 @@ def inspect_host(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
         "host": socket.gethostname(),
         "python": platform.python_version(),
         "executable": sys.executable,
-        "packages": {name: _attempt(lambda name=name: _version(name)) for name in PACKAGES},  # type: ignore[misc]
-        "sparkdl": _attempt(_sparkdl_version),
-        "kernels": _attempt(_kernels),
-        "blas_threads": _attempt(_blas_threads),
-        "memory_bytes": _attempt(available_memory),
-        "scratch": _attempt(_scratch),
+        "packages": {name: _try_probe(lambda name=name: _get_package_version(name)) for name in PACKAGES},  # type: ignore[misc]
+        "sparkdl": _try_probe(_sparkdl_version),
+        "kernels": _try_probe(_get_kernel_status),
+        "blas_threads": _try_probe(_count_blas_threads),
+        "memory_bytes": _try_probe(available_memory),
+        "scratch": _try_probe(_probe_scratch_folder),
     }
 
 
-def _attempt(probe: Callable[[], Any]) -> Any:
+def _try_probe(probe: Callable[[], Any]) -> Any:
     """Return the result of `probe`, or `(error message,)` if it raises."""
     try:
         return probe()
@@ -49,7 +49,7 @@ def _attempt(probe: Callable[[], Any]) -> Any:
         return (f"{type(e).__name__}: {e}",)
 
 
-def _version(name: str) -> str:
+def _get_package_version(name: str) -> str:
     """Import a package and return its version."""
     module = importlib.import_module(name)
     return str(getattr(module, "__version__", None) or importlib.metadata.version(name))
@@ -62,20 +62,20 @@ def _sparkdl_version() -> str:
     return str(package.__version__)
 
 
-def _kernels() -> str:
+def _get_kernel_status() -> str:
     """Return "ready", or the reason why compiled kernels are unavailable."""
     status = importlib.import_module("sparkdl.compiled").kernel_status()
     return "ready" if status.path == "compiled" else str(status.problem or "disabled by SPARKDL_COMPILED=0")
 
 
-def _blas_threads() -> int:
+def _count_blas_threads() -> int:
     """Return the number of threads that NumPy's BLAS library uses."""
     importlib.import_module("numpy")
     libraries = importlib.import_module("threadpoolctl").threadpool_info()
     return max((library["num_threads"] for library in libraries if library["user_api"] == "blas"), default=1)
 
 
-def _scratch() -> tuple[str, int]:
+def _probe_scratch_folder() -> tuple[str, int]:
     """Check that the shard folder is writable, and return its path and free bytes."""
     folder = os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or tempfile.gettempdir()
     with tempfile.TemporaryFile(dir=folder) as file:

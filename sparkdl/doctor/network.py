@@ -29,7 +29,7 @@ from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.errors import SparkdlError
 
-__all__ = ["NetworkSetup", "NetworkTrial", "probe_network", "serve_probes"]
+__all__ = ["NetworkProbeConfig", "NetworkProbeResult", "probe_network", "serve_probes"]
 
 DRIVER_TIMEOUT_S = 5.0
 CONNECT_S = 20.0  # timeout for connections between tasks
@@ -38,7 +38,7 @@ MAX_MESSAGE_BYTES = 1 << 16
 TIME = struct.Struct("!d")
 
 
-class NetworkSetup(NamedTuple):
+class NetworkProbeConfig(NamedTuple):
     """Parameters sent to each of the `size` probe tasks. They wait up to `start_timeout_s` for one another."""
 
     driver: tuple[str, int]
@@ -48,7 +48,7 @@ class NetworkSetup(NamedTuple):
     start_timeout_s: float
 
 
-class NetworkTrial(NamedTuple):
+class NetworkProbeResult(NamedTuple):
     """The network and speed measurements of one task.
 
     Attributes:
@@ -73,7 +73,7 @@ class NetworkTrial(NamedTuple):
 
 
 @contextmanager
-def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -> Iterator[NetworkSetup]:
+def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -> Iterator[NetworkProbeConfig]:
     """Run the driver's side of the probe: send each client the time, then serve one allgather over `size` tasks."""
     secret, barrier, messages = secrets.token_bytes(32), threading.Barrier(size), [""] * size
 
@@ -97,20 +97,20 @@ def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="sparkdl-probe", daemon=True)
         thread.start()
         try:
-            yield NetworkSetup(server.socket.getsockname()[:2], secret, options, size, start_timeout_s)
+            yield NetworkProbeConfig(server.socket.getsockname()[:2], secret, options, size, start_timeout_s)
         finally:
             barrier.abort()
             server.shutdown()
             thread.join()
 
 
-def probe_network(setup: NetworkSetup, numbers: Iterable[int]) -> Iterator[NetworkTrial]:
+def probe_network(setup: NetworkProbeConfig, numbers: Iterable[int]) -> Iterator[NetworkProbeResult]:
     """Run the probes of one task and yield its measurements. The task's partition holds only its rank."""
     (rank,), host = numbers, socket.gethostname()
     try:
-        trial = NetworkTrial(host, "", _measure_clock_skew(setup.driver), 0.0)
+        trial = NetworkProbeResult(host, "", _measure_clock_skew(setup.driver), 0.0)
     except OSError as e:
-        yield NetworkTrial(host, str(e), 0.0, _measure_gflops(), "not tested, because the driver is unreachable")
+        yield NetworkProbeResult(host, str(e), 0.0, _measure_gflops(), "not tested, because the driver is unreachable")
         return
     try:
         _allgather(setup, rank, "")  # so that all tasks compute at the same time
@@ -120,7 +120,7 @@ def probe_network(setup: NetworkSetup, numbers: Iterable[int]) -> Iterator[Netwo
         yield _measure_links(setup, rank, trial._replace(gflops=_measure_gflops()))
 
 
-def _allgather(setup: NetworkSetup, rank: int, message: str) -> list[str]:
+def _allgather(setup: NetworkProbeConfig, rank: int, message: str) -> list[str]:
     """Send a message to the driver and return the messages of all ranks."""
     with socket.create_connection(setup.driver, CONNECT_S) as connection, connection.makefile("rb") as stream:
         connection.sendall(hashlib.sha256(setup.secret).digest() + json.dumps([rank, message]).encode() + b"\n")
@@ -155,18 +155,18 @@ def _measure_gflops() -> float:
     return 2e-9 * MATRIX_SIZE**3 / best
 
 
-def _measure_links(setup: NetworkSetup, rank: int, trial: NetworkTrial) -> NetworkTrial:
+def _measure_links(setup: NetworkProbeConfig, rank: int, trial: NetworkProbeResult) -> NetworkProbeResult:
     """Connect to the other tasks and return `trial` with the link measurements added."""
     size, allgather = setup.size, partial(_allgather, setup, rank)
     options = replace(setup.options, connect_timeout_s=CONNECT_S, timeout_s=CONNECT_S, operation_timeout_s=CONNECT_S)
     try:
         with connect(rank, size, allgather, setup.secret, job_id="doctor", options=options) as t:
             hosts = Hosts.of(t.hosts)
-            leaders = [ranks[0] for ranks in hosts.members]
+            leaders = [ranks[0] for ranks in hosts.ranks_by_host]
             return trial._replace(
                 between=measure_link(t, [leaders]) if len(leaders) > 1 else None,
-                within=measure_link(t, hosts.members) if len(leaders) < size else None,
-                shares_memory=len(group_ranks_by_arena(t).members) == len(leaders),
+                within=measure_link(t, hosts.ranks_by_host) if len(leaders) < size else None,
+                shares_memory=len(group_ranks_by_arena(t).ranks_by_host) == len(leaders),
             )
     except (SparkdlError, OSError) as e:
         return trial._replace(separated=str(e))

@@ -16,20 +16,20 @@ from sparkdl import resources
 from sparkdl.backends.base import Slots
 from sparkdl.backends.spark.allocation import is_dynamic
 from sparkdl.backends.spark.classic.backend import SparkBackend
-from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.comm import TransportOptions
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.doctor import host
 from sparkdl.doctor.checks import HostInfo
-from sparkdl.doctor.network import NetworkTrial, probe_network, serve_probes
+from sparkdl.doctor.network import NetworkProbeResult, probe_network, serve_probes
 from sparkdl.errors import TrainingError
 
 __all__ = [
-    "busy_slots",
-    "container_bytes",
+    "count_running_tasks",
+    "get_task_memory_limit",
     "inspect_executors",
-    "run",
+    "run_in_spark_tasks",
     "run_network_probe",
     "task_cpus",
     "wait_for_slots",
@@ -44,7 +44,7 @@ START_TIMEOUT_S, POLL_S = 30.0, 0.25  # for executors to register
 SETTLE_S = 3.0  # with no new executor for this long, assume that all have registered
 
 
-def run(
+def run_in_spark_tasks(
     context: SparkContext, fn: Callable[[Iterable[int]], Iterator[T]], count: int, *, barrier: bool = False
 ) -> list[T]:
     """Run `fn` in `count` Spark tasks and collect what it yields.
@@ -52,7 +52,7 @@ def run(
     Raises:
         TrainingError: If a task fails or the job times out.
     """
-    jobs, timed_out = Jobs(context), threading.Event()
+    jobs, timed_out = SparkJobTracker(context), threading.Event()
     numbers: Any = context.parallelize(range(count), count)
     job = (numbers.barrier() if barrier else numbers).mapPartitions(fn)
 
@@ -83,17 +83,17 @@ def inspect_executors(context: SparkContext, count: int) -> list[HostInfo]:
     for module in (host, resources):
         cloudpickle.register_pickle_by_value(module)
     try:
-        return [HostInfo(**facts) for facts in run(context, host.inspect_host, count)]
+        return [HostInfo(**facts) for facts in run_in_spark_tasks(context, host.inspect_host, count)]
     finally:
         for module in (host, resources):
             cloudpickle.unregister_pickle_by_value(module)
 
 
-def run_network_probe(context: SparkContext, count: int, options: TransportOptions) -> list[NetworkTrial]:
+def run_network_probe(context: SparkContext, count: int, options: TransportOptions) -> list[NetworkProbeResult]:
     """Measure connectivity and compute speed in `count` concurrent Spark tasks."""
     dynamic = is_dynamic(context.getConf().get)
     with serve_probes(options, count, SCALE_UP_S if dynamic else START_TIMEOUT_S) as setup:
-        return run(context, partial(probe_network, setup), count, barrier=not dynamic)
+        return run_in_spark_tasks(context, partial(probe_network, setup), count, barrier=not dynamic)
 
 
 def wait_for_slots(backend: SparkBackend, wanted: int) -> Slots:
@@ -110,7 +110,7 @@ def wait_for_slots(backend: SparkBackend, wanted: int) -> Slots:
     return slots
 
 
-def busy_slots(context: SparkContext) -> int:
+def count_running_tasks(context: SparkContext) -> int:
     """Count the running tasks of this application."""
     tracker: Any = context._jsc.sc().statusTracker()
     return sum(executor.numRunningTasks() for executor in tracker.getExecutorInfos())
@@ -121,7 +121,7 @@ def task_cpus(context: SparkContext) -> int:
     return int(context.getConf().get("spark.task.cpus", "1") or 1)
 
 
-def container_bytes(context: SparkContext) -> int | None:
+def get_task_memory_limit(context: SparkContext) -> int | None:
     """Return the off-heap memory that YARN or Kubernetes allows per task, or None on other masters."""
     conf, jvm = context.getConf(), context._jvm
     if not str(context.master).startswith(("yarn", "k8s")):

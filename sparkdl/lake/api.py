@@ -69,7 +69,7 @@ def retrain(
         if value is not None:
             raise ConfigError(f"Remove {key}: retraining stores its models and checkpoints in the registry.")
     spark = spark or SparkSession.builder.getOrCreate()
-    partition = _parse_argument(as_of, config, "as_of")
+    partition = _parse_partition_argument(as_of, config, "as_of")
     registry = Registry.at(config.registry.path, config.registry.name)
     with LakeTable(config, spark) as lake:
         run = RetrainRun(config, registry, lake, partition, force, from_scratch)
@@ -106,8 +106,8 @@ def retrain_range(
         raise ConfigError("Retraining requires a [lake] section in the configuration. See docs/retraining.md.")
     spark, kind = spark or SparkSession.builder.getOrCreate(), config.lake.type
     start, end = (
-        parse_value(_parse_argument(first, config, "the first partition"), kind),
-        _parse_argument(last, config, "the last partition"),
+        parse_value(_parse_partition_argument(first, config, "the first partition"), kind),
+        _parse_partition_argument(last, config, "the last partition"),
     )
     with LakeTable(config, spark) as lake:
         seen = lake.manifest(end)
@@ -121,7 +121,7 @@ def retrain_range(
             yield e
 
 
-def _parse_argument(text: str, config: Config, what: str) -> str:
+def _parse_partition_argument(text: str, config: Config, what: str) -> str:
     """Normalize a partition value given by the caller, raising ConfigError if it is invalid."""
     assert config.lake is not None
     try:

@@ -14,7 +14,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.backends.spark.hadoop_fs import spark_path
+from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.config import LakeConfig
 from sparkdl.credentials import is_masked
 from sparkdl.data.spark.columns import quote_column
@@ -158,7 +158,7 @@ def _write_parquet(scored: DataFrame, path: str, partition: str) -> int:
     writer = scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition)
     with translate_spark_errors():
         writer.mode("overwrite").option("partitionOverwriteMode", "dynamic").parquet(
-            spark_path(path, scored.sparkSession)
+            to_spark_url(path, scored.sparkSession)
         )
     return int(observation.get["rows"])
 

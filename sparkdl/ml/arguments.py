@@ -17,13 +17,13 @@ from pyspark.sql import types as T
 
 from sparkdl._typing import Shape
 from sparkdl.api import TrainedModel, load
-from sparkdl.api.inference.spark import is_case_sensitive, match_names
+from sparkdl.api.inference.spark import is_case_sensitive, match_column_names
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.data import DataSpec
-from sparkdl.data.spark.sampling import detect_kinds
+from sparkdl.data.spark.sampling import detect_column_kinds
 from sparkdl.data.spark.vector_metadata import expand_vector_columns, list_indexed_classes
 from sparkdl.errors import ConfigError
-from sparkdl.ml.objects import OBJECTS, SOURCE, as_object
+from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
 from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
@@ -44,13 +44,15 @@ def match_param_columns(params: Params, df: DataFrame) -> DataFrame:
     for columns in (values.get(name, ()) for name in COLUMN_PARAMS.values()):
         wanted += [columns] if isinstance(columns, str) else columns
     wanted += values.get("data", {}).get("key", ())
-    names = match_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
+    names = match_column_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
     return df if names == df.columns else df.toDF(*names)
 
 
 def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None) -> dict[str, Any]:
     """Build the keyword arguments of `fit`. `initialModel` is handled by `open_initial_model`."""
-    values = {name: as_object(name, v) if name in OBJECTS else v for name, v in get_param_values(params).items()}
+    values = {
+        name: build_param_object(name, v) if name in OBJECTS else v for name, v in get_param_values(params).items()
+    }
     strategy = _choose_strategy(values)
     full_batch = isinstance(strategy, LBFGS)
     options = ({"epochs": LBFGS_ITERATIONS} if full_batch else {}) | dict(values.get("training", {}))
@@ -59,7 +61,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
         options["seed"] = values["seed"] % SEED_MODULUS
     training = SCHEMA.build(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
     loss = _choose_loss(values.get("loss"), default_loss)
-    spec, network = _choose_network(df, _build_spec(df, list_feature_columns(params), values), values, full_batch)
+    spec, network = _choose_network(df, _build_data_spec(df, list_feature_columns(params), values), values, full_batch)
     optimizer = values.get("optimizer")
     config = network if isinstance(network, ModelConfig) else ModelConfig()
     if "stepSize" in values and not full_batch:
@@ -137,7 +139,7 @@ def _list_classes(df: DataFrame, label: object, values: Mapping[str, Any]) -> tu
     return list_indexed_classes(df, label)
 
 
-def _build_spec(df: DataFrame, features: list[str], values: Mapping[str, Any]) -> DataSpec:
+def _build_data_spec(df: DataFrame, features: list[str], values: Mapping[str, Any]) -> DataSpec:
     options = {"features": features, **values.get("data", {})}
     options |= {key: values[name] for key, name in COLUMN_PARAMS.items() if name in values}
     dtype = df.schema[features[0]].dataType if len(features) == 1 and features[0] in df.columns else None
@@ -169,7 +171,7 @@ def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], fu
 
 def _is_sparse(df: DataFrame, spec: DataSpec, initial: Any) -> bool:
     """Return whether the feature is a wide sparse vector that is embedded. An initial model keeps its own encoding."""
-    if spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or not detect_kinds(df, spec.features):
+    if spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or not detect_column_kinds(df, spec.features):
         return False
     model = load(initial) if isinstance(initial, str) else getattr(initial, "trained", initial)
     return model is None or bool(model.data.spec.columns)

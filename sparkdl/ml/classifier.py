@@ -15,7 +15,7 @@ from typing_extensions import Self
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, OutputColumns
 from sparkdl.errors import ConfigError
-from sparkdl.ml.params import NameOrDict, NetworkLike, with_setters
+from sparkdl.ml.params import NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import Loss
 from sparkdl.optim import Optimizer, Schedule
@@ -67,7 +67,7 @@ class _ClassifierParams(Params):
         return self.getOrDefault(self.predictedLabelCol)
 
 
-@with_setters
+@add_param_setters
 class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, ProbabilisticClassifier):
     """Spark ML estimator that trains a neural network classifier.
 
@@ -217,7 +217,7 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
     def _has_numeric_labels(self) -> bool:
         return type(self._classes[0]) in (int, float) and max(map(abs, self._classes)) <= MAX_EXACT_INTEGER
 
-    def _get_outputs(self) -> OutputColumns:
+    def _get_output_columns(self) -> OutputColumns:
         return OutputColumns(
             self.getPredictionCol(),
             self.getProbabilityCol(),

@@ -22,7 +22,7 @@ from typing_extensions import Self
 
 from sparkdl import pretrained
 from sparkdl.api.inference.arrow_function import create_udf
-from sparkdl.api.inference.spark import is_case_sensitive, match_names
+from sparkdl.api.inference.spark import is_case_sensitive, match_column_names
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.schema import check_columns
@@ -121,7 +121,7 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
         if not self.isDefined(self.inputCol):
             raise ConfigError("PretrainedEncoder needs a column to embed. Set inputCol.")
         spark, source, output = dataset.sparkSession, self.getInputCol(), self.getOutputCol()
-        columns = match_names(dataset.columns, [source, output], is_case_sensitive(spark))
+        columns = match_column_names(dataset.columns, [source, output], is_case_sensitive(spark))
         check_columns([source], columns)
         if output in columns:
             raise DataError(f"Output column {output!r} already exists. Drop it, or choose another outputCol.")
@@ -146,9 +146,13 @@ def _encode_batches(
 
 
 class _EncoderWriter(StageWriter):
-    def contents(self) -> dict[str, bytes]:
+    def serialize_to_files(self) -> dict[str, bytes]:
         data = pack(self._stage._load_encoder().to_tensors())
-        return {ENCODER_FILE: data, CHECKSUM_FILE: json.dumps(compute_checksum(data)).encode(), **super().contents()}
+        return {
+            ENCODER_FILE: data,
+            CHECKSUM_FILE: json.dumps(compute_checksum(data)).encode(),
+            **super().serialize_to_files(),
+        }
 
 
 class _EncoderReader(StageReader[PretrainedEncoder]):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from sparkdl.api.training.settings import resolve_component
-from sparkdl.codec import ConfigLocation, NotSerializableError, list_keys
+from sparkdl.codec import ConfigLocation, NotSerializableError, list_config_keys
 from sparkdl.config import SCHEMA, ModelConfig, TrainingConfig
 from sparkdl.config.changes import SECTIONS
 from sparkdl.data import DataSpec
@@ -34,26 +34,26 @@ DICT_PARAMS: dict[str, tuple[type, tuple[str, ...]]] = {
 }
 
 
-def converter(name: str) -> Callable[[Any], Any]:
+def make_param_converter(name: str) -> Callable[[Any], Any]:
     """Create the Spark ML type converter that validates the param `name` and turns its value into plain data.
 
     An object that cannot be serialized, such as a function defined in a notebook, is kept unchanged.
     """
 
     def convert(value: Any) -> Any:
-        obj = as_object(name, value)
+        obj = build_param_object(name, value)
         return [_dump_param(name, item) for item in obj] if name == "callbacks" else _dump_param(name, obj)
 
     return convert
 
 
-def as_object(name: str, value: Any) -> Any:
+def build_param_object(name: str, value: Any) -> Any:
     """Convert a Spark ML param's value to its sparkdl object, such as an optimizer.
 
     Raise ValueError or TypeError if the value is invalid.
     """
     where = ConfigLocation(SOURCE, name, python=True)
-    where.check_depth(value)
+    where.check_nesting_depth(value)
     if name in DICT_PARAMS:
         return _normalize_dict(value, *DICT_PARAMS[name], where)
     if name == "network":
@@ -92,11 +92,11 @@ def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: Con
         defaults, items = SCHEMA.dump(TrainingConfig()), SCHEMA.dump(TrainingConfig(value)).items()
         value = {k: v for k, v in items if v != defaults.get(k) or type(v) is not type(defaults[k])}
     if not isinstance(value, Mapping):
-        raise where.must_be("a dict", value)
-    kinds = {name: key.kind for name, key in list_keys(cls).items() if name not in excluded}
+        raise where.build_value_error("a dict", value)
+    kinds = {name: key.kind for name, key in list_config_keys(cls).items() if name not in excluded}
     for key in value:
         if key not in kinds:
-            raise where.unknown(key, kinds)
+            raise where.build_unknown_key_error(key, kinds)
     converted = {key: SCHEMA.convert(kinds[key], item, where.at(key)) for key, item in value.items()}
     return {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
 
@@ -105,7 +105,7 @@ def _read_network(value: Any, where: ConfigLocation) -> Any:
     """Convert the `network` param to a zoo name, a layer, a builder function or a ModelConfig."""
     if isinstance(value, str) and ":" not in value:
         if value not in ZOO:
-            raise where.not_one_of(ZOO, value)
+            raise where.build_choice_error(ZOO, value)
         return value
     if isinstance(value, str):
         value = {"function": value}
@@ -118,4 +118,6 @@ def _read_network(value: Any, where: ConfigLocation) -> Any:
         return Sequential(SCHEMA.convert(tuple[Layer, ...], value, where))
     if isinstance(value, Layer | ModelConfig) or callable(value):
         return value
-    raise where.must_be('a name, layers, "module:function", or a function (in_shape, classes) -> layer', value)
+    raise where.build_value_error(
+        'a name, layers, "module:function", or a function (in_shape, classes) -> layer', value
+    )

@@ -12,17 +12,17 @@ from pyspark.ml.param.shared import HasMaxIter, HasSeed, HasStepSize, HasValidat
 from sparkdl._typing import Shape
 from sparkdl.config import ModelConfig
 from sparkdl.errors import InvalidValueError
-from sparkdl.ml.objects import converter
+from sparkdl.ml.objects import make_param_converter
 from sparkdl.nn import Layer
 
 __all__ = [
     "FitParams",
     "NetworkParams",
+    "add_param_getters",
+    "add_param_setters",
     "declare_param",
     "get_param_values",
     "list_feature_columns",
-    "with_getters",
-    "with_setters",
 ]
 
 C = TypeVar("C", bound=type)
@@ -30,12 +30,12 @@ NameOrDict = str | Mapping[str, Any]
 NetworkLike = Layer | NameOrDict | Sequence[Layer | NameOrDict] | ModelConfig | Callable[[Shape, int], Layer]
 
 
-def with_getters(cls: C) -> C:
+def add_param_getters(cls: C) -> C:
     """Class decorator that adds a missing `getX` method for each param `x`."""
     return _add_accessors(cls, "get", lambda name: lambda self: self.getOrDefault(name), "Return the value of `{}`.")
 
 
-def with_setters(cls: C) -> C:
+def add_param_setters(cls: C) -> C:
     """Class decorator that adds a missing `setX` method for each param `x`."""
     return _add_accessors(
         cls, "set", lambda name: lambda self, value: self._set(**{name: value}), "Set the param `{}`."
@@ -138,18 +138,24 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
         "network",
         'a name such as "tabular", "mlp" or "resnet", layers, a dict, "module:function", or a function '
         "(sample shape, outputs) -> layer; the default depends on the feature types",
-        converter("network"),
+        make_param_converter("network"),
     )
-    data = declare_param("data", "a dict of DataSpec options, such as {'standardize': True}", converter("data"))
+    data = declare_param(
+        "data", "a dict of DataSpec options, such as {'standardize': True}", make_param_converter("data")
+    )
     training = declare_param(
         "training",
         "a sparkdl.Training, or a dict of training options, such as {'clip_norm': 1.0}",
-        converter("training"),
+        make_param_converter("training"),
     )
-    loss = declare_param("loss", "a loss, its name or a dict", converter("loss"))
-    optimizer = declare_param("optimizer", "an optimizer, its name or a dict", converter("optimizer"))
-    schedule = declare_param("schedule", "a learning rate schedule, its name or a dict", converter("schedule"))
-    strategy = declare_param("strategy", "a distributed training strategy, its name or a dict", converter("strategy"))
+    loss = declare_param("loss", "a loss, its name or a dict", make_param_converter("loss"))
+    optimizer = declare_param("optimizer", "an optimizer, its name or a dict", make_param_converter("optimizer"))
+    schedule = declare_param(
+        "schedule", "a learning rate schedule, its name or a dict", make_param_converter("schedule")
+    )
+    strategy = declare_param(
+        "strategy", "a distributed training strategy, its name or a dict", make_param_converter("strategy")
+    )
     layers = declare_param("layers", "layer sizes of a sigmoid MLP from input to output, as in MLlib", _to_layer_sizes)
     solver = declare_param("solver", '"l-bfgs" for full-batch training, which is the default with layers', _to_solver)
     tol = declare_param("tol", "convergence tolerance of L-BFGS", TypeConverters.toFloat)
@@ -162,13 +168,15 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
         self._setDefault(seed=0, attributionsCol="")  # Spark's default seed differs from one session to the next
 
 
-with_getters(NetworkParams)
+add_param_getters(NetworkParams)
 
 
 class FitParams(Params):
     """Params that only apply during `fit` and are not copied to the model."""
 
-    callbacks = declare_param("callbacks", "a list of callbacks, as objects or dicts", converter("callbacks"))
+    callbacks = declare_param(
+        "callbacks", "a list of callbacks, as objects or dicts", make_param_converter("callbacks")
+    )
     initialModel = declare_param(
         "initialModel",
         "model to fine-tune: a fitted Spark ML model, a TrainedModel, or the path of a TrainedModel",
@@ -176,4 +184,4 @@ class FitParams(Params):
     )
 
 
-with_getters(FitParams)
+add_param_getters(FitParams)

@@ -17,7 +17,7 @@ from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, 
 from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
-from sparkdl.data.spark.session import is_connect
+from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
 from sparkdl.storage.folders import publish_folder
@@ -46,7 +46,7 @@ class StageWriter(MLWriter):
             ConfigError: If the path exists and `overwrite()` was not called, or a param cannot be serialized.
         """
         path = os.fspath(path)
-        files, contents = get_session_filesystem(path, self.sparkSession), self.contents()
+        files, contents = get_session_filesystem(path, self.sparkSession), self.serialize_to_files()
         try:
             publish_folder(files, path, contents, self.shouldOverwrite)
         except FileExistsError as e:
@@ -54,7 +54,7 @@ class StageWriter(MLWriter):
                 f"{path} exists. Choose another path, or save with write().overwrite().save(path)."
             ) from e
 
-    def contents(self) -> dict[str, bytes]:
+    def serialize_to_files(self) -> dict[str, bytes]:
         """Serialize the stage and its nested stages to a dict from relative path to bytes."""
         stage, contents = self._stage, dict[str, bytes]()
         trained, summary = getattr(stage, "trained", None), getattr(stage, "summary", None)
@@ -65,11 +65,13 @@ class StageWriter(MLWriter):
         for folder in stage.nested:
             if (inner := getattr(stage, folder)) is not None:
                 writer = StageWriter(inner).session(self.sparkSession)
-                contents |= {f"{folder}/{name}": data for name, data in writer.contents().items()}
+                contents |= {f"{folder}/{name}": data for name, data in writer.serialize_to_files().items()}
         extra: dict[str, Any] = {"format_version": FORMAT_VERSION}
         extra |= {} if summary is None else {SUMMARY: {"seconds": summary.seconds, "stopReason": summary.stopReason}}
         extra |= {name: jsonable(getattr(stage, name)) for name in SEARCH_RESULTS if hasattr(stage, name)}
-        metadata = DefaultParamsWriter._get_metadata_to_save(stage, _get_context(self.sparkSession), extra, values)
+        metadata = DefaultParamsWriter._get_metadata_to_save(
+            stage, _get_session_or_context(self.sparkSession), extra, values
+        )
         return contents | {"metadata/part-00000": metadata.encode() + b"\n"}
 
     def _serialize_params(self, trained: bool) -> tuple[dict[str, Any], TrainedModel | None]:
@@ -108,7 +110,7 @@ class StageReader(MLReader[Any], Generic[S]):
         Raises:
             ModelFormatError: If the folder holds another class of stage, is corrupt or has a newer format.
         """
-        path, context = os.fspath(path), _get_context(self.sparkSession)
+        path, context = os.fspath(path), _get_session_or_context(self.sparkSession)
         metadata = DefaultParamsReader.loadMetadata(path, context)
         version = check_format_version(metadata, FORMAT_VERSION, path)
         name = f"{self._cls.__module__}.{self._cls.__name__}"
@@ -134,6 +136,6 @@ class StageReader(MLReader[Any], Generic[S]):
         return stage  # type: ignore[no-any-return]
 
 
-def _get_context(spark: Any) -> Any:
+def _get_session_or_context(spark: Any) -> Any:
     """Return the argument for Spark ML's metadata functions, which accept a session only from Spark 4 on."""
-    return spark if is_connect(spark) else spark.sparkContext
+    return spark if is_connect_session(spark) else spark.sparkContext

@@ -12,7 +12,7 @@ from typing_extensions import Self
 
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import OutputColumns
-from sparkdl.ml.params import NameOrDict, NetworkLike, with_setters
+from sparkdl.ml.params import NameOrDict, NetworkLike, add_param_setters
 from sparkdl.ml.stages import NetworkEstimator, NetworkModel
 from sparkdl.nn import MSE, Loss
 from sparkdl.optim import Optimizer, Schedule
@@ -22,7 +22,7 @@ from sparkdl.train import Callback, Training
 __all__ = ["NeuralNetworkRegressionModel", "NeuralNetworkRegressor"]
 
 
-@with_setters
+@add_param_setters
 class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressionModel"]):
     """Spark ML estimator that trains a neural network to predict a number or a vector.
 
@@ -89,5 +89,5 @@ class NeuralNetworkRegressionModel(NetworkModel, RegressionModel[Any]):
 
     __module__ = "sparkdl.ml"
 
-    def _get_outputs(self) -> OutputColumns:
+    def _get_output_columns(self) -> OutputColumns:
         return OutputColumns(self.getPredictionCol())

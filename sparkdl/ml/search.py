@@ -17,7 +17,7 @@ from sparkdl.config.search_space import read_space, write_space
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.arguments import match_param_columns
 from sparkdl.ml.objects import SOURCE
-from sparkdl.ml.params import NameOrDict, declare_param, with_getters, with_setters
+from sparkdl.ml.params import NameOrDict, add_param_getters, add_param_setters, declare_param
 from sparkdl.ml.stages import NetworkEstimator, PersistentStage
 from sparkdl.samplers import Sampler, Space
 from sparkdl.tuning import search
@@ -61,10 +61,10 @@ class _SearchParams(Params):
     )
 
 
-with_getters(_SearchParams)
+add_param_getters(_SearchParams)
 
 
-@with_setters
+@add_param_setters
 class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetworkSearchModel"]):
     """Tune a `NeuralNetworkClassifier` or `NeuralNetworkRegressor` and keep the best model.
 

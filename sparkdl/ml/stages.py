@@ -58,7 +58,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
         stopwatch, dataset = Stopwatch(), match_param_columns(self, dataset)
         with self.prepare_fit(dataset) as arguments:
             trained = fit(dataset, **arguments | {"callbacks": [stopwatch, *arguments["callbacks"]]})
-        stopwatch.phase("")
+        stopwatch.start_phase("")
         return self.wrap_model(trained, stopwatch.seconds)
 
     @contextmanager
@@ -131,7 +131,7 @@ class NetworkModel(NetworkParams, PersistentStage):
         """
         info = self.trained.data
         if is_spark_frame(dataset):
-            dataset = select_inputs(dataset, info, info.evaluation_spec.read_columns, self._map_columns())
+            dataset = select_inputs(dataset, info, info.evaluation_spec.read_columns, self._map_column_names())
         return self.trained.evaluate(dataset)
 
     def predict(self, value: Vector) -> float:
@@ -152,20 +152,20 @@ class NetworkModel(NetworkParams, PersistentStage):
         return float(prediction)
 
     @abstractmethod
-    def _get_outputs(self) -> OutputColumns:
+    def _get_output_columns(self) -> OutputColumns:
         """Return the output columns and decision rule that the current params select."""
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        outputs, values = self._get_outputs(), get_param_values(self)
+        outputs, values = self._get_output_columns(), get_param_values(self)
         if "attributionsCol" in values:
             explainer = Explainer.create(self._create_scorer(outputs), target=values.get("attributionTarget"))
             outputs = replace(outputs, attributions=values["attributionsCol"], explainer=explainer)
-        return transform(dataset, self._create_scorer(outputs), renamed=self._map_columns())
+        return transform(dataset, self._create_scorer(outputs), renamed=self._map_column_names())
 
     def _create_scorer(self, outputs: OutputColumns) -> Scorer:
         return Scorer(self.trained.model, self.trained.params, self.trained.data, outputs)
 
-    def _map_columns(self) -> dict[str, str]:
+    def _map_column_names(self) -> dict[str, str]:
         """Map column names from training to the names in the current params."""
         info, values = self.trained.data, get_param_values(self)
         trained, current = info.scoring_spec.read_columns, list_feature_columns(self)
@@ -183,7 +183,7 @@ class NetworkModel(NetworkParams, PersistentStage):
         columns = self.trained.data.scoring_spec.read_columns
         if len(columns) != 1:
             raise ConfigError(f"This model takes {len(columns)} feature columns, not a vector. Call transform instead.")
-        outputs = replace(self._get_outputs(), prediction="prediction", probability="probability", raw="raw")
+        outputs = replace(self._get_output_columns(), prediction="prediction", probability="probability", raw="raw")
         features = value.toArray() if hasattr(value, "toArray") else np.asarray(value, np.float64)
         scored = self._create_scorer(outputs).score(pa.record_batch({columns[0]: pa.array([features])}))
         if (result := scored.field(output)[0].as_py()) is None:

@@ -53,7 +53,7 @@ class Stopwatch(Callback):
         self.seconds: dict[str, float] = {}
         self._phase, self._phase_start = "preparing", time.monotonic()
 
-    def phase(self, name: str) -> None:
+    def start_phase(self, name: str) -> None:
         """End the current phase and start the phase `name`."""
         now = time.monotonic()
         self.seconds[self._phase] = self.seconds.get(self._phase, 0.0) + now - self._phase_start
@@ -62,8 +62,8 @@ class Stopwatch(Callback):
     def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         """Start the "training" phase at the first optimizer step."""
         if self._phase != "training":
-            self.phase("training")
+            self.start_phase("training")
 
     def end(self, run: TrainState) -> None:
         """Start the "finishing" phase."""
-        self.phase("finishing")
+        self.start_phase("finishing")

@@ -89,10 +89,10 @@ from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, S
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
 from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
-from sparkdl.nn.losses.standardized import Standardized, has_affine_output, standardized, unwrap_loss
+from sparkdl.nn.losses.standardized import Standardized, adapt_to_target_scale, has_affine_output, unwrap_loss
 from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
 from sparkdl.nn.model import BatchTotals, Model
-from sparkdl.nn.summary import parameter_table, summary
+from sparkdl.nn.summary import format_parameter_table, summary
 from sparkdl.nn.testing import check_layer
 from sparkdl.nn.transforms.fold import for_inference
 from sparkdl.nn.transforms.torchvision import from_torchvision
@@ -229,6 +229,7 @@ __all__ = [
     "WeightLoadReport",
     "ZeroPad2D",
     "Zeros",
+    "adapt_to_target_scale",
     "check_layer",
     "config_name_of",
     "copy_matching_weights",
@@ -236,13 +237,12 @@ __all__ = [
     "decode_loss",
     "encode",
     "for_inference",
+    "format_parameter_table",
     "freeze",
     "from_torchvision",
     "has_affine_output",
     "initializers",
-    "parameter_table",
     "replace_head",
-    "standardized",
     "summary",
     "thaw",
     "unwrap_loss",

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
 from typing import Any
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl.codec import ConfigLocation, NamedVariants, Schema
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
@@ -53,11 +53,11 @@ __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_
 CustomClasses = Mapping[str, type] | Iterable[type]
 
 
-def _by_kind(*classes: type) -> dict[str, type[Any]]:
+def _index_by_config_name(*classes: type) -> dict[str, type[Any]]:
     return {config_name_of(cls): cls for cls in classes}
 
 
-LAYERS: dict[str, type[Layer]] = _by_kind(
+LAYERS: dict[str, type[Layer]] = _index_by_config_name(
     activation.LogSoftmax,
     activation.ReLU,
     activation.Sigmoid,
@@ -137,7 +137,7 @@ LAYERS: dict[str, type[Layer]] = _by_kind(
     conv3d.Conv3D,
     conv3d.MaxPool3D,
 )
-LOSSES: dict[str, type[Loss]] = _by_kind(
+LOSSES: dict[str, type[Loss]] = _index_by_config_name(
     joint.Joint,
     joint.Reconstruction,
     basic.BinaryCrossEntropy,
@@ -156,7 +156,7 @@ LOSSES: dict[str, type[Loss]] = _by_kind(
     vector.CosineDistance,
     vector.KLDivergence,
 )
-INITIALIZERS: dict[str, type[Any]] = _by_kind(
+INITIALIZERS: dict[str, type[Any]] = _index_by_config_name(
     initializers.Constant,
     initializers.GlorotNormal,
     initializers.GlorotUniform,
@@ -172,7 +172,7 @@ INITIALIZERS: dict[str, type[Any]] = _by_kind(
     initializers.Zeros,
 )
 
-PARTS: dict[str, type[Any]] = _by_kind(Input, graph.Node)  # other dataclasses that appear in layer fields
+PARTS: dict[str, type[Any]] = _index_by_config_name(Input, graph.Node)  # other dataclasses that appear in layer fields
 BUILT_IN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
 
 # The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
@@ -206,7 +206,7 @@ def encode(obj: object) -> dict[str, Any]:
         >>> nn.encode(nn.Dense(3, bias=False))
         {'kind': 'dense', 'units': 3, 'bias': False}
     """
-    family = _build_family(BUILT_IN, None, None, legacy=False)
+    family = _build_class_registry(BUILT_IN, None, None, legacy=False)
     data: dict[str, Any] = Schema({Layer: family}, tagged=family, omit_defaults=True).dump(obj, Layer)
     return data
 
@@ -227,8 +227,8 @@ def decode_layer(data: Mapping[str, Any], custom: CustomClasses | None = None, *
     Raises:
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    nested = _build_family({**LAYERS, **INITIALIZERS, **PARTS}, None, custom, legacy)
-    schema = Schema({Layer: _build_family(LAYERS, Layer, custom, legacy)}, tagged=nested)
+    nested = _build_class_registry({**LAYERS, **INITIALIZERS, **PARTS}, None, custom, legacy)
+    schema = Schema({Layer: _build_class_registry(LAYERS, Layer, custom, legacy)}, tagged=nested)
     layer: Layer = schema.convert(Layer, data, ConfigLocation("", "layer", python=True))
     return layer
 
@@ -247,13 +247,13 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
     Raises:
         ConfigError: If a kind or field is unknown, a value is invalid, or a custom class is not available.
     """
-    nested = _build_family(LOSSES, None, custom, legacy)
-    schema = Schema({Loss: _build_family(LOSSES, Loss, custom, legacy)}, tagged=nested)
+    nested = _build_class_registry(LOSSES, None, custom, legacy)
+    schema = Schema({Loss: _build_class_registry(LOSSES, Loss, custom, legacy)}, tagged=nested)
     loss: Loss = schema.convert(Loss, data, ConfigLocation("", "loss", python=True))
     return loss
 
 
-def _build_family(
+def _build_class_registry(
     built_in: Mapping[str, type], base: type | None, custom: CustomClasses | None, legacy: bool
 ) -> NamedVariants:
     """Build the registry that maps stored class names to built-in and custom classes.
@@ -271,9 +271,11 @@ def _build_family(
                 return cls
         argument = "losses" if built_in is LOSSES else "layers"
         if not module and not legacy:
-            raise ConfigError(f"{where.key}: unknown kind {kind!r}. {suggest(kind, sorted(classes), noun='kinds')}")
-        for cls in _list_candidates(module, qualname):
-            if _is_allowed(cls, base):
+            raise ConfigError(
+                f"{where.key}: unknown kind {kind!r}. {format_suggestion(kind, sorted(classes), noun='kinds')}"
+            )
+        for cls in _list_candidate_classes(module, qualname):
+            if _is_loadable_class(cls, base):
                 return cls
         origin = {"": "", "__main__": " from a notebook or main script"}.get(module, f" from the module {module}")
         raise ConfigError(
@@ -284,7 +286,7 @@ def _build_family(
     return NamedVariants(classes, tag="kind", find_custom=find_custom)
 
 
-def _list_candidates(module: str, qualname: str) -> list[type]:
+def _list_candidate_classes(module: str, qualname: str) -> list[type]:
     """List the classes in this process that a stored class name may refer to.
 
     The exact match comes first. Other classes with the same name follow, most recently defined first.
@@ -301,7 +303,7 @@ def _list_candidates(module: str, qualname: str) -> list[type]:
     return [c for c in (exact, *namesakes) if isinstance(c, type) and c.__module__.startswith("sparkdl.") == internal]
 
 
-def _is_allowed(cls: type, base: type | None) -> bool:
+def _is_loadable_class(cls: type, base: type | None) -> bool:
     """Return whether stored data may instantiate `cls`: only dataclass layers, losses and initializers."""
     return is_dataclass(cls) and (issubclass(cls, base or (Layer, Loss)) or (base is None and "__call__" in dir(cls)))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-__all__ = ["Cost", "dot_product_cost", "reduction_depth"]
+__all__ = ["Cost", "compute_reduction_depth", "estimate_dot_product_cost"]
 
 
 @dataclass(frozen=True)
@@ -29,17 +29,17 @@ class Cost:
 
     def then(self, other: Cost) -> Cost:
         """Return the cost of running this computation and then `other`; depths add up."""
-        return self._plus(other, self.depth + other.depth)
+        return self._add_with_depth(other, self.depth + other.depth)
 
     def in_parallel_with(self, other: Cost) -> Cost:
         """Return the cost of running this computation in parallel with `other`; the larger depth applies."""
-        return self._plus(other, max(self.depth, other.depth))
+        return self._add_with_depth(other, max(self.depth, other.depth))
 
-    def times(self, n: int) -> Cost:
+    def repeat_in_parallel(self, n: int) -> Cost:
         """Return the cost of running `n` copies of this computation in parallel."""
         return Cost(n * self.madds, n * self.work, self.depth, n * self.moved, n * self.parameters)
 
-    def _plus(self, other: Cost, depth: int) -> Cost:
+    def _add_with_depth(self, other: Cost, depth: int) -> Cost:
         return Cost(
             self.madds + other.madds,
             self.work + other.work,
@@ -49,11 +49,11 @@ class Cost:
         )
 
 
-def reduction_depth(n: int) -> int:
+def compute_reduction_depth(n: int) -> int:
     """Return ceil(log2(n)), the depth of a tree reduction over `n` terms."""
     return max(n - 1, 0).bit_length()
 
 
-def dot_product_cost(outputs: int, terms: int, bias: bool) -> Cost:
+def estimate_dot_product_cost(outputs: int, terms: int, bias: bool) -> Cost:
     """Estimate the cost of a set of dot products. `outputs` is their number and `terms` their length."""
-    return Cost(outputs * terms, outputs * (2 * terms - (not bias)), 1 + reduction_depth(terms + bias))
+    return Cost(outputs * terms, outputs * (2 * terms - (not bias)), 1 + compute_reduction_depth(terms + bias))

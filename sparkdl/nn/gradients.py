@@ -1,7 +1,7 @@
 """Gradient accumulators that are zeroed lazily.
 
 Zeroing a large gradient buffer and adding to it costs as much as an optimizer step, so a pass may start on
-uninitialized memory. Reading `g["W"]` zeroes the array on first access. `add` and `add_product` instead overwrite it
+uninitialized memory. Reading `g["W"]` zeroes the array on first access. `add` and `add_product_to_gradient` instead overwrite it
 with the first term, and skip the work for frozen parameters.
 """
 
@@ -21,12 +21,12 @@ __all__ = [
     "FrozenAccumulator",
     "Gradients",
     "LazyAccumulator",
-    "add",
-    "add_product",
+    "add_gradient",
+    "add_product_to_gradient",
     "get_accumulator",
     "needs_gradient",
     "wrap_accumulators",
-    "zero_untouched",
+    "zero_untouched_gradients",
 ]
 
 
@@ -102,14 +102,14 @@ def wrap_accumulators(g: Mapping[str, Any]) -> Gradients:
     return Gradients(g)
 
 
-def zero_untouched(g: Grads) -> None:
+def zero_untouched_gradients(g: Grads) -> None:
     """Zero, in place, the accumulators that have received no gradient."""
     if isinstance(g, Gradients):
         for accumulator in g.places.values():
             if isinstance(accumulator, LazyAccumulator):
                 accumulator.settled()
             elif isinstance(accumulator, Gradients):
-                zero_untouched(accumulator)
+                zero_untouched_gradients(accumulator)
 
 
 def get_accumulator(g: Grads, name: str) -> Any:
@@ -126,7 +126,7 @@ def needs_gradient(g: Grads, *names: str) -> bool:
     )
 
 
-def add(into: Any, value: Array) -> None:
+def add_gradient(into: Any, value: Array) -> None:
     """Add `value` to the gradient accumulator `into`, in place."""
     if isinstance(into, FrozenAccumulator):
         return
@@ -136,7 +136,7 @@ def add(into: Any, value: Array) -> None:
         _as_array(into)[...] += value
 
 
-def add_product(into: Any, a: Array, b: Array) -> None:
+def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
     """Add `a @ b` to the contiguous accumulator `into`, in place. a is (R, K) and b is (K, C)."""
     if isinstance(into, FrozenAccumulator):
         return

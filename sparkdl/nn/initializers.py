@@ -31,21 +31,21 @@ __all__ = [
     "RandomNormal",
     "Signs",
     "Zeros",
-    "draw_into",
-    "fans",
+    "compute_fan_in_out",
+    "initialize_in_place",
 ]
 
 
 CHUNK_SIZE = 1 << 22  # values drawn at once
 
 
-def fans(shape: Shape) -> tuple[int, int]:
+def compute_fan_in_out(shape: Shape) -> tuple[int, int]:
     """Return the fan-in and fan-out of a weight shape, each at least 1."""
     fan_in, fan_out = math.prod(shape[:-1]), math.prod(shape[:-2]) * math.prod(shape[-1:])
     return max(fan_in, 1), max(fan_out, 1)
 
 
-def draw_into(parameter: Array, init: Initializer, rng: np.random.Generator) -> None:
+def initialize_in_place(parameter: Array, init: Initializer, rng: np.random.Generator) -> None:
     """Initialize a parameter in place.
 
     If the initializer has a `rows` method, a large array is drawn in chunks to avoid a full float64 copy.
@@ -59,12 +59,12 @@ def draw_into(parameter: Array, init: Initializer, rng: np.random.Generator) -> 
         chunk[...] = init.rows(rng, offset, chunk.shape)
 
 
-def _uniform(rng: np.random.Generator, shape: Shape, variance: float) -> Array:
+def _draw_uniform(rng: np.random.Generator, shape: Shape, variance: float) -> Array:
     limit = math.sqrt(3 * variance)  # U(-a, a) has variance a^2 / 3
     return rng.uniform(-limit, limit, shape)
 
 
-def _normal(rng: np.random.Generator, shape: Shape, variance: float) -> Array:
+def _draw_normal(rng: np.random.Generator, shape: Shape, variance: float) -> Array:
     return math.sqrt(variance) * rng.standard_normal(shape)
 
 
@@ -73,7 +73,7 @@ class GlorotUniform:
     """Xavier uniform initializer with variance 2 / (fan_in + fan_out) (Glorot and Bengio 2010)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
-        return _uniform(rng, shape, 2 / sum(fans(shape)))
+        return _draw_uniform(rng, shape, 2 / sum(compute_fan_in_out(shape)))
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class GlorotNormal:
     """Xavier normal initializer with variance 2 / (fan_in + fan_out) (Glorot and Bengio 2010)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
-        return _normal(rng, shape, 2 / sum(fans(shape)))
+        return _draw_normal(rng, shape, 2 / sum(compute_fan_in_out(shape)))
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class HeUniform:
     """Kaiming uniform initializer with variance 2 / fan_in, suited to ReLU (He et al. 2015)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
-        return _uniform(rng, shape, 2 / fans(shape)[0])
+        return _draw_uniform(rng, shape, 2 / compute_fan_in_out(shape)[0])
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,7 @@ class HeNormal:
     """Kaiming normal initializer with variance 2 / fan_in, suited to ReLU (He et al. 2015)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
-        return _normal(rng, shape, 2 / fans(shape)[0])
+        return _draw_normal(rng, shape, 2 / compute_fan_in_out(shape)[0])
 
 
 @dataclass(frozen=True)
@@ -105,7 +105,7 @@ class LecunUniform:
     """Uniform initializer with variance 1 / fan_in, which preserves the input variance (LeCun et al. 1998)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
-        return _uniform(rng, shape, 1 / fans(shape)[0])
+        return _draw_uniform(rng, shape, 1 / compute_fan_in_out(shape)[0])
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ class LecunNormal:
     """Normal initializer with variance 1 / fan_in, which preserves the input variance (LeCun et al. 1998)."""
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
-        return _normal(rng, shape, 1 / fans(shape)[0])
+        return _draw_normal(rng, shape, 1 / compute_fan_in_out(shape)[0])
 
 
 @dataclass(frozen=True)

@@ -36,7 +36,7 @@ __all__ = [
     "Shape",
     "TensorParallelOps",
     "add_memory_cost",
-    "check_complete",
+    "check_interface_implemented",
     "config_name_of",
 ]
 
@@ -167,7 +167,7 @@ class Layer(ABC):
 
         def __new__(cls, *_: Any, **__: Any) -> Self:
             """Raise TypeError listing any abstract methods that the subclass has not implemented."""
-            check_complete(cls, Layer)
+            check_interface_implemented(cls, Layer)
             return super().__new__(cls)
 
     @abstractmethod
@@ -225,7 +225,7 @@ class Layer(ABC):
         return self.cost(in_shape).madds
 
 
-def check_complete(cls: type, base: type, constants: tuple[str, ...] = ()) -> None:
+def check_interface_implemented(cls: type, base: type, constants: tuple[str, ...] = ()) -> None:
     """Raise TypeError if a subclass lacks an abstract method or a required class attribute.
 
     `constants` lists the names of the required attributes.

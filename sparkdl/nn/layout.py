@@ -12,11 +12,11 @@ from numpy.typing import DTypeLike
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.limits import MAX_PARAMETERS
-from sparkdl.nn.initializers import draw_into
+from sparkdl.nn.initializers import initialize_in_place
 from sparkdl.nn.layer import Params, ParamSpec
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["Constants", "Layout", "Segment", "is_constant"]
+__all__ = ["Constants", "Layout", "Segment", "has_frozen_parameter"]
 
 
 class Segment(NamedTuple):
@@ -94,7 +94,7 @@ class Layout:
         self.num_trainable = max((s.stop for s in self.trainable_segments), default=0)
         self._specs = dict(ordered)
 
-    def resized(self, rows: Mapping[str, int]) -> Layout:
+    def with_row_counts(self, rows: Mapping[str, int]) -> Layout:
         """Return a layout with resized parameters. `rows` maps a parameter's name to its new row count."""
         specs = {
             name: spec._replace(shape=(rows[name], *spec.shape[1:])) if name in rows else spec
@@ -124,7 +124,7 @@ class Layout:
         """Create a flat vector with every parameter drawn from its initializer, in segment order."""
         vec = np.empty(self.size, dtype)
         for name, view in self.views(vec).items():
-            draw_into(view, self._specs[name].init, rng)
+            initialize_in_place(view, self._specs[name].init, rng)
         return vec
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
@@ -147,6 +147,6 @@ class _ParamTree(dict[str, Any]):
         return node
 
 
-def is_constant(p: Params, *names: str) -> bool:
+def has_frozen_parameter(p: Params, *names: str) -> bool:
     """Return whether any of the named parameters in `p` is frozen."""
     return isinstance(p, _ParamTree) and not p.constants.isdisjoint(names)

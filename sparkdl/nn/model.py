@@ -18,7 +18,7 @@ from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
 from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
-from sparkdl.nn.gradients import Gradients, zero_untouched
+from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.activation import Sigmoid, Softmax
 from sparkdl.nn.layout import Constants, Layout
@@ -99,7 +99,7 @@ class Model:
     def with_embedding_rows(self, rows: Mapping[str, int]) -> Model:
         """Return a copy with resized embedding tables, for sparse updates. `rows` maps table names to row counts."""
         model = copy.copy(self)
-        vars(model)["layout"] = self.layout.resized(rows)  # the other cached properties stay valid
+        vars(model)["layout"] = self.layout.with_row_counts(rows)  # the other cached properties stay valid
         return model
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
@@ -110,11 +110,11 @@ class Model:
         """Return the inference chunk size for `dtype`: 1,024 rows, or fewer if activations are large."""
         max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
         factor = NON_AVX512_FACTOR if enabled(dtype) and not has_avx512() else 1
-        cached_rows = max(MIN_CHUNK_ROWS, factor * max_values // max(self._activation_traffic, 1))
+        cached_rows = max(MIN_CHUNK_ROWS, factor * max_values // max(self._activations_per_sample, 1))
         return max(1, min(CHUNK_ROWS, cached_rows, max_values // max(math.prod(self.in_shape), 1)))
 
     @cached_property
-    def _activation_traffic(self) -> int:
+    def _activations_per_sample(self) -> int:
         """Number of activation values that the layers read and write per sample."""
         cost = self.net.cost(self.in_shape)
         return cost.moved - cost.parameters
@@ -127,10 +127,10 @@ class Model:
         step = self.inference_chunk_rows(params.dtype)
         for start in range(0, len(x), step):
             rows = slice(start, start + step)
-            z[rows] = self.net.forward(p, self.taken(x[rows], params.dtype), ctx)[0]
+            z[rows] = self.net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]
         return z
 
-    def taken(self, x: Array, dtype: DTypeLike) -> Array:
+    def cast_input(self, x: Array, dtype: DTypeLike) -> Array:
         """Cast `x` to `dtype`. Tabular inputs are left unchanged, since a cast could round category indices."""
         return x if isinstance(self.in_shape, Inputs) else x.astype(dtype, copy=False)
 
@@ -180,7 +180,7 @@ class Model:
     def forward(self, params: Array, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         """Return the raw outputs (N, *out_shape) for x (N, *in_shape), and the cache for `backward`."""
         self._check_input(x)
-        return run_forward(self.net, self.layout.tree(params), self.taken(x, params.dtype), ctx)
+        return run_forward(self.net, self.layout.tree(params), self.cast_input(x, params.dtype), ctx)
 
     def backward(self, params: Array, cache: Any, dz: Array, grad: Array, ctx: Ctx, first: bool = False) -> Array:
         """Backpropagate `dz`, adding the parameter gradients to `grad` in place.
@@ -199,7 +199,7 @@ class Model:
         g = Gradients(self.layout.tree(grad), fresh=first)
         dz = dz.astype(params.dtype, copy=False)  # a custom loss may compute in the targets' float64
         dx = run_backward(self.net, self.layout.tree(params), cache, dz, g, ctx)
-        zero_untouched(g)
+        zero_untouched_gradients(g)
         return dx
 
     def _check_input(self, x: Array) -> None:

@@ -13,7 +13,7 @@ from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.model import Model
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["DisplayText", "parameter_table", "summary"]
+__all__ = ["DisplayText", "format_parameter_table", "summary"]
 
 INDENT = "  "
 ITEM_BYTES = 4  # of a float32
@@ -47,10 +47,10 @@ def summary(model: Model, cost: bool = False) -> DisplayText:
         head += ("operations", "depth", "bytes moved", "parameter bytes")
     rows: list[Row] = [("input", _format_shape(model.in_shape), *[""] * (len(head) - 2))]
     if isinstance(net, Container):
-        rows += _build_rows(net, model.in_shape, "", cost)
+        rows += _build_layer_rows(net, model.in_shape, "", cost)
     else:
-        rows.append(_build_row(Child(config_name_of(type(net)), net, model.in_shape), "", cost))
-    total = ("total", "", *(f"{n:,}" for n in _list_counts(net.cost(model.in_shape), cost)))
+        rows.append(_build_layer_row(Child(config_name_of(type(net)), net, model.in_shape), "", cost))
+    total = ("total", "", *(f"{n:,}" for n in _list_cost_columns(net.cost(model.in_shape), cost)))
     note = f"{layout.num_trainable:,} trainable parameters"
     if layout.size > layout.num_trainable:
         note += f", {layout.size - layout.num_trainable:,} statistics"
@@ -62,7 +62,7 @@ def summary(model: Model, cost: bool = False) -> DisplayText:
     return DisplayText(_format_ruled_table(head, rows, total, "<<" + ">" * (len(head) - 2)) + "\n" + note)
 
 
-def parameter_table(model: Model) -> DisplayText:
+def format_parameter_table(model: Model) -> DisplayText:
     """Format a table of each parameter's name, shape, size and trainability. Frozen parameters come last."""
     layout = model.layout
     rows: list[Row] = [
@@ -77,27 +77,27 @@ def parameter_table(model: Model) -> DisplayText:
     return DisplayText(_format_ruled_table(("parameter", "shape", "size", "trainable"), rows, total, "<<><"))
 
 
-def _build_rows(container: Container, in_shape: Shape, indent: str, cost: bool) -> Iterator[Row]:
+def _build_layer_rows(container: Container, in_shape: Shape, indent: str, cost: bool) -> Iterator[Row]:
     shown: set[str] = set()
     for child in container.children(in_shape):
         shared = child.name in shown  # a shared layer: its parameters are counted once, its work each time
         shown.add(child.name)
-        yield _build_row(child, indent, cost, shared)
+        yield _build_layer_row(child, indent, cost, shared)
         if isinstance(child.layer, Container) and not shared:
-            yield from _build_rows(child.layer, child.in_shape, indent + INDENT, cost)
+            yield from _build_layer_rows(child.layer, child.in_shape, indent + INDENT, cost)
 
 
-def _build_row(child: Child, indent: str, cost: bool, shared: bool = False) -> Row:
+def _build_layer_row(child: Child, indent: str, cost: bool, shared: bool = False) -> Row:
     name, layer, in_shape = child
     if shared:
         name, own = f"{name} (shared)", replace(layer.cost(in_shape), parameters=0)
     else:
         own = layer.own_cost(in_shape) if isinstance(layer, Container) else layer.cost(in_shape)
-    counts = (f"{n:,}" if n else "" for n in _list_counts(own, cost))
+    counts = (f"{n:,}" if n else "" for n in _list_cost_columns(own, cost))
     return (indent + name, _format_shape(layer.out_shape(in_shape)), *counts)
 
 
-def _list_counts(cost: Cost, detailed: bool) -> list[int]:
+def _list_cost_columns(cost: Cost, detailed: bool) -> list[int]:
     """Return the numbers, such as parameters and multiply-adds, for one layer's row of the summary table."""
     numbers = [cost.parameters, cost.madds]
     if detailed:

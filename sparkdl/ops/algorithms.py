@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
 from sparkdl.compiled.tiles import has_avx512
@@ -33,13 +33,13 @@ from sparkdl.ops.window import Pair, Window
 __all__ = [
     "ALGORITHMS",
     "ALGORITHM_CHOICES",
-    "Algorithm",
+    "ConvAlgorithm",
     "ConvProblem",
-    "choose",
+    "choose_algorithm_name",
     "choose_by_heuristic",
-    "choose_name",
+    "choose_conv_algorithm",
     "default_algorithm",
-    "tune",
+    "find_fastest_algorithm",
 ]
 
 REPEATS = 5  # timings per candidate; only one if it is SLOW_FACTOR times slower than the best so far
@@ -64,12 +64,12 @@ class ConvProblem(NamedTuple):
     dtype: str
 
     @property
-    def pixels(self) -> int:
+    def output_pixel_count(self) -> int:
         """The number of output pixels, N * OH * OW."""
         return self.x[0] * math.prod(self.win.out_size((self.x[1], self.x[2])))
 
 
-class Algorithm(NamedTuple):
+class ConvAlgorithm(NamedTuple):
     """The forward and gradient functions of one convolution algorithm.
 
     `applies(window, groups)` checks whether a convolution is supported. `coarse` marks algorithms with larger rounding
@@ -83,9 +83,9 @@ class Algorithm(NamedTuple):
     coarse: bool = False
 
 
-def _winograd(m: int, coarse: bool) -> Algorithm:
-    return Algorithm(
-        winograd.applies,
+def _build_winograd_algorithm(m: int, coarse: bool) -> ConvAlgorithm:
+    return ConvAlgorithm(
+        winograd.supports_convolution,
         lambda x, W, win, groups, b: winograd.winograd(x, W, win, b, m),
         lambda x, dy, win, groups: winograd.winograd_grad_weights(x, dy, win, m),
         lambda dy, W, size, win, groups: winograd.winograd_grad_data(dy, W, size, win, m),
@@ -94,16 +94,16 @@ def _winograd(m: int, coarse: bool) -> Algorithm:
 
 
 ALGORITHMS = {
-    "im2row": Algorithm(lambda win, groups: True, conv.conv2d, conv.conv2d_grad_weights, conv.conv2d_grad_data),
-    "direct": Algorithm(
-        direct.applies,
+    "im2row": ConvAlgorithm(lambda win, groups: True, conv.conv2d, conv.conv2d_grad_weights, conv.conv2d_grad_data),
+    "direct": ConvAlgorithm(
+        direct.supports_convolution,
         lambda x, W, win, groups, b: direct.direct(x, W, win, b),
         lambda x, dy, win, groups: direct.direct_grad_weights(x, dy, win),
         lambda dy, W, size, win, groups: direct.direct_grad_data(dy, W, size, win),
     ),
-    "fft": Algorithm(fft.applies, fft.fft, fft.fft_grad_weights, fft.fft_grad_data, coarse=True),
-    "winograd2": _winograd(2, coarse=False),
-    "winograd4": _winograd(4, coarse=True),
+    "fft": ConvAlgorithm(fft.supports_convolution, fft.fft, fft.fft_grad_weights, fft.fft_grad_data, coarse=True),
+    "winograd2": _build_winograd_algorithm(2, coarse=False),
+    "winograd4": _build_winograd_algorithm(4, coarse=True),
 }
 ALGORITHM_CHOICES = ("auto", "rule", "tuned", *ALGORITHMS)
 
@@ -125,7 +125,7 @@ def default_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterator
     global _preferred, _strict
     if algorithm not in ALGORITHM_CHOICES[1:]:
         raise InvalidValueError(
-            f"Unknown convolution algorithm {algorithm!r}. {suggest(algorithm, ALGORITHM_CHOICES[1:])}"
+            f"Unknown convolution algorithm {algorithm!r}. {format_suggestion(algorithm, ALGORITHM_CHOICES[1:])}"
         )
     before = _preferred, _strict
     _preferred, _strict = algorithm, strict
@@ -135,25 +135,27 @@ def default_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterator
         _preferred, _strict = before
 
 
-def choose(wish: str, problem: ConvProblem) -> Algorithm:
+def choose_conv_algorithm(wish: str, problem: ConvProblem) -> ConvAlgorithm:
     """Select the convolution algorithm. `wish` is "auto", "rule", "tuned" or an algorithm's name.
 
     Raises:
         ValueError: If the named algorithm does not support this convolution.
     """
-    return ALGORITHMS[choose_name(wish, problem)]
+    return ALGORITHMS[choose_algorithm_name(wish, problem)]
 
 
-def choose_name(wish: str, problem: ConvProblem) -> str:
+def choose_algorithm_name(wish: str, problem: ConvProblem) -> str:
     """Select the convolution algorithm for the given shapes, and return its name."""
     name = _preferred if wish == "auto" else wish
     if name == "tuned":
-        name = tune(problem, _strict, enabled(problem.dtype))
+        name = find_fastest_algorithm(problem, _strict, enabled(problem.dtype))
     elif name in ("rule", "auto"):
         name = choose_by_heuristic(problem, _strict)
     elif name not in ALGORITHMS:
         source = " in SPARKDL_CONV" if wish == "auto" else ""
-        raise InvalidValueError(f"Unknown convolution algorithm {name!r}{source}. {suggest(name, ALGORITHM_CHOICES)}")
+        raise InvalidValueError(
+            f"Unknown convolution algorithm {name!r}{source}. {format_suggestion(name, ALGORITHM_CHOICES)}"
+        )
     if not ALGORITHMS[name].applies(problem.win, problem.groups):
         if wish != "auto":
             raise InvalidValueError(
@@ -173,13 +175,23 @@ def choose_by_heuristic(problem: ConvProblem, strict: bool = False) -> str:
 def _choose_by_cost(problem: ConvProblem, strict: bool, compiled: bool) -> str:
     win, c, f = problem.win, problem.x[3], problem.filters
     taps = math.prod(win.kernel)
-    if not strict and taps >= LARGE_KERNEL and problem.groups == 1 and min(c, f) >= 4 and fft.applies(win, 1):
+    if (
+        not strict
+        and taps >= LARGE_KERNEL
+        and problem.groups == 1
+        and min(c, f) >= 4
+        and fft.supports_convolution(win, 1)
+    ):
         return "fft"
     work = {"im2row": taps * c * (f + (GATHER_COST if compiled else GATHER_COST_NUMPY))}
     if compiled and _is_direct_efficient(problem):
         work["direct"] = taps * c * -(-f // LANES) * LANES
-    if winograd.applies(win, problem.groups) and min(c, f) >= MIN_WINOGRAD_CHANNELS and problem.pixels > 0:
-        work |= {f"winograd{m}": _winograd_work(problem, m, compiled) for m in (2, 4) if m == 2 or not strict}
+    if (
+        winograd.supports_convolution(win, problem.groups)
+        and min(c, f) >= MIN_WINOGRAD_CHANNELS
+        and problem.output_pixel_count > 0
+    ):
+        work |= {f"winograd{m}": _estimate_winograd_cost(problem, m, compiled) for m in (2, 4) if m == 2 or not strict}
     return min(work, key=lambda name: work[name])
 
 
@@ -188,26 +200,26 @@ def _is_direct_efficient(problem: ConvProblem) -> bool:
     win = problem.win
     taps = math.prod(win.kernel)
     fits_cache = taps * problem.x[3] * problem.filters <= MAX_DIRECT_WEIGHTS
-    return direct.applies(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and fits_cache
+    return direct.supports_convolution(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and fits_cache
 
 
-def _winograd_work(problem: ConvProblem, m: int, compiled: bool) -> float:
+def _estimate_winograd_cost(problem: ConvProblem, m: int, compiled: bool) -> float:
     """Estimate the cost of Winograd convolution per output pixel in multiply-adds, including transforms."""
     c, f, a = problem.x[3], problem.filters, m + 2
     oh, ow = problem.win.out_size((problem.x[1], problem.x[2]))
     tiles = problem.x[0] * -(-oh // m) * -(-ow // m)
     transform_cost = (TRANSFORM_COST if has_avx512() else TRANSFORM_COST_AVX2)[m] if compiled else TRANSFORM_COST_NUMPY
-    return (tiles * a * a * (c * f + transform_cost * (c + f)) + 30 * a * a * c * f) / problem.pixels
+    return (tiles * a * a * (c * f + transform_cost * (c + f)) + 30 * a * a * c * f) / problem.output_pixel_count
 
 
 @functools.cache
-def tune(problem: ConvProblem, strict: bool, compiled: bool) -> str:
+def find_fastest_algorithm(problem: ConvProblem, strict: bool, compiled: bool) -> str:
     """Benchmark a forward and backward pass with each applicable algorithm, and return the fastest one's name."""
     rng = np.random.default_rng(0)
     names = [
         name for name, a in ALGORITHMS.items() if a.applies(problem.win, problem.groups) and not (strict and a.coarse)
     ]
-    if len(names) < 2 or problem.pixels < 1:
+    if len(names) < 2 or problem.output_pixel_count < 1:
         return "im2row"
     win, kernel = problem.win, (*problem.win.kernel, problem.x[3] // problem.groups, problem.filters)
     out = (problem.x[0], *win.out_size((problem.x[1], problem.x[2])), problem.filters)
@@ -224,7 +236,7 @@ def tune(problem: ConvProblem, strict: bool, compiled: bool) -> str:
     return fastest
 
 
-def _run_forward_backward(algorithm: Algorithm, x: Array, W: Array, dy: Array, problem: ConvProblem) -> None:
+def _run_forward_backward(algorithm: ConvAlgorithm, x: Array, W: Array, dy: Array, problem: ConvProblem) -> None:
     algorithm.forward(x, W, problem.win, problem.groups, None)
     algorithm.grad_weights(x, dy, problem.win, problem.groups)
     algorithm.grad_data(dy, W, (x.shape[1], x.shape[2]), problem.win, problem.groups)

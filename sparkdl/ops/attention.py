@@ -28,7 +28,7 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
     """Write the attention output to `out` (N, h, T, d) and return the attention weights P (N, h, T, S)."""
     P, d = np.empty((*q.shape[:3], k.shape[2]), q.dtype), q.shape[3]
     future = np.triu(np.ones(P.shape[2:], bool), 1) if causal else None
-    for rows in _iter_blocks(P):
+    for rows in _iter_batch_slices(P):
         S = P[rows]
         np.matmul(q[rows], k[rows].transpose(0, 1, 3, 2), out=S)
         if keep is not None:
@@ -45,7 +45,7 @@ def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array,
 
     With dP = dy v^T: dS = P (dP - <dP, P>) / sqrt(d), dq = dS k, dk = dS^T q, dv = P^T dy.
     """
-    for rows in _iter_blocks(P):
+    for rows in _iter_batch_slices(P):
         p, d = P[rows], dy[rows]
         np.matmul(p.transpose(0, 1, 3, 2), d, out=dv[rows])
         S = d @ v[rows].transpose(0, 1, 3, 2)
@@ -75,7 +75,7 @@ def scores_grad(S: Array, P: Array, scale: float) -> None:
     S *= scale
 
 
-def _iter_blocks(P: Array) -> Iterator[slice]:
+def _iter_batch_slices(P: Array) -> Iterator[slice]:
     """Yield batch slices whose attention weights fit the cache."""
     step = max(1, BLOCK_ELEMENTS // max(1, P[:1].size))
     for start in range(0, len(P), step):

@@ -25,8 +25,16 @@ from sparkdl.compiled import dispatch_to, enabled
 from sparkdl.compiled.blas import is_batch_invariant
 from sparkdl.ops.depthwise import depthwise, depthwise_grad_data, depthwise_grad_weights
 from sparkdl.ops.matmul import add_matmul, matmul
-from sparkdl.ops.phases import Phase, phases
-from sparkdl.ops.window import Block, Pair, Window, blocks, patch, taps, windows
+from sparkdl.ops.phases import StridePhase, list_stride_phases
+from sparkdl.ops.window import (
+    Block,
+    Pair,
+    Window,
+    extract_padded_patch,
+    iter_kernel_taps,
+    iter_output_blocks,
+    view_sliding_windows,
+)
 
 __all__ = ["conv2d", "conv2d_grad_data", "conv2d_grad_weights", "gather_rows", "scatter_rows"]
 
@@ -46,10 +54,10 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
             y += b
         return y
     y = np.empty((len(x), *win.out_size((x.shape[1], x.shape[2])), W.shape[3]), W.dtype)
-    filters = _by_group(W, groups)
+    filters = _split_channel_groups(W, groups)
     for block, rows in _im2row(x, y.shape, win, groups):
         out = y[block]
-        matmul(rows, filters, _by_group(out, groups), b if groups == 1 else None)
+        matmul(rows, filters, _split_channel_groups(out, groups), b if groups == 1 else None)
         if b is not None and groups > 1:
             out += b
     return y
@@ -61,9 +69,9 @@ def conv2d_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1) -> Ar
     if _is_depthwise(dW.shape, groups):
         dW[:, :, 0] = depthwise_grad_weights(x, dy, win)
         return dW
-    grouped = _by_group(dW, groups)
+    grouped = _split_channel_groups(dW, groups)
     for block, rows in _im2row(x, dy.shape, win, groups):
-        add_matmul(rows.transpose(0, 2, 1), _by_group(dy[block], groups), grouped)
+        add_matmul(rows.transpose(0, 2, 1), _split_channel_groups(dy[block], groups), grouped)
     return dW
 
 
@@ -78,13 +86,13 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
         return depthwise_grad_data(dy, W[:, :, 0], size, win)
     if enabled(W.dtype) and groups == 1 and _prefers_row2im(dy.shape, W.shape, size, win):
         return _grad_by_row2im(dy, W, size, win)
-    rows, cols = phases(size, (dy.shape[1], dy.shape[2]), win)
+    rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
     if win.stride == (1, 1):
-        return _grad_phase(dy, W, groups, rows[0], cols[0])
+        return _compute_stride_phase_grad(dy, W, groups, rows[0], cols[0])
     dx = np.zeros((len(dy), *size, W.shape[2] * groups), W.dtype)
     for r in rows:
         for c in cols:
-            dx[:, r.start :: win.stride[0], c.start :: win.stride[1]] = _grad_phase(dy, W, groups, r, c)
+            dx[:, r.start :: win.stride[0], c.start :: win.stride[1]] = _compute_stride_phase_grad(dy, W, groups, r, c)
     return dx
 
 
@@ -114,12 +122,12 @@ def scatter_rows(rows: Array, shape: Shape, win: Window) -> Array:
     n, height, width, c = shape
     out = win.out_size((height, width))
     dx, parts = np.zeros(shape, rows.dtype), rows.reshape(n, *out, math.prod(win.kernel), c)
-    for tap in taps((height, width), out, win):
+    for tap in iter_kernel_taps((height, width), out, win):
         dx[(slice(None), *tap.inside)] += parts[(slice(None), *tap.out, tap.place)]
     return dx
 
 
-def _grad_phase(dy: Array, W: Array, groups: int, r: Phase, c: Phase) -> Array:
+def _compute_stride_phase_grad(dy: Array, W: Array, groups: int, r: StridePhase, c: StridePhase) -> Array:
     kh, kw, channels, f = (taps := W[r.taps, c.taps]).shape
     flipped = taps[::-1, ::-1].reshape(kh, kw, channels, groups, f // groups).transpose(0, 1, 4, 3, 2)
     win = Window((kh, kw), (1, 1), (r.dilation, c.dilation), (r.pads, c.pads))
@@ -131,7 +139,7 @@ def _is_depthwise(shape: Shape, groups: int) -> bool:
     return shape[2] == 1 and shape[3] == groups >= DEPTHWISE_CHANNELS
 
 
-def _by_group(a: Array, groups: int) -> Array:
+def _split_channel_groups(a: Array, groups: int) -> Array:
     """View (..., groups * K) as one matrix per group, (groups, T, K), flattening the leading axes."""
     return a.reshape(math.prod(a.shape[:-1]), groups, a.shape[-1] // groups).transpose(1, 0, 2)
 
@@ -140,8 +148,8 @@ def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Blo
     """Yield each output block's index into (N, OH) and its padded input patch (n, h, w, C)."""
     low, high = BLOCK_PIXELS
     pixels = min(max(BLOCK_ELEMENTS // (math.prod(win.kernel) * x.shape[3]), low), high)
-    for block in blocks(out_shape, pixels):
-        yield block, patch(x, block, win, out_shape[2])
+    for block in iter_output_blocks(out_shape, pixels):
+        yield block, extract_padded_patch(x, block, win, out_shape[2])
 
 
 def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tuple[Block, Array]]:
@@ -161,7 +169,7 @@ def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tu
 @dispatch_to("sparkdl.ops.fast.conv")
 def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Array:
     """Build the im2row matrix (groups, T, kh*kw*C/groups) of a patch (n, h, w, C), in `buffer` if needed."""
-    views = windows(seen, win)
+    views = view_sliding_windows(seen, win)
     n, oh, ow, kh, kw, c = views.shape
     pixels, k = n * oh * ow, c // groups
     if kh == kw == 1:  # needs no copy at stride 1

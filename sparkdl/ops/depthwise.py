@@ -11,7 +11,15 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
-from sparkdl.ops.window import Block, Pair, Window, blocks, patch, taps, windows
+from sparkdl.ops.window import (
+    Block,
+    Pair,
+    Window,
+    extract_padded_patch,
+    iter_kernel_taps,
+    iter_output_blocks,
+    view_sliding_windows,
+)
 
 __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
 
@@ -43,7 +51,7 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
     images = max(1, BLOCK_ELEMENTS // max(1, dy[:1].size))
     for start in range(0, len(dy), images):
         dx_block, dy_block = dx[start : start + images], dy[start : start + images]
-        for tap in taps(size, (dy.shape[1], dy.shape[2]), win):
+        for tap in iter_kernel_taps(size, (dy.shape[1], dy.shape[2]), win):
             dx_block[(slice(None), *tap.inside)] += (
                 dy_block[(slice(None), *tap.out)] * filters[tap.place // kw, tap.place % kw]
             )
@@ -52,5 +60,5 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
 
 def _iter_windows(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
     """Yield each output block's index into (N, OH) and a view of its windows (n, oh, ow, kh, kw, C)."""
-    for block in blocks(out_shape, BLOCK_ELEMENTS // x.shape[3]):
-        yield block, windows(patch(x, block, win, out_shape[2]), win)
+    for block in iter_output_blocks(out_shape, BLOCK_ELEMENTS // x.shape[3]):
+        yield block, view_sliding_windows(extract_padded_patch(x, block, win, out_shape[2]), win)

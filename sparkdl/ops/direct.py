@@ -21,16 +21,16 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to, enabled
 from sparkdl.ops.conv import conv2d_grad_data
-from sparkdl.ops.phases import phases
-from sparkdl.ops.window import Block, Pair, Window, blocks, patch
+from sparkdl.ops.phases import list_stride_phases
+from sparkdl.ops.window import Block, Pair, Window, extract_padded_patch, iter_output_blocks
 
-__all__ = ["applies", "correlate", "direct", "direct_grad_data", "direct_grad_weights"]
+__all__ = ["correlate", "direct", "direct_grad_data", "direct_grad_weights", "supports_convolution"]
 
 BLOCK_ELEMENTS = 1 << 16  # padded input elements per block
 MIN_CHANNELS, MIN_CHANNELS_STRIDED = 8, 64  # with fewer input channels, row2im computes dx faster
 
 
-def applies(win: Window, groups: int) -> bool:
+def supports_convolution(win: Window, groups: int) -> bool:
     """Return whether direct convolution supports this window and group count."""
     return groups == 1
 
@@ -53,7 +53,7 @@ def direct_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     fully_covered = all(k >= s for k, s in zip(win.kernel, win.stride, strict=True)) and max(win.dilation) == 1
     shape = (len(dy), *size, W.shape[2])
     dx = np.empty(shape, W.dtype) if fully_covered else np.zeros(shape, W.dtype)
-    rows, cols = phases(size, (dy.shape[1], dy.shape[2]), win)
+    rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
     for r in rows:
         for c in cols:
             filters = np.ascontiguousarray(W[r.taps, c.taps][::-1, ::-1].transpose(0, 1, 3, 2))
@@ -72,7 +72,7 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
     region = y[:, first[0] :: step[0], first[1] :: step[1]][:, : size[0], : size[1]]
     for block, inputs in _iter_patches(x, (len(x), *size), win):
         out = region[block]
-        total = np.zeros((*_output_grid(inputs, out.shape, win), W.shape[3]), W.dtype)
+        total = np.zeros((*_compute_output_grid(inputs, out.shape, win), W.shape[3]), W.dtype)
         flat = total.reshape(-1, W.shape[3])
         for rows, taps in zip(_iter_tap_inputs(inputs, out.shape, win), W.reshape(-1, *W.shape[2:]), strict=True):
             flat[: len(rows)] += rows @ taps
@@ -89,7 +89,9 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     dW = np.zeros((win.kernel[0] * win.kernel[1], c, f), dy.dtype)
     for block, inputs in _iter_patches(x, dy.shape, win):
         part = dy[block]
-        padded_dy = np.zeros((*_output_grid(inputs, part.shape, win), f), dy.dtype)  # 0 at the discarded outputs
+        padded_dy = np.zeros(
+            (*_compute_output_grid(inputs, part.shape, win), f), dy.dtype
+        )  # 0 at the discarded outputs
         padded_dy[:, : part.shape[1], : part.shape[2]] = part
         flat = padded_dy.reshape(-1, f)
         for rows, taps in zip(_iter_tap_inputs(inputs, part.shape, win), dW, strict=True):
@@ -97,7 +99,7 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     return dW.reshape(*win.kernel, c, f)
 
 
-def _output_grid(inputs: Array, out: Shape, win: Window) -> Shape:
+def _compute_output_grid(inputs: Array, out: Shape, win: Window) -> Shape:
     """Return the (n, rows, columns) of the outputs to compute. At stride 1 this includes discarded edge outputs."""
     return inputs.shape[:3] if win.stride == (1, 1) else out[:3]
 
@@ -119,5 +121,5 @@ def _iter_tap_inputs(inputs: Array, out: Shape, win: Window) -> Iterator[Array]:
 
 def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
     """Yield each output block's index into (N, OH) and its contiguous padded input patch."""
-    for block in blocks(out_shape, max(1, BLOCK_ELEMENTS // x.shape[3])):
-        yield block, np.ascontiguousarray(patch(x, block, win, out_shape[2]))
+    for block in iter_output_blocks(out_shape, max(1, BLOCK_ELEMENTS // x.shape[3])):
+        yield block, np.ascontiguousarray(extract_padded_patch(x, block, win, out_shape[2]))

@@ -11,14 +11,14 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.ops.gelu import normal_cdf
 
-__all__ = ["UNARY_FUNCTIONS", "Function", "erf", "hard_swish", "hard_swish_grad", "round_mantissa"]
+__all__ = ["UNARY_FUNCTIONS", "UnaryFunction", "erf", "hard_swish", "hard_swish_grad", "round_mantissa"]
 
 
 SERIES_LIMIT = 0.5  # below this, 1 - erfc(x) loses precision, so erf uses its Taylor series
 SERIES = [(-1) ** n / (math.factorial(n) * (2 * n + 1)) for n in range(14)]  # erf x = 2 / sqrt(pi) sum_n c_n x^(2n + 1)
 
 
-class Function(NamedTuple):
+class UnaryFunction(NamedTuple):
     """A unary function y = value(x) and its derivative slope(x, y), which is None for step functions."""
 
     value: Callable[[Array], Array]
@@ -64,25 +64,25 @@ def hard_swish_grad(x: Array, dy: Array) -> Array:
     return dx
 
 
-UNARY_FUNCTIONS: dict[str, Function] = {
-    "abs": Function(np.abs, lambda x, y: np.sign(x)),
-    "acos": Function(np.arccos, lambda x, y: -1 / np.sqrt(1 - x * x)),
-    "acosh": Function(np.arccosh, lambda x, y: 1 / np.sqrt(x * x - 1)),
-    "asin": Function(np.arcsin, lambda x, y: 1 / np.sqrt(1 - x * x)),
-    "asinh": Function(np.arcsinh, lambda x, y: 1 / np.sqrt(1 + x * x)),
-    "bfloat16": Function(lambda x: round_mantissa(x, 7), lambda x, y: 1),
-    "ceil": Function(np.ceil, None),
-    "cos": Function(np.cos, lambda x, y: -np.sin(x)),
-    "cosh": Function(np.cosh, lambda x, y: np.sinh(x)),
-    "erf": Function(erf, lambda x, y: 2 / math.sqrt(math.pi) * np.exp(-x * x)),
-    "exp": Function(np.exp, lambda x, y: y),
-    "float16": Function(_round_to_float16, lambda x, y: 1),
-    "floor": Function(np.floor, None),
-    "round": Function(np.rint, None),
-    "sign": Function(np.sign, None),
-    "sin": Function(np.sin, lambda x, y: np.cos(x)),
-    "sinh": Function(np.sinh, lambda x, y: np.cosh(x)),
-    "sqrt": Function(np.sqrt, lambda x, y: 0.5 / y),
-    "tan": Function(np.tan, lambda x, y: 1 + y * y),
-    "trunc": Function(np.trunc, None),
+UNARY_FUNCTIONS: dict[str, UnaryFunction] = {
+    "abs": UnaryFunction(np.abs, lambda x, y: np.sign(x)),
+    "acos": UnaryFunction(np.arccos, lambda x, y: -1 / np.sqrt(1 - x * x)),
+    "acosh": UnaryFunction(np.arccosh, lambda x, y: 1 / np.sqrt(x * x - 1)),
+    "asin": UnaryFunction(np.arcsin, lambda x, y: 1 / np.sqrt(1 - x * x)),
+    "asinh": UnaryFunction(np.arcsinh, lambda x, y: 1 / np.sqrt(1 + x * x)),
+    "bfloat16": UnaryFunction(lambda x: round_mantissa(x, 7), lambda x, y: 1),
+    "ceil": UnaryFunction(np.ceil, None),
+    "cos": UnaryFunction(np.cos, lambda x, y: -np.sin(x)),
+    "cosh": UnaryFunction(np.cosh, lambda x, y: np.sinh(x)),
+    "erf": UnaryFunction(erf, lambda x, y: 2 / math.sqrt(math.pi) * np.exp(-x * x)),
+    "exp": UnaryFunction(np.exp, lambda x, y: y),
+    "float16": UnaryFunction(_round_to_float16, lambda x, y: 1),
+    "floor": UnaryFunction(np.floor, None),
+    "round": UnaryFunction(np.rint, None),
+    "sign": UnaryFunction(np.sign, None),
+    "sin": UnaryFunction(np.sin, lambda x, y: np.cos(x)),
+    "sinh": UnaryFunction(np.sinh, lambda x, y: np.cosh(x)),
+    "sqrt": UnaryFunction(np.sqrt, lambda x, y: 0.5 / y),
+    "tan": UnaryFunction(np.tan, lambda x, y: 1 + y * y),
+    "trunc": UnaryFunction(np.trunc, None),
 }

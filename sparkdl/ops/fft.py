@@ -22,23 +22,23 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["applies", "fft", "fft_grad_data", "fft_grad_weights"]
+__all__ = ["fft", "fft_grad_data", "fft_grad_weights", "supports_convolution"]
 
 BLOCK_ELEMENTS = 1 << 22  # transform elements per block
 
 
-def applies(win: Window, groups: int) -> bool:
+def supports_convolution(win: Window, groups: int) -> bool:
     """Return whether FFT convolution supports this window, which requires non-negative padding."""
     return min(map(min, win.pads)) >= 0
 
 
 def fft(x: Array, W: Array, win: Window, groups: int, b: Array | None = None) -> Array:
     """Convolve: x (N, H, W, C), W (kh, kw, C/groups, F), b (F,) or None -> y (N, OH, OW, F) in the dtype of W."""
-    size, (oh, ow) = _fft_size(x.shape[1:3], win), win.out_size(x.shape[1:3])
+    size, (oh, ow) = _choose_fft_size(x.shape[1:3], win), win.out_size(x.shape[1:3])
     K = _transform_filters(W, win, size, groups).conj()
     y = np.empty((len(x), oh, ow, W.shape[3]), W.dtype)
-    for images in _iter_batches(len(x), size, x.shape[3] + W.shape[3]):
-        Y = _merge_groups(_transform_images(_pad(x[images], win), size, groups) @ K)
+    for images in _iter_batch_slices(len(x), size, x.shape[3] + W.shape[3]):
+        Y = _merge_groups(_transform_images(_pad_images(x[images], win), size, groups) @ K)
         full = _inverse_transform(Y, size, W.dtype)
         y[images] = full[:, : oh * win.stride[0] : win.stride[0], : ow * win.stride[1] : win.stride[1]]
     if b is not None:
@@ -48,10 +48,10 @@ def fft(x: Array, W: Array, win: Window, groups: int, b: Array | None = None) ->
 
 def fft_grad_weights(x: Array, dy: Array, win: Window, groups: int) -> Array:
     """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (kh, kw, C/groups, F)."""
-    size, (eh, ew), (dh, dw) = _fft_size(x.shape[1:3], win), win.extent, win.dilation
+    size, (eh, ew), (dh, dw) = _choose_fft_size(x.shape[1:3], win), win.extent, win.dilation
     dW = np.zeros((*win.kernel, x.shape[3] // groups, dy.shape[3]), dy.dtype)
-    for images in _iter_batches(len(x), size, x.shape[3] + dy.shape[3]):
-        X = _transform_images(_pad(x[images], win), size, groups)
+    for images in _iter_batch_slices(len(x), size, x.shape[3] + dy.shape[3]):
+        X = _transform_images(_pad_images(x[images], win), size, groups)
         D = _transform_images(_insert_zeros(dy[images], win), size, groups)
         product = (X.swapaxes(-1, -2) @ D.conj()).transpose(0, 1, 3, 2, 4)  # (lh, lw, c, groups, f)
         taps = np.fft.irfft2(product.reshape(*product.shape[:3], -1), size, axes=(0, 1))
@@ -61,10 +61,10 @@ def fft_grad_weights(x: Array, dy: Array, win: Window, groups: int) -> Array:
 
 def fft_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int) -> Array:
     """Compute the input gradient: dy (N, OH, OW, F), W (kh, kw, C/groups, F), size = (H, W) -> dx (N, H, W, C)."""
-    fft_size, ((top, _), (left, _)) = _fft_size(size, win), win.pads
+    fft_size, ((top, _), (left, _)) = _choose_fft_size(size, win), win.pads
     K = _transform_filters(W, win, fft_size, groups).swapaxes(-1, -2)
     dx = np.empty((len(dy), *size, W.shape[2] * groups), W.dtype)
-    for images in _iter_batches(len(dy), fft_size, dx.shape[3] + W.shape[3]):
+    for images in _iter_batch_slices(len(dy), fft_size, dx.shape[3] + W.shape[3]):
         full = _inverse_transform(
             _merge_groups(_transform_images(_insert_zeros(dy[images], win), fft_size, groups) @ K), fft_size, W.dtype
         )
@@ -72,7 +72,7 @@ def fft_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int) -> 
     return dx
 
 
-def _fft_size(size: Pair, win: Window) -> Pair:
+def _choose_fft_size(size: Pair, win: Window) -> Pair:
     """Return the smallest fast FFT size that holds the padded image."""
     rows, cols = (_next_fast_length(n + sum(p)) for n, p in zip(size, win.pads, strict=True))
     return rows, cols
@@ -90,7 +90,7 @@ def _next_fast_length(n: int) -> int:
     raise AssertionError
 
 
-def _pad(x: Array, win: Window) -> Array:
+def _pad_images(x: Array, win: Window) -> Array:
     return np.pad(x, ((0, 0), *win.pads, (0, 0)))
 
 
@@ -128,6 +128,6 @@ def _inverse_transform(Y: Array, size: Pair, dtype: np.dtype[np.float32]) -> Arr
     return np.fft.irfft2(Y, size, axes=(1, 2)).astype(dtype, copy=False)
 
 
-def _iter_batches(n: int, size: Pair, channels: int) -> Iterator[slice]:
+def _iter_batch_slices(n: int, size: Pair, channels: int) -> Iterator[slice]:
     step = max(1, BLOCK_ELEMENTS // (math.prod(size) * channels))
     return (slice(start, min(start + step, n)) for start in range(0, n, step))

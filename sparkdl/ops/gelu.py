@@ -20,7 +20,7 @@ from numpy.polynomial import chebyshev
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 
-__all__ = ["erfc_coefficients", "gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad", "normal_cdf"]
+__all__ = ["fit_erfc_coefficients", "gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad", "normal_cdf"]
 
 
 MAX_Z = 12.0  # P is fitted up to this z; beyond it erfc z < 1e-64, and only the order of magnitude is right
@@ -39,7 +39,7 @@ def normal_cdf(x: Array) -> Array:
     u = np.maximum(t, MIN_T)
     u *= 2 / (1 - MIN_T)
     u -= (1 + MIN_T) / (1 - MIN_T)
-    coefficients = erfc_coefficients(FLOAT32_DEGREE if x.dtype.itemsize <= 4 else FLOAT64_DEGREE)
+    coefficients = fit_erfc_coefficients(FLOAT32_DEGREE if x.dtype.itemsize <= 4 else FLOAT64_DEGREE)
     e = np.full_like(u, coefficients[0])
     for c in coefficients[1:]:
         e *= u
@@ -57,7 +57,7 @@ def normal_cdf(x: Array) -> Array:
 def gelu(x: Array) -> tuple[Array, Array]:
     """Return y = x cdf(x) and the standard normal cdf(x), which the gradient reuses (Hendrycks & Gimpel 2016)."""
     y, cdf = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
-    for x_block, out, cdf_block in _iter_blocks(x, y, cdf):
+    for x_block, out, cdf_block in _iter_cache_blocks(x, y, cdf):
         cdf_block[...] = normal_cdf(x_block)
         np.multiply(x_block, cdf_block, out=out)
     return y, cdf
@@ -67,7 +67,7 @@ def gelu(x: Array) -> tuple[Array, Array]:
 def gelu_grad(x: Array, cdf: Array, dy: Array) -> Array:
     """Compute the GELU gradient dx = dy (cdf(x) + x pdf(x)), pdf(x) = e^(-x^2 / 2) / sqrt(2 pi)."""
     dx = np.empty(x.shape, x.dtype)
-    for x_block, cdf_block, d, out in _iter_blocks(x, cdf, dy, dx):
+    for x_block, cdf_block, d, out in _iter_cache_blocks(x, cdf, dy, dx):
         np.multiply(x_block, x_block, out=out)
         out *= -0.5
         np.exp(out, out=out)
@@ -82,7 +82,7 @@ def gelu_grad(x: Array, cdf: Array, dy: Array) -> Array:
 def gelu_tanh(x: Array) -> tuple[Array, Array]:
     """Return y = x (1 + t) / 2 and t = tanh(sqrt(2 / pi) (x + 0.044715 x^3)). y is within 5e-4 of `gelu`."""
     y, t = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
-    for x_block, out, tanh in _iter_blocks(x, y, t):
+    for x_block, out, tanh in _iter_cache_blocks(x, y, t):
         np.multiply(x_block, x_block, out=tanh)
         tanh *= SLOPE * CUBIC
         tanh += SLOPE
@@ -98,7 +98,7 @@ def gelu_tanh(x: Array) -> tuple[Array, Array]:
 def gelu_tanh_grad(x: Array, t: Array, dy: Array) -> Array:
     """Compute the gradient dx = dy (1 + t + x (1 - t^2) sqrt(2 / pi) (1 + 3 * 0.044715 x^2)) / 2."""
     dx = np.empty(x.shape, x.dtype)
-    for x_block, tanh, d, out in _iter_blocks(x, t, dy, dx):
+    for x_block, tanh, d, out in _iter_cache_blocks(x, t, dy, dx):
         np.multiply(x_block, x_block, out=out)
         out *= 3 * CUBIC * SLOPE
         out += SLOPE
@@ -112,7 +112,7 @@ def gelu_tanh_grad(x: Array, t: Array, dy: Array) -> Array:
 
 
 @functools.cache
-def erfc_coefficients(degree: int) -> tuple[float, ...]:
+def fit_erfc_coefficients(degree: int) -> tuple[float, ...]:
     """Fit the polynomial P of the erfc approximation and return its coefficients, highest power first.
 
     The polynomial's variable is t, rescaled from [MIN_T, 1] to [-1, 1].
@@ -124,7 +124,7 @@ def erfc_coefficients(degree: int) -> tuple[float, ...]:
     return tuple(map(float, fitted[::-1]))
 
 
-def _iter_blocks(*arrays: Array) -> Iterator[list[Array]]:
+def _iter_cache_blocks(*arrays: Array) -> Iterator[list[Array]]:
     """Yield matching cache-sized blocks of the flattened arrays. Output arrays must be contiguous."""
     flat = [a.reshape(-1) for a in arrays]
     for start in range(0, flat[0].size, BLOCK_ELEMENTS):

@@ -17,7 +17,7 @@ from sparkdl.compiled import dispatch_to
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP
 from sparkdl.ops.matmul import matmul
 
-__all__ = ["STEPS", "Int8Matrix", "matmul_int8", "product"]
+__all__ = ["STEPS", "Int8Matrix", "apply_linear", "matmul_int8"]
 
 
 STEPS = 126  # quantization steps between a row's minimum and maximum; rounding can make it 127
@@ -46,7 +46,7 @@ class Int8Matrix:
     def quantize(cls, W: Array) -> Self:
         """Quantize float weights W (K, M), keeping |w| <= 127 and the kernel's partial sums within 16 bits."""
         scale = np.maximum(
-            np.abs(W).max(axis=0, initial=0) / LARGEST, _largest_sums(W) / (LARGEST_SUM - ROUNDING_MARGIN)
+            np.abs(W).max(axis=0, initial=0) / LARGEST, _compute_accumulator_bounds(W) / (LARGEST_SUM - ROUNDING_MARGIN)
         )
         w = np.rint(W / np.where(scale > 0, scale, 1))
         squares = np.einsum("km,km->m", w, w)
@@ -60,7 +60,7 @@ class Int8Matrix:
 
         Weights from older models are requantized if they would overflow the kernel's 16-bit accumulators.
         """
-        if (_largest_sums(w.astype(scale.dtype)) > LARGEST_SUM).any():
+        if (_compute_accumulator_bounds(w.astype(scale.dtype)) > LARGEST_SUM).any():
             return cls.quantize(w * scale)
         strips = _pad_to_tiles(w).reshape(-1, 4, -(-w.shape[1] // COLUMNS), COLUMNS).transpose(2, 0, 3, 1)
         totals = w.sum(axis=0, dtype=np.int64).astype(scale.dtype)
@@ -92,7 +92,7 @@ class Int8Matrix:
         return W if dtype is None else W.astype(dtype, copy=False)
 
 
-def product(x: Array, W: Array | Int8Matrix, bias: Array | None = None) -> Array:
+def apply_linear(x: Array, W: Array | Int8Matrix, bias: Array | None = None) -> Array:
     """Compute x @ W + bias (R, M) for x (R, K) and float or int8 weights W (K, M)."""
     return matmul_int8(x, W, bias) if isinstance(W, Int8Matrix) else matmul(x, W, bias=bias)
 
@@ -107,14 +107,14 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Array:
 
     A row with entries that are not finite gives NaN.
     """
-    rate, zero, step = (each[:, None] for each in _quantization_params(x))
+    rate, zero, step = (each[:, None] for each in _compute_quantization_params(x))
     with np.errstate(invalid="ignore"):
         q = np.rint(x * rate) + zero
         y = (q @ W.whole.astype(x.dtype) - zero * W.totals) * (step * W.scale)
     return np.asarray(y if bias is None else y + bias, x.dtype)
 
 
-def _quantization_params(x: Array) -> tuple[Array, Array, Array]:
+def _compute_quantization_params(x: Array) -> tuple[Array, Array, Array]:
     """Compute the inverse step, zero point and step, each (R,), that quantize the rows of x (R, K)."""
     low, high = (np.asarray(f(x, axis=1, initial=0), x.dtype) for f in (np.min, np.max))
     with np.errstate(invalid="ignore", over="ignore"):
@@ -124,7 +124,7 @@ def _quantization_params(x: Array) -> tuple[Array, Array, Array]:
         return rate, np.rint(-np.where(finite, low, 0) * rate), np.where(finite, span / STEPS, np.nan)
 
 
-def _largest_sums(w: Array) -> Array:
+def _compute_accumulator_bounds(w: Array) -> Array:
     """Return, per column of w (K, M), the largest sum of |w| that shares a 16-bit accumulator.
 
     Within a group of 16 rows, one accumulator takes rows 0, 1, 4, 5, ... and the other rows 2, 3, 6, 7, ...

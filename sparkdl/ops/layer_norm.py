@@ -25,7 +25,7 @@ def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> tuple[Array, 
     """Normalize the rows of x (R, D). Return y = gamma (x - mean) inv + beta, the mean and inv = 1 / std."""
     y, mean, inv = np.empty_like(x), np.empty((len(x), 1), x.dtype), np.empty((len(x), 1), x.dtype)
     weights = np.full((x.shape[1], 1), 1 / x.shape[1], x.dtype)
-    for rows in _iter_blocks(x):
+    for rows in _iter_cache_blocks(x):
         out = y[rows]
         np.matmul(x[rows], weights, out=mean[rows])
         np.subtract(x[rows], mean[rows], out=out)
@@ -45,7 +45,7 @@ def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) 
     """
     dx, dgamma, dbeta = np.empty_like(x), np.zeros_like(gamma), np.zeros_like(gamma)
     weights = gamma[:, None] / x.shape[1]
-    for rows in _iter_blocks(x):
+    for rows in _iter_cache_blocks(x):
         h, d, out = (x[rows] - mean[rows]) * inv[rows], dy[rows], dx[rows]
         dbeta += d.sum(axis=0)
         np.multiply(d, h, out=out)
@@ -63,10 +63,10 @@ def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> 
     """Normalize each channel group of each sample of x (N, P, C). Return y, the mean and inv = 1 / std."""
     y, shape = np.empty_like(x), (len(x), 1, x.shape[2])
     mean, inv = np.empty(shape, x.dtype), np.empty(shape, x.dtype)
-    for rows in _iter_blocks(x):
-        mean[rows] = _group_mean(x[rows].sum(axis=1), groups, x.shape[1])
+    for rows in _iter_cache_blocks(x):
+        mean[rows] = _compute_group_means(x[rows].sum(axis=1), groups, x.shape[1])
         out = np.subtract(x[rows], mean[rows], out=y[rows])
-        var = _group_mean(np.einsum("npc,npc->nc", out, out), groups, x.shape[1])
+        var = _compute_group_means(np.einsum("npc,npc->nc", out, out), groups, x.shape[1])
         np.divide(1, np.sqrt(var + eps), out=inv[rows])
         out *= inv[rows] * gamma
         out += beta
@@ -79,15 +79,15 @@ def group_norm_grad(
 ) -> tuple[Array, Array, Array]:
     """Return the group norm gradients dx (N, P, C), dgamma (C,) and dbeta (C,) (Wu & He 2018)."""
     dx, dgamma, dbeta = np.empty_like(x), np.zeros_like(gamma), np.zeros_like(gamma)
-    for rows in _iter_blocks(x):
+    for rows in _iter_cache_blocks(x):
         h, d, out = (x[rows] - mean[rows]) * inv[rows], dy[rows], dx[rows]
         d_sum, dh_sum = d.sum(axis=1), np.einsum("npc,npc->nc", d, h)
         dbeta += d_sum.sum(axis=0)
         dgamma += dh_sum.sum(axis=0)
-        h *= _group_mean(dh_sum * gamma, groups, x.shape[1])
+        h *= _compute_group_means(dh_sum * gamma, groups, x.shape[1])
         np.multiply(d, gamma, out=out)
         out -= h
-        out -= _group_mean(d_sum * gamma, groups, x.shape[1])
+        out -= _compute_group_means(d_sum * gamma, groups, x.shape[1])
         out *= inv[rows]
     return dx, dgamma, dbeta
 
@@ -95,7 +95,7 @@ def group_norm_grad(
 def rms_norm(x: Array, gamma: Array, eps: float) -> tuple[Array, Array]:
     """Normalize the rows of x (R, D). Return y = gamma x inv and inv = 1 / sqrt(mean(x^2) + eps) (R, 1)."""
     y, inv = np.empty_like(x), np.empty((len(x), 1), x.dtype)
-    for rows in _iter_blocks(x):
+    for rows in _iter_cache_blocks(x):
         square = np.einsum("rd,rd->r", x[rows], x[rows])[:, None] / x.shape[1]
         np.divide(1, np.sqrt(square + eps), out=inv[rows])
         out = np.multiply(x[rows], inv[rows], out=y[rows])
@@ -110,7 +110,7 @@ def rms_norm_grad(x: Array, dy: Array, gamma: Array, inv: Array) -> tuple[Array,
     """
     dx, dgamma = np.empty_like(x), np.zeros_like(gamma)
     weights = gamma[:, None] / x.shape[1]
-    for rows in _iter_blocks(x):
+    for rows in _iter_cache_blocks(x):
         h, out = x[rows] * inv[rows], dx[rows]
         np.multiply(dy[rows], h, out=out)
         dgamma += out.sum(axis=0)
@@ -121,7 +121,7 @@ def rms_norm_grad(x: Array, dy: Array, gamma: Array, inv: Array) -> tuple[Array,
     return dx, dgamma
 
 
-def _group_mean(sums: Array, groups: int, pixels: int) -> Array:
+def _compute_group_means(sums: Array, groups: int, pixels: int) -> Array:
     """Convert per-channel sums (n, C) to group means, repeated for each channel (n, 1, C)."""
     n, c = sums.shape
     means = sums.reshape(n, groups, c // groups).sum(axis=2) / (pixels * (c // groups))
@@ -129,7 +129,7 @@ def _group_mean(sums: Array, groups: int, pixels: int) -> Array:
     return per_channel
 
 
-def _iter_blocks(x: Array) -> Iterator[slice]:
+def _iter_cache_blocks(x: Array) -> Iterator[slice]:
     """Yield cache-sized slices of the first axis of x."""
     step = max(1, BLOCK_ELEMENTS // max(1, x[:1].size))
     for start in range(0, len(x), step):

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.ops.window import Pair, Window, patch, taps, windows
+from sparkdl.ops.window import Pair, Window, extract_padded_patch, iter_kernel_taps, view_sliding_windows
 
 __all__ = ["local2d", "local2d_grad_data", "local2d_grad_weights"]
 
@@ -42,7 +42,7 @@ def local2d_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     """Compute the input gradient: dy (N, OH, OW, F), W (OH, OW, kh, kw, C, F), size = (H, W) -> dx (N, H, W, C)."""
     oh, ow, _, kw, c, _ = W.shape
     dx = np.zeros((len(dy), *size, c), W.dtype)
-    for tap in taps(size, (oh, ow), win):
+    for tap in iter_kernel_taps(size, (oh, ow), win):
         filters = W[:, :, tap.place // kw, tap.place % kw][tap.out]  # (h, w, C, F), where the tap is not in the padding
         grads = dy[(slice(None), *tap.out)].transpose(1, 2, 0, 3)
         dx[(slice(None), *tap.inside)] += (grads @ filters.transpose(0, 1, 3, 2)).transpose(2, 0, 1, 3)
@@ -54,5 +54,5 @@ def _iter_window_rows(x: Array, out_size: Pair, win: Window) -> Iterator[tuple[i
     oh, ow = out_size
     k = math.prod(win.kernel) * x.shape[3]
     for h in range(oh):
-        views = windows(patch(x, (slice(0, len(x)), slice(h, h + 1)), win, ow), win)[:, 0]
+        views = view_sliding_windows(extract_padded_patch(x, (slice(0, len(x)), slice(h, h + 1)), win, ow), win)[:, 0]
         yield h, views.transpose(1, 0, 2, 3, 4).reshape(ow, len(x), k)

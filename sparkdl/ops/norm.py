@@ -19,7 +19,7 @@ __all__ = [
     "batch_norm_grad",
     "batch_norm_grad_sums",
     "channel_sum",
-    "mean_var",
+    "compute_mean_var",
     "moment_sums",
     "sum_per_channel",
     "tile_channels",
@@ -50,7 +50,7 @@ def moment_sums(x: Array) -> Array:
     n, wide = x.size // c, widen_rows(x)
     p = channel_sum(x[:1]) / max(1, x[:1].size // c)
     sums, pivot = np.zeros((2, wide.shape[1])), tile_channels(p, wide)
-    for (block,) in _iter_blocks(wide):
+    for (block,) in _iter_cache_blocks(wide):
         d = block - pivot
         sums += d.sum(axis=0), np.einsum("rc,rc->c", d, d)
     d1, d2 = sum_per_channel(sums, c)
@@ -58,7 +58,7 @@ def moment_sums(x: Array) -> Array:
     return np.stack((n * p + d1, (n * p + 2 * d1) * p + d2))
 
 
-def mean_var(sums: Array, n: int) -> tuple[Array, Array]:
+def compute_mean_var(sums: Array, n: int) -> tuple[Array, Array]:
     """Convert moment sums (2, C) over n values to the mean and biased variance. Both are 0 if n = 0."""
     mean, square = sums / max(1, n)
     return mean, np.maximum(square - mean * mean, 0)
@@ -70,7 +70,7 @@ def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = F
     wide = widen_rows(x)
     y = np.empty_like(wide)
     m, a, b = (tile_channels(v, wide) for v in (mean, scale, shift))
-    for block, out in _iter_blocks(wide, y):
+    for block, out in _iter_cache_blocks(wide, y):
         np.subtract(block, m, out=out)
         out *= a
         out += b
@@ -88,9 +88,9 @@ def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = N
     wide = widen_rows(x)
     m, sums = tile_channels(mean, wide), np.zeros((2, wide.shape[1]))
     gate = None if relu is None else [tile_channels(v, wide) for v in relu]
-    for block, d in _iter_blocks(wide, widen_rows(dy)):
+    for block, d in _iter_cache_blocks(wide, widen_rows(dy)):
         centered = block - m
-        d = _mask_relu(d, centered, gate)
+        d = _mask_relu_grad(d, centered, gate)
         sums += d.sum(axis=0), np.einsum("rc,rc->c", centered, d)
     return sum_per_channel(sums, x.shape[-1])
 
@@ -109,16 +109,16 @@ def batch_norm_grad(
     offset, slope = sums / max(1, n) * (np.ones_like(inv), inv**2)
     m, a, k, c = (tile_channels(v, wide) for v in (mean, scale, slope * scale, offset * scale))
     gate = None if relu is None else [tile_channels(v, wide) for v in relu]
-    for block, d, out in _iter_blocks(wide, widen_rows(dy), dx):
+    for block, d, out in _iter_cache_blocks(wide, widen_rows(dy), dx):
         centered = block - m
-        np.multiply(_mask_relu(d, centered, gate), a, out=out)
+        np.multiply(_mask_relu_grad(d, centered, gate), a, out=out)
         centered *= k
         out -= centered
         out -= c
     return dx.reshape(x.shape)
 
 
-def _mask_relu(d: Array, centered: Array, gate: list[Array] | None) -> Array:
+def _mask_relu_grad(d: Array, centered: Array, gate: list[Array] | None) -> Array:
     """Zero the gradient `d` where the fused ReLU was inactive. `gate` is (scale, shift), or None for no ReLU."""
     return d if gate is None else d * (centered * gate[0] + gate[1] > 0)
 
@@ -144,7 +144,7 @@ def sum_per_channel(rows: Array, c: int) -> Array:
     return total
 
 
-def _iter_blocks(*arrays: Array) -> Iterator[tuple[Array, ...]]:
+def _iter_cache_blocks(*arrays: Array) -> Iterator[tuple[Array, ...]]:
     """Yield matching cache-sized row blocks of the arrays."""
     rows, length = arrays[0].shape
     step = max(1, BLOCK_ELEMENTS // length)

@@ -16,7 +16,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.ops.window import Pads, Pair
 
-__all__ = ["MODES", "PaddingMode", "crop2d", "pad2d", "pad2d_grad", "padding_indices"]
+__all__ = ["MODES", "PaddingMode", "compute_padding_indices", "crop2d", "pad2d", "pad2d_grad"]
 
 PaddingMode = Literal["zeros", "reflect", "replicate", "circular"]
 MODES: tuple[str, ...] = get_args(PaddingMode)
@@ -24,7 +24,7 @@ MODES: tuple[str, ...] = get_args(PaddingMode)
 _NUMPY_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 
 
-def padding_indices(size: int, pads: Pair, mode: str) -> Array:
+def compute_padding_indices(size: int, pads: Pair, mode: str) -> Array:
     """Return the input index that each position of a padded axis copies. Raise ValueError for too much padding."""
     limit = size - 1 if mode == "reflect" else size
     if mode != "replicate" and max(pads) > limit:
@@ -39,7 +39,7 @@ def pad2d(x: Array, pads: Pads, mode: str = "zeros") -> Array:
     """Pad the height and width of x (N, H, W, C) by ((top, bottom), (left, right)), using the given mode."""
     if mode == "zeros":
         return np.pad(x, ((0, 0), *pads, (0, 0)))
-    rows, cols = (padding_indices(n, p, mode) for n, p in zip(x.shape[1:3], pads, strict=True))
+    rows, cols = (compute_padding_indices(n, p, mode) for n, p in zip(x.shape[1:3], pads, strict=True))
     y: Array = x.take(rows, axis=1).take(cols, axis=2)
     return y
 
@@ -58,7 +58,7 @@ def crop2d(x: Array, pads: Pads) -> Array:
 
 
 def _unpad_grad(dy: Array, axis: int, size: int, pads: Pair, mode: str) -> Array:
-    at, dy = padding_indices(size, pads, mode), np.moveaxis(dy, axis, 0)
+    at, dy = compute_padding_indices(size, pads, mode), np.moveaxis(dy, axis, 0)
     dx = dy[pads[0] : pads[0] + size].copy()
     for margin in (*range(pads[0]), *range(pads[0] + size, len(at))):  # a loop, because the indices can repeat
         dx[at[margin]] += dy[margin]

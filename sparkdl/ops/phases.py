@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["Phase", "phases"]
+__all__ = ["StridePhase", "list_stride_phases"]
 
 
-class Phase(NamedTuple):
+class StridePhase(NamedTuple):
     """The stride-1 convolution that computes dx[start::stride] along one axis from a subset of the filter taps."""
 
     start: int
@@ -19,15 +19,18 @@ class Phase(NamedTuple):
     pads: Pair
 
 
-def phases(size: Pair, out: Pair, win: Window) -> tuple[list[Phase], list[Phase]]:
+def list_stride_phases(size: Pair, out: Pair, win: Window) -> tuple[list[StridePhase], list[StridePhase]]:
     """Return the non-empty stride phases of the rows and columns, for input size (H, W) and output size (OH, OW)."""
     rows, cols = (
-        _axis_phases(*axis) for axis in zip(size, out, win.kernel, win.stride, win.dilation, win.pads, strict=True)
+        _list_axis_stride_phases(*axis)
+        for axis in zip(size, out, win.kernel, win.stride, win.dilation, win.pads, strict=True)
     )
     return rows, cols
 
 
-def _axis_phases(size: int, out: int, kernel: int, stride: int, dilation: int, pads: Pair) -> list[Phase]:
+def _list_axis_stride_phases(
+    size: int, out: int, kernel: int, stride: int, dilation: int, pads: Pair
+) -> list[StridePhase]:
     """Return the non-empty stride phases of one axis.
 
     Tap i of output h reads position r = h * stride - pad + i * dilation. For the r = start + m * stride these are the
@@ -42,5 +45,5 @@ def _axis_phases(size: int, out: int, kernel: int, stride: int, dilation: int, p
         reach = (len(range(first, kernel, step)) - 1) * spread
         if start < size:
             padding = (reach - shift, len(range(start, size, stride)) + shift - out)
-            result.append(Phase(start, slice(first, kernel, step), spread, padding))
+            result.append(StridePhase(start, slice(first, kernel, step), spread, padding))
     return result

@@ -11,9 +11,25 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to
-from sparkdl.ops.window import Pads, Pair, Window, blocks, patch, taps, windows
+from sparkdl.ops.window import (
+    Pads,
+    Pair,
+    Window,
+    extract_padded_patch,
+    iter_kernel_taps,
+    iter_output_blocks,
+    view_sliding_windows,
+)
 
-__all__ = ["averaging_weights", "avg_pool", "avg_pool_grad", "coverage", "largest", "max_pool", "max_pool_grad"]
+__all__ = [
+    "avg_pool",
+    "avg_pool_grad",
+    "build_averaging_weights",
+    "count_window_elements",
+    "largest",
+    "max_pool",
+    "max_pool_grad",
+]
 
 BLOCK_ELEMENTS = 1 << 17  # output elements per block
 
@@ -27,9 +43,9 @@ def max_pool(x: Array, win: Window) -> tuple[Array, Array]:
     kh, kw = win.kernel
     y = np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
     at = np.empty(y.shape, np.min_scalar_type(kh * kw))
-    first = _first_valid_indices(x.shape[1:3], win)
-    for block in blocks(y.shape, BLOCK_ELEMENTS // y.shape[3]):
-        views = windows(patch(x, block, win, y.shape[2], -np.inf), win)
+    first = _find_first_valid_indices(x.shape[1:3], win)
+    for block in iter_output_blocks(y.shape, BLOCK_ELEMENTS // y.shape[3]):
+        views = view_sliding_windows(extract_padded_patch(x, block, win, y.shape[2], -np.inf), win)
         best, place = y[block], at[block]
         best[...], place[...] = views[:, :, :, 0, 0], first[block[1], :, None]
         for tap in range(1, kh * kw):
@@ -45,8 +61,8 @@ def largest(x: Array, win: Window) -> Array:
     """Max-pool x without computing argmax indices, for inference."""
     kh, kw = win.kernel
     y = np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
-    for block in blocks(y.shape, BLOCK_ELEMENTS // y.shape[3]):
-        views, best = windows(patch(x, block, win, y.shape[2], -np.inf), win), y[block]
+    for block in iter_output_blocks(y.shape, BLOCK_ELEMENTS // y.shape[3]):
+        views, best = view_sliding_windows(extract_padded_patch(x, block, win, y.shape[2], -np.inf), win), y[block]
         best[...] = views[:, :, :, 0, 0]
         for tap in range(1, kh * kw):
             np.maximum(best, views[:, :, :, tap // kw, tap % kw], out=best)
@@ -57,10 +73,10 @@ def largest(x: Array, win: Window) -> Array:
 def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Array:
     """Compute the input gradient (N, *size, C) by routing dy to the argmax indices `at`."""
     dx = _allocate_grad(dy, size, win)
-    for images in _iter_batches(dy.shape):
-        for tap in taps(size, dy.shape[1:3], win):
+    for images in _iter_batch_slices(dy.shape):
+        for tap in iter_kernel_taps(size, dy.shape[1:3], win):
             taken, target = at[(images, *tap.out)] == tap.place, dx[(images, *tap.inside)]
-            if _is_disjoint(win):
+            if _are_windows_disjoint(win):
                 np.multiply(dy[(images, *tap.out)], taken, out=target)
             else:
                 target += dy[(images, *tap.out)] * taken
@@ -72,9 +88,9 @@ def avg_pool(x: Array, win: Window, counts: Array) -> Array:
     """Average-pool x with zero padding, dividing each window's sum by its entry in `counts` (OH, OW)."""
     kh, kw = win.kernel
     y = np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
-    weights = averaging_weights(counts, y).reshape(*y.shape[1:])
-    for block in blocks(y.shape, BLOCK_ELEMENTS // y.shape[3]):
-        views = windows(patch(x, block, win, y.shape[2]), win)
+    weights = build_averaging_weights(counts, y).reshape(*y.shape[1:])
+    for block in iter_output_blocks(y.shape, BLOCK_ELEMENTS // y.shape[3]):
+        views = view_sliding_windows(extract_padded_patch(x, block, win, y.shape[2]), win)
         total = y[block]
         total[...] = views[:, :, :, 0, 0]
         for tap in range(1, kh * kw):
@@ -86,35 +102,37 @@ def avg_pool(x: Array, win: Window, counts: Array) -> Array:
 @dispatch_to("sparkdl.ops.fast.pool")
 def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Array:
     """Compute the input gradient (N, *size, C) by adding dy / counts to every position of its window."""
-    dx, weights = _allocate_grad(dy, size, win), averaging_weights(counts, dy).reshape(*dy.shape[1:])
-    for images in _iter_batches(dy.shape):
+    dx, weights = _allocate_grad(dy, size, win), build_averaging_weights(counts, dy).reshape(*dy.shape[1:])
+    for images in _iter_batch_slices(dy.shape):
         spread = dy[images] * weights
-        for tap in taps(size, dy.shape[1:3], win):
+        for tap in iter_kernel_taps(size, dy.shape[1:3], win):
             target = dx[(images, *tap.inside)]
-            if _is_disjoint(win):
+            if _are_windows_disjoint(win):
                 target[...] = spread[(slice(None), *tap.out)]
             else:
                 target += spread[(slice(None), *tap.out)]
     return dx
 
 
-def coverage(size: Pair, win: Window, margin: Pads = ((0, 0), (0, 0))) -> Array:
+def count_window_elements(size: Pair, win: Window, margin: Pads = ((0, 0), (0, 0))) -> Array:
     """Count the input pixels in each pooling window, giving the divisors (OH, OW) for average pooling.
 
     `size` is the input's (H, W). `margin` is the padding that also counts as input.
     """
     axes = zip(size, win.out_size(size), win.kernel, win.stride, win.dilation, win.pads, margin, strict=True)
-    rows, cols = (_axis_coverage(*axis) for axis in axes)
+    rows, cols = (_count_axis_elements(*axis) for axis in axes)
     return np.multiply.outer(rows, cols)
 
 
-def _axis_coverage(size: int, out: int, kernel: int, stride: int, dilation: int, pads: Pair, margin: Pair) -> Array:
+def _count_axis_elements(
+    size: int, out: int, kernel: int, stride: int, dilation: int, pads: Pair, margin: Pair
+) -> Array:
     at = np.arange(out)[:, None] * stride - pads[0] + np.arange(kernel) * dilation
     count: Array = ((at >= -margin[0]) & (at < size + margin[1])).sum(axis=1)
     return count
 
 
-def _first_valid_indices(size: Pair, win: Window) -> Array:
+def _find_first_valid_indices(size: Pair, win: Window) -> Array:
     """Return the index of the first non-padding element in each window, shape (OH, OW)."""
     axes = zip(win.out_size(size), win.stride, win.dilation, win.pads, strict=True)
     rows, cols = (np.maximum(0, -((np.arange(out) * s - p[0]) // d)) for out, s, d, p in axes)
@@ -122,19 +140,19 @@ def _first_valid_indices(size: Pair, win: Window) -> Array:
     return first
 
 
-def averaging_weights(counts: Array, y: Array) -> Array:
+def build_averaging_weights(counts: Array, y: Array) -> Array:
     """Return 1 / counts repeated per channel, shape (OH, OW C), for fast row-wise multiplication."""
     return np.repeat((1 / counts).astype(y.dtype), y.shape[3], axis=1)
 
 
-def _iter_batches(shape: Shape) -> Iterator[slice]:
+def _iter_batch_slices(shape: Shape) -> Iterator[slice]:
     """Yield cache-sized batch slices for an output of the given shape."""
     pixels = shape[1] * shape[2]
-    for images, _ in blocks(shape, max(BLOCK_ELEMENTS // shape[3], pixels)):
+    for images, _ in iter_output_blocks(shape, max(BLOCK_ELEMENTS // shape[3], pixels)):
         yield images
 
 
-def _is_disjoint(win: Window) -> bool:
+def _are_windows_disjoint(win: Window) -> bool:
     """Return whether the pooling windows never overlap."""
     return all(e <= s for e, s in zip(win.extent, win.stride, strict=True))
 

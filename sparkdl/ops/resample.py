@@ -8,10 +8,10 @@ from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.window import Pair
 
-__all__ = ["bilinear", "bilinear_grad", "nearest", "nearest_grad", "resample_separable"]
+__all__ = ["nearest_grad", "resample_separable", "upsample_bilinear", "upsample_bilinear_grad", "upsample_nearest"]
 
 
-def nearest(x: Array, scale: Pair) -> Array:
+def upsample_nearest(x: Array, scale: Pair) -> Array:
     """Upsample x by repeating each pixel `scale` = (sh, sw) times."""
     return x.repeat(scale[0], axis=1).repeat(scale[1], axis=2)
 
@@ -24,24 +24,24 @@ def nearest_grad(dy: Array, scale: Pair) -> Array:
     return dx
 
 
-def bilinear(x: Array, scale: Pair) -> Array:
+def upsample_bilinear(x: Array, scale: Pair) -> Array:
     """Upsample x by bilinear interpolation between pixel centers, clamping at the edges.
 
     Output pixel i has its centre at (i + 1/2) / s - 1/2 of the input: PyTorch's align_corners=False, ONNX's half_pixel.
     The map is linear in each axis: y = A_h x A_w^T for each image and channel.
     """
     return resample_separable(
-        x, _interpolation_matrix(x.shape[1], scale[0], x), _interpolation_matrix(x.shape[2], scale[1], x)
+        x, _build_interpolation_matrix(x.shape[1], scale[0], x), _build_interpolation_matrix(x.shape[2], scale[1], x)
     )
 
 
-def bilinear_grad(dy: Array, scale: Pair) -> Array:
+def upsample_bilinear_grad(dy: Array, scale: Pair) -> Array:
     """Compute the input gradient of bilinear upsampling, using the transposed interpolation matrices."""
-    rows, cols = (_interpolation_matrix(n // s, s, dy) for n, s in zip(dy.shape[1:3], scale, strict=True))
+    rows, cols = (_build_interpolation_matrix(n // s, s, dy) for n, s in zip(dy.shape[1:3], scale, strict=True))
     return resample_separable(dy, rows.T, cols.T)
 
 
-def _interpolation_matrix(size: int, scale: int, like: Array) -> Array:
+def _build_interpolation_matrix(size: int, scale: int, like: Array) -> Array:
     """Build the linear interpolation matrix (scale * size, size) for one axis, in the dtype of `like`."""
     at = ((np.arange(scale * size) + 0.5) / scale - 0.5).clip(0, size - 1)
     weights: Array = 1 - np.abs(at[:, None] - np.arange(size))

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike
 
-__all__ = ["scratch"]
+__all__ = ["get_scratch_buffer"]
 
 _buffers = threading.local()
 
 
-def scratch(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> np.ndarray[Any, np.dtype[Any]]:
+def get_scratch_buffer(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> np.ndarray[Any, np.dtype[Any]]:
     """Return an uninitialized array that stays valid until this thread requests the same name again."""
     size = math.prod(shape) * np.dtype(dtype).itemsize
     buffer = getattr(_buffers, name, None)

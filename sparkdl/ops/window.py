@@ -15,18 +15,18 @@ from sparkdl.errors import InvalidValueError
 __all__ = [
     "Array",
     "Block",
+    "KernelTap",
     "Padding",
     "Pads",
     "Pair",
     "Shape",
-    "Tap",
     "Window",
-    "blocks",
-    "pair",
-    "patch",
+    "extract_padded_patch",
+    "iter_kernel_taps",
+    "iter_output_blocks",
     "resolve_padding",
-    "taps",
-    "windows",
+    "to_height_width",
+    "view_sliding_windows",
 ]
 
 Block = tuple[slice, slice]  # images, rows of a block of an output (N, OH, ...)
@@ -35,7 +35,7 @@ Pads = tuple[Pair, Pair]  # ((top, bottom), (left, right))
 Padding = str | int | Pair | Pads
 
 
-class Tap(NamedTuple):
+class KernelTap(NamedTuple):
     """One position within a sliding window.
 
     Attributes:
@@ -72,7 +72,7 @@ class Window(NamedTuple):
         return h, w
 
 
-def pair(name: str, value: Any, least: int = 1) -> Pair:
+def to_height_width(name: str, value: Any, least: int = 1) -> Pair:
     """Convert an integer or a pair to (height, width). Raise ValueError if either is below `least`."""
     try:
         first, second = value if isinstance(value, tuple | list) else (value, value)
@@ -93,14 +93,14 @@ def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, di
     if padding == "valid":
         return (0, 0), (0, 0)
     if padding == "same":
-        rows, cols = (_same_padding(*axis) for axis in zip(size, kernel, stride, dilation, strict=True))
+        rows, cols = (_compute_same_padding(*axis) for axis in zip(size, kernel, stride, dilation, strict=True))
         return rows, cols
     sides: Any = padding
     try:
         if isinstance(sides, tuple | list) and any(isinstance(side, tuple | list) for side in sides):
             (top, bottom), (left, right) = sides
-            return pair("padding", (top, bottom), 0), pair("padding", (left, right), 0)
-        ph, pw = pair("padding", sides, 0)
+            return to_height_width("padding", (top, bottom), 0), to_height_width("padding", (left, right), 0)
+        ph, pw = to_height_width("padding", sides, 0)
     except (TypeError, ValueError):
         raise InvalidValueError(
             f'padding must be "same", "valid", p, (ph, pw) or ((top, bottom), (left, right)), all >= 0; got {padding!r}'
@@ -108,13 +108,13 @@ def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, di
     return (ph, ph), (pw, pw)
 
 
-def _same_padding(size: int, kernel: int, stride: int, dilation: int) -> Pair:
+def _compute_same_padding(size: int, kernel: int, stride: int, dilation: int) -> Pair:
     out = -(-size // stride)
     total = max((out - 1) * stride + (kernel - 1) * dilation + 1 - size, 0)
     return total // 2, total - total // 2
 
 
-def blocks(shape: Shape, pixels: int) -> Iterator[Block]:
+def iter_output_blocks(shape: Shape, pixels: int) -> Iterator[Block]:
     """Split an output (N, OH, OW, ...) into (image slice, row slice) blocks of about `pixels` pixels.
 
     A block is several whole images or some rows of one, so its part of a C-ordered array is contiguous.
@@ -126,7 +126,7 @@ def blocks(shape: Shape, pixels: int) -> Iterator[Block]:
             yield slice(first, min(first + images, n)), slice(top, min(top + rows, oh))
 
 
-def patch(x: Array, block: Block, win: Window, width: int, fill: float = 0.0) -> Array:
+def extract_padded_patch(x: Array, block: Block, win: Window, width: int, fill: float = 0.0) -> Array:
     """Return the padded input region (n, h, w, C) that an output block of `width` columns reads.
 
     The result is a view of x if the block needs no padding. Otherwise only this region is copied.
@@ -135,7 +135,7 @@ def patch(x: Array, block: Block, win: Window, width: int, fill: float = 0.0) ->
     (sh, sw), (eh, ew), ((top, _), (left, _)) = win.stride, win.extent, win.pads
     h0, h1 = rows.start * sh - top, (rows.stop - 1) * sh - top + eh
     w0, w1 = -left, (width - 1) * sw - left + ew
-    (a0, a1), (b0, b1) = _clip(h0, h1, x.shape[1]), _clip(w0, w1, x.shape[2])
+    (a0, a1), (b0, b1) = _clip_range(h0, h1, x.shape[1]), _clip_range(w0, w1, x.shape[2])
     inside = x[images, a0:a1, b0:b1]
     if inside.shape[1:3] == (h1 - h0, w1 - w0):
         return inside
@@ -144,11 +144,11 @@ def patch(x: Array, block: Block, win: Window, width: int, fill: float = 0.0) ->
     return padded
 
 
-def _clip(start: int, stop: int, size: int) -> Pair:
+def _clip_range(start: int, stop: int, size: int) -> Pair:
     return min(max(start, 0), size), min(max(stop, 0), size)
 
 
-def windows(seen: Array, win: Window) -> Array:
+def view_sliding_windows(seen: Array, win: Window) -> Array:
     """Return a read-only sliding-window view (n, oh, ow, kh, kw, C) of a padded patch (n, h, w, C)."""
     n, h, w, c = seen.shape
     (sh, sw), (dh, dw), (eh, ew) = win.stride, win.dilation, win.extent
@@ -157,16 +157,16 @@ def windows(seen: Array, win: Window) -> Array:
     return as_strided(seen, shape, (sn, sr * sh, sc * sw, sr * dh, sc * dw, se), writeable=False)
 
 
-def taps(size: Pair, out_size: Pair, win: Window) -> Iterator[Tap]:
+def iter_kernel_taps(size: Pair, out_size: Pair, win: Window) -> Iterator[KernelTap]:
     """For each kernel position, yield the matching output and input slices: y[:, tap.out] reads x[:, tap.inside]."""
     axes = zip(size, out_size, win.kernel, win.stride, win.dilation, win.pads, strict=True)
-    rows, cols = ([_valid_slices(n, out, i * d - p[0], s) for i in range(k)] for n, out, k, s, d, p in axes)
+    rows, cols = ([_find_unpadded_slices(n, out, i * d - p[0], s) for i in range(k)] for n, out, k, s, d, p in axes)
     for i, (row_out, row_in) in enumerate(rows):
         for j, (col_out, col_in) in enumerate(cols):
-            yield Tap(i * win.kernel[1] + j, (row_out, col_out), (row_in, col_in))
+            yield KernelTap(i * win.kernel[1] + j, (row_out, col_out), (row_in, col_in))
 
 
-def _valid_slices(size: int, out: int, offset: int, stride: int) -> tuple[slice, slice]:
+def _find_unpadded_slices(size: int, out: int, offset: int, stride: int) -> tuple[slice, slice]:
     """Return the matching output and input slices along one axis, leaving out positions in the padding.
 
     Output h reads input h * stride + offset.

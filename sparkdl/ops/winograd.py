@@ -23,11 +23,11 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.matmul import add_matmul, matmul
-from sparkdl.ops.scratch import scratch
-from sparkdl.ops.window import Block, Pads, Pair, Window, blocks, patch, windows
+from sparkdl.ops.scratch import get_scratch_buffer
+from sparkdl.ops.window import Block, Pads, Pair, Window, extract_padded_patch, iter_output_blocks, view_sliding_windows
 
 __all__ = [
-    "applies",
+    "supports_convolution",
     "transform_filter_grads",
     "transform_filters",
     "transform_inputs",
@@ -67,7 +67,7 @@ G = {
 }
 
 
-def applies(win: Window, groups: int) -> bool:
+def supports_convolution(win: Window, groups: int) -> bool:
     """Return whether Winograd convolution applies: 3x3 filters, stride 1, no dilation and no groups."""
     return win.kernel == (3, 3) and win.stride == win.dilation == (1, 1) and groups == 1
 
@@ -98,12 +98,12 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
     """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (3, 3, C, F)."""
     c, f = x.shape[3], dy.shape[3]
     matrix, planes = G[m].astype(dy.dtype), _TileBuffers(dy.shape, m, dy.dtype, (c, f))
-    tile_blocks = list(planes.blocks())
-    dU = None if len(tile_blocks) == 1 else scratch("winograd_dU", ((m + 2) ** 2, c, f), dy.dtype)
+    tile_blocks = list(planes.iter_tile_blocks())
+    dU = None if len(tile_blocks) == 1 else get_scratch_buffer("winograd_dU", ((m + 2) ** 2, c, f), dy.dtype)
     for i, (block, tiles) in enumerate(tile_blocks):
-        V, dM = planes.views(tiles)
+        V, dM = planes.get_buffer_views(tiles)
         transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
-        transform_output_grads(_block_pixels(dy, block, m), planes.buffers[1], m)
+        transform_output_grads(_view_output_block(dy, block, m), planes.buffers[1], m)
         if dU is None:
             return _filter_grad_in_chunks(V, dM, matrix)
         if i == 0:
@@ -119,7 +119,7 @@ def _filter_grad_in_chunks(V: Array, dM: Array, matrix: Array) -> Array:
     f = dM.shape[2]
     dW = np.empty((3, 3, c, f), dM.dtype)
     for part in _iter_channel_chunks(c, planes * f):
-        dU = scratch("winograd_dU", (planes, part.stop - part.start, f), dM.dtype)
+        dU = get_scratch_buffer("winograd_dU", (planes, part.stop - part.start, f), dM.dtype)
         dW[:, :, part] = transform_filter_grads(matmul(V[:, :, part].transpose(0, 2, 1), dM, dU), matrix)
     return dW
 
@@ -132,17 +132,17 @@ def _convolve(x: Array, filters: Callable[[slice], Array], size: Pair, pads: Pad
     c, f = x.shape[3], len(b)
     y = np.empty((len(x), *size, f), b.dtype)
     planes, win = _TileBuffers(y.shape, m, b.dtype, (c, f)), Window((3, 3), pads=pads)
-    tile_blocks = list(planes.blocks())
+    tile_blocks = list(planes.iter_tile_blocks())
     whole = filters(slice(0, f)) if len(tile_blocks) > 1 else None
     for block, tiles in tile_blocks:
-        V, M = planes.views(tiles)
+        V, M = planes.get_buffer_views(tiles)
         transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
         if whole is not None:
             matmul(V, whole, M)
         else:  # with a single block U is used once, so compute it in chunks
             for part in _iter_channel_chunks(f, len(V) * c):
                 matmul(V, filters(part), M[:, :, part])
-        transform_outputs(planes.buffers[1], _block_pixels(y, block, m), b, m)
+        transform_outputs(planes.buffers[1], _view_output_block(y, block, m), b, m)
     return y
 
 
@@ -174,7 +174,7 @@ def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Arr
     """
     a, c = m + 2, x.shape[3]
     tiled = Window((a, a), (m, m), (1, 1), win.pads)
-    tiles = windows(patch(x, block, tiled, cols), tiled).transpose(3, 4, 0, 1, 2, 5)
+    tiles = view_sliding_windows(extract_padded_patch(x, block, tiled, cols), tiled).transpose(3, 4, 0, 1, 2, 5)
     transformed = _transform_2d(B[m].T.astype(planes.dtype), tiles.reshape(a, a, -1, c))
     planes[:, : transformed[0].size] = transformed.reshape(a * a, -1)
 
@@ -209,23 +209,24 @@ class _TileBuffers:
         n, oh, ow = shape[:3]
         self.shape, self.widths, self.tiles = (n, -(-oh // m), -(-ow // m)), widths, (-(-oh // m), -(-ow // m))
         self.limit = max(min(sum(widths), MAX_TILES), BLOCK_ELEMENTS // ((m + 2) ** 2 * sum(widths)))
-        largest = max((t for _, t in self.blocks()), default=0)
+        largest = max((t for _, t in self.iter_tile_blocks()), default=0)
         self.buffers = [
-            scratch(f"winograd_{i}", ((m + 2) ** 2, largest * width + SKEW), dtype) for i, width in enumerate(widths)
+            get_scratch_buffer(f"winograd_{i}", ((m + 2) ** 2, largest * width + SKEW), dtype)
+            for i, width in enumerate(widths)
         ]
 
-    def blocks(self) -> Iterator[tuple[Block, int]]:
+    def iter_tile_blocks(self) -> Iterator[tuple[Block, int]]:
         """Yield each block's (image slice, tile row slice) and its number of tiles."""
-        for images, rows in blocks(self.shape, self.limit):
+        for images, rows in iter_output_blocks(self.shape, self.limit):
             yield (images, rows), (images.stop - images.start) * (rows.stop - rows.start) * self.shape[2]
 
-    def views(self, tiles: int) -> list[Array]:
+    def get_buffer_views(self, tiles: int) -> list[Array]:
         """Return views V (a^2, T, C) and M (a^2, T, F) of the buffers for T = `tiles`."""
         pairs = zip(self.buffers, self.widths, strict=True)
         return [buffer[:, : tiles * width].reshape(len(buffer), tiles, width) for buffer, width in pairs]
 
 
-def _block_pixels(y: Array, block: Block, m: int) -> Array:
+def _view_output_block(y: Array, block: Block, m: int) -> Array:
     """Return the view of y (N, OH, OW, F) that a block of tiles covers."""
     images, rows = block
     return y[images, rows.start * m : rows.stop * m]

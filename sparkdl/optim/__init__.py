@@ -4,7 +4,7 @@ from sparkdl.fields import Interval
 from sparkdl.optim.adagrad import AdaGrad
 from sparkdl.optim.adam import Adam, AdamW, Nadam
 from sparkdl.optim.base import Optimizer, Segment, State
-from sparkdl.optim.blocks import Span
+from sparkdl.optim.blocks import ParameterSpan
 from sparkdl.optim.clip import Clip, clip_by_norm, clip_by_value, norm
 from sparkdl.optim.layerwise import LAMB, LARS
 from sparkdl.optim.outer import BMUF, OUTER, Average, DiLoCo, Elastic, OuterOptimizer, SlowMo
@@ -49,13 +49,13 @@ __all__ = [
     "OneCycle",
     "Optimizer",
     "OuterOptimizer",
+    "ParameterSpan",
     "Polynomial",
     "RMSProp",
     "Rule",
     "Schedule",
     "Segment",
     "SlowMo",
-    "Span",
     "State",
     "StepDecay",
     "WarmUp",

@@ -140,7 +140,7 @@ class Nadam(ElementwiseRule):
         m, v = slots["m"], slots["v"]
         update_moments(m, v, g, s, self.beta1, self.beta2)
         c = math.sqrt(1.0 - self.beta2**t)
-        m_weight, g_weight = _nadam_coefficients(self.beta1, t)
+        m_weight, g_weight = _compute_nadam_coefficients(self.beta1, t)
         np.multiply(m, lr * c * m_weight, out=s)
         g *= lr * c * g_weight
         g += s
@@ -151,7 +151,7 @@ class Nadam(ElementwiseRule):
 
 
 @lru_cache(maxsize=16)
-def _nadam_coefficients(beta1: float, t: int) -> tuple[float, float]:
+def _compute_nadam_coefficients(beta1: float, t: int) -> tuple[float, float]:
     """Return Nadam's coefficients of the first moment and of the gradient at step t."""
 
     def mu(i: int) -> float:

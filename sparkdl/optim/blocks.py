@@ -12,12 +12,20 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.optim.base import Segment
 
-__all__ = ["BLOCK", "Span", "allocate_scratch", "block_slices", "iter_tensor_spans", "merge_spans", "norm"]
+__all__ = [
+    "BLOCK",
+    "ParameterSpan",
+    "allocate_scratch",
+    "iter_block_slices",
+    "iter_tensor_spans",
+    "merge_spans",
+    "norm",
+]
 
 BLOCK = 32768  # elements; a block's weights, gradient, two state vectors and scratch fit the L2 cache
 
 
-class Span(NamedTuple):
+class ParameterSpan(NamedTuple):
     """A range of the flat parameter vector with uniform optimizer options.
 
     Attributes:
@@ -33,7 +41,7 @@ class Span(NamedTuple):
     rate: float = 1.0
 
 
-def block_slices(start: int, stop: int) -> Iterator[slice]:
+def iter_block_slices(start: int, stop: int) -> Iterator[slice]:
     """Split the range start..stop into slices of at most BLOCK elements."""
     for at in range(start, stop, BLOCK):
         yield slice(at, min(at + BLOCK, stop))
@@ -49,7 +57,7 @@ def iter_tensor_spans(
     segments: Iterable[Segment],
     excluded: Callable[[Segment], bool],
     rate: Callable[[Segment], float] = lambda segment: 1.0,
-) -> Iterator[Span]:
+) -> Iterator[ParameterSpan]:
     """Yield one span per parameter tensor within the first `size` elements. `segments` must be sorted.
 
     Segments beyond `size`, such as buffers, are skipped. A gap between segments becomes a span with default options.
@@ -59,18 +67,18 @@ def iter_tensor_spans(
         if s.start >= size:
             break
         if at < s.start:
-            yield Span(at, s.start, False)
-        yield Span(s.start, s.stop, excluded(s), rate(s))
+            yield ParameterSpan(at, s.start, False)
+        yield ParameterSpan(s.start, s.stop, excluded(s), rate(s))
         at = s.stop
     if at < size:
-        yield Span(at, size, False)
+        yield ParameterSpan(at, size, False)
 
 
-def merge_spans(spans: Iterable[Span]) -> Iterator[Span]:
+def merge_spans(spans: Iterable[ParameterSpan]) -> Iterator[ParameterSpan]:
     """Merge adjacent spans that have the same options."""
     for options, group in groupby(spans, key=lambda span: span[2:]):
-        joined: Sequence[Span] = tuple(group)
-        yield Span(joined[0].start, joined[-1].stop, *options)
+        joined: Sequence[ParameterSpan] = tuple(group)
+        yield ParameterSpan(joined[0].start, joined[-1].stop, *options)
 
 
 def norm(vec: Array) -> float:
@@ -85,7 +93,7 @@ def norm(vec: Array) -> float:
     # A BLAS dot product rounds differently by CPU and thread count, but all replicas must clip identically.
     squares, total = np.empty(min(BLOCK, vec.size), np.float64), 0.0
     with np.errstate(over="ignore"):
-        for at in block_slices(0, vec.size):
+        for at in iter_block_slices(0, vec.size):
             s = squares[: at.stop - at.start]
             np.copyto(s, vec[at])
             np.multiply(s, s, out=s)

@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.adam import adam_direction, update_moments
 from sparkdl.optim.base import Segment, State
-from sparkdl.optim.blocks import allocate_scratch, block_slices, iter_tensor_spans, norm
+from sparkdl.optim.blocks import allocate_scratch, iter_block_slices, iter_tensor_spans, norm
 from sparkdl.optim.rule import Rule, increment_step
 
 __all__ = ["LAMB", "LARS"]
@@ -45,14 +45,14 @@ class LARS(Rule):
         assert params.shape == grad.shape, (params.shape, grad.shape)
         increment_step(state)
         lr, scratch, velocity = float(lr), allocate_scratch(params), state["velocity"]
-        for span in iter_tensor_spans(params.size, segments, self.excludes, self.get_lr_multiplier):
+        for span in iter_tensor_spans(params.size, segments, self.is_exempt_from_decay, self.get_lr_multiplier):
             decay = 0.0 if span.excluded else self.weight_decay
             ratio = (
                 1.0
                 if span.excluded
-                else self._trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
+                else self._compute_trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
             )
-            for at in block_slices(span.start, span.stop):
+            for at in iter_block_slices(span.start, span.stop):
                 w, g, v, s = params[at], grad[at], velocity[at], scratch[: at.stop - at.start]
                 _add_scaled(g, w, decay, s)
                 g *= ratio
@@ -60,7 +60,7 @@ class LARS(Rule):
                 v += g
                 _add_scaled(w, v, -lr * span.rate, s)
 
-    def _trust_ratio(self, w: Array, g: Array) -> float:
+    def _compute_trust_ratio(self, w: Array, g: Array) -> float:
         w_norm, g_norm = norm(w), norm(g)
         return self.trust * w_norm / (g_norm + self.weight_decay * w_norm) if w_norm > 0 and g_norm > 0 else 1.0
 
@@ -93,19 +93,23 @@ class LAMB(Rule):
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
         t, lr, scratch = increment_step(state), float(lr), allocate_scratch(params)
-        for span in iter_tensor_spans(params.size, segments, self.excludes, self.get_lr_multiplier):
+        for span in iter_tensor_spans(params.size, segments, self.is_exempt_from_decay, self.get_lr_multiplier):
             decay = 0.0 if span.excluded else self.weight_decay
-            for at in block_slices(span.start, span.stop):
+            for at in iter_block_slices(span.start, span.stop):
                 m, v, w, r, s = state["m"][at], state["v"][at], params[at], grad[at], scratch[: at.stop - at.start]
                 update_moments(m, v, r, s, self.beta1, self.beta2)
                 adam_direction(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # overwrites the gradient
                 _add_scaled(r, w, decay, s)
-            ratio = 1.0 if span.excluded else _trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
-            for at in block_slices(span.start, span.stop):
+            ratio = (
+                1.0
+                if span.excluded
+                else _compute_trust_ratio(params[span.start : span.stop], grad[span.start : span.stop])
+            )
+            for at in iter_block_slices(span.start, span.stop):
                 _add_scaled(params[at], grad[at], -lr * span.rate * ratio, scratch[: at.stop - at.start])
 
 
-def _trust_ratio(w: Array, r: Array) -> float:
+def _compute_trust_ratio(w: Array, r: Array) -> float:
     w_norm, r_norm = norm(w), norm(r)
     return w_norm / r_norm if w_norm > 0 and r_norm > 0 else 1.0
 

@@ -18,7 +18,7 @@ EXPANSION = 4.0  # growth of the step size until a minimum is bracketed
 MARGIN = 0.1  # fraction at each end of the bracket that interpolation avoids, so that the bracket shrinks
 
 
-def dot(a: Array, b: Array) -> float:
+def deterministic_dot(a: Array, b: Array) -> float:
     """Compute an inner product without BLAS, whose rounding differs between the CPUs of a cluster."""
     return float(np.sum(a * b, dtype=np.float64))
 
@@ -35,8 +35,8 @@ class CurvatureHistory(NamedTuple):
 
     def append(self, s: Array, y: Array) -> None:
         """Replace the oldest pair in place, unless the new pair would make the Hessian estimate indefinite."""
-        curvature = dot(s, y)
-        if curvature > 1e-10 * dot(y, y) > 0:
+        curvature = deterministic_dot(s, y)
+        if curvature > 1e-10 * deterministic_dot(y, y) > 0:
             for rows, row in zip(self, (s, y, 1 / curvature), strict=True):
                 rows[:-1] = rows[1:]
                 rows[-1] = row
@@ -46,15 +46,15 @@ class CurvatureHistory(NamedTuple):
         direction = -gradient
         pairs = [(s, y, float(rho)) for s, y, rho in zip(*self, strict=True) if rho]
         if not pairs:
-            return direction / max(1.0, math.sqrt(dot(gradient, gradient)))
+            return direction / max(1.0, math.sqrt(deterministic_dot(gradient, gradient)))
         alphas = []
         for s, y, rho in reversed(pairs):
-            alphas.append(rho * dot(s, direction))
+            alphas.append(rho * deterministic_dot(s, direction))
             direction -= alphas[-1] * y
         _, y, rho = pairs[-1]
-        direction /= rho * dot(y, y)
+        direction /= rho * deterministic_dot(y, y)
         for s, y, rho in pairs:
-            direction += (alphas.pop() - rho * dot(y, direction)) * s
+            direction += (alphas.pop() - rho * deterministic_dot(y, direction)) * s
         return direction
 
 
@@ -90,11 +90,11 @@ def search_strong_wolfe(probe: Callable[[float], LinePoint], start: LinePoint, m
             if point.slope * (1.0 if other is None else other.step - best.step) >= 0:
                 other = best
             best = point
-        step = EXPANSION * step if other is None else _interpolate(best, other)
+        step = EXPANSION * step if other is None else _minimize_cubic(best, other)
     return best
 
 
-def _interpolate(a: LinePoint, b: LinePoint) -> float:
+def _minimize_cubic(a: LinePoint, b: LinePoint) -> float:
     """Return the safeguarded minimizer of the cubic through two points, or their midpoint if there is none."""
     width = np.float64(b.step - a.step)
     with np.errstate(all="ignore"):

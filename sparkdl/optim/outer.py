@@ -166,7 +166,7 @@ class Elastic:
     def __post_init__(self) -> None:
         check_fields(self)
 
-    def pull(self, params: Array, centre: Array, workers: int) -> Array:
+    def pull_toward_center(self, params: Array, centre: Array, workers: int) -> Array:
         """Move one worker's weights toward the center, in place.
 
         Args:

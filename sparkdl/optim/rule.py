@@ -15,7 +15,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import NON_NEGATIVE, POSITIVE, check_fields
 from sparkdl.optim.base import Optimizer, Segment, State
-from sparkdl.optim.blocks import Span, allocate_scratch, block_slices, iter_tensor_spans, merge_spans
+from sparkdl.optim.blocks import ParameterSpan, allocate_scratch, iter_block_slices, iter_tensor_spans, merge_spans
 
 __all__ = ["ElementwiseRule", "Rule", "increment_step"]
 
@@ -64,7 +64,7 @@ class Rule(Optimizer):
     def init(self, params: Array) -> State:
         return {name: np.zeros(params.size, params.dtype) for name in self.slots} | {"t": np.zeros(1, np.int64)}
 
-    def excludes(self, segment: Segment) -> bool:
+    def is_exempt_from_decay(self, segment: Segment) -> bool:
         """Check whether a parameter is exempt from weight decay and trust ratios.
 
         Args:
@@ -117,9 +117,9 @@ class ElementwiseRule(Rule):
         assert params.shape == grad.shape, (params.shape, grad.shape)
         t, lr, scratch = increment_step(state), float(lr), allocate_scratch(params)
         base = lr
-        for span in _group_spans(self, params.size, tuple(segments)):
+        for span in _group_params_by_options(self, params.size, tuple(segments)):
             lr = base * span.rate
-            for at in block_slices(span.start, span.stop):
+            for at in iter_block_slices(span.start, span.stop):
                 w, g, s = params[at], grad[at], scratch[: at.stop - at.start]
                 if self.weight_decay and not span.excluded:
                     self._apply_weight_decay(w, g, s, lr)
@@ -134,9 +134,9 @@ class ElementwiseRule(Rule):
 
 
 @lru_cache(maxsize=32)
-def _group_spans(rule: Rule, size: int, segments: tuple[Segment, ...]) -> tuple[Span, ...]:
+def _group_params_by_options(rule: Rule, size: int, segments: tuple[Segment, ...]) -> tuple[ParameterSpan, ...]:
     """Group the parameters into ranges with equal options. Cached, so that patterns are matched only once."""
-    return tuple(merge_spans(iter_tensor_spans(size, segments, rule.excludes, rule.get_lr_multiplier)))
+    return tuple(merge_spans(iter_tensor_spans(size, segments, rule.is_exempt_from_decay, rule.get_lr_multiplier)))
 
 
 def increment_step(state: State) -> int:

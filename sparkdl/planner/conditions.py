@@ -10,7 +10,7 @@ from sparkdl.config import Config, LinksConfig, load_links
 from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_batch_sizes
 from sparkdl.train import FitSpec
 
-__all__ = ["ClusterConditions", "assume_conditions"]
+__all__ = ["ClusterConditions", "build_conditions_from_config"]
 
 
 class ClusterConditions(NamedTuple):
@@ -39,7 +39,7 @@ class ClusterConditions(NamedTuple):
     memory_bytes: int | None = None
 
 
-def assume_conditions(config: Config, task: FitSpec) -> ClusterConditions:
+def build_conditions_from_config(config: Config, task: FitSpec) -> ClusterConditions:
     """Build conditions from the [simulate] section, measuring compute time locally unless it is configured."""
     settings = config.simulate
     given = settings.compute_s

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from sparkdl.planner.scaling import ScalingRow
+from sparkdl.planner.scaling import ScalingEstimate
 
 __all__ = ["Bottleneck", "find_bottlenecks"]
 
@@ -27,7 +27,7 @@ class Bottleneck(NamedTuple):
     moved_by: str
 
 
-def find_bottlenecks(rows: Mapping[str, Sequence[ScalingRow]], shared: bool) -> list[Bottleneck]:
+def find_bottlenecks(rows: Mapping[str, Sequence[ScalingEstimate]], shared: bool) -> list[Bottleneck]:
     """Find the scaling bottlenecks in each strategy's simulation results.
 
     `shared` means that the workers split a fixed global batch. Compute then also scales sublinearly, because small
@@ -37,27 +37,31 @@ def find_bottlenecks(rows: Mapping[str, Sequence[ScalingRow]], shared: bool) -> 
     if "allreduce" in rows:
         remedy = f"{BATCH}, a compressor, or model_averaging"
         bottlenecks.append(
-            Bottleneck("exchange between workers", _find_onset(rows["allreduce"], _communication_slowdown), remedy)
+            Bottleneck(
+                "exchange between workers", _find_bottleneck_onset(rows["allreduce"], _communication_slowdown), remedy
+            )
         )
     if "tree_aggregate" in rows:
         remedy = f"{BATCH}, or allreduce"
         bottlenecks.append(
             Bottleneck(
-                "driver, by tree_aggregate", _find_onset(rows["tree_aggregate"], _communication_slowdown), remedy
+                "driver, by tree_aggregate",
+                _find_bottleneck_onset(rows["tree_aggregate"], _communication_slowdown),
+                remedy,
             )
         )
     each = next(iter(rows.values()))  # compute time is the same for all strategies
     if shared and each[0].workers == 1:
         alone_s = each[0].local_step_s
-        onset = _find_onset(each, lambda row: row.workers * row.local_step_s / alone_s)
+        onset = _find_bottleneck_onset(each, lambda row: row.workers * row.local_step_s / alone_s)
         bottlenecks.append(Bottleneck("small matrix products", onset, BATCH))
     return [*bottlenecks, Bottleneck("reading", None, "none needed: each worker reads from its local disk")]
 
 
-def _find_onset(rows: Sequence[ScalingRow], factor: Callable[[ScalingRow], float]) -> int | None:
+def _find_bottleneck_onset(rows: Sequence[ScalingEstimate], factor: Callable[[ScalingEstimate], float]) -> int | None:
     return next((row.workers for row in rows if row.workers > 1 and factor(row) >= SLOWDOWN), None)
 
 
-def _communication_slowdown(row: ScalingRow) -> float:
+def _communication_slowdown(row: ScalingEstimate) -> float:
     """Return the ratio of the total step time to the compute time."""
     return 1 / (row.steps_per_s * row.local_step_s)

@@ -11,11 +11,11 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import Handle, ShardFile, ShardReader
+from sparkdl.data import ShardFile, ShardHandle, ShardReader
 from sparkdl.data.shards.reader import Batch
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Ctx, Sequential
-from sparkdl.nn.gradients import Gradients, zero_untouched
+from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layout import Layout
 from sparkdl.resources import BASE_BYTES
 from sparkdl.train import FitSpec, Profile, ShardWorker, StepVector, TrainState, apply_update
@@ -28,7 +28,7 @@ __all__ = [
     "measure_batch_sizes",
     "measure_layers",
     "measure_step",
-    "median_step",
+    "select_median_step_time",
 ]
 
 MAX_STEP_S = 2.0  # stop increasing the batch size once a step takes this long
@@ -78,7 +78,7 @@ def measure_step(task: FitSpec, rows: int) -> StepTime:
     run = TrainState(task.model.init(rng, np.dtype(training.dtype)), schedule_state=task.schedule.init())
     run.opt_state = task.optimizer.init(run.params[: layout.num_trainable])
     sums, profile, laps = StepVector.empty(layout, run.params.dtype), Profile(), list[tuple[float, float]]()
-    start, worker = time.perf_counter(), ShardWorker(task, _RandomRows(task, rng))
+    start, worker = time.perf_counter(), ShardWorker(task, _SyntheticShardReader(task, rng))
     try:
         while _needs_more_steps(len(laps), time.perf_counter() - start):
             worker.rows.of(len(laps), 0)  # keep the per-epoch shuffle out of the timing
@@ -100,7 +100,7 @@ def measure_step(task: FitSpec, rows: int) -> StepTime:
         worker.close()
         memory.release_freed_memory()
     gradient_s, update_s = (median(each) for each in zip(*laps[1:], strict=True))  # the first pass is a warm-up
-    return StepTime(gradient_s, update_s, _split_by_layer(profile, gradient_s))
+    return StepTime(gradient_s, update_s, _split_time_by_layer(profile, gradient_s))
 
 
 def measure_layers(task: FitSpec, rows: int) -> StepTime:
@@ -119,7 +119,7 @@ def measure_layers(task: FitSpec, rows: int) -> StepTime:
             grad = np.empty_like(params)
             gradients = Gradients(layout.tree(grad))
             layer.backward(layout.tree(params), cache, y, gradients, ctx)
-            zero_untouched(gradients)
+            zero_untouched_gradients(gradients)
             computed = time.perf_counter()
             task.optimizer.step(trainable, grad[: trainable.size], state, task.optimizer.lr, layout.trainable_segments)
             ended = time.perf_counter()
@@ -149,10 +149,10 @@ def measure_batch_sizes(
                 break
         if time.perf_counter() - started > ROUNDS_S:
             break
-    return {rows: median_step(steps) for rows, steps in timings.items()}
+    return {rows: select_median_step_time(steps) for rows, steps in timings.items()}
 
 
-def median_step(steps: Sequence[StepTime]) -> StepTime:
+def select_median_step_time(steps: Sequence[StepTime]) -> StepTime:
     """Return the measurement with the median gradient time."""
     return sorted(steps, key=lambda each: each.gradient_s)[len(steps) // 2]
 
@@ -184,7 +184,7 @@ def _needs_more_steps(laps: int, spent_s: float) -> bool:
     return laps < 2 or spent_s < MIN_TOTAL_S or (laps <= STEPS and spent_s < MAX_TOTAL_S)
 
 
-def _split_by_layer(profile: Profile, gradient_s: float) -> dict[str, float]:
+def _split_time_by_layer(profile: Profile, gradient_s: float) -> dict[str, float]:
     """Split `gradient_s` among the top-level layers in proportion to their profiled times."""
     seconds: dict[str, float] = {}
     for path, phases in profile.layers().items():
@@ -194,13 +194,13 @@ def _split_by_layer(profile: Profile, gradient_s: float) -> dict[str, float]:
     return {name: gradient_s * each / total for name, each in seconds.items()}
 
 
-class _RandomRows(ShardReader):
+class _SyntheticShardReader(ShardReader):
     """A shard reader with random 0/1 features, which are also valid token and category ids."""
 
     def __init__(self, task: FitSpec, rng: np.random.Generator) -> None:
         rows, model = task.info.train_rows, task.model
         empty_piece = ShardFile("", 0, 0, 0)
-        super().__init__(Handle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
+        super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
         shape, classes = model.loss.predicted(model.out_shape), model.loss.target == "classes"
         self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if classes else rng.random((rows, *shape))

@@ -15,14 +15,14 @@ from sparkdl._text import format_table
 from sparkdl.config import Config, load
 from sparkdl.data import read_path
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.planner.batches import SLOWDOWN_TOLERANCE, BatchRow, pick_fewest_workers, simulate_batch_sizes
-from sparkdl.planner.conditions import ClusterConditions, assume_conditions
+from sparkdl.planner.batches import SLOWDOWN_TOLERANCE, BatchSizeEstimate, pick_fewest_workers, simulate_batch_sizes
+from sparkdl.planner.conditions import ClusterConditions, build_conditions_from_config
 from sparkdl.planner.limits import Bottleneck, find_bottlenecks
 from sparkdl.planner.local_step import estimate_worker_bytes
 from sparkdl.planner.plot import plot
-from sparkdl.planner.scaling import ScalingRow, simulate_worker_counts
+from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.planner.spark import get_session, measure_cluster
-from sparkdl.planner.stages import MODE, StageRow, simulate_pipeline_splits
+from sparkdl.planner.stages import MODE, PipelineSplitEstimate, simulate_pipeline_splits
 from sparkdl.planner.task import build_planning_task
 from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import STRATEGIES, ModelParallel, Strategy
@@ -56,14 +56,14 @@ class TrainingPlan:
         batches: Predictions for the recommended strategy with larger batch sizes.
     """
 
-    rows: Mapping[str, Sequence[ScalingRow]]
+    rows: Mapping[str, Sequence[ScalingEstimate]]
     samples: int
     conditions: ClusterConditions
     limits: Sequence[Bottleneck]
     mode: str
     workers: int
     stages: Mapping[int, int] = field(default_factory=dict)
-    batches: Sequence[BatchRow] = ()
+    batches: Sequence[BatchSizeEstimate] = ()
 
     def epoch_s(self, mode: str, workers: int) -> float:
         """Look up a predicted epoch time.
@@ -213,14 +213,14 @@ def plan(
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
     task = build_planning_task(config, data)
-    conditions = assume_conditions(config, task) if spark is None else measure_cluster(spark, config, task)
-    sizes = _worker_counts(task, workers, conditions.slots or 1)
-    memory_bytes, rows = _memory_limit(conditions, config.strategy), dict[str, list[ScalingRow]]()
+    conditions = build_conditions_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
+    sizes = _choose_worker_counts(task, workers, conditions.slots or 1)
+    memory_bytes, rows = _memory_limit(conditions, config.strategy), dict[str, list[ScalingEstimate]]()
     strategies = _supported_strategies(config.strategy, task)
     if estimate_worker_bytes(task, task.model.layout.size) <= memory_bytes:
         for name, mode in strategies.items():
             rows[name] = list(simulate_worker_counts(conditions, name, replace(config, strategy=mode), task, sizes))
-    parts = list[StageRow]()
+    parts = list[PipelineSplitEstimate]()
     if not rows or isinstance(config.strategy, ModelParallel):
         parts = list(simulate_pipeline_splits(conditions, config, task, sizes))
     if parts:
@@ -229,8 +229,8 @@ def plan(
         raise ConfigError(_explain_memory_shortage(task, memory_bytes, conditions.slots, parts))
     bottlenecks = find_bottlenecks(rows, shared=not config.simulate.compute_s)
     stages = {part.row.workers: part.stages for part in parts}
-    chosen, best = _recommend(rows, conditions.slots)
-    samples, batches = _count_samples(config, data), list[BatchRow]()
+    chosen, best = _recommend_strategy_and_workers(rows, conditions.slots)
+    samples, batches = _count_samples(config, data), list[BatchSizeEstimate]()
     if chosen != MODE and not config.simulate.compute_s:  # a fixed compute time cannot be scaled to larger batches
         recommended = replace(config, strategy=strategies[chosen])
         usable = [size for size in sizes if size <= (conditions.slots or size)]
@@ -246,7 +246,9 @@ def _memory_limit(conditions: ClusterConditions, strategy: Strategy) -> float:
     return limit
 
 
-def _explain_memory_shortage(task: FitSpec, memory_bytes: float, slots: int | None, parts: Sequence[StageRow]) -> str:
+def _explain_memory_shortage(
+    task: FitSpec, memory_bytes: float, slots: int | None, parts: Sequence[PipelineSplitEstimate]
+) -> str:
     """Build the error message for a model that no strategy can fit into the workers' memory."""
     needed, available = (
         estimate_worker_bytes(task, task.model.layout.size) - BASE_BYTES,
@@ -272,7 +274,7 @@ def _supported_strategies(configured: Strategy, task: FitSpec) -> dict[str, Stra
     return strategies
 
 
-def _worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -> list[int]:
+def _choose_worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -> list[int]:
     """Choose the worker counts to simulate, always including 1.
 
     Unless counts are requested, use the powers of two and the number of task slots.
@@ -287,7 +289,9 @@ def _worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -> list[
     return sorted(size for size in sizes if size <= useful)
 
 
-def _recommend(rows: Mapping[str, Sequence[ScalingRow]], slots: int | None) -> tuple[str, int]:
+def _recommend_strategy_and_workers(
+    rows: Mapping[str, Sequence[ScalingEstimate]], slots: int | None
+) -> tuple[str, int]:
     """Pick the fastest strategy that fits the slots, and the fewest workers that come close to its best time.
 
     Model parallelism is recommended only if the model does not fit one worker.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl.errors import SparkdlError
-from sparkdl.planner.scaling import ScalingRow
+from sparkdl.planner.scaling import ScalingEstimate
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -19,7 +19,7 @@ TICKS = 8  # maximum number of x-axis labels
 MARKERS = "osD^vP*X"
 
 
-def plot(rows: Sequence[ScalingRow], path: str | None = None) -> Figure:
+def plot(rows: Sequence[ScalingEstimate], path: str | None = None) -> Figure:
     """Plot throughput and efficiency against the worker count, and save the figure to `path` if given.
 
     Raises:
@@ -48,7 +48,7 @@ def plot(rows: Sequence[ScalingRow], path: str | None = None) -> Figure:
         raise SparkdlError(f"The plot cannot be written to {path}: {e}") from e
 
 
-def _style_axes(ax: Axes, rows: Sequence[ScalingRow], ylabel: str) -> None:
+def _style_axes(ax: Axes, rows: Sequence[ScalingEstimate], ylabel: str) -> None:
     sizes = sorted({row.workers for row in rows})
     ax.set_xscale("log", base=2)
     ax.set_xticks(sizes[:: -(-len(sizes) // TICKS)], labels=[f"{n:,}" for n in sizes[:: -(-len(sizes) // TICKS)]])

@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._text import format_table
 from sparkdl.config import Config, SimulateConfig
 from sparkdl.errors import ConfigError
-from sparkdl.planner.conditions import ClusterConditions, assume_conditions
+from sparkdl.planner.conditions import ClusterConditions, build_conditions_from_config
 from sparkdl.planner.local_step import StepTime
 from sparkdl.planner.task import build_planning_task
 from sparkdl.simulate import (
@@ -26,7 +26,7 @@ from sparkdl.simulate import (
 from sparkdl.strategies import ModelParallel, Strategy
 from sparkdl.train import FitSpec
 
-__all__ = ["ScalingRow", "format_scaling_table", "scaling_rows", "simulate_worker_counts"]
+__all__ = ["ScalingEstimate", "format_scaling_table", "scaling_rows", "simulate_worker_counts"]
 
 SAMPLED_WORKERS = 256  # smaller clusters run more steps, to draw as many random times as this many workers
 log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 BAR_WIDTH = 20  # characters for 100% efficiency
 
 
-class ScalingRow(NamedTuple):
+class ScalingEstimate(NamedTuple):
     """The simulation result for one configuration and worker count.
 
     Attributes:
@@ -63,7 +63,7 @@ class ScalingRow(NamedTuple):
     waiting: float
 
 
-def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[ScalingRow]:
+def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[ScalingEstimate]:
     """Simulate a configuration at each worker count, skipping infeasible counts with a warning.
 
     Raises:
@@ -71,7 +71,11 @@ def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[
         DataError: If the data cannot be read.
     """
     task = build_planning_task(config)
-    conditions, rows, errors = assume_conditions(config, task), list[ScalingRow](), dict[int, ConfigError]()
+    conditions, rows, errors = (
+        build_conditions_from_config(config, task),
+        list[ScalingEstimate](),
+        dict[int, ConfigError](),
+    )
     for size in workers:
         try:
             rows += simulate_worker_counts(conditions, name, config, task, [size])
@@ -86,15 +90,15 @@ def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[
 
 def simulate_worker_counts(
     conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: Sequence[int]
-) -> Iterator[ScalingRow]:
+) -> Iterator[ScalingEstimate]:
     """Yield a simulation result for each worker count. Workers beyond `virtual_workers` count as idle."""
     for size in workers:
         busy = min(size, task.training.virtual_workers or size)
-        row = _simulate_row(conditions, name, config, task, busy)
+        row = _simulate_worker_count(conditions, name, config, task, busy)
         yield row._replace(workers=size, efficiency=row.efficiency * busy / size)
 
 
-def format_scaling_table(rows: Sequence[ScalingRow]) -> str:
+def format_scaling_table(rows: Sequence[ScalingEstimate]) -> str:
     """Format simulation results as a text table with an efficiency bar."""
     heads = ("", "workers", "steps/s", "samples/s", "MB/step", "staleness", "waiting", "efficiency")
     named = len({row.name for row in rows}) > 1
@@ -116,7 +120,9 @@ def format_scaling_table(rows: Sequence[ScalingRow]) -> str:
     return format_table(cells, align="<" * named + ">" * (len(heads) - 1) + "<")
 
 
-def _simulate_row(conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: int) -> ScalingRow:
+def _simulate_worker_count(
+    conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: int
+) -> ScalingEstimate:
     settings, training = config.simulate, task.training
     batch = training.batch_size * training.accumulate
     share, mode = (
@@ -125,13 +131,13 @@ def _simulate_row(conditions: ClusterConditions, name: str, config: Config, task
     )
     parallel = config.strategy if isinstance(config.strategy, ModelParallel) and workers > 1 else None
     if parallel is not None:
-        parallel = parallel.for_task(task, workers)
+        parallel = parallel.resolve_stage_count(task, workers)
         parallel.placement(workers)  # raises unless the workers form complete replicas
     if parallel is not None and parallel.stages == 1:
         parallel = None
     if parallel is not None:
         mode = parallel.build_simulation(task, workers, share, {})
-    passes = ComputePerUpdate(share) if settings.compute_s else mode.passes(workers, share)
+    passes = ComputePerUpdate(share) if settings.compute_s else mode.describe_compute_per_update(workers, share)
     step = conditions.step(_rows_per_pass(passes.rows, training.accumulate))
     if parallel is not None:
         mode = parallel.build_simulation(task, workers, share, step.layers)
@@ -145,7 +151,7 @@ def _simulate_row(conditions: ClusterConditions, name: str, config: Config, task
         )
     pauses_s = settings.compute.pause * settings.compute.pause_s
     through = report.throughput
-    return ScalingRow(
+    return ScalingEstimate(
         name,
         workers,
         seconds + pauses_s,
@@ -167,13 +173,13 @@ def _build_simulated_strategy(conditions: ClusterConditions, strategy: Strategy,
     try:
         mode = strategy.simulated(workers)
     except ValueError as e:
-        raise _simulation_error(workers, e) from e
+        raise _build_simulation_error(workers, e) from e
     if conditions.job_s is not None and isinstance(mode, SimulatedThroughDriver):
         return replace(mode, stage_s=conditions.job_s)
     return mode
 
 
-def _simulation_error(workers: int, error: ValueError) -> ConfigError:
+def _build_simulation_error(workers: int, error: ValueError) -> ConfigError:
     return ConfigError(f"[strategy] cannot be simulated on {workers} workers: {error}")
 
 
@@ -205,7 +211,7 @@ def _run_simulation(
             sum(a.dtype.kind == "f" for a in slots.values()),
         )
     except ValueError as e:
-        raise _simulation_error(workers, e) from e
+        raise _build_simulation_error(workers, e) from e
 
 
 def _count_repeats(settings: SimulateConfig, workers: int) -> int:

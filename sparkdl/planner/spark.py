@@ -15,14 +15,14 @@ from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config import Config, LinkConfig, LinksConfig
-from sparkdl.data.spark.session import is_connect
-from sparkdl.doctor.checks import task_memory
-from sparkdl.doctor.network import NetworkTrial
+from sparkdl.data.spark.session import is_connect_session
+from sparkdl.doctor.checks import find_min_task_memory
+from sparkdl.doctor.network import NetworkProbeResult
 from sparkdl.doctor.tasks import (
-    busy_slots,
-    container_bytes,
+    count_running_tasks,
+    get_task_memory_limit,
     inspect_executors,
-    run,
+    run_in_spark_tasks,
     run_network_probe,
     task_cpus,
     wait_for_slots,
@@ -37,7 +37,7 @@ from sparkdl.planner.local_step import (
     measure_batch_sizes,
     measure_layers,
     measure_step,
-    median_step,
+    select_median_step_time,
 )
 from sparkdl.train import FitSpec
 
@@ -56,15 +56,15 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     """
     context, backend = spark.sparkContext, SparkBackend(spark)
     slots = wait_for_slots(backend, config.training.workers)
-    tasks = (slots.tasks or 0) - busy_slots(context)
+    tasks = (slots.tasks or 0) - count_running_tasks(context)
     if slots.dynamic:  # executors start with the first job
         tasks = max(tasks, 1)
     if tasks < 1:
         raise TrainingError(f"The cluster has no free task slot to run benchmarks in. {DOCTOR}.")
     facts = inspect_executors(context, tasks)
-    memory = task_memory(facts, container_bytes(context))
+    memory = find_min_task_memory(facts, get_task_memory_limit(context))
     memory_bytes = None if memory is None else memory[0]
-    steps = run(context, partial(_time_steps, _choose_timer(task, memory_bytes), task), tasks)
+    steps = run_in_spark_tasks(context, partial(_time_steps, _choose_timing_method(task, memory_bytes), task), tasks)
     network = getattr(config.strategy, "network", TransportOptions())
     trials = (
         []
@@ -77,9 +77,12 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     where = "1 host; links between hosts are assumed" if hosts == 1 else f"{hosts} hosts"
     return ClusterConditions(
         interpolate_step_times(
-            {rows: median_step([each[rows] for each in steps]) for rows in set.intersection(*map(set, steps))}
+            {
+                rows: select_median_step_time([each[rows] for each in steps])
+                for rows in set.intersection(*map(set, steps))
+            }
         ),
-        _links_from_trials(config, trials),
+        _derive_link_costs(config, trials),
         -(-tasks // hosts),
         f"measured with {tasks} tasks on {where}",
         slots.capacity if slots.dynamic else tasks,
@@ -90,7 +93,7 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     )
 
 
-def _choose_timer(task: FitSpec, memory_bytes: int | None) -> Callable[[FitSpec, int], StepTime]:
+def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[FitSpec, int], StepTime]:
     """Choose whole-model or per-layer timing by the available memory. Raise ConfigError if neither fits."""
     size, net = task.model.layout.size, task.model.net
     if memory_bytes is None or estimate_worker_bytes(task, size) <= memory_bytes:
@@ -116,7 +119,7 @@ def _time_steps(
     yield measure_batch_sizes(task, measure)
 
 
-def _links_from_trials(config: Config, trials: Sequence[NetworkTrial]) -> LinksConfig:
+def _derive_link_costs(config: Config, trials: Sequence[NetworkProbeResult]) -> LinksConfig:
     assumed = config.simulate.link
     if not trials:
         return LinksConfig(assumed)
@@ -136,7 +139,7 @@ def _time_empty_job(context: SparkContext, tasks: int) -> float:
     laps = []
     for _ in range(JOBS):
         start = time.perf_counter()
-        run(context, _noop, tasks)
+        run_in_spark_tasks(context, _noop, tasks)
         laps.append(time.perf_counter() - start)
     return min(laps)
 
@@ -149,6 +152,6 @@ def get_session(data: Any) -> SparkSession | None:
     """Return a Spark DataFrame's session, or None for other data. Raise ConfigError for Spark Connect."""
     if not isinstance(data, DataFrame):
         return None
-    if is_connect(data.sparkSession):
+    if is_connect_session(data.sparkSession):
         raise ConfigError("Planning cannot benchmark a cluster over Spark Connect. Use `sparkdl submit plan` instead.")
     return data.sparkSession

@@ -9,26 +9,26 @@ from typing import NamedTuple
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
 from sparkdl.planner.conditions import ClusterConditions
-from sparkdl.planner.scaling import ScalingRow, simulate_worker_counts
+from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import ModelParallel
 from sparkdl.train import FitSpec
 
-__all__ = ["MODE", "StageRow", "simulate_pipeline_splits"]
+__all__ = ["MODE", "PipelineSplitEstimate", "simulate_pipeline_splits"]
 
 MODE = "model_parallel"
 
 
-class StageRow(NamedTuple):
+class PipelineSplitEstimate(NamedTuple):
     """The simulation result for one worker count, with its best number of pipeline stages."""
 
-    row: ScalingRow
+    row: ScalingEstimate
     stages: int
 
 
 def simulate_pipeline_splits(
     conditions: ClusterConditions, config: Config, task: FitSpec, workers: Sequence[int]
-) -> Iterator[StageRow]:
+) -> Iterator[PipelineSplitEstimate]:
     """Yield the fastest pipeline split for each worker count, skipping counts for which no split fits."""
     base = config.strategy if isinstance(config.strategy, ModelParallel) else ModelParallel()
     free = conditions.memory_bytes
@@ -44,7 +44,7 @@ def simulate_pipeline_splits(
                 if size % (stages * base.tensor) == 0 and size > 1:
                     strategy.check(task, size)
                     (row,) = simulate_worker_counts(conditions, MODE, replace(config, strategy=strategy), task, [size])
-                    candidates.append(StageRow(row, stages))
+                    candidates.append(PipelineSplitEstimate(row, stages))
             except ConfigError:
                 continue  # too few layers, or too little memory
         if candidates:

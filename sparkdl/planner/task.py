@@ -9,7 +9,7 @@ from typing import Any
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.targets import resolve_targets
-from sparkdl.api.training.text import refine_spec
+from sparkdl.api.training.text import declare_text_columns
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
@@ -37,7 +37,7 @@ def build_planning_task(config: Config, data: Any = None) -> FitSpec:
             spec, loss = resolve_targets(rows, spec, loss)
     fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
     spec = fit_settings.spec(spec, config.data.valid is not None)
-    info = None if fit_settings.recipe else _info_from_config(config, spec)
+    info = None if fit_settings.hyperparameter_preset else _info_from_config(config, spec)
     return fit_settings.task(info or _info_from_data(config, spec, data, fit_settings.detects_text), 1)[0]
 
 
@@ -69,7 +69,7 @@ def _info_from_data(config: Config, spec: DataSpec, rows: Any, detect_text: bool
     labels = None if config.data.classes is None else LabelMap(config.data.classes)
     try:
         with materialize_shards(
-            rows, spec, labels=labels, workers=1, refine=partial(refine_spec, infer=detect_text)
+            rows, spec, labels=labels, workers=1, refine=partial(declare_text_columns, infer=detect_text)
         ) as (
             _,
             shards,

@@ -10,7 +10,7 @@ from sparkdl._typing import Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.encoders import TOKEN_TABLE, TextEncoder, VisionTransformer
 
-__all__ = ["ARCHITECTURES", "Architecture", "TensorLink"]
+__all__ = ["ARCHITECTURES", "Architecture", "TensorMapping"]
 
 Config = Mapping[str, Any]
 
@@ -39,7 +39,7 @@ VIT_BLOCK = BERT_BLOCK | {
 }
 
 
-class TensorLink(NamedTuple):
+class TensorMapping(NamedTuple):
     """The mapping from Hugging Face tensors to one sparkdl parameter: concatenate `sources`, transpose by `axes`.
 
     `shape` is the shape after these two steps, if the parameter itself has another one.
@@ -57,19 +57,21 @@ class Architecture(NamedTuple):
     model_class: str
     prefix: str
     modality: str
-    build: Callable[[Config], tuple[nn.Layer, list[TensorLink]]]
+    build: Callable[[Config], tuple[nn.Layer, list[TensorMapping]]]
 
 
-def _require(config: Config, **supported: Any) -> None:
+def _require_supported_options(config: Config, **supported: Any) -> None:
     """Raise ValueError if an option is present and differs from its only supported value."""
     for key, value in supported.items():
         if config.get(key) not in (None, value):
             raise InvalidValueError(f"{key} must be {value!r}; got {config[key]!r}")
 
 
-def _read_sizes(config: Config) -> dict[str, Any]:
+def _read_transformer_options(config: Config) -> dict[str, Any]:
     """Read the hyperparameters common to all transformer architectures from a Hugging Face configuration."""
-    _require(config, position_embedding_type="absolute", is_decoder=False, qkv_bias=True, pruned_heads={})
+    _require_supported_options(
+        config, position_embedding_type="absolute", is_decoder=False, qkv_bias=True, pruned_heads={}
+    )
     activation = config.get("hidden_act", "gelu")
     return {
         "width": config["hidden_size"],
@@ -82,71 +84,79 @@ def _read_sizes(config: Config) -> dict[str, Any]:
     }
 
 
-def _link_module(path: str, *modules: str) -> Iterator[TensorLink]:
+def _map_module_tensors(path: str, *modules: str) -> Iterator[TensorMapping]:
     """Map the weight and bias of a dense or normalization layer to their Hugging Face tensor names."""
     weights, biases = (tuple(f"{module}.{name}" for module in modules) for name in ("weight", "bias"))
     if "norm" in path:
-        yield from (TensorLink(f"{path}/gamma", weights), TensorLink(f"{path}/beta", biases))
+        yield from (TensorMapping(f"{path}/gamma", weights), TensorMapping(f"{path}/beta", biases))
     else:
-        yield from (TensorLink(f"{path}/W", weights, (1, 0)), TensorLink(f"{path}/b", biases))
+        yield from (TensorMapping(f"{path}/W", weights, (1, 0)), TensorMapping(f"{path}/b", biases))
 
 
-def _link_blocks(depth: int, stack: str, block: Mapping[str, str]) -> Iterator[TensorLink]:
+def _map_block_tensors(depth: int, stack: str, block: Mapping[str, str]) -> Iterator[TensorMapping]:
     for i in range(depth):
         for name, modules in block.items():
-            yield from _link_module(f"block_{i}/{name}", *(f"{stack}.layer.{i}.{module}" for module in modules.split()))
+            yield from _map_module_tensors(
+                f"block_{i}/{name}", *(f"{stack}.layer.{i}.{module}" for module in modules.split())
+            )
 
 
 def _build_bert(
     config: Config, stack: str = "encoder", block: Mapping[str, str] = BERT_BLOCK, first_position: int = 0
-) -> tuple[nn.Layer, list[TensorLink]]:
+) -> tuple[nn.Layer, list[TensorMapping]]:
     net = TextEncoder(
         vocabulary=config["vocab_size"],
         positions=config["max_position_embeddings"],
         first_position=first_position,
         token_types=config.get("type_vocab_size", 2),
-        **_read_sizes(config),
+        **_read_transformer_options(config),
     )
     tables = {TOKEN_TABLE: "word", "positions": "position"} | ({"types": "token_type"} if net.token_types else {})
-    links = [TensorLink(name, (f"embeddings.{table}_embeddings.weight",)) for name, table in tables.items()]
-    return net, [*links, *_link_module("norm", "embeddings.LayerNorm"), *_link_blocks(net.depth, stack, block)]
+    links = [TensorMapping(name, (f"embeddings.{table}_embeddings.weight",)) for name, table in tables.items()]
+    return net, [
+        *links,
+        *_map_module_tensors("norm", "embeddings.LayerNorm"),
+        *_map_block_tensors(net.depth, stack, block),
+    ]
 
 
-def _build_roberta(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
+def _build_roberta(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
     return _build_bert(config, first_position=config.get("pad_token_id", 1) + 1)
 
 
-def _build_distilbert(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
+def _build_distilbert(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
     keys = {"hidden_size": "dim", "num_hidden_layers": "n_layers", "num_attention_heads": "n_heads"}
     keys |= {"intermediate_size": "hidden_dim", "hidden_act": "activation", "hidden_dropout_prob": "dropout"}
     as_bert = {**config, **{bert: config[key] for bert, key in keys.items()}, "type_vocab_size": 0}
     return _build_bert(as_bert, "transformer", DISTILBERT_BLOCK)
 
 
-def _build_vit(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
-    _require(config, num_channels=3)
-    net = VisionTransformer(patch=config["patch_size"], pooling="cls", **_read_sizes(config))
+def _build_vit(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
+    _require_supported_options(config, num_channels=3)
+    net = VisionTransformer(patch=config["patch_size"], pooling="cls", **_read_transformer_options(config))
     tokens, patches = 1 + (config["image_size"] // net.patch) ** 2, "embeddings.patch_embeddings.projection"
     return net, [
-        TensorLink("class_token", ("embeddings.cls_token",), shape=(1, 1, net.width)),
-        TensorLink("positions", ("embeddings.position_embeddings",), shape=(1, tokens, net.width)),
-        TensorLink("patches/W", (f"{patches}.weight",), CHANNELS_LAST, (net.patch, net.patch, 3, net.width)),
-        TensorLink("patches/b", (f"{patches}.bias",)),
-        *_link_module("norm", "layernorm"),
-        *_link_blocks(net.depth, "encoder", VIT_BLOCK),
+        TensorMapping("class_token", ("embeddings.cls_token",), shape=(1, 1, net.width)),
+        TensorMapping("positions", ("embeddings.position_embeddings",), shape=(1, tokens, net.width)),
+        TensorMapping("patches/W", (f"{patches}.weight",), CHANNELS_LAST, (net.patch, net.patch, 3, net.width)),
+        TensorMapping("patches/b", (f"{patches}.bias",)),
+        *_map_module_tensors("norm", "layernorm"),
+        *_map_block_tensors(net.depth, "encoder", VIT_BLOCK),
     ]
 
 
-def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorLink]]:
-    _require(config, num_channels=3, hidden_act="relu", downsample_in_first_stage=False, downsample_in_bottleneck=False)
-    links = list[TensorLink]()
+def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
+    _require_supported_options(
+        config, num_channels=3, hidden_act="relu", downsample_in_first_stage=False, downsample_in_bottleneck=False
+    )
+    links = list[TensorMapping]()
 
     def conv_norm(path: str, at: int, module: str, filters: int, kernel: int, stride: int) -> list[nn.Layer]:
         """Build a convolution with BatchNorm, and map their parameters to Hugging Face tensor names."""
         norm, source = f"{path}batch_norm_{at + 1}", f"{module}.normalization"
-        links.append(TensorLink(f"{path}conv2d_{at}/W", (f"{module}.convolution.weight",), CHANNELS_LAST))
-        links.extend(_link_module(norm, source))
-        links.extend(TensorLink(f"{norm}/{name}", (f"{source}.running_{name}",)) for name in ("mean", "var"))
+        links.append(TensorMapping(f"{path}conv2d_{at}/W", (f"{module}.convolution.weight",), CHANNELS_LAST))
+        links.extend(_map_module_tensors(norm, source))
+        links.extend(TensorMapping(f"{norm}/{name}", (f"{source}.running_{name}",)) for name in ("mean", "var"))
         return [nn.Conv2D(filters, kernel, stride, kernel // 2, bias=False), nn.BatchNorm()]
 
     channels = config["embedding_size"]

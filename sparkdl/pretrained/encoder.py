@@ -19,16 +19,16 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import ConfigError, InvalidTypeError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import ImageEncoder, TextEncoder, VisionTransformer
-from sparkdl.nn.transforms.quantize import int8_weights
+from sparkdl.nn.transforms.quantize import quantize_weights
 from sparkdl.ops.int8 import Int8Matrix
-from sparkdl.pretrained.architectures import ARCHITECTURES, TensorLink
+from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
 from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import merge_adapters, to_transformers
 from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
-from sparkdl.storage.tensors import select_prefix
+from sparkdl.storage.tensors import select_by_prefix
 
 __all__ = ["CONFIG", "Encoder"]
 
@@ -80,7 +80,7 @@ class Encoder:
         return self.net.out_shape(self.in_shape)[0]
 
     @property
-    def links(self) -> list[TensorLink]:
+    def tensor_mappings(self) -> list[TensorMapping]:
         """The mapping from the network's parameters to the tensors of a Hugging Face checkpoint."""
         config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
         _, links = ARCHITECTURES[config["model_type"]].build(config)
@@ -102,7 +102,7 @@ class Encoder:
             raise InvalidTypeError("encode takes a list of values; got a single one. Write encode([value]).")
         remaining: Any = iter(values)
         chunks, truncated = [np.empty((0, self.dim), np.float32)], 0
-        while batch := list(itertools.islice(remaining, self._batch_rows)):
+        while batch := list(itertools.islice(remaining, self._rows_per_batch)):
             if isinstance(self.processor, Tokenizer):
                 tokens = self.processor.tokenize(batch)
                 truncated += int(tokens.truncated.sum())
@@ -129,7 +129,7 @@ class Encoder:
             for part in path:
                 node = node.setdefault(part, {})
             node[leaf] = value
-        y, step = np.empty((len(x), self.dim), np.float32), self._batch_rows
+        y, step = np.empty((len(x), self.dim), np.float32), self._rows_per_batch
         for start in range(0, len(x), step):
             y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
         return y
@@ -157,7 +157,9 @@ class Encoder:
 
     def quantized(self) -> Encoder:
         """Return a faster copy with int8 weights in its transformer blocks. A ResNet is unchanged."""
-        return replace(self, weights={**self.weights, **int8_weights(self.net, self.in_shape, self._float_weights())})
+        return replace(
+            self, weights={**self.weights, **quantize_weights(self.net, self.in_shape, self._dequantize_weights())}
+        )
 
     def with_weights(self, weights: Mapping[str, Array]) -> Encoder:
         """Replace the weights with fine-tuned ones.
@@ -194,7 +196,7 @@ class Encoder:
         contents = {name: json.dumps(value, indent=2).encode() for name, value in configs.items()}
         if isinstance(self.processor, Tokenizer):
             contents["tokenizer.json"] = self.processor.definition.encode()
-        tensors = {**to_transformers(self._float_weights(), self.links), **self.pooler}
+        tensors = {**to_transformers(self._dequantize_weights(), self.tensor_mappings), **self.pooler}
         publish_folder(files, path, contents | {WEIGHTS: save(tensors, metadata={"format": "pt"})}, overwrite)
 
     def to_tensors(self) -> dict[str, Array]:
@@ -227,17 +229,18 @@ class Encoder:
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
             net: Any = nn.decode_layer(record["net"])
             processor = (Tokenizer if isinstance(net, TextEncoder) else ImageProcessor)(**record["processor"])
-            weights: dict[str, Any] = select_prefix("weights/", tensors)
+            weights: dict[str, Any] = select_by_prefix("weights/", tensors)
             weights |= {
-                name: Int8Matrix.of(weights[name], scale) for name, scale in select_prefix("scales/", tensors).items()
+                name: Int8Matrix.of(weights[name], scale)
+                for name, scale in select_by_prefix("scales/", tensors).items()
             }
-            pooler = select_prefix("pooler/", tensors)
+            pooler = select_by_prefix("pooler/", tensors)
             return cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
         except (ValueError, KeyError, TypeError) as e:
             raise ModelFormatError(f"The stored encoder is damaged: {type(e).__name__}: {e}") from e
 
     @property
-    def _batch_rows(self) -> int:
+    def _rows_per_batch(self) -> int:
         return BATCH_TEXTS if self.modality == "text" else max(1, BATCH_PIXELS // self.in_shape[0] ** 2)
 
     def _require_weights(self) -> Mapping[str, Any]:
@@ -245,5 +248,5 @@ class Encoder:
             raise ConfigError(f"This copy of {self.name!r} has no weights. Call get_encoder on the trained model.")
         return self.weights
 
-    def _float_weights(self) -> dict[str, Array]:
+    def _dequantize_weights(self) -> dict[str, Array]:
         return {name: np.asarray(value) for name, value in self._require_weights().items()}

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import DataError
-from sparkdl.pretrained.source import import_extra
+from sparkdl.pretrained.source import import_optional_module
 
 __all__ = ["ImageProcessor"]
 
@@ -57,7 +57,7 @@ def _crop_center(image: Any, width: int, height: int) -> Any:
 
 def _open_rgb(value: bytes | Array) -> Any:
     """Convert an image file or a pixel array to an RGB Pillow image."""
-    pillow = import_extra("PIL.Image")
+    pillow = import_optional_module("PIL.Image")
     if isinstance(value, np.ndarray):
         if value.dtype != np.uint8 or value.ndim < 2 or value.shape[2:] not in ((), (1,), (3,), (4,)) or not value.size:
             raise DataError(f"Pixels must be uint8 of shape (H, W) or (H, W, C); got {value.dtype} {value.shape}.")

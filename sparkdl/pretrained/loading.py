@@ -14,7 +14,7 @@ from sparkdl.pretrained import timm
 from sparkdl.pretrained.architectures import ARCHITECTURES
 from sparkdl.pretrained.encoder import CONFIG, Encoder
 from sparkdl.pretrained.images import ImageProcessor
-from sparkdl.pretrained.source import ModelSource, import_extra
+from sparkdl.pretrained.source import ModelSource, import_optional_module
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import from_transformers
 
@@ -76,18 +76,20 @@ def _load_encoder(source: ModelSource, max_length: int | None, image_size: int |
         processor = _read_image_processor(source, configs, image_size)
         image_net = ImageEncoder(body, processor.size, *_read_pixel_statistics(configs[PREPROCESSOR]))
         encoder = Encoder(source.name, "", image_net, processor, configs)
-    tensors = {_normalize_name(name, architecture.prefix): value for name, value in source.read_weights().items()}
-    weights = from_transformers(tensors, encoder.links, encoder.net.specs(encoder.in_shape))
+    tensors = {
+        _normalize_tensor_name(name, architecture.prefix): value for name, value in source.read_weights().items()
+    }
+    weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.specs(encoder.in_shape))
     pooler = {name: value for name, value in tensors.items() if name.startswith("pooler.")}
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler)
 
 
-def _normalize_name(name: str, prefix: str) -> str:
+def _normalize_tensor_name(name: str, prefix: str) -> str:
     """Convert a checkpoint's tensor name to the standard Hugging Face name for the base model.
 
     This handles timm models, models with a task head and early BERT checkpoints.
     """
-    name = timm.convert_name(name).removeprefix(prefix)
+    name = timm.convert_tensor_name(name).removeprefix(prefix)
     return re.sub(r"\.beta$", ".bias", re.sub(r"\.gamma$", ".weight", name))
 
 
@@ -158,7 +160,7 @@ def _convert_vocabulary(source: ModelSource, options: dict[str, Any]) -> Any:
         raise InvalidValueError(
             "the model has no tokenizer.json. Write one with the tokenizer's save_pretrained method"
         )
-    tokenizer = import_extra("tokenizers").BertWordPieceTokenizer(
+    tokenizer = import_optional_module("tokenizers").BertWordPieceTokenizer(
         {line.decode(): i for i, line in enumerate(data.splitlines())},
         handle_chinese_chars=options.get("tokenize_chinese_chars", True),
         strip_accents=options.get("strip_accents"),

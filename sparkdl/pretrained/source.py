@@ -19,7 +19,7 @@ from safetensors import SafetensorError, deserialize
 from sparkdl._typing import Array
 from sparkdl.errors import ConfigError, MissingDependencyError
 
-__all__ = ["WEIGHTS", "ModelSource", "import_extra"]
+__all__ = ["WEIGHTS", "ModelSource", "import_optional_module"]
 
 WEIGHTS = "model.safetensors"
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
@@ -27,7 +27,7 @@ TIMEOUT_S = 30
 FLOAT_TYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}
 
 
-def import_extra(module: str) -> Any:
+def import_optional_module(module: str) -> Any:
     """Import a module of the `pretrained` extra, or raise an error that says how to install it."""
     try:
         return importlib.import_module(module)
@@ -58,7 +58,7 @@ class ModelSource:
     @property
     def revision(self) -> str:
         """The Hub commit or, for a folder, a hash of the files read so far."""
-        return f"sha256:{self._digest.hexdigest()}" if self._local else str(self._listing["commit"])
+        return f"sha256:{self._digest.hexdigest()}" if self._local else str(self._hub_file_listing["commit"])
 
     def read(self, filename: str) -> bytes | None:
         """Return a file's content, or None if the model has no such file."""
@@ -78,7 +78,7 @@ class ModelSource:
         try:
             return None if data is None else json.loads(data)
         except ValueError as e:
-            raise self._damage_error(filename, e) from e
+            raise self._build_corrupt_file_error(filename, e) from e
 
     def read_weights(self) -> dict[str, Array]:
         """Read all floating-point tensors as float32, from one safetensors file or from several shards."""
@@ -98,7 +98,7 @@ class ModelSource:
         try:
             entries = deserialize(data)  # type: ignore[no-untyped-call]
         except SafetensorError as e:
-            raise self._damage_error(filename, e) from e
+            raise self._build_corrupt_file_error(filename, e) from e
         tensors = dict[str, Array]()
         for name, entry in entries:
             if entry["dtype"] == "BF16":  # the upper half of a float32
@@ -110,17 +110,17 @@ class ModelSource:
             tensors[name] = values.reshape(entry["shape"])
         return tensors
 
-    def _damage_error(self, filename: str, cause: Exception) -> ConfigError:
+    def _build_corrupt_file_error(self, filename: str, cause: Exception) -> ConfigError:
         fix = "Copy or download it again" if self._local else f"Delete {self._folder.parents[1]} to download it again"
         return ConfigError(f"{filename} of the encoder {self.name!r} is incomplete or damaged ({cause}). {fix}.")
 
     @cached_property
-    def _listing(self) -> dict[str, Any]:
+    def _hub_file_listing(self) -> dict[str, Any]:
         """The model's Hub commit and file names, cached so that a model loaded once also loads offline.
 
         A failed download cannot tell that a file is absent, since mirrors of the Hub answer in different ways.
         """
-        hub, constants = import_extra("huggingface_hub"), import_extra("huggingface_hub.constants")
+        hub, constants = import_optional_module("huggingface_hub"), import_optional_module("huggingface_hub.constants")
         key = quote(f"{self.name}@{self._requested or 'main'}", safe="")
         saved = Path(constants.HF_ASSETS_CACHE, "sparkdl", f"{key}.json")
         try:
@@ -128,7 +128,7 @@ class ModelSource:
         except Exception as e:  # the types of network errors depend on the version of huggingface_hub
             with suppress(OSError, ValueError):
                 return dict(json.loads(saved.read_bytes()))
-            raise self._download_error("the file list", e) from e
+            raise self._build_download_error("the file list", e) from e
         listing = {"commit": info.sha, "files": [file.rfilename for file in info.siblings]}
         with suppress(OSError):  # the cache may be read-only
             saved.parent.mkdir(parents=True, exist_ok=True)
@@ -136,16 +136,18 @@ class ModelSource:
         return listing
 
     def _download(self, filename: str) -> Path | None:
-        if filename not in self._listing["files"]:
+        if filename not in self._hub_file_listing["files"]:
             return None
         try:
-            path = Path(import_extra("huggingface_hub").hf_hub_download(self.name, filename, revision=self.revision))
+            path = Path(
+                import_optional_module("huggingface_hub").hf_hub_download(self.name, filename, revision=self.revision)
+            )
         except Exception as e:
-            raise self._download_error(filename, e) from e
+            raise self._build_download_error(filename, e) from e
         self._folder = path.parents[filename.count("/")]  # the cache's layout is snapshots/<commit>/<filename>
         return path
 
-    def _download_error(self, filename: str, error: Exception) -> ConfigError:
+    def _build_download_error(self, filename: str, error: Exception) -> ConfigError:
         statuses = {getattr(getattr(e, "response", None), "status_code", None) for e in (error, error.__cause__)}
         if statuses & {401, 403, 404}:
             revision = f" at revision {self._requested!r}" if self._requested else ""

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["RESNETS", "convert_config", "convert_name"]
+__all__ = ["RESNETS", "convert_config", "convert_tensor_name"]
 
 RESNETS = {
     "resnet18": ("basic", [2, 2, 2, 2]),
@@ -34,7 +34,7 @@ def convert_config(config: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str,
     }
 
 
-def convert_name(name: str) -> str:
+def convert_tensor_name(name: str) -> str:
     """Return the transformers name of a timm tensor. Other names, such as the classifier's, are unchanged."""
     match = re.fullmatch(r"(?:layer(\d)\.(\d+)\.)?(conv|bn|downsample\.)(\d)\.(\w+)", name)
     if match is None:

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import DataError, InvalidValueError
-from sparkdl.pretrained.source import import_extra
+from sparkdl.pretrained.source import import_optional_module
 
 __all__ = ["Tokenizer", "Tokens"]
 
@@ -95,7 +95,7 @@ class Tokenizer:
 
 @functools.lru_cache(maxsize=4)
 def _build_tokenizer(definition: str, max_length: int) -> Any:
-    library = import_extra("tokenizers")
+    library = import_optional_module("tokenizers")
     try:
         tokenizer = library.Tokenizer.from_str(definition)
     except Exception as e:  # the library raises plain Exception

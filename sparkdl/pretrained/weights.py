@@ -11,13 +11,13 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn import ParamSpec
 from sparkdl.nn.layers.encoders import TOKEN_TABLE
 from sparkdl.nn.layers.packed_transformer import LORA_SCALE
-from sparkdl.pretrained.architectures import TensorLink
+from sparkdl.pretrained.architectures import TensorMapping
 
 __all__ = ["from_transformers", "merge_adapters", "to_transformers"]
 
 
 def from_transformers(
-    tensors: dict[str, Array], links: Iterable[TensorLink], specs: Mapping[str, ParamSpec]
+    tensors: dict[str, Array], links: Iterable[TensorMapping], specs: Mapping[str, ParamSpec]
 ) -> dict[str, Array]:
     """Convert Hugging Face tensors to sparkdl parameters, removing each used tensor from `tensors`.
 
@@ -37,7 +37,7 @@ def from_transformers(
     return weights
 
 
-def to_transformers(weights: Mapping[str, Array], links: Iterable[TensorLink]) -> dict[str, Array]:
+def to_transformers(weights: Mapping[str, Array], links: Iterable[TensorMapping]) -> dict[str, Array]:
     """Convert sparkdl parameters to tensors with Hugging Face's names and layouts."""
     tensors = dict[str, Array]()
     for name, sources, axes, shape in links:

@@ -1,6 +1,6 @@
 """Search spaces and hyperparameter search algorithms."""
 
-from sparkdl.samplers.base import Finished, NextTrial, Sampler, SearchProblem, Trial, Values
+from sparkdl.samplers.base import FinishedTrial, NextTrial, Sampler, SearchProblem, Trial, Values
 from sparkdl.samplers.evolution import LAYERS_KEY, Evolution
 from sparkdl.samplers.halving import SuccessiveHalving
 from sparkdl.samplers.independent import GridSearch, RandomSearch
@@ -24,7 +24,7 @@ __all__ = [
     "SAMPLERS",
     "Distribution",
     "Evolution",
-    "Finished",
+    "FinishedTrial",
     "GridSearch",
     "Integers",
     "LogIntegers",

@@ -13,7 +13,16 @@ from sparkdl.fields import Interval
 from sparkdl.limits import MAX_TRIALS
 from sparkdl.samplers.space import Space
 
-__all__ = ["Finished", "NextTrial", "Sampler", "SearchProblem", "Trial", "Values", "find_unused_number", "sort_by_cost"]
+__all__ = [
+    "FinishedTrial",
+    "NextTrial",
+    "Sampler",
+    "SearchProblem",
+    "Trial",
+    "Values",
+    "find_unused_trial_number",
+    "sort_by_cost",
+]
 
 DRAW = 0  # random stream that offsets the quasi-random sequence
 TRIAL_COUNT = {"within": Interval(1, MAX_TRIALS, integer=True)}
@@ -42,7 +51,7 @@ class Trial(NamedTuple):
         return self.number, self.share
 
 
-class Finished(NamedTuple):
+class FinishedTrial(NamedTuple):
     """The result of a finished trial.
 
     Attributes:
@@ -81,7 +90,7 @@ class SearchProblem:
         Returns:
             Hyperparameter values by key.
         """
-        return self.space.values(number, self.rng(DRAW).random(len(self.space.distributions)).tolist())
+        return self.space.values(number, self.create_rng(DRAW).random(len(self.space.distributions)).tolist())
 
     def values(self, number: int) -> Values:
         """Return a trial's sampled hyperparameters, or an empty dict if it is trial 0 and runs the baseline.
@@ -94,12 +103,12 @@ class SearchProblem:
         """
         return {} if self.as_given and number == 0 else self.draw(number)
 
-    def rng(self, *purpose: int) -> np.random.Generator:
+    def create_rng(self, *purpose: int) -> np.random.Generator:
         """Create a random generator from the search seed. Different `purpose` integers give independent streams."""
         return np.random.default_rng((self.seed, *purpose))
 
 
-NextTrial = Callable[[Sequence[Finished], Collection[Trial]], Trial | None]
+NextTrial = Callable[[Sequence[FinishedTrial], Collection[Trial]], Trial | None]
 
 
 class Sampler(Protocol):
@@ -120,12 +129,12 @@ class Sampler(Protocol):
         """
 
 
-def find_unused_number(count: int, finished: Sequence[Finished], running: Collection[Trial]) -> int | None:
+def find_unused_trial_number(count: int, finished: Sequence[FinishedTrial], running: Collection[Trial]) -> int | None:
     """Return the lowest unused trial number below `count`, or None if all are used."""
     taken = {result.trial.number for result in finished} | {trial.number for trial in running}
     return next((number for number in range(count) if number not in taken), None)
 
 
-def sort_by_cost(finished: Sequence[Finished]) -> list[Finished]:
+def sort_by_cost(finished: Sequence[FinishedTrial]) -> list[FinishedTrial]:
     """Sort the successful trials from best to worst, breaking ties by trial number."""
     return sorted((f for f in finished if f.cost < math.inf), key=lambda f: (f.cost, f.trial.number))

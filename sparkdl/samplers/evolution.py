@@ -15,12 +15,12 @@ from sparkdl.fields import COUNT, Interval, check_fields
 from sparkdl.limits import MAX_TRIALS
 from sparkdl.samplers.base import (
     TRIAL_COUNT,
-    Finished,
+    FinishedTrial,
     NextTrial,
     SearchProblem,
     Trial,
     Values,
-    find_unused_number,
+    find_unused_trial_number,
     sort_by_cost,
 )
 from sparkdl.samplers.mutations import mutate_layers
@@ -63,33 +63,33 @@ class Evolution:
             raise InvalidValueError(
                 "Evolution needs a network that is a list of layers. Use a Sequential or a zoo model such as mlp."
             )
-        return partial(self._next_trial, problem)
+        return partial(self._propose_trial, problem)
 
-    def _next_trial(
-        self, problem: SearchProblem, finished: Sequence[Finished], running: Collection[Trial]
+    def _propose_trial(
+        self, problem: SearchProblem, finished: Sequence[FinishedTrial], running: Collection[Trial]
     ) -> Trial | None:
-        number = find_unused_number(self.trials, finished, running)
+        number = find_unused_trial_number(self.trials, finished, running)
         if number is None:
             return None
         if number < self.population:
-            return Trial(number, self._create_founder(problem, number))
+            return Trial(number, self._create_initial_member(problem, number))
         youngest = number - self.population // 2
         alive = [result for result in finished if number - self.population <= result.trial.number < youngest]
         if len(alive) < self.population - self.population // 2:
             return None  # some possible parents are still running
-        rng = problem.rng(MUTATION_STREAM, number)
+        rng = problem.create_rng(MUTATION_STREAM, number)
         alive.sort(key=lambda result: result.trial.number)
         tournament = sort_by_cost([alive[i] for i in rng.permutation(len(alive))[: self.sample]])
-        parent = tournament[0].trial.values if tournament else self._create_founder(problem, 0)
+        parent = tournament[0].trial.values if tournament else self._create_initial_member(problem, 0)
         return Trial(number, self._mutate(problem, parent, rng))
 
-    def _create_founder(self, problem: SearchProblem, number: int) -> Values:
+    def _create_initial_member(self, problem: SearchProblem, number: int) -> Values:
         """Create a member of the initial population.
 
         Trial 0 is the base network. Later trials apply 1 to 3 mutations to the base network.
         """
         values: Values = {LAYERS_KEY: problem.layers}
-        rng = problem.rng(MUTATION_STREAM, number)
+        rng = problem.create_rng(MUTATION_STREAM, number)
         for _ in range(rng.integers(1, 4) if number else 0):
             values = self._mutate(problem, values, rng)
         return values

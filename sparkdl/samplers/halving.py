@@ -9,11 +9,11 @@ from sparkdl.fields import Interval, check_fields
 from sparkdl.limits import MAX_RUNGS, MAX_TRIALS
 from sparkdl.samplers.base import (
     TRIAL_COUNT,
-    Finished,
+    FinishedTrial,
     NextTrial,
     SearchProblem,
     Trial,
-    find_unused_number,
+    find_unused_trial_number,
     sort_by_cost,
 )
 
@@ -42,31 +42,35 @@ class SuccessiveHalving:
         check_fields(self)
 
     @property
-    def shares(self) -> tuple[float, ...]:
+    def rung_epoch_fractions(self) -> tuple[float, ...]:
         """The fraction of the total epochs that a trial has trained at the end of each rung."""
         return tuple(float(self.reduction) ** (rung + 1 - self.rungs) for rung in range(self.rungs))
 
     def begin(self, problem: SearchProblem) -> NextTrial:
         """Return the function that promotes a trial or starts a new one."""
 
-        def next_trial(finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
-            promoted = self._find_promotion(finished, running, last=False)
+        def next_trial(finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
+            promoted = self._find_trial_to_promote(finished, running, last=False)
             if promoted is not None:
                 return promoted
-            number = find_unused_number(self.trials, finished, running)
+            number = find_unused_trial_number(self.trials, finished, running)
             if number is not None:
-                return Trial(number, problem.values(number), self.shares[0])
-            return None if running else self._find_promotion(finished, running, last=True)
+                return Trial(number, problem.values(number), self.rung_epoch_fractions[0])
+            return None if running else self._find_trial_to_promote(finished, running, last=True)
 
         return next_trial
 
-    def _find_promotion(self, finished: Sequence[Finished], running: Collection[Trial], last: bool) -> Trial | None:
+    def _find_trial_to_promote(
+        self, finished: Sequence[FinishedTrial], running: Collection[Trial], last: bool
+    ) -> Trial | None:
         """Find a trial to promote, starting from the highest rung.
 
         If `last` is set, no new trials remain, so each rung promotes at least its best trial.
         """
         started = {result.trial.key for result in finished} | {trial.key for trial in running}
-        for share, next_share in reversed([*zip(self.shares, self.shares[1:], strict=False)]):
+        for share, next_share in reversed(
+            [*zip(self.rung_epoch_fractions, self.rung_epoch_fractions[1:], strict=False)]
+        ):
             rung = [result for result in finished if result.trial.share == share]
             quota = max(len(rung) // self.reduction, int(last))
             for result in sort_by_cost(rung)[:quota]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from sparkdl.fields import check_fields
 from sparkdl.limits import MAX_TRIALS, check_limit
-from sparkdl.samplers.base import TRIAL_COUNT, Finished, NextTrial, SearchProblem, Trial, find_unused_number
+from sparkdl.samplers.base import TRIAL_COUNT, FinishedTrial, NextTrial, SearchProblem, Trial, find_unused_trial_number
 
 __all__ = ["GridSearch", "RandomSearch"]
 
@@ -30,8 +30,8 @@ class RandomSearch:
     def begin(self, problem: SearchProblem) -> NextTrial:
         """Return the function that samples the next trial."""
 
-        def next_trial(finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
-            number = find_unused_number(self.trials, finished, running)
+        def next_trial(finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
+            number = find_unused_trial_number(self.trials, finished, running)
             return None if number is None else Trial(number, problem.values(number))
 
         return next_trial
@@ -57,8 +57,8 @@ class GridSearch:
         check_limit("The number of grid points in tune.space", math.prod(map(len, axes)), MAX_TRIALS)
         combinations = list(itertools.product(*axes))
 
-        def next_trial(finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
-            number = find_unused_number(len(combinations), finished, running)
+        def next_trial(finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
+            number = find_unused_trial_number(len(combinations), finished, running)
             return None if number is None else Trial(number, dict(zip(space, combinations[number], strict=True)))
 
         return next_trial

@@ -43,12 +43,12 @@ def _find_width_key(layer: Mapping[str, Any]) -> str | None:
     return next((key for key in WIDTHS if key in layer), None)
 
 
-def _pick(indices: Sequence[int], rng: np.random.Generator) -> int | None:
+def _pick_random_index(indices: Sequence[int], rng: np.random.Generator) -> int | None:
     return int(rng.choice(indices)) if len(indices) else None
 
 
 def _resize_layer(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-    index = _pick(_find_hidden_layers(layers), rng)
+    index = _pick_random_index(_find_hidden_layers(layers), rng)
     if index is None:
         return None
     key = _find_width_key(layers[index]) or ""
@@ -64,7 +64,7 @@ def _build_field_mutation(kinds: Callable[[Mapping[str, Any]], bool], key: str, 
     """
 
     def change(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-        index = _pick([i for i, layer in enumerate(layers) if kinds(layer)], rng)
+        index = _pick_random_index([i for i, layer in enumerate(layers) if kinds(layer)], rng)
         if index is None:
             return None
         others = [value for value in values if value != layers[index].get(key)]
@@ -83,7 +83,7 @@ def _find_block(layers: Sequence[Mapping[str, Any]], start: int) -> slice:
 
 
 def _duplicate_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-    index = _pick(_find_hidden_layers(layers), rng)
+    index = _pick_random_index(_find_hidden_layers(layers), rng)
     if index is None:
         return None
     block = _find_block(layers, index)
@@ -100,7 +100,7 @@ def _remove_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> lis
 
 def _toggle_batch_norm(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
     """Add or remove the BatchNorm after a random hidden layer."""
-    index = _pick(_find_hidden_layers(layers), rng)
+    index = _pick_random_index(_find_hidden_layers(layers), rng)
     if index is None:
         return None
     has_norm = layers[index + 1]["kind"] == "batch_norm"

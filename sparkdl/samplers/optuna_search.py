@@ -10,7 +10,15 @@ from typing import Any
 
 from sparkdl.errors import InvalidValueError, MissingDependencyError
 from sparkdl.fields import check_fields
-from sparkdl.samplers.base import TRIAL_COUNT, Finished, NextTrial, SearchProblem, Trial, Values, find_unused_number
+from sparkdl.samplers.base import (
+    TRIAL_COUNT,
+    FinishedTrial,
+    NextTrial,
+    SearchProblem,
+    Trial,
+    Values,
+    find_unused_trial_number,
+)
 from sparkdl.samplers.space import Distribution, Integers, LogIntegers, LogUniform, OneOf, Uniform
 
 __all__ = ["OptunaSearch"]
@@ -74,12 +82,12 @@ class _StudyAdapter:
         self.optuna_numbers: dict[int, int] = {}  # sparkdl trial number -> Optuna trial
         self.reported: set[int] = set()
 
-    def __call__(self, finished: Sequence[Finished], running: Collection[Trial]) -> Trial | None:
+    def __call__(self, finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
         for result in finished:
             if result.trial.number not in self.reported:
                 self.reported.add(result.trial.number)
-                self._tell(result)
-        number = find_unused_number(self.trials, finished, running)
+                self._report_result(result)
+        number = find_unused_trial_number(self.trials, finished, running)
         if number is None:
             return None
         trial = self.study.ask(self.distributions)
@@ -87,7 +95,7 @@ class _StudyAdapter:
         self.optuna_numbers[number] = trial.number
         return Trial(number, {key: _decode_param(dist, trial.params[key]) for key, dist in self.space.items()})
 
-    def _tell(self, result: Finished) -> None:
+    def _report_result(self, result: FinishedTrial) -> None:
         from optuna.trial import TrialState, create_trial
 
         failed, number = math.isinf(result.cost), result.trial.number

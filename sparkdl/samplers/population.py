@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl.fields import UNIT, Interval, check_fields
 from sparkdl.limits import MAX_TRIALS
-from sparkdl.samplers.base import TRIAL_COUNT, Finished, NextTrial, SearchProblem, Trial, Values, sort_by_cost
+from sparkdl.samplers.base import TRIAL_COUNT, FinishedTrial, NextTrial, SearchProblem, Trial, Values, sort_by_cost
 
 __all__ = ["PopulationBased"]
 
@@ -43,10 +43,10 @@ class PopulationBased:
 
     def begin(self, problem: SearchProblem) -> NextTrial:
         """Start the search, and return a function that chooses which population member trains next."""
-        return partial(self._next_trial, problem)
+        return partial(self._propose_trial, problem)
 
-    def _next_trial(
-        self, problem: SearchProblem, finished: Sequence[Finished], running: Collection[Trial]
+    def _propose_trial(
+        self, problem: SearchProblem, finished: Sequence[FinishedTrial], running: Collection[Trial]
     ) -> Trial | None:
         started = {result.trial.key for result in finished} | {trial.key for trial in running}
         for step in range(1, self.steps + 1):
@@ -60,7 +60,7 @@ class PopulationBased:
         return None
 
     def _continue_member(
-        self, problem: SearchProblem, number: int, step: int, before: Sequence[Finished]
+        self, problem: SearchProblem, number: int, step: int, before: Sequence[FinishedTrial]
     ) -> Trial | None:
         """Create a population member's next trial, which resumes its own checkpoint or that of a better member."""
         ranked = sort_by_cost(before)
@@ -72,12 +72,12 @@ class PopulationBased:
         if rank < self.members - count:
             trial = ranked[rank].trial
             return Trial(number, trial.values, share, trial.key)
-        rng = problem.rng(EXPLORE, number, step)
+        rng = problem.create_rng(EXPLORE, number, step)
         best = ranked[:count]
         trial = best[rng.integers(len(best))].trial
-        return Trial(number, self._perturb(problem, trial.values, rng), share, trial.key)
+        return Trial(number, self._perturb_hyperparameters(problem, trial.values, rng), share, trial.key)
 
-    def _perturb(self, problem: SearchProblem, values: Values, rng: np.random.Generator) -> Values:
+    def _perturb_hyperparameters(self, problem: SearchProblem, values: Values, rng: np.random.Generator) -> Values:
         changed = dict(values)
         for key, distribution in problem.space.distributions.items():
             if distribution.continuous:

@@ -197,14 +197,16 @@ class Space:
         The points are multiples of the square roots of primes modulo 1 (Richtmyer 1951), which cover the space more
         evenly than random draws. `shift` holds one offset in [0, 1) per key.
         """
-        quantiles = ((start + number * root) % 1.0 for start, root in zip(shift, _prime_roots(), strict=False))
+        quantiles = (
+            (start + number * root) % 1.0 for start, root in zip(shift, _iter_prime_square_roots(), strict=False)
+        )
         return {
             key: distribution.at(u)
             for (key, distribution), u in zip(self.distributions.items(), quantiles, strict=True)
         }
 
 
-def _prime_roots() -> Iterator[float]:
+def _iter_prime_square_roots() -> Iterator[float]:
     """Yield the square roots of the primes."""
     primes: list[int] = []
     for n in itertools.count(2):

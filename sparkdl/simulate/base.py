@@ -29,7 +29,7 @@ class SimulationInputs(NamedTuple):
     slots: int = 0
 
     @property
-    def trainable(self) -> int:
+    def trainable_parameter_count(self) -> int:
         """The number of trainable parameters. Only these are compressed."""
         return self.segments[-1].stop if self.segments else round(self.nbytes / self.itemsize)
 
@@ -87,7 +87,7 @@ class SimulatedMode(ABC):
             The elapsed time, traffic and staleness.
         """
 
-    def passes(self, workers: int, rows: float) -> ComputePerUpdate:
+    def describe_compute_per_update(self, workers: int, rows: float) -> ComputePerUpdate:
         """Describe one worker's compute per update.
 
         Args:

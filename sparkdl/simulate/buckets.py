@@ -14,7 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.simulate.base import SimulatedMode, SimulationInputs
 from sparkdl.simulate.collective import Collective, CollectiveStep
-from sparkdl.simulate.exchange import reduction_steps
+from sparkdl.simulate.exchange import build_reduction_collectives
 
 __all__ = ["BACKWARD_FRACTION", "BucketedSum", "tune_bucket_size"]
 
@@ -45,7 +45,7 @@ class BucketedSum:
         With compression or `bucket_bytes=0`, there is a single bucket.
         """
         if not isinstance(compressor, Uncompressed):
-            return cls(setting.cluster.workers, reduction_steps(setting, algorithm, compressor, share))
+            return cls(setting.cluster.workers, build_reduction_collectives(setting, algorithm, compressor, share))
         nbytes, tensors = setting.nbytes * share, math.ceil(len(setting.segments) * share)
         buckets = math.ceil(nbytes / bucket_bytes) if bucket_bytes else 1
         buckets = min(buckets, tensors or buckets)  # buckets contain whole tensors
@@ -55,7 +55,7 @@ class BucketedSum:
         """Return each rank's finish time (P,), given the end time and the duration of its backward pass."""
         busy = 0.0
         for left in range(self.buckets - 1, 0, -1):
-            busy = max(busy, float((ends - backward_s * left / self.buckets).max())) + self._bucket_s
+            busy = max(busy, float((ends - backward_s * left / self.buckets).max())) + self._seconds_per_bucket
         return self._finish_bucket(np.maximum(ends, busy))
 
     @property
@@ -64,7 +64,7 @@ class BucketedSum:
         return self.buckets * sum(step.sent_bytes for step in self.steps)
 
     @cached_property
-    def _bucket_s(self) -> float:
+    def _seconds_per_bucket(self) -> float:
         """The time in seconds to allreduce one bucket."""
         return float(self._finish_bucket(np.zeros(self.ranks)).max())
 

@@ -22,14 +22,14 @@ def resolve_algorithm(name: str, cluster: Cluster, nbytes: float) -> str:
         return "ring" if name in AUTOMATIC_NAMES else name
     if cluster.per_host >= cluster.workers and not is_small_vector(cluster.workers, int(nbytes)):
         return "shared"  # zero-copy shared memory always wins on one host
-    table = _build_choices(name, cluster)
+    table = _build_algorithm_table(name, cluster)
     return table[bisect_left([row.limit for row in table], nbytes)].algorithm
 
 
 @lru_cache(maxsize=64)
-def _build_choices(name: str, cluster: Cluster) -> tuple[AlgorithmChoice, ...]:
+def _build_algorithm_table(name: str, cluster: Cluster) -> tuple[AlgorithmChoice, ...]:
     hosts, within = Hosts.of(cluster.hosts), cluster.within or cluster.link
-    links = MeasuredLinks(within if len(hosts.members) == 1 else cluster.link)
+    links = MeasuredLinks(within if len(hosts.ranks_by_host) == 1 else cluster.link)
     if hosts.nested:
         links = links._replace(within=within, between=cluster.link)
     if cluster.per_host > 1:

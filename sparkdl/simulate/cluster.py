@@ -41,7 +41,7 @@ class Cluster:
         """The host index of each rank."""
         return tuple(rank // self.per_host for rank in range(self.workers))
 
-    def between(self, a: int, b: int) -> LinkCost:
+    def get_link_cost(self, a: int, b: int) -> LinkCost:
         """Return the cost of the link between ranks `a` and `b`."""
         return self.within if self.within and a // self.per_host == b // self.per_host else self.link
 

@@ -10,18 +10,24 @@ from typing import Protocol
 
 import numpy as np
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import is_small_vector
 from sparkdl.comm.collectives import SEGMENT_BYTES
-from sparkdl.comm.cost import COSTS, best_segment, shared_cost
+from sparkdl.comm.cost import COSTS, choose_best_segment_bytes, shared_cost
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
 from sparkdl.comm.topology import Hosts
 from sparkdl.errors import InvalidValueError
 from sparkdl.simulate.choice import AUTOMATIC_NAMES, resolve_algorithm
 from sparkdl.simulate.cluster import Cluster
-from sparkdl.simulate.lockstep import ROTATIONAL, LockstepRow, advance, lockstep_rows, vectorize_symmetric_schedule
+from sparkdl.simulate.lockstep import (
+    ROTATIONAL,
+    VectorizedScheduleStep,
+    compute_finish_times,
+    vectorize_schedule,
+    vectorize_symmetric_schedule,
+)
 from sparkdl.simulate.ports import finish_times
 
 __all__ = ["Collective", "CollectiveStep", "TimedSchedule", "TimedSharedMemory"]
@@ -65,12 +71,12 @@ class TimedSchedule:
         self._durations: list[float] = []
 
     def finish(self, starts: Array) -> Array:
-        if self._rows is not None:
-            return advance(self._rows, starts)
-        if self._messages > MAX_SIMULATED_MESSAGES and self.formula is not None:
+        if self._vectorized_steps is not None:
+            return compute_finish_times(self._vectorized_steps, starts)
+        if self._message_count > MAX_SIMULATED_MESSAGES and self.formula is not None:
             duration = self.formula()
-        elif self._messages <= MAX_EXACT_MESSAGES or len(self._durations) < SAMPLE_RUNS:
-            ends = np.array(finish_times(self._plans, self.itemsize, self.cluster, starts))
+        elif self._message_count <= MAX_EXACT_MESSAGES or len(self._durations) < SAMPLE_RUNS:
+            ends = np.array(finish_times(self._steps_by_rank, self.itemsize, self.cluster, starts))
             self._durations.append(float(ends.max() - starts.max()))
             return ends
         else:
@@ -80,31 +86,31 @@ class TimedSchedule:
     @cached_property
     def sent_bytes(self) -> float:
         """The mean bytes sent per rank, estimated from one rank for rings and very large schedules."""
-        use_middle_rank = self.rotational or self._messages > MAX_SIMULATED_MESSAGES
-        plans = [self._plan(self.cluster.workers // 2)] if use_middle_rank else self._plans
+        use_middle_rank = self.rotational or self._message_count > MAX_SIMULATED_MESSAGES
+        plans = [self._list_rank_steps(self.cluster.workers // 2)] if use_middle_rank else self._steps_by_rank
         elements = sum(send.stop - send.start for steps in plans for step in steps for send in step.sends)
         return elements * self.itemsize / len(plans)
 
-    def _plan(self, rank: int) -> tuple[ScheduleStep, ...]:
+    def _list_rank_steps(self, rank: int) -> tuple[ScheduleStep, ...]:
         return materialize_steps(self.schedule, rank, self.cluster.workers, self.count, self.segment)
 
     @cached_property
-    def _messages(self) -> int:
+    def _message_count(self) -> int:
         """The approximate number of messages sent by all ranks."""
         size = self.cluster.workers
-        return size * sum(len(step.sends) for step in self._plan(size // 2))
+        return size * sum(len(step.sends) for step in self._list_rank_steps(size // 2))
 
     @cached_property
-    def _plans(self) -> list[tuple[ScheduleStep, ...]]:
-        return [self._plan(rank) for rank in range(self.cluster.workers)]
+    def _steps_by_rank(self) -> list[tuple[ScheduleStep, ...]]:
+        return [self._list_rank_steps(rank) for rank in range(self.cluster.workers)]
 
     @cached_property
-    def _rows(self) -> list[LockstepRow] | None:
+    def _vectorized_steps(self) -> list[VectorizedScheduleStep] | None:
         if self.rotational:
             return vectorize_symmetric_schedule(self.schedule, self.count, self.segment, self.itemsize, self.cluster)
         return (
-            lockstep_rows(self._plans, self.itemsize, self.cluster)
-            if self._messages <= MAX_SIMULATED_MESSAGES
+            vectorize_schedule(self._steps_by_rank, self.itemsize, self.cluster)
+            if self._message_count <= MAX_SIMULATED_MESSAGES
             else None
         )
 
@@ -116,8 +122,8 @@ class TimedSharedMemory:
         self.hosts = Hosts.of(cluster.hosts)
         within, short = cluster.within or cluster.link, is_small_vector(cluster.workers, int(nbytes))
         self.duration = shared_cost(self.hosts, nbytes, within, cluster.link, short)
-        count = len(self.hosts.members)
-        self.sent_bytes = 2 * (count - 1) / count * nbytes / self.hosts.leaders
+        count = len(self.hosts.ranks_by_host)
+        self.sent_bytes = 2 * (count - 1) / count * nbytes / self.hosts.max_leaders_per_host
 
     def finish(self, starts: Array) -> Array:
         return np.full_like(starts, starts.max() + self.duration)
@@ -161,20 +167,22 @@ class Collective:
             return TimedSharedMemory(cluster, nbytes)
         schedules = ALLREDUCE | {
             "hierarchical": HierarchicalSchedule(hosts),
-            "hierarchical_sliced": _sliced_schedule(hosts),
+            "hierarchical_sliced": _build_multi_leader_schedule(hosts),
         }
         if self.algorithm not in schedules:
-            hint = suggest(self.algorithm, (*schedules, "shared", *AUTOMATIC_NAMES))
+            hint = format_suggestion(self.algorithm, (*schedules, "shared", *AUTOMATIC_NAMES))
             raise InvalidValueError(f"Unknown allreduce algorithm {self.algorithm!r}. {hint}")
         schedule = schedules[self.algorithm]
         # Round up to a multiple of the rank count, so that all chunks are equal.
         count = -(-math.ceil(nbytes / ITEM_BYTES) // size) * size
-        segment_bytes = best_segment(size, nbytes, cluster.link) if self.algorithm == "chain" else SEGMENT_BYTES
+        segment_bytes = (
+            choose_best_segment_bytes(size, nbytes, cluster.link) if self.algorithm == "chain" else SEGMENT_BYTES
+        )
         segment = max(1, int(segment_bytes / ITEM_BYTES))
         cost = COSTS.get(self.algorithm)
         formula = cost and partial(cost, size, count * ITEM_BYTES, cluster.link, segment * ITEM_BYTES)
         return TimedSchedule(schedule, cluster, count, segment, ITEM_BYTES, formula, schedule in ROTATIONAL)
 
 
-def _sliced_schedule(hosts: Hosts) -> CollectiveSchedule:
-    return HierarchicalSchedule(hosts, hosts.leaders)
+def _build_multi_leader_schedule(hosts: Hosts) -> CollectiveSchedule:
+    return HierarchicalSchedule(hosts, hosts.max_leaders_per_host)

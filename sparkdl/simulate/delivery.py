@@ -9,7 +9,7 @@ from typing import NamedTuple
 from sparkdl._typing import Array
 from sparkdl.simulate.cluster import Cluster
 
-__all__ = ["SimulatedMessage", "deliver"]
+__all__ = ["SimulatedMessage", "simulate_message_delivery"]
 
 
 class SimulatedMessage(NamedTuple):
@@ -20,16 +20,18 @@ class SimulatedMessage(NamedTuple):
     nbytes: float
 
 
-def deliver(messages: Sequence[Sequence[SimulatedMessage]], cluster: Cluster, starts: Array) -> list[float]:
+def simulate_message_delivery(
+    messages: Sequence[Sequence[SimulatedMessage]], cluster: Cluster, starts: Array
+) -> list[float]:
     """Return each rank's finish time, given its start time and the list of messages that it sends.
 
     The network model is that of `sparkdl.simulate.ports`. A blocked message does not delay its sender's other messages.
     Competing messages are served by their position in the senders' lists, and are reduced in order of arrival.
     """
-    return _Delivery(messages, cluster, starts).run()
+    return _DeliverySimulation(messages, cluster, starts).run()
 
 
-class _Delivery:
+class _DeliverySimulation:
     """The event loop that delivers unordered messages through the ports of ranks and hosts.
 
     Ports are numbered in the order rank out, rank in, host out, host in. A message queues at a busy port, and only the
@@ -48,13 +50,13 @@ class _Delivery:
 
     def run(self) -> list[float]:
         for number, (position, message) in enumerate(self.messages):
-            ready = max(self.free[port] for port in self._ports(message))
+            ready = max(self.free[port] for port in self._list_message_ports(message))
             self.events.append((ready, position, number, -1))
         heapq.heapify(self.events)
         while self.events:
             when, position, number, port = heapq.heappop(self.events)
             message = self.messages[number][1]
-            ports = self._ports(message)
+            ports = self._list_message_ports(message)
             busy = max(ports, key=self.free.__getitem__)
             if self.free[busy] <= when:
                 self._transmit(message, ports, when)
@@ -67,7 +69,7 @@ class _Delivery:
                 self._schedule_next(port, when)
         return [max(out, into) for out, into in zip(self.free[: self.size], self.free[self.size :], strict=False)]
 
-    def _ports(self, message: SimulatedMessage) -> tuple[int, ...]:
+    def _list_message_ports(self, message: SimulatedMessage) -> tuple[int, ...]:
         a, b, _ = message
         here, there = self.hosts[a], self.hosts[b]
         if here == there or self.cluster.per_host == 1:
@@ -76,7 +78,7 @@ class _Delivery:
 
     def _transmit(self, message: SimulatedMessage, ports: tuple[int, ...], start: float) -> None:
         a, b, nbytes = message
-        alpha, beta, gamma = self.cluster.between(a, b)
+        alpha, beta, gamma = self.cluster.get_link_cost(a, b)
         end = start + alpha + nbytes * beta
         for port in ports:
             self.free[port] = end

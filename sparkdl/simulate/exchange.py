@@ -13,7 +13,7 @@ from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.base import SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.collective import Collective, CollectiveStep, TimedSchedule
 
-__all__ = ["direct_reduce_scatter", "message_bytes", "reduction_steps", "synchronous_outcome"]
+__all__ = ["build_reduction_collectives", "direct_reduce_scatter", "message_bytes", "simulate_synchronous_training"]
 
 SCALARS_BYTES = 16  # size of the scalars exchanged with a reduction, such as counts and message lengths
 
@@ -29,13 +29,13 @@ def direct_reduce_scatter(rank: int, size: int, count: int, segment: int) -> Ite
 
 def message_bytes(setting: SimulationInputs, compressor: Compressor) -> tuple[float, float]:
     """Return the sizes in bytes of a rank's gradient message and of the uncompressed remainder."""
-    size = setting.trainable
+    size = setting.trainable_parameter_count
     if isinstance(compressor, Uncompressed):
         return setting.nbytes, 0.0
     return compressor.nbytes(size, setting.itemsize, setting.segments), setting.nbytes - size * setting.itemsize
 
 
-def reduction_steps(
+def build_reduction_collectives(
     setting: SimulationInputs, algorithm: str, compressor: Compressor, share: float = 1.0
 ) -> list[CollectiveStep]:
     """Return the simulated collectives that sum the fraction `share` of the gradient across ranks."""
@@ -49,7 +49,7 @@ def reduction_steps(
     if compressor.route == "gather":
         lengths, messages = (_build_allgather(setting, nbytes) for nbytes in (SCALARS_BYTES / 2, sent))
         return [lengths, messages, rest_sum]
-    chunk = compressor.nbytes(math.ceil(setting.trainable * share / size), setting.itemsize)
+    chunk = compressor.nbytes(math.ceil(setting.trainable_parameter_count * share / size), setting.itemsize)
     # One element stands for a chunk: all have the same length.
     scatter = TimedSchedule(direct_reduce_scatter, cluster, size, 1, chunk, rotational=True)
     return [scatter, _build_allgather(setting, chunk), rest_sum]
@@ -60,7 +60,9 @@ def _build_allgather(setting: SimulationInputs, nbytes: float) -> TimedSchedule:
     return TimedSchedule(RingAllgather(), setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True)
 
 
-def synchronous_outcome(setting: SimulationInputs, parts: Sequence[CollectiveStep], period: int) -> SimulatedOutcome:
+def simulate_synchronous_training(
+    setting: SimulationInputs, parts: Sequence[CollectiveStep], period: int
+) -> SimulatedOutcome:
     """Simulate synchronous training, in which all workers run the given collectives every `period` steps."""
     size, count = setting.cluster.workers, -(-setting.steps // period)
     clocks, waited = np.zeros(size), 0.0

@@ -14,10 +14,10 @@ from sparkdl.comm.schedules import tree_broadcast
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.collective import TimedSchedule
-from sparkdl.simulate.delivery import SimulatedMessage, deliver
+from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
 from sparkdl.simulate.exchange import SCALARS_BYTES, message_bytes
-from sparkdl.simulate.lockstep import advance, build_shift_step
-from sparkdl.simulate.ports import Ports
+from sparkdl.simulate.lockstep import build_shift_step, compute_finish_times
+from sparkdl.simulate.ports import PortAvailability
 
 __all__ = ["SimulatedAsyncGossip", "SimulatedGossip"]
 
@@ -67,13 +67,13 @@ class SimulatedGossip(SimulatedMode):
         first = self.topology(round_, 0, size).targets
         if self.topology.rotational and size * len(first) > MAX_MESSAGES:
             rows = [build_shift_step(shift, nbytes, cluster) for shift in first]
-            return advance(rows, clocks), size * len(first)
+            return compute_finish_times(rows, clocks), size * len(first)
         lengths = (nbytes,) if isinstance(self.compressor, Uncompressed) else (SCALARS_BYTES / 2, nbytes)
         sends = [
             [SimulatedMessage(rank, peer, n) for peer in self.topology(round_, rank, size).targets for n in lengths]
             for rank in range(size)
         ]
-        return np.array(deliver(sends, cluster, clocks)), sum(map(len, sends)) // len(lengths)
+        return np.array(simulate_message_delivery(sends, cluster, clocks)), sum(map(len, sends)) // len(lengths)
 
 
 @dataclass(frozen=True)
@@ -93,15 +93,15 @@ class SimulatedAsyncGossip(SimulatedMode):
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         size, period, steps = setting.cluster.workers, self.period, -(-setting.steps // self.period)
         seconds = setting.draw(steps * period).reshape(steps, period, size).sum(axis=1)
-        ports = Ports(setting.cluster, np.zeros(size))
+        ports = PortAvailability(setting.cluster, np.zeros(size))
         active = [rank for rank in range(size) if self.pairs.active(rank) and size > 1]
         ends = seconds.sum(axis=0)  # final for passive and unpaired workers
         # (earliest start, sender, receiver, the active worker's round)
-        heap = [(float(seconds[0, a]), a, self._peer(0, a, size), 0) for a in active]
+        heap = [(float(seconds[0, a]), a, self._choose_peer(0, a, size), 0) for a in active]
         heapq.heapify(heap)
         while heap:
             when, sender, receiver, step = heapq.heappop(heap)
-            if (start := max(when, ports.ready(sender, receiver))) > when:  # the port has become busy
+            if (start := max(when, ports.get_earliest_send_time(sender, receiver))) > when:  # the port has become busy
                 heapq.heappush(heap, (start, sender, receiver, step))
                 continue
             ports.reserve_for_message(sender, receiver, start, setting.nbytes, reduced=True)
@@ -109,7 +109,7 @@ class SimulatedAsyncGossip(SimulatedMode):
             if self.pairs.active(sender):
                 heapq.heappush(heap, (now, receiver, sender, step))
             elif step + 1 < steps:
-                peer = self._peer(step + 1, receiver, size)
+                peer = self._choose_peer(step + 1, receiver, size)
                 heapq.heappush(heap, (now + float(seconds[step + 1, receiver]), receiver, peer, step + 1))
             else:
                 ends[receiver] = now
@@ -117,7 +117,7 @@ class SimulatedAsyncGossip(SimulatedMode):
         sent = 2 * setting.nbytes / period * float(rates[active].sum() / rates.sum())
         return SimulatedOutcome(float(rates.sum()), 1.0, sent, np.zeros(1), 0.0)
 
-    def _peer(self, step: int, rank: int, size: int) -> int:
+    def _choose_peer(self, step: int, rank: int, size: int) -> int:
         peer = self.pairs.peer(step, rank, size)
         assert peer is not None
         return peer

@@ -16,13 +16,20 @@ from sparkdl.comm.schedules import ring_schedule, segmented_ring_schedule
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
 from sparkdl.simulate.cluster import Cluster
 
-__all__ = ["ROTATIONAL", "LockstepRow", "advance", "build_shift_step", "lockstep_rows", "vectorize_symmetric_schedule"]
+__all__ = [
+    "ROTATIONAL",
+    "VectorizedScheduleStep",
+    "build_shift_step",
+    "compute_finish_times",
+    "vectorize_schedule",
+    "vectorize_symmetric_schedule",
+]
 
 ROTATIONAL: tuple[CollectiveSchedule, ...] = (ring_schedule, segmented_ring_schedule)
 """Schedules in which rank r acts like rank 0 with all peers shifted by r, given equal chunks."""
 
 
-class LockstepRow(NamedTuple):
+class VectorizedScheduleStep(NamedTuple):
     """One schedule step for all ranks: arrays of targets, sources, transfer times and reduction times."""
 
     to: Array
@@ -31,7 +38,7 @@ class LockstepRow(NamedTuple):
     reduce_s: Array
 
 
-def advance(rows: Sequence[LockstepRow], starts: Array) -> Array:
+def compute_finish_times(rows: Sequence[VectorizedScheduleStep], starts: Array) -> Array:
     """Return each rank's finish time (P,) after the given lockstep steps, given its start time (P,)."""
     free = starts
     for row in rows:
@@ -42,14 +49,16 @@ def advance(rows: Sequence[LockstepRow], starts: Array) -> Array:
 
 def vectorize_symmetric_schedule(
     schedule: CollectiveSchedule, count: int, segment: int, itemsize: float, cluster: Cluster
-) -> list[LockstepRow]:
+) -> list[VectorizedScheduleStep]:
     """Vectorize a rotation-symmetric schedule from rank 0's steps. `count` must be a multiple of the ranks."""
     ranks = np.arange(cluster.workers)
 
     @cache
-    def row(to: int, source: int, nbytes: float, reduced: bool) -> LockstepRow:
+    def row(to: int, source: int, nbytes: float, reduced: bool) -> VectorizedScheduleStep:
         peers, sources = (ranks + to) % cluster.workers, (ranks + source) % cluster.workers
-        return _build_row(peers, sources, np.full(ranks.size, nbytes), np.full(ranks.size, reduced), cluster)
+        return _build_vectorized_step(
+            peers, sources, np.full(ranks.size, nbytes), np.full(ranks.size, reduced), cluster
+        )
 
     rows = []
     for (send,), (recv,) in materialize_steps(schedule, 0, cluster.workers, count, segment):
@@ -57,16 +66,16 @@ def vectorize_symmetric_schedule(
     return rows
 
 
-def build_shift_step(shift: int, nbytes: float, cluster: Cluster) -> LockstepRow:
+def build_shift_step(shift: int, nbytes: float, cluster: Cluster) -> VectorizedScheduleStep:
     """Build the step in which each rank r sends `nbytes` to rank r + shift, which reduces them."""
     ranks = np.arange(cluster.workers)
     to, source = (ranks + shift) % cluster.workers, (ranks - shift) % cluster.workers
-    return _build_row(to, source, np.full(ranks.size, nbytes), np.full(ranks.size, True), cluster)
+    return _build_vectorized_step(to, source, np.full(ranks.size, nbytes), np.full(ranks.size, True), cluster)
 
 
-def lockstep_rows(
+def vectorize_schedule(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster
-) -> list[LockstepRow] | None:
+) -> list[VectorizedScheduleStep] | None:
     """Vectorize a schedule. Return None if the ranks are not in lockstep or compete for a host's link."""
     if len({len(steps) for steps in plans}) != 1:
         return None
@@ -80,17 +89,19 @@ def lockstep_rows(
             return None
         nbytes = np.array([step.sends[0].stop - step.sends[0].start for step in steps]) * itemsize
         reduced = np.array([step.recvs[0].how != "copy" for step in steps])
-        rows.append(_build_row(to, source, nbytes, reduced, cluster))
+        rows.append(_build_vectorized_step(to, source, nbytes, reduced, cluster))
     return rows
 
 
-def _build_row(to: Array, source: Array, nbytes: Array, reduced: Array, cluster: Cluster) -> LockstepRow:
+def _build_vectorized_step(
+    to: Array, source: Array, nbytes: Array, reduced: Array, cluster: Cluster
+) -> VectorizedScheduleStep:
     ranks = np.arange(to.size)
     same = (ranks // cluster.per_host == to // cluster.per_host) & (cluster.within is not None)
     within, link = cluster.within or cluster.link, cluster.link
     seconds = np.where(same, within.alpha + nbytes * within.beta, link.alpha + nbytes * link.beta)
     gamma = np.where(same[source], within.gamma, link.gamma)
-    return LockstepRow(to, source, seconds, reduced * nbytes[source] * gamma)
+    return VectorizedScheduleStep(to, source, seconds, reduced * nbytes[source] * gamma)
 
 
 def _has_host_contention(to: Array, cluster: Cluster) -> bool:

@@ -59,22 +59,25 @@ class SimulatedPipeline(SimulatedMode):
         Returns:
             A copy with `microbatches` set.
         """
-        fitting = int(rows * self._replica_shape(workers)[1] // MIN_MICROBATCH_ROWS)
+        fitting = int(rows * self._count_stages_and_replica_workers(workers)[1] // MIN_MICROBATCH_ROWS)
         return replace(self, microbatches=self.microbatches or max(1, min(self._max_microbatches(workers), fitting)))
 
-    def passes(self, workers: int, rows: float) -> ComputePerUpdate:
+    def describe_compute_per_update(self, workers: int, rows: float) -> ComputePerUpdate:
         """Describe one worker's compute per update: it runs every microbatch through its part of the model."""
-        parts, count = self._replica_shape(workers)[1], self.for_batch_size(workers, rows).microbatches
+        parts, count = (
+            self._count_stages_and_replica_workers(workers)[1],
+            self.for_batch_size(workers, rows).microbatches,
+        )
         return ComputePerUpdate(rows * parts / count, count / parts, 1 / parts)
 
-    def _replica_shape(self, workers: int) -> tuple[int, int]:
+    def _count_stages_and_replica_workers(self, workers: int) -> tuple[int, int]:
         """Return the effective number of stages and the number of workers per replica."""
         stages = min(self.stages, workers)
         return stages, stages * min(self.slices, workers // stages)
 
     def _max_microbatches(self, workers: int) -> int:
         """Return the microbatch count before it is limited by the batch size."""
-        stages = self._replica_shape(workers)[0]
+        stages = self._count_stages_and_replica_workers(workers)[0]
         return self.microbatches or (1 if self.asynchronous or stages == 1 else MICROBATCHES_PER_STAGE) * stages
 
     def _minibatch_seconds(self, own_s: Array, stages: int, count: int, message_s: float) -> Array:
@@ -91,9 +94,12 @@ class SimulatedPipeline(SimulatedMode):
         if self.bucket_bytes is None:
             return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
         cluster = setting.cluster
-        (stages, parts), count = self._replica_shape(cluster.workers), self._max_microbatches(cluster.workers)
+        (stages, parts), count = (
+            self._count_stages_and_replica_workers(cluster.workers),
+            self._max_microbatches(cluster.workers),
+        )
         replicas = cluster.workers // parts
-        link = cluster.between(0, parts // stages if stages > 1 else 0)
+        link = cluster.get_link_cost(0, parts // stages if stages > 1 else 0)
         message_s = link.alpha + self.message_bytes * link.beta if self.message_bytes and stages > 1 else 0.0
         replica_group = replace(cluster, workers=replicas, per_host=max(1, cluster.per_host // parts))
         group_setting = setting._replace(cluster=replica_group)

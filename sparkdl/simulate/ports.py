@@ -14,10 +14,10 @@ from sparkdl._typing import Array
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.cluster import Cluster
 
-__all__ = ["Ports", "finish_times"]
+__all__ = ["PortAvailability", "finish_times"]
 
 
-class Ports:
+class PortAvailability:
     """The times at which the send and receive ports of each rank and host become free."""
 
     def __init__(self, cluster: Cluster, starts: Array) -> None:
@@ -27,7 +27,7 @@ class Ports:
         self.host_out, self.host_in = [0.0] * (self.hosts[-1] + 1), [0.0] * (self.hosts[-1] + 1)
         self.shared = cluster.per_host > 1
 
-    def ready(self, a: int, b: int) -> float:
+    def get_earliest_send_time(self, a: int, b: int) -> float:
         """Return the earliest time at which a message from rank a to rank b can start."""
         start = max(self.out[a], self.into[b])
         if self.shared and self.hosts[a] != self.hosts[b]:
@@ -36,7 +36,7 @@ class Ports:
 
     def reserve_for_message(self, a: int, b: int, start: float, nbytes: float, reduced: bool) -> None:
         """Occupy the ports for a message from rank a to rank b that begins at time `start`."""
-        alpha, beta, gamma = self.cluster.between(a, b)
+        alpha, beta, gamma = self.cluster.get_link_cost(a, b)
         end = start + alpha + nbytes * beta
         self.out[a] = end
         self.into[b] = end + nbytes * gamma if reduced else end
@@ -58,7 +58,7 @@ class _ScheduleSimulation:
         self, plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
     ) -> None:
         self.plans, self.itemsize = plans, itemsize
-        self.ports = Ports(cluster, starts)
+        self.ports = PortAvailability(cluster, starts)
         size = len(plans)
         self.at, self.sent, self.received = [0] * size, [0] * size, [0] * size
         self.offered = [False] * size  # whether the next message that a rank is to send is in the heap
@@ -66,12 +66,12 @@ class _ScheduleSimulation:
 
     def run(self) -> list[float]:
         for rank in range(len(self.plans)):
-            self._offer(rank)
+            self._enqueue_send_if_ready(rank)
         while self.heap:
             when, sender = heapq.heappop(self.heap)
             send = self._next_send(sender)
             assert send is not None
-            if (start := self.ports.ready(sender, send.peer)) > when:
+            if (start := self.ports.get_earliest_send_time(sender, send.peer)) > when:
                 heapq.heappush(self.heap, (start, sender))
                 continue
             recv = self._next_recv(send.peer)
@@ -82,11 +82,11 @@ class _ScheduleSimulation:
             self.sent[sender] += 1
             self.received[send.peer] += 1
             for rank in (sender, send.peer):
-                self._advance(rank)
+                self._advance_rank(rank)
             for rank in (sender, send.peer):
-                self._offer(rank)
+                self._enqueue_send_if_ready(rank)
                 if (expected := self._next_recv(rank)) is not None:
-                    self._offer(expected.peer)
+                    self._enqueue_send_if_ready(expected.peer)
         assert all(at == len(plan) for at, plan in zip(self.at, self.plans, strict=True)), "the schedule blocks"
         return [max(out, into) for out, into in zip(self.ports.out, self.ports.into, strict=True)]
 
@@ -102,16 +102,16 @@ class _ScheduleSimulation:
         recvs = self.plans[rank][self.at[rank]].recvs
         return recvs[self.received[rank]] if self.received[rank] < len(recvs) else None
 
-    def _offer(self, sender: int) -> None:
+    def _enqueue_send_if_ready(self, sender: int) -> None:
         """Put the sender's next message in the heap if its receiver is ready for it too."""
         if self.offered[sender] or (send := self._next_send(sender)) is None:
             return
         recv = self._next_recv(send.peer)
         if recv is not None and recv.peer == sender:
             self.offered[sender] = True
-            heapq.heappush(self.heap, (self.ports.ready(sender, send.peer), sender))
+            heapq.heappush(self.heap, (self.ports.get_earliest_send_time(sender, send.peer), sender))
 
-    def _advance(self, rank: int) -> None:
+    def _advance_rank(self, rank: int) -> None:
         """Advance the rank to its next step if its current step is complete."""
         step = self.plans[rank][self.at[rank]]
         if self.sent[rank] == len(step.sends) and self.received[rank] == len(step.recvs):

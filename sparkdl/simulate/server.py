@@ -60,13 +60,15 @@ class SimulatedServers(SimulatedMode):
             )
 
     @property
-    def lead(self) -> float:
+    def staleness_bound(self) -> float:
         """The number of pushes by which a worker may be ahead of the slowest worker."""
         return {"bsp": 0.0, "ssp": float(self.staleness), "async": inf}[self.consistency]
 
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         needed = max(1, setting.cluster.workers - self.backup)
-        gate = _BspGate(needed) if self.consistency == "bsp" else _SspGate(setting.cluster.workers, self.lead)
+        gate = (
+            _BspGate(needed) if self.consistency == "bsp" else _SspGate(setting.cluster.workers, self.staleness_bound)
+        )
         return _ServerSimulation(self, setting, gate, needed).run()
 
 
@@ -84,16 +86,16 @@ class _SharedLink:
 
     def send(self, now: float, rank: int, share: float = 1.0) -> None:
         """Start transferring the fraction `share` of a worker's message."""
-        self._advance(now)
+        self._advance_virtual_time(now)
         heapq.heappush(self.in_flight, (self.virtual + share * self.busy_s, rank, now + share * self.least_s))
 
     def load(self, now: float, seconds: float) -> None:
         """Add `seconds` of background traffic that no worker waits for."""
-        self._advance(now)
+        self._advance_virtual_time(now)
         heapq.heappush(self.in_flight, (self.virtual + seconds, BACKGROUND, now))
 
     @property
-    def next_end(self) -> float:
+    def next_completion_time(self) -> float:
         """The time at which the next transfer completes, unless another one starts."""
         if not self.in_flight:
             return inf
@@ -101,13 +103,13 @@ class _SharedLink:
 
     def pop(self) -> tuple[float, int]:
         """Complete the next transfer, and return its end time and its worker's rank."""
-        end = self.next_end
-        self._advance(end)
+        end = self.next_completion_time
+        self._advance_virtual_time(end)
         virtual, rank, least = heapq.heappop(self.in_flight)
         self.virtual = max(self.virtual, virtual)
         return max(end, least), rank
 
-    def _advance(self, now: float) -> None:
+    def _advance_virtual_time(self, now: float) -> None:
         if self.in_flight:
             self.virtual += (now - self.now) / len(self.in_flight)
         self.now = now
@@ -170,7 +172,7 @@ class _ServerSimulation:
     ) -> None:
         self.setting, self.size, self.gate, self.window = setting, setting.cluster.workers, gate, mode.window
         self.pushes = -(-setting.steps // mode.window)  # mean pushes per worker
-        self.needed, self.synchronous = needed, mode.lead == 0
+        self.needed, self.synchronous = needed, mode.staleness_bound == 0
         self.hosting = min(mode.servers, self.size) if mode.colocated else 0  # number of workers that also run a server
         self.pushed_bytes = sum(message_bytes(setting, mode.compressor))
         self.pushing = self._build_link(mode, self.pushed_bytes, setting.cluster.link.gamma)
@@ -191,7 +193,7 @@ class _ServerSimulation:
         total, first = self.needed * self.pushes, self.needed * int(WARM_UP_FRACTION * self.pushes)
         ends, staleness = [0.0], list[int]()
         for rank in range(self.size):
-            self._compute(0.0, rank)
+            self._schedule_worker_compute(0.0, rank)
         while len(staleness) < total:
             now, rank, done = self._next_event()
             if done == COMPUTED:
@@ -199,7 +201,7 @@ class _ServerSimulation:
             elif done == REQUESTED:
                 self._send(now, rank, self.pulling, self.pushing)
             elif done == PULLED:
-                self._compute(now, rank)
+                self._schedule_worker_compute(now, rank)
             else:
                 counts, ready = self.gate.push(rank)
                 self.arrived[rank], self.sent = now, self.sent + 1
@@ -207,7 +209,7 @@ class _ServerSimulation:
                     # Synchronous workers all use the same weights, so their gradients are not stale.
                     staleness.append(0 if self.synchronous else len(staleness) - self.versions[rank])
                     ends.append(now)
-                self._release(now, ready, len(staleness))
+                self._release_waiting_workers(now, ready, len(staleness))
         steps = (total - first) * self.window
         remote = 1 - 1 / self.size if self.hosting else 1.0  # share of the weights that other workers hold, on average
         sent = (self.pushed_bytes + self.setting.nbytes) * remote * self.sent / (total * self.window)
@@ -218,7 +220,9 @@ class _ServerSimulation:
         """Return the next event as (time, rank, type), after completing any transfers that end earlier."""
         while True:
             when = self.events[0][0] if self.events else inf
-            end, pipe, done = min((self.pushing.next_end, 0, PUSHED), (self.pulling.next_end, 1, PULLED))
+            end, pipe, done = min(
+                (self.pushing.next_completion_time, 0, PUSHED), (self.pulling.next_completion_time, 1, PULLED)
+            )
             if when <= end:
                 return heapq.heappop(self.events)
             through, rank = (self.pushing, self.pulling)[pipe].pop()
@@ -238,13 +242,13 @@ class _ServerSimulation:
         pipe.send(now, rank, remote)
         other.load(now, remote * pipe.least_s / pipe.servers)
 
-    def _release(self, now: float, ready: list[int], version: int) -> None:
+    def _release_waiting_workers(self, now: float, ready: list[int], version: int) -> None:
         for rank in ready:
             self.waited += now - self.arrived[rank]
             self.versions[rank] = version
             heapq.heappush(self.events, (now + self.setting.cluster.link.alpha, rank, REQUESTED))
 
-    def _compute(self, now: float, rank: int) -> None:
+    def _schedule_worker_compute(self, now: float, rank: int) -> None:
         push_count, self.push_count[rank] = self.push_count[rank], self.push_count[rank] + 1
         if push_count == len(self.seconds):
             drawn = self.setting.draw(self.pushes * self.window)

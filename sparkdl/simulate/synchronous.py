@@ -13,7 +13,7 @@ from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
 from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, BucketedSum, tune_bucket_size
 from sparkdl.simulate.collective import Collective
-from sparkdl.simulate.exchange import SCALARS_BYTES, reduction_steps, synchronous_outcome
+from sparkdl.simulate.exchange import SCALARS_BYTES, build_reduction_collectives, simulate_synchronous_training
 
 __all__ = ["SimulatedAllReduce", "SimulatedAveraging", "SimulatedThroughDriver"]
 
@@ -44,7 +44,9 @@ class SimulatedAllReduce(SimulatedMode):
 
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         if not isinstance(self.compressor, Uncompressed) or setting.cluster.workers == 1:
-            return synchronous_outcome(setting, reduction_steps(setting, self.algorithm, self.compressor), 1)
+            return simulate_synchronous_training(
+                setting, build_reduction_collectives(setting, self.algorithm, self.compressor), 1
+            )
         if self.bucket_bytes is None:
             return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
         return _simulate_overlap(setting, BucketedSum.of(setting, self.algorithm, self.bucket_bytes))
@@ -70,8 +72,10 @@ class SimulatedAveraging(SimulatedMode):
         cluster, nbytes = setting.cluster, setting.nbytes
         shares = Collective(self.algorithm, cluster, SCALARS_BYTES)
         slots = [Collective(self.algorithm, cluster, nbytes)] * (setting.slots if self.slots else 0)
-        return synchronous_outcome(
-            setting, [shares, *reduction_steps(setting, self.algorithm, self.compressor), *slots], self.period
+        return simulate_synchronous_training(
+            setting,
+            [shares, *build_reduction_collectives(setting, self.algorithm, self.compressor), *slots],
+            self.period,
         )
 
 
@@ -99,24 +103,26 @@ class SimulatedThroughDriver(SimulatedMode):
 
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         if self.slots:
-            setting = setting._replace(nbytes=setting.nbytes + setting.slots * setting.trainable * setting.itemsize)
+            setting = setting._replace(
+                nbytes=setting.nbytes + setting.slots * setting.trainable_parameter_count * setting.itemsize
+            )
         size, n, link, period = setting.cluster.workers, setting.nbytes, setting.cluster.link, self.period
         depths = [self.depth] if self.depth else range(1, max(1, (size - 1).bit_length()) + 1)
-        depth = min(depths, key=lambda d: self._reduction_s(d, setting))
+        depth = min(depths, key=lambda d: self._estimate_reduction_seconds(d, setting))
         rounds = -(-setting.steps // period)
         levels = setting.cluster.hosts[-1].bit_length() + 1
         block = min(n, BROADCAST_BLOCK_BYTES)
         out_s = levels * (link.alpha + block * link.beta) + (n - block) * link.beta
         seconds = setting.draw(rounds * period).reshape(rounds, period, size).sum(axis=1)
         slowest = seconds.max(axis=1)
-        total = float(slowest.sum()) + rounds * (out_s + self._reduction_s(depth, setting))
+        total = float(slowest.sum()) + rounds * (out_s + self._estimate_reduction_seconds(depth, setting))
         # Up the tree from every node but the driver, and out to every host.
         up = sum(math.ceil(size ** ((depth - level) / depth)) for level in range(depth))
         sent = n * (up + setting.cluster.hosts[-1] + 1) / size / period
         waiting_s = float((slowest - seconds.mean(axis=1)).mean()) / period
         return SimulatedOutcome(size * rounds * period, total, sent, np.arange(period), waiting_s)
 
-    def _reduction_s(self, depth: int, setting: SimulationInputs) -> float:
+    def _estimate_reduction_seconds(self, depth: int, setting: SimulationInputs) -> float:
         link, size = setting.cluster.link, setting.cluster.workers
         fan_in = max(min(2, size), _min_fan_in(size, depth))
         vector_s = link.alpha + setting.nbytes * (link.beta + 1 / self.bytes_per_s)

@@ -10,7 +10,7 @@ import sys
 from pyarrow import fs
 
 from sparkdl.storage.files import (
-    NoFileError,
+    NotARegularFileError,
     PathExistsError,
     PathIsFolderError,
     PathNotFoundError,
@@ -39,11 +39,11 @@ class ArrowFiles:
             return bytes(f.read())
 
     def size(self, path: str) -> int:
-        info = self._info(path)
+        info = self._get_file_info(path)
         if info.type != fs.FileType.File:
             if info.type == fs.FileType.NotFound:
                 raise PathNotFoundError(errno.ENOENT, "No such file", path)
-            raise NoFileError(errno.EINVAL, "The path is a folder, not a file", path)
+            raise NotARegularFileError(errno.EINVAL, "The path is a folder, not a file", path)
         return int(info.size)
 
     def room(self, path: str) -> int:
@@ -58,7 +58,7 @@ class ArrowFiles:
         return True
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        if self._info(path).type == fs.FileType.Directory:
+        if self._get_file_info(path).type == fs.FileType.Directory:
             raise PathIsFolderError(errno.EISDIR, "Cannot overwrite a folder with a file", path)
         self.mkdirs(posixpath.dirname(path))
         temporary = make_temporary_path(path)
@@ -70,7 +70,7 @@ class ArrowFiles:
             self.delete(temporary)
 
     def exists(self, path: str) -> bool:
-        return bool(self._info(path).type != fs.FileType.NotFound)
+        return bool(self._get_file_info(path).type != fs.FileType.NotFound)
 
     def listdir(self, path: str) -> list[str]:
         return sorted(info.base_name for info in self._fs.get_file_info(fs.FileSelector(self._to_arrow_path(path))))
@@ -79,7 +79,7 @@ class ArrowFiles:
         self._fs.create_dir(self._to_arrow_path(path), recursive=True)
 
     def delete(self, path: str) -> None:
-        kind = self._info(path).type
+        kind = self._get_file_info(path).type
         if kind == fs.FileType.Directory:
             self._fs.delete_dir(self._to_arrow_path(path))
         elif kind != fs.FileType.NotFound:
@@ -88,7 +88,7 @@ class ArrowFiles:
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):
             raise PathExistsError(f"Cannot rename {source}: {target} exists.")
-        kind, paths = self._info(source).type, (self._to_arrow_path(source), self._to_arrow_path(target))
+        kind, paths = self._get_file_info(source).type, (self._to_arrow_path(source), self._to_arrow_path(target))
         try:
             self._fs.move(*paths)
         except (OSError, NotImplementedError):
@@ -98,7 +98,7 @@ class ArrowFiles:
             fs.copy_files(*paths, source_filesystem=self._fs, destination_filesystem=self._fs)
             self._fs.delete_dir(paths[0])
 
-    def _info(self, path: str) -> fs.FileInfo:
+    def _get_file_info(self, path: str) -> fs.FileInfo:
         return self._fs.get_file_info(self._to_arrow_path(path))
 
     def _to_arrow_path(self, path: str) -> str:

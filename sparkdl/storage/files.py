@@ -20,7 +20,7 @@ __all__ = [
     "FileInfo",
     "Files",
     "LocalFiles",
-    "NoFileError",
+    "NotARegularFileError",
     "PathExistsError",
     "PathIsFolderError",
     "PathNotFoundError",
@@ -58,7 +58,7 @@ class PathIsFolderError(StorageError, IsADirectoryError):
     """A file cannot be written because a folder has the same path."""
 
 
-class NoFileError(StorageError):
+class NotARegularFileError(StorageError):
     """A path refers to a folder, device or pipe instead of a regular file."""
 
 
@@ -220,7 +220,9 @@ def _require_regular_file(path: str) -> str:
     except OSError as e:
         if e.errno != errno.ELOOP:
             raise
-    raise NoFileError(errno.EINVAL, "The path is a folder, device, pipe or circular link, not a regular file", path)
+    raise NotARegularFileError(
+        errno.EINVAL, "The path is a folder, device, pipe or circular link, not a regular file", path
+    )
 
 
 @contextmanager

@@ -63,7 +63,7 @@ def open_files(path: str, options: Mapping[str, str] | None = None) -> Files:
         settings = _resolve_s3_settings(root[2], options) if root[1] in S3_SCHEMES else dict(options or {})
         use_profile = root[1] in S3_SCHEMES and _needs_aws_profile(settings)
         if not use_profile or find_spec("boto3"):  # obstore reads ~/.aws only through boto3
-            return _connect(root[0], tuple(settings.items()), use_profile)
+            return _create_bucket_client(root[0], tuple(settings.items()), use_profile)
     from sparkdl.storage.arrow_fs import ArrowFiles
 
     return ArrowFiles(root[0], filesystem=arrow_filesystem(f"{root[0]}/", options))
@@ -132,7 +132,7 @@ def _needs_aws_profile(settings: Mapping[str, str]) -> bool:
 
 
 @functools.lru_cache(maxsize=32)
-def _connect(root: str, settings: tuple[tuple[str, str], ...], use_profile: bool) -> ObjectFiles:
+def _create_bucket_client(root: str, settings: tuple[tuple[str, str], ...], use_profile: bool) -> ObjectFiles:
     """Create a bucket's client. Clients are cached so that connections and temporary credentials are reused."""
     from obstore.exceptions import BaseError
     from obstore.store import from_url

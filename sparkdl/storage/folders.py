@@ -42,7 +42,7 @@ def publish_folder(
         ConfigError: If another job holds the folder's lock for more than PATIENCE_S.
     """
     path = path.rstrip("/")
-    with nullcontext() if alone else Lock(files, _hidden_sibling(path, "lock"), path, PATIENCE_S):
+    with nullcontext() if alone else Lock(files, _build_hidden_sibling_path(path, "lock"), path, PATIENCE_S):
         if isinstance(files, ObjectFiles) and _write_if_new(files, path, contents):
             return
         existing = find_published_folder(files, path, contents)
@@ -64,7 +64,7 @@ def replace_folder(files: Files, path: str) -> Iterator[str]:
         ConfigError: If another job is writing to `path`.
     """
     path = path.rstrip("/")
-    with Lock(files, _hidden_sibling(path, "lock"), path), _stage_folder(files, path) as staging:
+    with Lock(files, _build_hidden_sibling_path(path, "lock"), path), _stage_folder(files, path) as staging:
         yield staging
 
 
@@ -74,10 +74,10 @@ def find_published_folder(files: Files, path: str, names: Collection[str]) -> st
     This is `path` itself, unless a writer crashed while replacing it. Then it is the backup of the old folder.
     """
     path = path.rstrip("/")
-    if _contains(files, path, names):
+    if _contains_all_entries(files, path, names):
         return path
     for kind, leftover in _list_leftovers(files, path):
-        if kind != "new" and _contains(files, leftover, names):
+        if kind != "new" and _contains_all_entries(files, leftover, names):
             log.warning("The last write to %s was interrupted; using the previous contents in %s", path, leftover)
             return leftover
     return path
@@ -86,10 +86,10 @@ def find_published_folder(files: Files, path: str, names: Collection[str]) -> st
 @contextmanager
 def _stage_folder(files: Files, path: str) -> Iterator[str]:
     """Yield a temporary path, move it to `path` on success, and delete leftovers of earlier writers."""
-    staging = _hidden_sibling(path, f"new-{secrets.token_hex(4)}")
+    staging = _build_hidden_sibling_path(path, f"new-{secrets.token_hex(4)}")
     try:
         yield staging
-        _swap(files, staging, path)
+        _swap_in_staged_folder(files, staging, path)
     finally:
         files.delete(staging)
     _delete_leftovers(files, path)
@@ -99,7 +99,7 @@ def _write_if_new(files: ObjectFiles, path: str, contents: Mapping[str, bytes]) 
     """Write a folder in place if there is nothing to replace, which avoids copying every object."""
     parent, folder = posixpath.split(path)
     siblings = list_folder(files, parent)
-    if folder in siblings or any(_match_leftover(folder, entry) for entry in siblings):
+    if folder in siblings or any(_match_temporary_folder(folder, entry) for entry in siblings):
         return False
     try:
         for name, data in contents.items():
@@ -111,15 +111,15 @@ def _write_if_new(files: ObjectFiles, path: str, contents: Mapping[str, bytes]) 
     return True
 
 
-def _match_leftover(name: str, entry: str) -> re.Match[str] | None:
+def _match_temporary_folder(name: str, entry: str) -> re.Match[str] | None:
     return re.fullmatch(rf"\.{re.escape(name)}\.(?:(new|old)-)?[0-9a-f]{{8}}", entry)
 
 
-def _swap(files: Files, staging: str, path: str) -> None:
+def _swap_in_staged_folder(files: Files, staging: str, path: str) -> None:
     if not files.exists(path):
         files.rename(staging, path)
         return
-    old = _hidden_sibling(path, f"old-{secrets.token_hex(4)}")
+    old = _build_hidden_sibling_path(path, f"old-{secrets.token_hex(4)}")
     files.rename(path, old)
     try:
         files.rename(staging, path)
@@ -133,7 +133,7 @@ def _delete_leftovers(files: Files, path: str) -> None:
         files.delete(leftover)
 
 
-def _contains(files: Files, path: str, names: Collection[str]) -> bool:
+def _contains_all_entries(files: Files, path: str, names: Collection[str]) -> bool:
     """Return whether a folder contains all `names`. Only the first component of a nested name is checked."""
     return {name.partition("/")[0] for name in names} <= set(list_folder(files, path))
 
@@ -141,11 +141,11 @@ def _contains(files: Files, path: str, names: Collection[str]) -> bool:
 def _list_leftovers(files: Files, path: str) -> list[tuple[str | None, str]]:
     """List the temporary siblings of `path` as (kind, path). The kind is "new", "old", or None for old releases."""
     folder, name = posixpath.split(path)
-    matches = (_match_leftover(name, entry) for entry in list_folder(files, folder or "."))
+    matches = (_match_temporary_folder(name, entry) for entry in list_folder(files, folder or "."))
     return [(match[1], posixpath.join(folder, match[0])) for match in matches if match]
 
 
-def _hidden_sibling(path: str, suffix: str) -> str:
+def _build_hidden_sibling_path(path: str, suffix: str) -> str:
     folder, name = posixpath.split(path)
     if re.fullmatch(r"\w+://[^/]+", path):
         raise ConfigError(f"Cannot replace the root of {path}. Use a folder inside it, such as {path}/output.")

@@ -70,7 +70,7 @@ class Lock:
             if state != previous:
                 alive = previous is not None and state.owner == previous.owner  # only the heartbeat changed
                 previous, changed_at = state, now
-            running = _is_running(state.owner) and not _is_copy(state.owner, self.path)
+            running = _is_running(state.owner) and not _is_copied_lock_file(state.owner, self.path)
             if running is False or now - changed_at > LEASE_S:
                 self._remove_stale(state)
             elif (running or alive) and now >= deadline:
@@ -191,7 +191,7 @@ def _is_running(owner: Mapping[str, Any]) -> bool | None:
     return _get_start_time(pid) == owner.get("born")
 
 
-def _is_copy(owner: Mapping[str, Any], path: str) -> bool:
+def _is_copied_lock_file(owner: Mapping[str, Any], path: str) -> bool:
     """Return whether the lock file was copied to `path` along with its folder, and so protects nothing."""
     try:
         return not os.path.samefile(str(owner.get("place")), path)

@@ -30,14 +30,14 @@ class ObjectFiles:
 
     def read_bytes(self, path: str, max_bytes: int = sys.maxsize) -> bytes:
         with _translate_errors(path):
-            response = self._store.get(self._key(path))
+            response = self._store.get(self._to_object_key(path))
             if (size := response.meta["size"]) > max_bytes:
                 raise InvalidValueError(f"{path} is too large: {size:,} bytes, and the limit is {max_bytes:,}")
             return bytes(response.bytes())
 
     def size(self, path: str) -> int:
         with _translate_errors(path):
-            return int(self._store.head(self._key(path))["size"])
+            return int(self._store.head(self._to_object_key(path))["size"])
 
     def room(self, path: str) -> int:
         return sys.maxsize
@@ -65,16 +65,16 @@ class ObjectFiles:
 
     def write_bytes(self, path: str, data: bytes) -> None:
         with _translate_errors(path):
-            self._store.put(self._key(path), data)
+            self._store.put(self._to_object_key(path), data)
 
     def exists(self, path: str) -> bool:
-        if not self._key(path):
+        if not self._to_object_key(path):
             return True
         checks = (self._is_object, self._is_folder)  # each costs a request, so try the likelier one first
         return any(check(path) for check in (checks if "." in posixpath.basename(path) else checks[::-1]))
 
     def listdir(self, path: str) -> list[str]:
-        key = self._key(path)
+        key = self._to_object_key(path)
         with _translate_errors(path):
             listing = self._store.list_with_delimiter(key or None)
         keys = {*listing["common_prefixes"], *(entry["path"] for entry in listing["objects"])}
@@ -84,7 +84,7 @@ class ObjectFiles:
 
     def walk(self, path: str) -> Iterator[FileInfo]:
         """Yield all objects under a folder, using one request per 1,000 objects."""
-        key = self._key(path)
+        key = self._to_object_key(path)
         with _translate_errors(path):
             for page in self._store.list(key or None, chunk_size=1000):
                 # Hadoop and Arrow write empty "folder/" markers, which obstore lists without the slash.
@@ -101,7 +101,7 @@ class ObjectFiles:
         """Do nothing: object stores have no empty folders."""
 
     def delete(self, path: str) -> None:
-        key = self._key(path)
+        key = self._to_object_key(path)
         keys = [posixpath.join(key, file.name) for file in self.walk(path)]
         with suppress(FileNotFoundError), _translate_errors(path):
             self._store.delete(keys or key)
@@ -109,7 +109,7 @@ class ObjectFiles:
     def delete_object(self, path: str) -> None:
         """Delete a single object, if it exists, without the listing that `delete` needs."""
         with suppress(FileNotFoundError), _translate_errors(path):
-            self._store.delete(self._key(path))
+            self._store.delete(self._to_object_key(path))
 
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):
@@ -119,17 +119,17 @@ class ObjectFiles:
         with _translate_errors(source):
             try:
                 for suffix in suffixes:
-                    self._store.copy(self._key(source) + suffix, self._key(target) + suffix)
+                    self._store.copy(self._to_object_key(source) + suffix, self._to_object_key(target) + suffix)
             except BaseException:
                 with suppress(OSError):
                     self.delete(target)
                 raise
-            self._store.delete([self._key(source) + suffix for suffix in suffixes])
+            self._store.delete([self._to_object_key(source) + suffix for suffix in suffixes])
 
     def _put_if_absent(self, path: str, data: bytes) -> bool:
         try:
             with _translate_errors(path):
-                self._store.put(self._key(path), data, mode="create")
+                self._store.put(self._to_object_key(path), data, mode="create")
         except FileExistsError:
             return False
         return True
@@ -144,7 +144,7 @@ class ObjectFiles:
     def _is_folder(self, path: str) -> bool:
         return any(self.walk(path))
 
-    def _key(self, path: str) -> str:
+    def _to_object_key(self, path: str) -> str:
         return posixpath.normpath(f"/{path.removeprefix(self._root)}").strip("/")
 
 

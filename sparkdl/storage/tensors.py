@@ -14,7 +14,7 @@ from safetensors.numpy import load, save
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["compute_checksum", "pack", "read_metadata", "select_prefix", "unpack", "verify_checksum"]
+__all__ = ["compute_checksum", "pack", "read_metadata", "select_by_prefix", "unpack", "verify_checksum"]
 
 
 def pack(tensors: Mapping[str, Array], *, metadata: dict[str, str] | None = None) -> bytes:
@@ -50,6 +50,6 @@ def verify_checksum(data: bytes, expected: Mapping[str, Any], name: str = "weigh
             raise InvalidValueError(f"the {name} are damaged: their {what} is {value}, not {expected[what]}")
 
 
-def select_prefix(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
+def select_by_prefix(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
     """Select the arrays whose names start with `prefix`, and strip the prefix from their names."""
     return {name.removeprefix(prefix): t for name, t in tensors.items() if name.startswith(prefix)}

@@ -42,7 +42,7 @@ class Auto:
         Returns:
             The chosen strategy and the number of workers (0 lets the backend choose).
         """
-        obstacle = _find_obstacle(workers, slots)
+        obstacle = _find_reason_against_allreduce(workers, slots)
         if obstacle is not None:
             threads = slots.within == "process"  # no slowdown to warn of
             log.log(logging.INFO if threads else logging.WARNING, "training by tree aggregation: %s", obstacle)
@@ -60,7 +60,7 @@ class Auto:
         return AllReduce().simulated(workers)
 
 
-def _find_obstacle(workers: int, slots: Slots) -> str | None:
+def _find_reason_against_allreduce(workers: int, slots: Slots) -> str | None:
     """Return the reason for not using allreduce, or None if there is none."""
     if slots.within == "process":
         return "the workers are threads of one process"

@@ -24,7 +24,7 @@ from sparkdl.train import FitSpec, Training
 log = logging.getLogger(__name__)
 
 
-class Setup(NamedTuple):
+class TrainingSetup(NamedTuple):
     """The strategy and training options to check for conflicts. `optimizer` and `net` are None if not yet known."""
 
     strategy: Any
@@ -38,7 +38,7 @@ class Option(NamedTuple):
     """A user-visible option and the predicate that tests whether a setup enables it."""
 
     label: str
-    is_enabled: Callable[[Setup], object]
+    is_enabled: Callable[[TrainingSetup], object]
 
 
 class Conflict(NamedTuple):
@@ -57,15 +57,15 @@ class Conflict(NamedTuple):
     reason: str
 
 
-def _flag(name: str) -> Option:
+def _make_boolean_option(name: str) -> Option:
     return Option(name, lambda s: getattr(s.strategy, name))
 
 
-def _choice(name: str, value: str) -> Option:
+def _make_choice_option(name: str, value: str) -> Option:
     return Option(f'{name}="{value}"', lambda s: getattr(s.strategy, name) == value)
 
 
-def _above_one(name: str) -> Option:
+def _make_count_option(name: str) -> Option:
     return Option(f"{name} > 1", lambda s: getattr(s.strategy, name) > 1)
 
 
@@ -93,7 +93,11 @@ NOT_SEQUENTIAL = Option(
     "a network that is not a Sequential", lambda s: isinstance(s.net, Layer) and not isinstance(s.net, Sequential)
 )
 COMPRESSOR = Option("compressor", lambda s: s.strategy.compressor != Uncompressed())
-BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES = _flag("bucket_mb"), _flag("shard_optimizer"), _flag("shard_tables")
+BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES = (
+    _make_boolean_option("bucket_mb"),
+    _make_boolean_option("shard_optimizer"),
+    _make_boolean_option("shard_tables"),
+)
 
 _PER_WORKER = "the result depends on the number of workers"
 _WHOLE_VECTOR = "the parameters are exchanged as one dense vector"
@@ -105,7 +109,7 @@ CONFLICTS = (
     Conflict(
         "AllReduce",
         VIRTUAL,
-        (BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES, _flag("sync_batch_norm"), COMPRESSOR),
+        (BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES, _make_boolean_option("sync_batch_norm"), COMPRESSOR),
         "virtual workers need one exact reduction in a fixed order",
     ),
     Conflict("AllReduce", SHARD_OPTIMIZER, (COMPRESSOR, SHARD_TABLES, SPARSE), "it reduce-scatters a dense gradient"),
@@ -114,25 +118,35 @@ CONFLICTS = (
     Conflict("ModelAveraging", None, (VIRTUAL,), _PER_WORKER),
     Conflict(
         "ModelAveraging",
-        _choice("through", "driver"),
-        (_choice("optimizer_state", "keep"), _choice("statistics", "keep"), _flag("elastic"), COMPRESSOR),
+        _make_choice_option("through", "driver"),
+        (
+            _make_choice_option("optimizer_state", "keep"),
+            _make_choice_option("statistics", "keep"),
+            _make_boolean_option("elastic"),
+            COMPRESSOR,
+        ),
         "workers keep no state between rounds",
     ),
     Conflict(
         "ModelAveraging",
         SPARSE,
-        (_choice("through", "driver"), _flag("elastic"), _flag("start_step"), COMPRESSOR),
+        (
+            _make_choice_option("through", "driver"),
+            _make_boolean_option("elastic"),
+            _make_boolean_option("start_step"),
+            COMPRESSOR,
+        ),
         _WHOLE_VECTOR,
     ),
     Conflict("Gossip", None, (VIRTUAL,), _PER_WORKER),
     Conflict("Gossip", None, (SPARSE,), _WHOLE_VECTOR),
     Conflict(
         "Gossip",
-        _flag("asynchronous"),
+        _make_boolean_option("asynchronous"),
         (
             Option("topology", lambda s: s.strategy.topology != OnePeerExponential()),
-            _choice("order", "combine_then_adapt"),
-            _flag("push_sum"),
+            _make_choice_option("order", "combine_then_adapt"),
+            _make_boolean_option("push_sum"),
             COMPRESSOR,
         ),
         "random pairs of workers average their full weights",
@@ -140,25 +154,28 @@ CONFLICTS = (
     Conflict(
         "Gossip",
         COMPRESSOR,
-        (_flag("push_sum"), Option("a time-varying topology (the default)", lambda s: not s.strategy.topology.static)),
+        (
+            _make_boolean_option("push_sum"),
+            Option("a time-varying topology (the default)", lambda s: not s.strategy.topology.static),
+        ),
         "compression needs a fixed, balanced topology (exponential, ring, torus, star or full)",
     ),
     Conflict("Hogwild", None, (VIRTUAL,), _PER_WORKER),
     Conflict("Hogwild", None, (SPARSE,), "each worker runs the optimizer on all parameters"),
     Conflict("ParameterServer", None, (VIRTUAL,), _PER_WORKER),
-    Conflict("ParameterServer", SPARSE, (COMPRESSOR, _flag("replicate")), _WHOLE_VECTOR),
+    Conflict("ParameterServer", SPARSE, (COMPRESSOR, _make_boolean_option("replicate")), _WHOLE_VECTOR),
     Conflict(
         "ParameterServer",
-        _above_one("window"),
-        (_choice("update_on", "servers"),),
+        _make_count_option("window"),
+        (_make_choice_option("update_on", "servers"),),
         'local updates between pushes need update_on="workers"',
     ),
     Conflict(
         "ParameterServer",
-        _flag("backup"),
+        _make_boolean_option("backup"),
         (
             Option('a consistency other than "bsp"', lambda s: not s.strategy.is_bulk_synchronous),
-            _choice("update_on", "workers"),
+            _make_choice_option("update_on", "workers"),
         ),
         "backup workers drop the slowest gradients of a synchronous update on the servers",
     ),
@@ -166,19 +183,24 @@ CONFLICTS = (
     Conflict("ModelParallel", None, (SPARSE,), "each stage runs the optimizer on all of its parameters"),
     Conflict("ModelParallel", None, (DISTILLATION,), "the last stage does not have the teacher's inputs"),
     Conflict("ModelParallel", None, (NOT_SEQUENTIAL,), "stages are cut between the layers of a Sequential"),
-    Conflict("ModelParallel", _above_one("tensor"), (LAYERWISE,), _TENSOR_NORM),
+    Conflict("ModelParallel", _make_count_option("tensor"), (LAYERWISE,), _TENSOR_NORM),
     Conflict("ModelParallel", BUCKETS, (COMPRESSOR,), "compressed gradients are sent after the backward pass"),
-    Conflict("ModelParallel", _flag("cuts"), (_choice("pipeline", "auto"),), "the cuts fix the number of stages"),
     Conflict(
         "ModelParallel",
-        _above_one("chunks"),
+        _make_boolean_option("cuts"),
+        (_make_choice_option("pipeline", "auto"),),
+        "the cuts fix the number of stages",
+    ),
+    Conflict(
+        "ModelParallel",
+        _make_count_option("chunks"),
         (Option("pipeline=1", lambda s: s.strategy.pipeline == 1),),
         "interleaving needs at least two stages",
     ),
     Conflict(
         "ModelParallel",
-        _flag("asynchronous"),
-        (_choice("schedule", "gpipe"), _above_one("chunks")),
+        _make_boolean_option("asynchronous"),
+        (_make_choice_option("schedule", "gpipe"), _make_count_option("chunks")),
         "an asynchronous pipeline always uses the non-interleaved 1F1B schedule",
     ),
     Conflict(
@@ -191,7 +213,7 @@ CONFLICTS = (
     Conflict(
         "DistBelief",
         None,
-        (_flag("asynchronous"), BUCKETS, COMPRESSOR),
+        (_make_boolean_option("asynchronous"), BUCKETS, COMPRESSOR),
         "each replica pushes one plain gradient after its pipeline has drained",
     ),
     Conflict("MultiSite", None, (VIRTUAL,), _PER_WORKER),
@@ -212,7 +234,7 @@ CONFLICTS = (
 )
 
 
-def find_conflicts(setup: Setup) -> Iterator[tuple[Conflict, Option]]:
+def find_conflicts(setup: TrainingSetup) -> Iterator[tuple[Conflict, Option]]:
     """Yield each violated entry of `CONFLICTS` together with the excluded option that `setup` enables."""
     names = {None, *(cls.__name__ for cls in type(setup.strategy).__mro__ if cls.__module__.startswith("sparkdl."))}
     for conflict in CONFLICTS:
@@ -244,7 +266,9 @@ def check_compatibility(
     Raises:
         ConfigError: If the combination is not supported.
     """
-    for conflict, option in find_conflicts(Setup(strategy, training or Training(), optimizer, net, distillation)):
+    for conflict, option in find_conflicts(
+        TrainingSetup(strategy, training or Training(), optimizer, net, distillation)
+    ):
         name = type(strategy).__name__
         if conflict.option is None:
             raise ConfigError(
@@ -257,7 +281,7 @@ def check_compatibility(
         )
 
 
-def check_fit(strategy: Strategy, task: FitSpec) -> None:
+def check_fit_compatibility(strategy: Strategy, task: FitSpec) -> None:
     """Run `check_compatibility` on a fully specified fit, whose network and optimizer may depend on the data."""
     distillation = task.teacher is not None
     check_compatibility(
@@ -270,7 +294,7 @@ def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
     if task.training.embedding_updates != "auto":
         return
     sparse = replace(task.training, embedding_updates="sparse")
-    violated = next(find_conflicts(Setup(strategy, sparse)), None)
+    violated = next(find_conflicts(TrainingSetup(strategy, sparse)), None)
     if violated is None or replace(task, training=replace(sparse, virtual_workers=None)).tables is None:
         return
     cause = violated[1] if violated[1] is not SPARSE else violated[0].option
@@ -295,7 +319,7 @@ def check_virtual_workers(strategy: Strategy, training: Training) -> None:
     check_compatibility(strategy, training)
 
 
-def build_placement(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
+def build_shard_placement(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
     """Build the function that assigns data shards to ranks.
 
     The rows of a virtual worker stay in one shard, so there are never more shards than virtual workers.

@@ -20,7 +20,7 @@ from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
 from sparkdl.strategies.parameter_server import ParameterServer
-from sparkdl.strategies.parameter_server.cell import ServerCell
+from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
 from sparkdl.strategies.parameter_server.weights import Damping
 from sparkdl.train import PartialResult, Step, StepSums, StepVector
 
@@ -49,12 +49,12 @@ class DistBelief(ModelParallel):
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create one rank's pipeline stage and connect it to the servers of its partition."""
         servers = ParameterServer(self.consistency, self.staleness, damping=self.damping, factors=False)
-        division = self._partition(context.task, context.comm.size)
+        division = self._partition_model(context.task, context.comm.size)
         steps: _ReplicaSteps
         if self.consistency == "async":
             steps = _AsyncSteps(context, WorkerGroup(context.comm, context.new_group, self.stages * self.tensor))
         else:
-            steps = _BoundedSteps(context)
+            steps = _BoundedStalenessSteps(context)
         steps.connect(division, servers)
         return steps
 
@@ -66,30 +66,30 @@ class _ReplicaSteps(WorkerSteps):
         """Connect to the adjacent stages and to the parameter servers. Collective."""
         context, grid, rank = self.context, division.grid, self.context.comm.rank
         width = grid.pipeline * grid.tensor
-        stage = division.stage(*grid.place(rank)[1:])
+        stage = division.build_stage(*grid.get_coordinates(rank)[1:])
         self._replica = Subgroup(context.comm, range(rank - rank % width, rank - rank % width + width))
-        self._tensor_group = Subgroup(context.comm, grid.slices(rank))
+        self._tensor_group = Subgroup(context.comm, grid.get_tensor_parallel_ranks(rank))
         self._replicated = [slice(s.start, s.stop) for s in stage.parts[0]] if grid.tensor > 1 else []
         channels = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
         self._passes = StagePasses(division, stage, context, channels, lambda path: None)
-        cells = [grid.replicas(first) for first in range(width)]
-        self._cell = ServerCell(servers, context, cells, stage.layout, self._compute_gradient)
+        cells = [grid.get_data_parallel_ranks(first) for first in range(width)]
+        self._cell = ParameterServerGroup(servers, context, cells, stage.layout, self._compute_gradient)
 
     def allreduce(self, vec: Array) -> None:
         allreduce(self.context.comm, vec, algorithm="tree")
 
     def parameters(self) -> Array:
-        return self._align_replicated(self._cell.pull_all())
+        return self._sync_replicated_parameters(self._cell.pull_all())
 
     def optimizer_state(self) -> Mapping[str, Array]:
         return self._cell.node.optimizer_state()
 
     def evaluate(self, params: Array) -> Array:
         self.parameters()
-        return self.totals(self._passes.evaluate())
+        return self.reduce_metric_sums(self._passes.evaluate())
 
-    def figures(self) -> dict[str, Any]:
-        record = super().figures() | self._cell.node.figures()
+    def collect_epoch_metrics(self) -> dict[str, Any]:
+        record = super().collect_epoch_metrics() | self._cell.node.collect_push_metrics()
         del record["slowest_rank"]  # stages have different loads
         return record
 
@@ -101,7 +101,7 @@ class _ReplicaSteps(WorkerSteps):
         finally:
             super().close(error)
 
-    def _align_replicated(self, params: Array) -> Array:
+    def _sync_replicated_parameters(self, params: Array) -> Array:
         """Copy the unsharded parameters from tensor-parallel rank 0 to the other ranks of its group.
 
         The copies can differ, because each rank's servers may apply gradients in a different order.
@@ -112,19 +112,19 @@ class _ReplicaSteps(WorkerSteps):
 
     def _compute_gradient(self, params: Array, epoch: int, index: int, out: StepVector, working: None) -> PartialResult:
         """Run the replica's pipeline on one minibatch and write this rank's gradient sums into `out`."""
-        self._align_replicated(params)
+        self._sync_replicated_parameters(params)
         self._passes.data_s = 0.0
-        update = UpdatePasses(self._passes, out.sums, epoch, index, self._passes.division.recompute)
+        update = UpdatePasses(self._passes, out.gradient_and_buffer_sums, epoch, index, self._passes.division.recompute)
         update.run()
         totals = np.array([update.loss, update.weight, update.rows], np.float64)
         allreduce(self._replica, totals, algorithm="tree")
         out.set_totals(*totals.tolist())
         for span in self._replicated:
-            allreduce(self._tensor_group, out.sums[span], algorithm="tree")
+            allreduce(self._tensor_group, out.gradient_and_buffer_sums[span], algorithm="tree")
         return PartialResult(out.values, update.metrics, self._passes.data_s, update.profile)
 
 
-class _BoundedSteps(_ReplicaSteps):
+class _BoundedStalenessSteps(_ReplicaSteps):
     """Synchronous or bounded-staleness steps, in which all replicas process the same number of minibatches."""
 
     def step(self, epoch: int, index: int) -> Step:

@@ -106,16 +106,16 @@ class _HogwildSteps(AsyncSteps):
         barrier(self.context.comm)  # no rank writes before all have read
         return self.context.run.params
 
-    def counts_own_skips(self) -> bool:
+    def reports_skipped_updates(self) -> bool:
         return True
 
     def per_rank_state(self) -> Mapping[str, Array]:
         return {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
 
-    def survivor_state(self) -> Mapping[str, Array]:
+    def get_recovery_state(self) -> Mapping[str, Array]:
         return {"params": self._weights.copy(), **self.per_rank_state()}
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         size, rank = self.context.comm.size, self.context.comm.rank
         per_rank = np.zeros(2 * size)
         per_rank[2 * rank : 2 * rank + 2] = sum(self._staleness), max(self._staleness, default=0)
@@ -124,7 +124,7 @@ class _HogwildSteps(AsyncSteps):
         self.allreduce(counts)
         self._staleness = []
         mean, maximum = per_rank[::2].sum() / max(counts[0], 1), per_rank[1::2].max()
-        return super().figures() | {"staleness": float(mean), "staleness_max": int(maximum)}
+        return super().collect_epoch_metrics() | {"staleness": float(mean), "staleness_max": int(maximum)}
 
 
 def _check_one_host(comm: Transport) -> None:

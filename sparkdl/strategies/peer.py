@@ -23,7 +23,7 @@ from sparkdl.distributed.driver.coordinator import Coordinator
 from sparkdl.distributed.driver.launch import LaunchMonitor
 from sparkdl.distributed.failure import Failure
 from sparkdl.distributed.recovery import SurvivorStates
-from sparkdl.distributed.state_parts import StateParts
+from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
@@ -89,7 +89,7 @@ class PeerStrategy(ABC):
             workers: Number of workers.
         """
 
-    def state_parts(self, task: FitSpec, workers: int) -> StateParts | None:
+    def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning | None:
         """Return how the training state is partitioned over the workers, or None if each holds all of it.
 
         Args:
@@ -132,7 +132,7 @@ class PeerStrategy(ABC):
             ConfigError: If the workers cannot all run at once or cannot reach the driver, and no fallback is allowed.
         """
         if slots.unreached and self.network.port_range is None:  # the probe did not try the ports of a range
-            self._allow_fallback(
+            self._check_fallback_allowed(
                 f"The workers must connect to this process, but executors cannot reach it at {slots.unreached}",
                 "Run it inside the cluster's network, open ports and list them in strategy.network.port_range",
             )
@@ -151,7 +151,7 @@ class PeerStrategy(ABC):
         if self.on_insufficient_slots == "run" and usable:
             log.warning("training on %d workers instead of %d: there are no more task slots", usable, workers)
             return self, usable
-        self._allow_fallback(
+        self._check_fallback_allowed(
             f"Training on {workers or 1} workers requires that many task slots at once; this cluster "
             f"{'can scale to' if slots.dynamic else 'has'} {capacity}",
             'Use fewer workers, add executors or cores, set on_insufficient_slots to "run" to use the available slots',
@@ -171,11 +171,11 @@ class PeerStrategy(ABC):
         """
         restart, wanted = 0, len(shards.handles)
         self.check(loop.task, wanted)
-        if self.state_parts(loop.task, wanted) is not None:
+        if self.get_state_partitioning(loop.task, wanted) is not None:
             loop.run.move_to_disk()
         with loop.fit_context(), ExitStack() as stack:
             while not _is_finished(loop):
-                failure = self._launch(loop, shards, backend, restart, wanted)
+                failure = self._launch_workers(loop, shards, backend, restart, wanted)
                 if failure is None:
                     if not _is_finished(loop):
                         workers = self._count_possible_workers(backend, len(shards.handles), wanted)
@@ -201,7 +201,9 @@ class PeerStrategy(ABC):
                     shards = self._recover_shards(failure, shards, backend, stack, loop.task)
         return None
 
-    def _launch(self, loop: Loop, shards: Shards, backend: Backend, attempt: int, wanted: int) -> Failure | None:
+    def _launch_workers(
+        self, loop: Loop, shards: Shards, backend: Backend, attempt: int, wanted: int
+    ) -> Failure | None:
         """Launch the workers once and return the failure, if any.
 
         The launch also ends cleanly after an epoch if more of the `wanted` workers can now get a slot.
@@ -217,7 +219,7 @@ class PeerStrategy(ABC):
         network = attach_certificate(self.network)
         driver_options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         with ExitStack() as stack:
-            parts = self.state_parts(loop.task, size)
+            parts = self.get_state_partitioning(loop.task, size)
             fixed = replace(run, strategy_state={}).state().arrays  # strategy state may change shape
             if parts is not None:
                 fixed = {name: a for name, a in fixed.items() if name == "metrics"}
@@ -238,7 +240,7 @@ class PeerStrategy(ABC):
             def more_can_run() -> bool:
                 return self._count_possible_workers(backend, size, wanted) > size
 
-            return LaunchMonitor(loop, coordinator, peers, self.network, parts, more_can_run).follow()
+            return LaunchMonitor(loop, coordinator, peers, self.network, parts, more_can_run).wait_for_completion()
 
     def _roll_back(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
         """Set the training state to resume from, and log the restart."""
@@ -301,7 +303,7 @@ class PeerStrategy(ABC):
         self._warn_of_fallback(str(error))
         return 0
 
-    def _allow_fallback(self, problem: str, advice: str) -> None:
+    def _check_fallback_allowed(self, problem: str, advice: str) -> None:
         """Warn of the fallback to tree aggregation, or raise ConfigError if it is not enabled."""
         if self.on_insufficient_slots != "tree_aggregate":
             raise ConfigError(

@@ -17,14 +17,24 @@ from statistics import median
 from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, Slots
-from sparkdl.data import Handle, Placement
+from sparkdl.data import Placement, ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
 from sparkdl.strategies.allreduce.deterministic_steps import list_subtrees_by_rank
-from sparkdl.train import FitSpec, Loop, PartialResult, Step, Steps, StepVector, WorkingSet, apply_update, open_worker
+from sparkdl.train import (
+    FitSpec,
+    Loop,
+    PartialResult,
+    Step,
+    Steps,
+    StepVector,
+    WorkingSet,
+    apply_update,
+    get_cached_shard_worker,
+)
 from sparkdl.train.deterministic.virtual_workers import wrap_virtual_workers
 
-__all__ = ["JobOverheadMonitor", "TreeAggregate", "evaluate_shard", "tree_depth"]
+__all__ = ["JobOverheadMonitor", "TreeAggregate", "choose_tree_depth", "evaluate_shard"]
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +89,7 @@ class TreeAggregate:
         parts, nbytes = len(shards.handles), StepVector.length(task.model.layout) * run.params.itemsize
         if task.training.virtual_workers is not None:
             nbytes *= max(map(len, list_subtrees_by_rank(task.training.virtual_workers, parts)))
-        depth = self.depth or tree_depth(parts, nbytes, backend.max_result_bytes)
+        depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
         with backend.share(task) as shared:
             paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
             loop.train(_TreeSteps(loop, shards, backend, shared, depth, *paces))
@@ -91,7 +101,7 @@ class JobOverheadMonitor:
     def __init__(self) -> None:
         self._seconds: list[tuple[float, float]] = []
 
-    def note(self, job_s: float, work_s: float, left: int) -> None:
+    def record_step_time(self, job_s: float, work_s: float, left: int) -> None:
         """Record a step's wall time `job_s` and total compute time `work_s`, with `left` steps remaining."""
         if len(self._seconds) == TIMED_STEPS:
             return
@@ -127,25 +137,27 @@ class _TreeSteps(Steps):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
             plus = PartialResult.plus if loop.task.tables is None else functools.partial(_add_sparse, self.task)
-            part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).total()
+            part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
         loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
-            working = _working_set(loop.task, part)
+            working = _build_working_set(loop.task, part)
             if working is None:
                 sums = apply_update(loop.task, loop.run, StepVector.over(loop.task.model.layout, part.vec))
             else:
                 sums = working.update(loop.task, loop.run, StepVector.over(working.layout, part.vec))
-        self.fixed_cost.note(time.perf_counter() - started, part.work_s, loop.task.total_steps - loop.run.step)
+        self.fixed_cost.record_step_time(
+            time.perf_counter() - started, part.work_s, loop.task.total_steps - loop.run.step
+        )
         return Step(sums, part.metrics, part.profile, changed=part.rows)
 
     def evaluate(self, params: Array) -> Array:
         with self.backend.share(params) as weights:
             fn = functools.partial(evaluate_shard, self.task, weights)
             part = self.backend.tree_aggregate(self.shards, fn, PartialResult.plus, self.depth, self.evaluation_pace)
-            return part.total().metrics
+            return part.finalize_sums().metrics
 
 
-def tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
+def choose_tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
     """Choose the tree depth that sums `parts` vectors of `nbytes` bytes fastest.
 
     At depth d the driver receives ceil(parts^(1/d)) vectors, after d - 1 stages with the same fan-in.
@@ -166,27 +178,29 @@ def tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
 
 
 def _compute_gradient(
-    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, handle: Handle
+    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, handle: ShardHandle
 ) -> PartialResult:
-    worker = open_worker(task.value, handle)
-    return PartialResult.measured(handle.part, lambda: wrap_virtual_workers(worker).sums(params.value, epoch, step))
+    worker = get_cached_shard_worker(task.value, handle)
+    return PartialResult.compute_with_usage(
+        handle.part, lambda: wrap_virtual_workers(worker).sums(params.value, epoch, step)
+    )
 
 
 def _add_sparse(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:
     """Add two sparse partial results over the union of their embedding rows."""
-    working = _working_set(task.value, a)
+    working = _build_working_set(task.value, a)
     assert working is not None
     assert b.rows is not None
-    return working.joined([b.rows]).sum(a, b)
+    return working.union_with_rows([b.rows]).sum(a, b)
 
 
-def _working_set(task: FitSpec, part: PartialResult) -> WorkingSet | None:
+def _build_working_set(task: FitSpec, part: PartialResult) -> WorkingSet | None:
     if task.tables is None or part.rows is None:
         return None
     return WorkingSet(task.model, task.tables, part.rows)
 
 
-def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: Handle) -> PartialResult:
+def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle) -> PartialResult:
     """Compute the metric sums over the validation rows of one shard."""
-    worker = open_worker(task.value, handle)
+    worker = get_cached_shard_worker(task.value, handle)
     return wrap_virtual_workers(worker).evaluate(params.value)

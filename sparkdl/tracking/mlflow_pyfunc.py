@@ -13,7 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, Scorer
-from sparkdl.api.inference.session_zone import find_task_zone, list_zoned_columns, restore_session_zone
+from sparkdl.api.inference.session_zone import find_task_time_zone, list_zoned_columns, restore_session_time_zone
 from sparkdl.api.sources import read_rows
 from sparkdl.errors import DataError
 
@@ -48,9 +48,9 @@ class MlflowModel:
         Raises:
             DataError: If a column is missing or a row is invalid.
         """
-        model, zone = self.model, find_task_zone()
+        model, zone = self.model, find_task_time_zone()
         if zone is not None and len(rows) and (zoned := list_zoned_columns(model.data)):
-            rows = pa.Table.from_batches(restore_session_zone(b, zoned, zone) for b in read_rows(rows, model.data))
+            rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
         if not model.classes or (params or {}).get(PROBABILITY):
             return model.predict(rows)
         labels = model.predict_labels(rows)

@@ -124,7 +124,7 @@ class MlflowRun(Tracker):
         """
         return upload_model(self._client, self._require_run_id(), model, self.register)
 
-    def conclude(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
+    def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
         """Log the final metrics and the model. A failure is only a warning, because the job has already saved the
         model.
         """

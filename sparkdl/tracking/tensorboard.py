@@ -86,7 +86,7 @@ class TensorBoard(Tracker):
         path = state.get("path")
         self.path = path if path and os.path.dirname(path) == os.path.abspath(self.folder) else None
 
-    def conclude(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
+    def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
         """Write the final metrics as text, because they belong to no training step."""
         if self.path is not None:
             rows = "\n".join(f"| {name} | {value:.6g} |" for name, value in figures.items() if _is_finite_number(value))

@@ -16,7 +16,7 @@ class Tracker(Callback):
     """A callback that also receives the final metrics and model of a training job."""
 
     @abstractmethod
-    def conclude(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
+    def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
         """Record the results of a finished job.
 
         Args:

@@ -13,7 +13,7 @@ from sparkdl.train.metrics import METRICS, Metric, MetricSet, default_metrics
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.working_set import WorkingSet
 from sparkdl.train.state import TrainState
-from sparkdl.train.step.gradient import ShardWorker, open_worker
+from sparkdl.train.step.gradient import ShardWorker, get_cached_shard_worker
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.steps import Step, Steps
@@ -50,7 +50,7 @@ __all__ = [
     "WorkingSet",
     "apply_update",
     "default_metrics",
+    "get_cached_shard_worker",
     "load_weights",
-    "open_worker",
     "propagate_signal",
 ]

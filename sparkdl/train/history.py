@@ -143,7 +143,7 @@ class History:
             ImportError: If matplotlib is not installed.
             ValueError: If the history has no metrics to plot.
         """
-        panels = self._list_panels()
+        panels = self._list_plotted_metrics()
         if not panels:
             raise InvalidValueError("There is nothing to plot: this history holds no epoch with a loss or a metric.")
         rows = math.ceil(len(panels) / 3)
@@ -155,10 +155,12 @@ class History:
             ax.set_visible(False)
         return save_figure(fig, path, dpi=150)
 
-    def _list_panels(self) -> list[str]:
+    def _list_plotted_metrics(self) -> list[str]:
         """List the metrics to plot, without their "val_" prefix and with the loss first."""
         scalars = [n for n in self.names if all(isinstance(r.get(n, 0.0), int | float) for r in self.records)]
-        bases = dict.fromkeys(n.removeprefix("val_") for n in scalars if n not in NOT_PLOTTED and not _is_time(n))
+        bases = dict.fromkeys(
+            n.removeprefix("val_") for n in scalars if n not in NOT_PLOTTED and not _is_timing_metric(n)
+        )
         return sorted(bases, key=lambda n: n != "loss")
 
     def _draw_panel(self, ax: Axes, name: str) -> None:
@@ -179,7 +181,7 @@ class History:
             ax.legend(frameon=False)
 
 
-def _is_time(name: str) -> bool:
+def _is_timing_metric(name: str) -> bool:
     return name == "seconds" or name.endswith("_s")
 
 

@@ -184,7 +184,7 @@ class Loop:
     def _end_epoch(self, steps: Steps) -> None:
         run, task = self.run, self.task
         record: dict[str, Any] = {"epoch": run.epoch + 1, "step": run.step}
-        record |= task.metrics.results(steps.totals(run.epoch_metrics))
+        record |= task.metrics.results(steps.reduce_metric_sums(run.epoch_metrics))
         last = run.epoch + 1 == task.training.epochs
         if task.info.valid_rows and (last or (run.epoch + 1) % task.training.validate_every == 0):
             with self.span("evaluate"):
@@ -193,7 +193,7 @@ class Loop:
         record["lr"] = learning_rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
         record["seconds"] = run.epoch_seconds
         record["samples_per_s"] = run.epoch_rows / max(run.epoch_seconds, 1e-9)
-        record |= steps.figures()
+        record |= steps.collect_epoch_metrics()
         run.epoch, run.step_in_epoch = run.epoch + 1, 0
         task.schedule.observe(run.schedule_state, record)
         self.epoch_end(record)

@@ -12,13 +12,13 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
 from sparkdl.storage.mapped import spill_to_file
-from sparkdl.storage.tensors import select_prefix
+from sparkdl.storage.tensors import select_by_prefix
 from sparkdl.train.history import History
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import Usage, WorkerUsage
 from sparkdl.train.sparse.dirty_rows import ROWS, DirtyRowTracker, EmbeddingRowSelection
 
-__all__ = ["StateSnapshot", "TrainState", "split_state"]
+__all__ = ["StateSnapshot", "TrainState", "split_arrays_from_state"]
 
 COUNTERS = ("epoch", "step", "step_in_epoch", "skipped", "epoch_rows", "epoch_seconds")
 
@@ -96,7 +96,7 @@ class TrainState:
         self.params = spill_to_file(self.params)
         self.opt_state = {name: spill_to_file(slot) for name, slot in self.opt_state.items()}
 
-    def counters(self) -> dict[str, Any]:
+    def get_progress_counters(self) -> dict[str, Any]:
         """Return the progress counters, such as epoch and step, by name."""
         return {name: getattr(self, name) for name in COUNTERS}
 
@@ -107,10 +107,12 @@ class TrainState:
 
     def state(self) -> StateSnapshot:
         """Return a snapshot that shares this state's arrays. It omits history, callbacks and the stop reason."""
-        strategy, values = split_state("strategy/", self.strategy_state)
+        strategy, values = split_arrays_from_state("strategy/", self.strategy_state)
         arrays = {"params": self.params, "metrics": self.epoch_metrics} | strategy
         arrays |= {f"opt/{name}": slot for name, slot in self.opt_state.items()}
-        return StateSnapshot(arrays, {"run": self.counters(), "schedule": self.schedule_state, "strategy": values})
+        return StateSnapshot(
+            arrays, {"run": self.get_progress_counters(), "schedule": self.schedule_state, "strategy": values}
+        )
 
     def restore(self, state: StateSnapshot) -> None:
         """Load a snapshot, overwriting parameters and optimizer state in place.
@@ -130,12 +132,12 @@ class TrainState:
             arrays = self.marks.of(rows).put(arrays, self.state().arrays)
         self.mark_rows_changed(rows)
         _copy_into(self.params, arrays["params"])
-        for name, slot in select_prefix("opt/", arrays).items():
+        for name, slot in select_by_prefix("opt/", arrays).items():
             _copy_into(self.opt_state.setdefault(name, slot), slot)
         self.epoch_metrics = arrays["metrics"]
         self.restore_counters(values["run"])
         self.schedule_state = dict(values["schedule"])
-        self.strategy_state = {**values["strategy"], **select_prefix("strategy/", arrays)}
+        self.strategy_state = {**values["strategy"], **select_by_prefix("strategy/", arrays)}
 
     def mark_rows_changed(self, rows: Array | None) -> None:
         """Mark rows of the sparse embedding tables as changed. None marks all rows."""
@@ -158,9 +160,9 @@ class TrainState:
         """
         if self.workers is None or len(self.workers.places) != len(shares):
             self.workers = WorkerUsage(len(shares), time.monotonic() - seconds)
-        self.workers.add_job(shares, seconds)
+        self.workers.add_job_usage(shares, seconds)
         for rank, status in kernels.items():
-            self.workers.record_kernels(rank, status)
+            self.workers.record_kernel_status(rank, status)
 
     def stop(self, reason: str) -> None:
         """Ask training to stop after the current step. If called repeatedly, the first `reason` is kept.
@@ -177,7 +179,7 @@ def _copy_into(target: Array, values: Array) -> None:
         np.copyto(target, values)
 
 
-def split_state(prefix: str, state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
+def split_arrays_from_state(prefix: str, state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
     """Split a state dict into its arrays, with `prefix` added to their names, and its other values."""
     arrays = {f"{prefix}{name}": value for name, value in state.items() if isinstance(value, np.ndarray)}
     return arrays, {name: value for name, value in state.items() if not isinstance(value, np.ndarray)}

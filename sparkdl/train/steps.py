@@ -55,7 +55,7 @@ class Steps(ABC):
             params: Flat parameter vector to evaluate.
         """
 
-    def totals(self, sums: Array) -> Array:
+    def reduce_metric_sums(self, sums: Array) -> Array:
         """Reduce an epoch's training metric sums over all workers.
 
         Args:
@@ -66,7 +66,7 @@ class Steps(ABC):
         """
         return sums
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         """Return strategy-specific metrics to add to the record of the completed epoch."""
         return {}
 

@@ -11,7 +11,7 @@ from typing import Any
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, materialize_shards
-from sparkdl.api.training.fit import train_task
+from sparkdl.api.training.fit import train_on_shards
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import Build, FitSettings, resolve_component
@@ -19,8 +19,8 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.config import from_python
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.nn import Layer, unwrap_loss
-from sparkdl.strategies import Auto, Strategy, build_placement, check_compatibility
-from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
+from sparkdl.strategies import Auto, Strategy, build_shard_placement, check_compatibility
+from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import FitSpec, MetricSet, PartialResult, Training
 from sparkdl.train.step.distillation import Teacher
 from sparkdl.tuning.shard_cache import TrainingData
@@ -94,17 +94,17 @@ def distill(
     check_compatibility(requested, training, optimizer=fit_settings.chosen.optimizer, net=net, distillation=True)
     strategy, workers = requested.plan(workers, create_backend(data, workers, backend).slots())
     encoding: dict[str, Any] = {"labels": info.labels, "preprocess": info.preprocess, "info": info}
-    placement = build_placement(strategy, training)
+    placement = build_shard_placement(strategy, training)
     options: dict[str, Any] = {"valid": valid, "workers": workers, "master": backend, "placement": placement}
     with materialize_shards(data, _build_student_spec(info, valid is not None), **encoding, **options) as (
         executor,
         shards,
     ):
-        task, callbacks = fit_settings.task(shards.info, len(placement(len(shards.handles)).readers))
+        task, callbacks = fit_settings.task(shards.info, len(placement(len(shards.handles)).partition_ranks))
         task = replace(task, teacher=Teacher(teacher.model, teacher.params, temperature, soft))
         task, run, _ = StartingPoint({}).begin(task, executor, None)
-        model = train_task(task, run, strategy, shards, executor, callbacks)
-        metrics = [_evaluate(task, trained, shards, executor) for trained in (teacher, model)]
+        model = train_on_shards(task, run, strategy, shards, executor, callbacks)
+        metrics = [_evaluate_on_validation_set(task, trained, shards, executor) for trained in (teacher, model)]
     sizes = teacher.model.layout.size, model.model.layout.size
     return DistillationResult(model, metrics[0], metrics[1], sizes)
 
@@ -116,13 +116,13 @@ def _build_student_spec(info: DataInfo, held_out: bool) -> DataSpec:
     return spec if held_out else replace(spec, valid_fraction=old.valid_fraction, valid_column=old.valid_column)
 
 
-def _evaluate(task: FitSpec, model: TrainedModel, shards: Shards, backend: Backend) -> dict[str, Any]:
+def _evaluate_on_validation_set(task: FitSpec, model: TrainedModel, shards: Shards, backend: Backend) -> dict[str, Any]:
     """Evaluate a model on the validation set. Return {} if there is none."""
     metrics = MetricSet(model.model.loss, task.metrics.metrics, model.model.out_shape)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model.model, metrics=metrics, teacher=None)
-    depth = tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
+    depth = choose_tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(model.params) as params:
         part = backend.tree_aggregate(
             shards, functools.partial(evaluate_shard, shared, params), PartialResult.plus, depth
         )
-    return metrics.results(part.total().metrics)
+    return metrics.results(part.finalize_sums().metrics)

@@ -92,12 +92,12 @@ class Journal:
     def __init__(self, files: Files, folder: str, about: Mapping[str, Any]) -> None:
         self._files, self._folder, self._settings = files, folder, redact(about)
         self._best_files: dict[tuple[int, float], Mapping[str, bytes]] = {}
-        self.records = self._read()
+        self.records = self._read_records()
 
     def add(self, record: TrialRecord, state: StateFiles | None = None) -> None:
         """Append a record, after first saving the trial's checkpoint `state` if there is one."""
         if state is not None:
-            self._publish(STATES, record.trial, state)
+            self._write_trial_folder(STATES, record.trial, state)
         self.records.append(record)
         records = [record.to_json() for record in self.records]
         text = {"format_version": FORMAT_VERSION, "about": dict(self._settings), "records": records}
@@ -109,7 +109,7 @@ class Journal:
 
     def save_best(self, trial: Trial, contents: Mapping[str, bytes]) -> None:
         """Save the weights and history of one of the best trials. Call this before adding its record."""
-        self._publish(BEST, trial, contents)
+        self._write_trial_folder(BEST, trial, contents)
         self._best_files[trial.key] = contents
 
     def load_best(self, trial: Trial) -> Mapping[str, bytes] | None:
@@ -121,15 +121,15 @@ class Journal:
 
         If `over` is true, the search has finished and all checkpoints are deleted too.
         """
-        folder, names = posixpath.join(self._folder, BEST), {_format_key(trial.key) for trial in best}
-        self._best_files = {key: files for key, files in self._best_files.items() if _format_key(key) in names}
+        folder, names = posixpath.join(self._folder, BEST), {_format_trial_key(trial.key) for trial in best}
+        self._best_files = {key: files for key, files in self._best_files.items() if _format_trial_key(key) in names}
         for name in list_folder(self._files, folder):
             if name not in names:
                 self._files.delete(posixpath.join(folder, name))
         if over:
             self._files.delete(posixpath.join(self._folder, STATES))
 
-    def _read(self) -> list[TrialRecord]:
+    def _read_records(self) -> list[TrialRecord]:
         path = posixpath.join(self._folder, SEARCH)
         try:
             stored = read_checksummed_json(self._files, path)
@@ -148,19 +148,19 @@ class Journal:
             )
         return records
 
-    def _publish(self, kind: str, trial: Trial, contents: Mapping[str, bytes]) -> None:
-        path = posixpath.join(self._folder, kind, _format_key(trial.key))
+    def _write_trial_folder(self, kind: str, trial: Trial, contents: Mapping[str, bytes]) -> None:
+        path = posixpath.join(self._folder, kind, _format_trial_key(trial.key))
         self._files.mkdirs(posixpath.dirname(path))
         publish_folder(self._files, path, contents, overwrite=True, alone=True)
 
     def _read_folder(self, kind: str, key: tuple[int, float]) -> dict[str, bytes] | None:
-        path = posixpath.join(self._folder, kind, _format_key(key))
+        path = posixpath.join(self._folder, kind, _format_trial_key(key))
         if not self._files.exists(path):
             return None
         return {name: self._files.read_bytes(posixpath.join(path, name)) for name in self._files.listdir(path)}
 
 
-def _format_key(key: tuple[int, float]) -> str:
+def _format_trial_key(key: tuple[int, float]) -> str:
     number, share = key
     return f"{number:05d}-{share:.6f}"
 

@@ -47,7 +47,7 @@ class SearchResult:
         return self.records[0]
 
     @property
-    def _keys(self) -> list[str]:
+    def _searched_keys(self) -> list[str]:
         """The configuration keys that were searched."""
         return list(dict.fromkeys([*self.given, *(key for record in self.records for key in record.trial.values)]))
 
@@ -68,7 +68,7 @@ class SearchResult:
             | {**self.given, **r.trial.values}
             for r in self.records
         ]
-        names = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._keys, "error"]
+        names = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._searched_keys, "error"]
         return pd.DataFrame(rows, columns=names)
 
     def to_toml(self) -> DisplayText:
@@ -76,7 +76,7 @@ class SearchResult:
         return DisplayText(to_toml(self.settings))
 
     def __repr__(self) -> str:
-        head = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._keys]
+        head = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._searched_keys]
         rows = [self._format_row(record) for record in self.records[:MAX_SHOWN_TRIALS]]
         lines = [format_table([head, *rows], align=">")]
         failures = [r for r in self.records if r.error is not None]
@@ -90,7 +90,7 @@ class SearchResult:
         score = "failed" if record.score is None else f"{record.score:.4f}"
         others = (f"{record.figures[name]:.4f}" if name in record.figures else "" for name in self._other_metrics)
         hyperparameters = {**self.given, **record.trial.values}
-        values = (_format_cell(hyperparameters[key]) if key in hyperparameters else "" for key in self._keys)
+        values = (_format_cell(hyperparameters[key]) if key in hyperparameters else "" for key in self._searched_keys)
         epochs = f"{record.epochs}/{record.total}"
         return [str(record.trial.number), score, *others, epochs, f"{record.seconds:.1f}", *values]
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from sparkdl.credentials import redact_text
 from sparkdl.errors import TrainingError
-from sparkdl.samplers import Finished, NextTrial, Trial
+from sparkdl.samplers import FinishedTrial, NextTrial, Trial
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 from sparkdl.train.interrupt import stop_on_interrupt
@@ -63,7 +63,7 @@ class TrialScheduler:
         self._next, self._run, self._files, self._on_trial = next_trial, run, files, on_trial
         self._alive = alive
         self._running: list[Trial] = []
-        self._finished = [self._to_finished(record) for record in journal.records]
+        self._finished = [self._to_sampler_result(record) for record in journal.records]
         self._changed = threading.Condition()
         self._error: BaseException | None = None
 
@@ -76,7 +76,8 @@ class TrialScheduler:
     def run_all(self, new_thread: Callable[..., threading.Thread]) -> None:
         """Run all trials. A first Ctrl-C stops the search cleanly, and a second one aborts it."""
         threads = [
-            new_thread(target=self._run_slot, name=f"sparkdl-trial-{i}", daemon=True) for i in range(self.slots.count)
+            new_thread(target=self._run_trial_loop, name=f"sparkdl-trial-{i}", daemon=True)
+            for i in range(self.slots.count)
         ]
         with stop_on_interrupt(self):
             for thread in threads:
@@ -87,11 +88,11 @@ class TrialScheduler:
         if self._error is not None:
             raise self._error
 
-    def ranked(self, *more: TrialRecord) -> list[TrialRecord]:
+    def rank_trials(self, *more: TrialRecord) -> list[TrialRecord]:
         """Sort the recorded trial results, and any additional results passed in, from best to worst."""
         return rank_records([*self.journal.records, *more], self._sign)
 
-    def _run_slot(self) -> None:
+    def _run_trial_loop(self) -> None:
         try:
             while (trial := self._wait_for_trial()) is not None:
                 self._finish_trial(trial, self._run_trial(trial))
@@ -129,24 +130,24 @@ class TrialScheduler:
             if outcome.stop_reason == INTERRUPTED or (self.stop_reason is not None and outcome.error is not None):
                 return
             record = _build_record(trial, outcome, self._monitor)
-            best = [leader.trial for leader in self.ranked(record)[: self.best] if leader.score is not None]
+            best = [leader.trial for leader in self.rank_trials(record)[: self.best] if leader.score is not None]
             if outcome.error is None and trial in best:
                 self.journal.save_best(trial, self._files(trial, outcome))
             self.journal.add(record, outcome.state)
             self.journal.prune(best)
             self._running.remove(trial)
-            self._finished.append(self._to_finished(record))
+            self._finished.append(self._to_sampler_result(record))
             self._changed.notify_all()
         if self._on_trial is not None:
             self._on_trial(record)
 
-    def _to_finished(self, record: TrialRecord) -> Finished:
+    def _to_sampler_result(self, record: TrialRecord) -> FinishedTrial:
         """Convert a trial's record to the result that the sampler minimizes.
 
         A partly trained trial is scored by its last epoch, and a fully trained trial by its best epoch.
         """
         value = record.last if record.trial.share < 1 else record.score
-        return Finished(record.trial, math.inf if value is None else -self._sign * value)
+        return FinishedTrial(record.trial, math.inf if value is None else -self._sign * value)
 
 
 def _build_record(trial: Trial, outcome: TrialOutcome, monitor: str) -> TrialRecord:

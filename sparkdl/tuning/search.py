@@ -17,7 +17,7 @@ from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, as_table, create_backend
+from sparkdl.api.sources import Master, create_backend, to_tabular_spec
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
@@ -49,7 +49,7 @@ from sparkdl.tuning.shard_cache import ShardCache, TrainingData
 from sparkdl.tuning.slots import ProcessSlots, ThreadSlots, TrialSlots
 from sparkdl.tuning.spark_slots import SparkSlots
 from sparkdl.tuning.trial_job import TrialOutcome
-from sparkdl.tuning.trials import HISTORY, Trials
+from sparkdl.tuning.trials import HISTORY, TrialFactory
 
 __all__ = ["fit_ensemble", "run_search", "search"]
 
@@ -213,7 +213,7 @@ def run_search(
         files = backend.files(tune.folder) if tune.folder else LocalFiles()
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
-        detect = settings.fit_settings().detects_text and not {"model", "model.name"} & {*tune.space.distributions}
+        detect = settings.to_fit_settings().detects_text and not {"model", "model.name"} & {*tune.space.distributions}
         settings = _keep_defaults_version(settings, start.known, read_search_settings(files, folder))
         shard_cache = stack.enter_context(
             ShardCache(
@@ -226,10 +226,10 @@ def run_search(
                 detect_text=detect and settings.data.defaults_version > 1,
             )
         )
-        trials = Trials(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
+        trials = TrialFactory(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
         info = _prepare_data(trials)
         journal = Journal(files, folder, _describe_search(trials, info))
-        slots = _create_slots(trials, backend, stack)
+        slots = _create_trial_executor(trials, backend, stack)
         run = TrialScheduler(
             journal,
             tune.sampler.begin(trials.problem()),
@@ -258,8 +258,8 @@ def _resolve_settings(data: TrainingData, settings: TrialSettings, tune: TuneCon
     settings.check(tune.space)
     spec, loss = resolve_targets(data, settings.data, settings.loss)
     settings = replace(settings, data=spec, loss=loss)
-    if settings.recipe is not None:
-        settings = replace(settings, data=as_table(data, settings.data))
+    if settings.model_preset is not None:
+        settings = replace(settings, data=to_tabular_spec(data, settings.data))
     return settings
 
 
@@ -272,24 +272,24 @@ def _keep_defaults_version(settings: TrialSettings, known: DataInfo | None, stor
 
 def _print_progress(lines: ThrottledWriter, record: TrialRecord) -> None:
     """Print a trial's progress line. Lines are throttled if the output is not interactive."""
-    lines.offer(format_trial_line(record))
+    lines.write_if_due(format_trial_line(record))
 
 
-def _prepare_data(trials: Trials) -> DataInfo:
+def _prepare_data(trials: TrialFactory) -> DataInfo:
     """Prepare the data and return its description. Raise ConfigError if the monitored metric is unavailable."""
     info = trials.info(trials.settings)
     if not info.valid_rows and trials.monitor.startswith("val_"):
         raise ConfigError(
             "A search needs validation rows to compare trials. Set data.valid_fraction, or pass data as `valid`."
         )
-    metrics = () if trials.as_given is None else trials.as_given.metrics.names
+    metrics = () if trials.baseline_fit_spec is None else trials.baseline_fit_spec.metrics.names
     names = [*metrics, *(f"val_{name}" for name in metrics if info.valid_rows)]
     if names and trials.monitor not in names:
         raise ConfigError(f"tune.monitor must name one of {', '.join(names)}; got {trials.monitor}.")
     return info
 
 
-def _describe_search(trials: Trials, info: DataInfo) -> dict[str, Any]:
+def _describe_search(trials: TrialFactory, info: DataInfo) -> dict[str, Any]:
     """Collect the settings that identify a search. The trial count is excluded, so a search can be extended."""
     sampler = flatten_settings(**{"tune.sampler": trials.tune.sampler})
     sampler.pop("tune.sampler.trials", None)
@@ -298,7 +298,7 @@ def _describe_search(trials: Trials, info: DataInfo) -> dict[str, Any]:
     return trials.settings.to_json() | sampler | space | rest
 
 
-def _create_slots(trials: Trials, backend: Backend, stack: ExitStack) -> TrialSlots:
+def _create_trial_executor(trials: TrialFactory, backend: Backend, stack: ExitStack) -> TrialSlots:
     """Create the executor that runs trials on Spark tasks, processes or threads."""
     tune, shard_cache, free = trials.tune, trials.shard_cache, trials.free
     tasks = available_cpus() if free.tasks is None else free.tasks
@@ -314,19 +314,19 @@ def _create_slots(trials: Trials, backend: Backend, stack: ExitStack) -> TrialSl
     return ThreadSlots(shard_cache, count, copies=free.within == "cluster")
 
 
-def _serialize_trial(trials: Trials, trial: Trial, outcome: TrialOutcome) -> dict[str, bytes]:
+def _serialize_trial(trials: TrialFactory, trial: Trial, outcome: TrialOutcome) -> dict[str, bytes]:
     """Serialize a trial's weights and history."""
     assert outcome.params is not None
     layout = trials.task(trial.values).model.layout
     return {WEIGHTS: pack(layout.views(outcome.params)), HISTORY: History(outcome.history).to_json().encode()}
 
 
-def _build_result(trials: Trials, run: TrialScheduler) -> SearchResult | None:
+def _build_result(trials: TrialFactory, run: TrialScheduler) -> SearchResult | None:
     """Build the search result. Return None if the search stopped before any trial finished.
 
     Raise TrainingError if all trials failed.
     """
-    records = run.ranked()
+    records = run.rank_trials()
     best = [record.trial for record in records[: run.best] if record.score is not None]
     if not best:
         if run.stop_reason is not None:

@@ -13,7 +13,7 @@ from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, resolve_c
 from sparkdl.codec import ConfigLocation
 from sparkdl.config import Config, ModelConfig, TrainingConfig, apply_overrides, from_python
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import defaults, find_forms
+from sparkdl.config.choices import find_network_keys, get_parameter_defaults
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
@@ -88,7 +88,7 @@ class TrialSettings:
         )
 
     @classmethod
-    def of_config(cls, config: Config) -> TrialSettings:
+    def from_config(cls, config: Config) -> TrialSettings:
         """Build the settings from a loaded configuration."""
         chosen = {name: config.chosen(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
@@ -107,7 +107,7 @@ class TrialSettings:
         for key, value in values.items():
             section, _, rest = key.partition(".")
             if section not in SECTIONS:
-                raise ConfigLocation(SOURCE).unknown(key, SECTIONS)
+                raise ConfigLocation(SOURCE).build_unknown_key_error(key, SECTIONS)
             sections.setdefault(section, {})[rest] = value
         updated = self
         for section, keys in sections.items():
@@ -128,25 +128,25 @@ class TrialSettings:
                 self.with_overrides({key: value})
 
     @property
-    def recipe(self) -> TabularRecipe | None:
+    def model_preset(self) -> TabularRecipe | None:
         """The model's preset of training defaults, if it has one."""
         return find_preset(self.model) if isinstance(self.model, ModelConfig) else None
 
-    def arguments(self, info: DataInfo) -> dict[str, Any]:
+    def get_builder_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Return the network builder's arguments, including defaults. Empty for a built network.
 
         Args:
             info: Description of the training data, from which a preset derives its defaults.
         """
-        if self.recipe is not None:
-            return self.recipe.arguments(info)
+        if self.model_preset is not None:
+            return self.model_preset.choose_network_arguments(info)
         if isinstance(self.model, ModelConfig):
-            return self.model.arguments
-        return {} if isinstance(self.model, Layer) else defaults(self.model)
+            return self.model.builder_arguments
+        return {} if isinstance(self.model, Layer) else get_parameter_defaults(self.model)
 
-    def fit_settings(self) -> FitSettings:
+    def to_fit_settings(self) -> FitSettings:
         """Convert to FitSettings. Every epoch is validated, since a trial may stop after any epoch."""
-        net = self.recipe or (self.model.net if isinstance(self.model, ModelConfig) else self.model)
+        net = self.model_preset or (self.model.net if isinstance(self.model, ModelConfig) else self.model)
         callbacks = (*self.training.callbacks, *self.callbacks)
         chosen = self.loss, self.optimizer, self.schedule, replace(self.training.settings, validate_every=1)
         return FitSettings(net, *chosen, self.training.metrics, callbacks, self.training.scale_lr)
@@ -174,7 +174,7 @@ def _override_model(model: Any, keys: Mapping[str, Any]) -> Any:
     """Apply "model.*" overrides, which change the builder's arguments or select another network."""
     if isinstance(model, ModelConfig):
         return apply_overrides("model", model, keys, SOURCE)
-    if "" in keys or {"name", "layers"} & {*find_forms(keys)}:
+    if "" in keys or {"name", "layers"} & {*find_network_keys(keys)}:
         return apply_overrides("model", ModelConfig("mlp"), keys, SOURCE)
     if isinstance(model, Layer) or not callable(model):
         raise ConfigError(
@@ -189,5 +189,5 @@ def _bind_arguments(build: Callable[..., Any], keys: Mapping[str, Any]) -> Calla
     if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         for key in keys:
             if key not in parameters:
-                raise ConfigLocation(SOURCE, "model").unknown(key, list(parameters)[2:])
+                raise ConfigLocation(SOURCE, "model").build_unknown_key_error(key, list(parameters)[2:])
     return functools.partial(build, **keys)

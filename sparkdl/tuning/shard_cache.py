@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, materialize_shards
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.api.training.text import refine_spec
+from sparkdl.api.training.text import declare_text_columns
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
 
@@ -50,7 +50,7 @@ class ShardCache:
         self.data, self.held_out, self.workers = data, valid is not None, workers
         self._options: dict[str, Any] = {"valid": valid, "workers": workers, "master": master}
         self._classes, self._start = classes, start or StartingPoint({})
-        self._options["refine"] = partial(refine_spec, infer=detect_text and self._start.is_fresh)
+        self._options["refine"] = partial(declare_text_columns, infer=detect_text and self._start.is_from_scratch)
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack, self._lock = ExitStack(), threading.Lock()
 

@@ -80,8 +80,8 @@ class ProcessSlots:
 
     def __init__(self, shard_cache: ShardCache, count: int) -> None:
         self.count, self._shard_cache, self._stopped = count, shard_cache, False
-        self._idle: queue.SimpleQueue[_Worker | None] = queue.SimpleQueue()
-        self._lock, self._workers = threading.Lock(), list[_Worker]()
+        self._idle: queue.SimpleQueue[_TrialProcess | None] = queue.SimpleQueue()
+        self._lock, self._workers = threading.Lock(), list[_TrialProcess]()
         for _ in range(count):
             self._idle.put(None)
 
@@ -91,7 +91,7 @@ class ProcessSlots:
         worker = self._idle.get()
         try:
             if worker is None:
-                worker = self._new_worker()
+                worker = self._start_worker()
             return worker.run((job, shards), 2 * job.timeout_s + GRACE_S)
         except TrainingError:
             worker = None
@@ -106,20 +106,20 @@ class ProcessSlots:
             for worker in self._workers:
                 worker.end()
 
-    def _new_worker(self) -> _Worker:
+    def _start_worker(self) -> _TrialProcess:
         with self._lock:
             if self._stopped:
                 raise TrainingError("the search was stopped")
-            self._workers.append(_Worker(f"sparkdl-trials-{len(self._workers)}"))
+            self._workers.append(_TrialProcess(f"sparkdl-trials-{len(self._workers)}"))
             return self._workers[-1]
 
 
-class _Worker:
+class _TrialProcess:
     """A process that runs one trial after the other."""
 
     def __init__(self, name: str) -> None:
         self._pipe, child_end = Pipe()
-        self._process = new_process(_serve, (child_end,), name)
+        self._process = new_process(_serve_trials, (child_end,), name)
         self._process.start()
         child_end.close()  # so that the connection closes when the process exits
 
@@ -143,7 +143,7 @@ class _Worker:
         self._process.kill()
 
 
-def _serve(pipe: Connection) -> None:
+def _serve_trials(pipe: Connection) -> None:
     """Run the trials received on the pipe and send back their outcomes, until the pipe closes."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     while True:

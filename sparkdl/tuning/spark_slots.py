@@ -16,10 +16,10 @@ from sparkdl._typing import Array
 from sparkdl.backends import LocalBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.errors import translate_spark_error
-from sparkdl.backends.spark.watchdog import ThreadJobs
-from sparkdl.data import DataSpec, Handle, LocalShards, ShardFile
+from sparkdl.backends.spark.watchdog import JobTracker
+from sparkdl.data import DataSpec, LocalShards, ShardFile, ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.materialize import SparkShards, freeze_modules, scratch_folder
+from sparkdl.data.spark.materialize import SparkShards, exclude_modules_from_gc, resolve_scratch_folder
 from sparkdl.errors import TrainingError
 from sparkdl.storage.files import make_temporary_path
 from sparkdl.tuning.shard_cache import ShardCache
@@ -44,14 +44,14 @@ class SparkSlots:
         self.count, self._shard_cache, self._backend = count, shard_cache, backend
         self._lock, self._sending, self._stack = threading.Lock(), threading.Lock(), ExitStack()
         self._parts: dict[str, Parts] = {}
-        self._running, self._stopped = set[ThreadJobs](), False
+        self._running, self._stopped = set[JobTracker](), False
 
     def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial as a Spark job, and cancel the job if it hangs."""
         _, shards = self._shard_cache.get(spec, job.placement)
         assert isinstance(shards, SparkShards)
         parts = self._broadcast_shard(shards)
-        jobs, limit, timed_out = self._backend.thread_jobs(), 2 * job.timeout_s + GRACE_S, threading.Event()
+        jobs, limit, timed_out = self._backend.create_job_tracker(), 2 * job.timeout_s + GRACE_S, threading.Event()
 
         def give_up() -> None:
             timed_out.set()
@@ -101,13 +101,13 @@ class SparkSlots:
                 data = (self._backend.tree_aggregate(shards, read, _reject_merge, 1) for read in reads)
                 self._parts[train.path] = tuple(self._stack.enter_context(self._backend.share(part)) for part in data)
                 folders = {os.path.basename(os.path.dirname(piece.path)) for piece in (train, valid) if piece.path}
-                self._stack.callback(self._clean, folders)
+                self._stack.callback(self._delete_shard_copies, folders)
             return self._parts[train.path]
 
-    def _clean(self, folders: set[str]) -> None:
+    def _delete_shard_copies(self, folders: set[str]) -> None:
         """Delete the shard copies on the hosts that tasks reach. Spark deletes the rest at executor exit."""
         if self._backend.is_running:
-            self._backend.run_tasks(partial(_remove, folders), self.count)
+            self._backend.run_tasks(partial(_remove_folders, folders), self.count)
 
     def __enter__(self) -> SparkSlots:
         return self
@@ -120,18 +120,18 @@ def _run_trial(shared: Any, parts: Parts, _: int) -> TrialOutcome:
     """Run one trial inside a Spark task."""
     job, handle = shared.value
     outcome: TrialOutcome = job(LocalBackend(), LocalShards((localize_shard(handle, parts),), job.task.info, ""))
-    freeze_modules()
+    exclude_modules_from_gc()
     return outcome
 
 
-def localize_shard(handle: Handle, parts: Sequence[Any]) -> Handle:
+def localize_shard(handle: ShardHandle, parts: Sequence[Any]) -> ShardHandle:
     """Return a handle to this host's copy of a shard, writing missing files from the broadcast chunks."""
     start, pieces = 0, list[ShardFile]()
     for piece in (handle.train, handle.valid):
         count = -(-piece.bytes // PART_BYTES)
         if parts and piece.path:
             folder, name = os.path.split(piece.path)
-            piece = piece._replace(path=os.path.join(scratch_folder(os.path.basename(folder)), name))
+            piece = piece._replace(path=os.path.join(resolve_scratch_folder(os.path.basename(folder)), name))
             if not os.path.exists(piece.path):
                 _write_chunks(piece.path, parts[start : start + count])
         pieces.append(piece)
@@ -149,7 +149,7 @@ def _write_chunks(path: str, parts: Iterable[Any]) -> None:
     os.replace(draft, path)
 
 
-def _read_chunk(which: int, start: int, handle: Handle) -> Array:
+def _read_chunk(which: int, start: int, handle: ShardHandle) -> Array:
     """Read one chunk of a shard's training file (`which` = 0) or validation file (1)."""
     piece = (handle.train, handle.valid)[which]
     return np.fromfile(piece.path, np.uint8, PART_BYTES, offset=start)
@@ -159,6 +159,6 @@ def _reject_merge(a: Array, b: Array) -> Array:
     raise AssertionError("A job over a single shard has no results to merge.")
 
 
-def _remove(folders: set[str], _: int) -> None:
+def _remove_folders(folders: set[str], _: int) -> None:
     for folder in folders:
-        shutil.rmtree(scratch_folder(folder), ignore_errors=True)
+        shutil.rmtree(resolve_scratch_folder(folder), ignore_errors=True)

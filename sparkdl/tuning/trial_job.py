@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sparkdl._typing import Array
-from sparkdl.api.training.fit import train_task
+from sparkdl.api.training.fit import train_on_shards
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import Placement
-from sparkdl.data.spark.materialize import scratch_folder
+from sparkdl.data.spark.materialize import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.storage.files import LocalFiles
-from sparkdl.strategies import Strategy, build_placement
+from sparkdl.strategies import Strategy, build_shard_placement
 from sparkdl.train import BestModel, Callback, Checkpoints, FitSpec, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 
@@ -96,7 +96,7 @@ class TrialJob:
     @property
     def placement(self) -> Callable[[int], Placement]:
         """The function that maps the number of workers to the assignment of rows to workers."""
-        return build_placement(self.strategy, self.task.training)
+        return build_shard_placement(self.strategy, self.task.training)
 
     def __call__(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback] = ()) -> TrialOutcome:
         """Train on the given shards. Errors are returned in the outcome instead of being raised."""
@@ -104,7 +104,7 @@ class TrialJob:
         try:
             if self.state is None and not self.resumable:
                 return self._train(backend, shards, callbacks, "")
-            with tempfile.TemporaryDirectory(prefix="sparkdl-trial-", dir=scratch_folder("")) as folder:
+            with tempfile.TemporaryDirectory(prefix="sparkdl-trial-", dir=resolve_scratch_folder("")) as folder:
                 return self._train(backend, shards, callbacks, folder)
         except Exception as e:  # a failed trial must not end the search
             return TrialOutcome.failed(e)._replace(seconds=time.monotonic() - started)
@@ -118,14 +118,16 @@ class TrialJob:
             saved.restore(run, same=False)
         total = task.training.epochs
         until = min(total, max(run.epoch + 1, round(self.share * total)))
-        stoppers = (_Deadline(self.timeout_s), _StopAfter(until), *callbacks)
+        stoppers = (_Deadline(self.timeout_s), _StopAfterEpochs(until), *callbacks)
         all_callbacks = [
             *copy.deepcopy([*self.callbacks, BestModel(self.monitor, self.mode)]),
             *stoppers,
         ]  # copied because callbacks are stateful
-        model = train_task(task, run, self.strategy, shards, backend, all_callbacks, saved if self.resumable else None)
+        model = train_on_shards(
+            task, run, self.strategy, shards, backend, all_callbacks, saved if self.resumable else None
+        )
         values = model.history[self.monitor]
-        score, best = self._find_best(values)
+        score, best = self._find_best_epoch(values)
         return TrialOutcome(
             score=score,
             best=best,
@@ -139,7 +141,7 @@ class TrialJob:
             state=_read_checkpoint(folder) if self.resumable else None,
         )
 
-    def _find_best(self, values: Sequence[float]) -> tuple[float, int]:
+    def _find_best_epoch(self, values: Sequence[float]) -> tuple[float, int]:
         """Return the best metric value and its 1-based epoch. Raise TrainingError if all values are NaN."""
         sign = improvement_sign(self.monitor, self.mode)
         candidates = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
@@ -149,7 +151,7 @@ class TrialJob:
         return sign * best, -epoch
 
 
-class _StopAfter(Callback):
+class _StopAfterEpochs(Callback):
     """Callback that stops training after a given number of epochs."""
 
     def __init__(self, epochs: int) -> None:

@@ -24,20 +24,20 @@ from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import unpack
-from sparkdl.strategies import Strategy, TreeAggregate, build_placement
+from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement
 from sparkdl.train import FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import StateFiles, TrialJob
 
-__all__ = ["HISTORY", "Trials"]
+__all__ = ["HISTORY", "TrialFactory"]
 
 HISTORY = "history.json"
 
 
 @dataclass(frozen=True)
-class Trials:
+class TrialFactory:
     """Factory for the jobs and models of one search.
 
     Args:
@@ -59,7 +59,7 @@ class Trials:
     @cached_property
     def monitor(self) -> str:
         """The metric that ranks trials. Raises ConfigError if the loss is searched and no metric is set."""
-        recipe = self.settings.recipe
+        recipe = self.settings.model_preset
         if self.tune.monitor is not None:
             return self.tune.monitor
         varies_loss = any(key.partition(".")[0] == "loss" for key in self.tune.space.distributions)
@@ -70,7 +70,7 @@ class Trials:
         return "val_loss"
 
     @cached_property
-    def as_given(self) -> FitSpec | None:
+    def baseline_fit_spec(self) -> FitSpec | None:
         """The training setup without any searched values, or None if the network cannot be built without them."""
         try:
             return self.task({})
@@ -80,14 +80,14 @@ class Trials:
     @cached_property
     def given(self) -> dict[str, Any]:
         """The base configuration's value for each searched hyperparameter that it defines."""
-        if self.as_given is None:
+        if self.baseline_fit_spec is None:
             return {}
-        objects, baseline = _collect_sections(self.settings, self.as_given), dict[str, Any]()
+        objects, baseline = _collect_sections(self.settings, self.baseline_fit_spec), dict[str, Any]()
         for key in self.tune.space.distributions:
             section, _, name = key.partition(".")
             with suppress(KeyError, NotSerializableError):  # the key is unset, or the class is custom
                 if section == "model":
-                    baseline[key] = self.settings.arguments(self.as_given.info)[name]
+                    baseline[key] = self.settings.get_builder_arguments(self.baseline_fit_spec.info)[name]
                 elif not name:
                     baseline[key] = _dump_non_defaults(section, objects[section])
                 else:
@@ -98,21 +98,23 @@ class Trials:
     def job(self, trial: Trial, state: StateFiles | None) -> tuple[DataSpec, TrialJob]:
         """Build the job for a trial, and return it with the DataSpec that it needs."""
         trial_settings, tune = self.settings.with_overrides(trial.values), self.tune
-        settings, strategy = trial_settings.fit_settings(), self._choose_strategy(trial_settings)
-        readers = len(self._placement(trial_settings)(tune.workers).readers)
+        settings, strategy = trial_settings.to_fit_settings(), self._choose_strategy(trial_settings)
+        readers = len(self._choose_data_placement(trial_settings)(tune.workers).partition_ranks)
         fit = (*settings.task(self.info(trial_settings), readers), strategy)
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitor, tune.mode, trial.share, state, trial.share < 1, **common)
-        return self._build_spec(trial_settings), job
+        return self._build_data_spec(trial_settings), job
 
     def task(self, values: Values) -> FitSpec:
         """Build the training setup for a trial's hyperparameters. Raise TypeError if a model argument is missing."""
         trial_settings = self.settings.with_overrides(values)
-        return trial_settings.fit_settings().task(self.info(trial_settings), 1)[0]
+        return trial_settings.to_fit_settings().task(self.info(trial_settings), 1)[0]
 
     def info(self, trial_settings: TrialSettings) -> DataInfo:
         """Return the dataset's description under a trial's preprocessing, materializing the data if needed."""
-        return self.shard_cache.get(self._build_spec(trial_settings), self._placement(trial_settings))[1].info
+        return self.shard_cache.get(self._build_data_spec(trial_settings), self._choose_data_placement(trial_settings))[
+            1
+        ].info
 
     def model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:
         """Rebuild a trial's trained model from its hyperparameters and saved files."""
@@ -126,10 +128,14 @@ class Trials:
     def problem(self) -> SearchProblem:
         """Build the sampler's input: the search space, the seed and a description of the base network."""
         seed, layers = self.settings.training.settings.seed, tuple[Mapping[str, Any], ...]()
-        if self.as_given is None:
+        if self.baseline_fit_spec is None:
             return SearchProblem(self.tune.space, seed, as_given=False)
-        net = self.as_given.model.net
-        if isinstance(self.tune.sampler, Evolution) and isinstance(net, Sequential) and self.settings.recipe is None:
+        net = self.baseline_fit_spec.model.net
+        if (
+            isinstance(self.tune.sampler, Evolution)
+            and isinstance(net, Sequential)
+            and self.settings.model_preset is None
+        ):
             layers = tuple(encode(layer) for layer in net.layers)
         return SearchProblem(self.tune.space, seed, layers=layers, work=self._count_operations)
 
@@ -145,23 +151,23 @@ class Trials:
         if isinstance(trial_settings.model, ModelConfig) and "model" in tables and not trial_settings.model.layers:
             dumped = SCHEMA.dump(trial_settings.model, ModelConfig)
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}
-        recipe = self.settings.recipe
+        recipe = self.settings.model_preset
         if recipe is None or recipe.monitor(self.settings.loss) != self.monitor:
             best = {"monitor": self.monitor} | ({} if self.tune.mode == "auto" else {"mode": self.tune.mode})
             tables.setdefault("training", {})["best_model"] = best
-        return {section: _unflatten(tables[section]) for section in SECTIONS if section in tables}
+        return {section: _expand_dotted_keys(tables[section]) for section in SECTIONS if section in tables}
 
-    def _build_spec(self, trial_settings: TrialSettings) -> DataSpec:
+    def _build_data_spec(self, trial_settings: TrialSettings) -> DataSpec:
         """Return the DataSpec for a trial's settings."""
-        return trial_settings.fit_settings().spec(trial_settings.data, self.shard_cache.held_out)
+        return trial_settings.to_fit_settings().spec(trial_settings.data, self.shard_cache.held_out)
 
     def _choose_strategy(self, trial_settings: TrialSettings) -> Strategy:
         """Choose a trial's strategy. A single worker needs no communication, so it uses TreeAggregate."""
         workers = self.tune.workers
         return TreeAggregate() if workers == 1 else trial_settings.strategy.plan(workers, self.free)[0]
 
-    def _placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
-        return build_placement(self._choose_strategy(trial_settings), trial_settings.training.settings)
+    def _choose_data_placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
+        return build_shard_placement(self._choose_strategy(trial_settings), trial_settings.training.settings)
 
     def _count_operations(self, values: Values) -> float | None:
         try:
@@ -191,7 +197,7 @@ def _dump_non_defaults(section: str, value: Any, tried: Collection[str] = ()) ->
     return {key: item for key, item in SCHEMA.dump(value, SECTIONS[section]).items() if key not in at_default}
 
 
-def _unflatten(table: Mapping[str, Any]) -> dict[str, Any]:
+def _expand_dotted_keys(table: Mapping[str, Any]) -> dict[str, Any]:
     """Expand dotted keys into nested dicts. The key "" holds a whole section."""
     nested: dict[str, Any] = dict(table.get("", {}))
     for key in (key for key in table if key):

@@ -50,7 +50,7 @@ def minibatches(table: pa.Table, folder: Path) -> list[list[tuple[Array, Array, 
     with write_local_shards(iter(table.to_batches()), SPEC, WORKERS, folder, labels=LABELS) as shards:
         plan = BatchPlan(table.num_rows, BATCH, 3)
         for handle in shards.handles:
-            reader, start = ShardReader(handle, shards.info), shards.info.train_offset(handle.part)
+            reader, start = ShardReader(handle, shards.info), shards.info.get_shard_start_row(handle.part)
             rows = []
             for epoch, index in itertools.product(range(EPOCHS), range(plan.steps)):
                 x, y, _ = reader.train_batch(plan.batches(start, start + handle.train.rows, epoch)[index])

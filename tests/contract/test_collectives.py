@@ -200,7 +200,7 @@ def test_hierarchical_allreduce_computes_the_mean(layout):
 
     def work(t):
         for count in (0, 1, size, 1000):
-            for leaders in {None, 1, hosts.leaders}:
+            for leaders in {None, 1, hosts.max_leaders_per_host}:
                 vec = values(t.rank, size, count, "float32")
                 hierarchical_allreduce(t, vec, hosts, "mean", leaders)
                 np.testing.assert_array_equal(vec, expected("mean", size, count, "float32"))

@@ -66,7 +66,7 @@ def means(data: pa.Table, batch_size: int, workers: int, folder: Path, whole: bo
     with write_local_shards(iter(data.to_batches()), SPEC, parts, folder) as shards:
         plan = BatchPlan(data.num_rows, batch_size, 3)
         for handle in shards.handles:
-            reader, start = ShardReader(handle, shards.info), shards.info.train_offset(handle.part)
+            reader, start = ShardReader(handle, shards.info), shards.info.get_shard_start_row(handle.part)
             for epoch in range(EPOCHS):
                 for index in plan.batches(start, start + handle.train.rows, epoch):
                     x, y, w = reader.train_batch(index)

@@ -195,10 +195,10 @@ def test_codec_round_trip(rows: int, cuts: tuple[int, ...], most: int) -> None:
         factors.codecs[k].add_into(out := np.zeros(stop - start), factors.message(k, vec[start:stop]))
         results.append(out)
     np.testing.assert_allclose(np.concatenate(results), expected, rtol=0, atol=1e-13)
-    total = np.sqrt(float(vec @ vec) + factors.squares())
+    total = np.sqrt(float(vec @ vec) + factors.compute_squared_norm())
     np.testing.assert_allclose(total, np.linalg.norm(expected), rtol=1e-13)
     factors.scale(0.5)
-    assert factors.squares() == pytest.approx(0.25 * np.sum(expected[:600] ** 2) * (not vec[:600].any()))
+    assert factors.compute_squared_norm() == pytest.approx(0.25 * np.sum(expected[:600] ** 2) * (not vec[:600].any()))
 
 
 @pytest.mark.parametrize("spoil", [lambda m: m[:-8], lambda m: np.append(m, np.zeros(8, np.uint8)), None])

@@ -8,7 +8,13 @@ import pytest
 from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Layout, ParamSpec
-from sparkdl.nn.gradients import add, add_product, get_accumulator, wrap_accumulators, zero_untouched
+from sparkdl.nn.gradients import (
+    add_gradient,
+    add_product_to_gradient,
+    get_accumulator,
+    wrap_accumulators,
+    zero_untouched_gradients,
+)
 from tests.catalogue import LAYERS, LayerCase
 
 
@@ -26,7 +32,7 @@ def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None
         g = wrap_accumulators(layout.tree(vec)) if np.isnan(start) else layout.tree(vec)
         _, cache = case.layer.forward(layout.tree(params), x, Ctx(train=True, rng=np.random.default_rng(3)))
         case.layer.backward(layout.tree(params), cache, dy, g, Ctx(train=True))
-        zero_untouched(g)
+        zero_untouched_gradients(g)
         results.append(vec)
     np.testing.assert_array_equal(*results)
 
@@ -38,10 +44,10 @@ def test_accumulator_overwrites_first_then_adds() -> None:
     vec = np.full(layout.size, np.nan)
     g = wrap_accumulators(layout.tree(vec))
     for _ in range(2):
-        add(get_accumulator(g, "twice"), (a @ b)[None])
-        add_product(get_accumulator(g, "product"), a, b)
-    add(get_accumulator(g, "first"), (a @ b)[None])
-    zero_untouched(g)
+        add_gradient(get_accumulator(g, "twice"), (a @ b)[None])
+        add_product_to_gradient(get_accumulator(g, "product"), a, b)
+    add_gradient(get_accumulator(g, "first"), (a @ b)[None])
+    zero_untouched_gradients(g)
     got = layout.views(vec)
     np.testing.assert_allclose(got["twice"][0], 2 * a @ b)
     np.testing.assert_allclose(got["product"][0], 2 * a @ b)

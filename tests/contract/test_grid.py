@@ -18,7 +18,7 @@ import sparkdl
 from sparkdl import nn, optim
 from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError
-from sparkdl.strategies.compatibility import Setup, find_conflicts
+from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import EarlyStopping, Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
 from tests.conftest import DRAW
@@ -100,7 +100,9 @@ def conflicts(mode, option):
     changes = OPTIONS[option]
     return list(
         find_conflicts(
-            Setup(mode.strategy, Training(**changes.get("training", {})), changes.get("optimizer"), changes.get("net"))
+            TrainingSetup(
+                mode.strategy, Training(**changes.get("training", {})), changes.get("optimizer"), changes.get("net")
+            )
         )
     )
 

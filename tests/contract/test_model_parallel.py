@@ -194,7 +194,9 @@ def test_sharded_logits_equal_unsharded_logits(
     for metric in metrics:
         np.testing.assert_allclose(model.history[f"val_{metric.name}"], one.history[f"val_{metric.name}"], rtol=1e-11)
     task, size = strategy.peers[0][0].task, len(strategy.peers[0])
-    assert strategy._partition(task, size).stage(grid[0] - 1).sliced == (len(metrics) < 2 or metrics[1] != LogLoss())
+    assert strategy._partition_model(task, size).build_stage(grid[0] - 1).sliced == (
+        len(metrics) < 2 or metrics[1] != LogLoss()
+    )
 
 
 def test_split_patterns_select_layers() -> None:

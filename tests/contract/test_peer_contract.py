@@ -16,7 +16,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
-from sparkdl.backends import LocalBackend, Member, Peers, Shards
+from sparkdl.backends import LaunchedRank, LaunchHandle, LocalBackend, Shards
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.compress import DGC, Int8
 from sparkdl.comm.gossip import Ring
@@ -272,7 +272,7 @@ class TestTimings:
 
         with group("inproc", 2) as transports:
             contexts = [SimpleNamespace(comm=t, spent_s=seconds) for t, seconds in zip(transports, spent, strict=True)]
-            for timings in on_ranks(2, lambda rank: Figures(contexts[rank]).figures()):  # type: ignore[arg-type]
+            for timings in on_ranks(2, lambda rank: Figures(contexts[rank]).collect_epoch_metrics()):  # type: ignore[arg-type]
                 assert timings == {
                     "data_s": [1.0, 0.5],
                     "compute_s": [2.0, 6.0],
@@ -504,10 +504,10 @@ class TestFailure:
 class HangingRankBackend(LocalBackend):
     """Its last rank does nothing until the launch is cancelled."""
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         still = threading.Event()
 
-        def run(member: Member) -> None:
+        def run(member: LaunchedRank) -> None:
             if member.rank + 1 < member.size:
                 fn(member)
             else:

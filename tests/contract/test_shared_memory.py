@@ -185,9 +185,9 @@ def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
     size = len(layout)
 
     def work(t):
-        members = group_ranks_by_arena(t).members
+        members = group_ranks_by_arena(t).ranks_by_host
         assert sorted(map(len, members)) == sorted(layout.count(host) for host in set(layout))
-        assert len({t.hosts[rank] for rank in group_ranks_by_arena(t).host_of(t.rank)}) == 1
+        assert len({t.hosts[rank] for rank in group_ranks_by_arena(t).get_colocated_ranks(t.rank)}) == 1
         common = zeros(t, 20_000, np.dtype(np.float64))
         for count in (0, 1, size - 1, size, 1000, 20_000):
             for vec in (np.zeros(count), common[:count]):
@@ -203,10 +203,10 @@ def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
 
 
 def test_allreduce_falls_back_to_messages_if_mapping_fails(monkeypatch):
-    monkeypatch.setattr(sharing_module, "_map", lambda *_: None)
+    monkeypatch.setattr(sharing_module, "_map_peer_file", lambda *_: None)
 
     def work(t):
-        assert group_ranks_by_arena(t).members == ((0,), (1,), (2,))
+        assert group_ranks_by_arena(t).ranks_by_host == ((0,), (1,), (2,))
         vec = np.full(1000, t.rank + 1.0)
         shared_allreduce(t, vec)
         assert (vec == 6).all()

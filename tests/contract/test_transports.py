@@ -534,7 +534,7 @@ class TestConnecting:
         def refuse(*_):
             raise PermissionError
 
-        monkeypatch.setattr(sharing_module, "_open", refuse)
+        monkeypatch.setattr(sharing_module, "_open_peer_file", refuse)
         with group("shm", 3) as ranks:
             assert held()[2] == 0
             run(ranks[:2], lambda t: swap(t, 1000, np.float32))

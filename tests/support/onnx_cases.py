@@ -14,7 +14,7 @@ from onnx import numpy_helper
 
 from sparkdl._typing import Array
 from sparkdl.nn import Ctx, Layout
-from sparkdl.nn.onnx import Imported, from_onnx
+from sparkdl.nn.onnx import ImportedNetwork, from_onnx
 from sparkdl.nn.onnx.read import CONVERTERS
 
 __all__ = ["assert_outputs_match", "collect_supported_cases", "list_import_errors", "outputs"]
@@ -36,7 +36,7 @@ def collect_supported_cases(without: Collection[str] = ()) -> list[Any]:
     return sorted(supported, key=lambda case: case.name)
 
 
-def outputs(got: Imported, x: Array) -> Array:
+def outputs(got: ImportedNetwork, x: Array) -> Array:
     """Run an imported network on x."""
     y: Array = got.net.forward(Layout(got.net.specs(got.in_shape)).tree(got.params), x, Ctx())[0]
     return y

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from sparkdl.storage.files import NoFileError
+from sparkdl.storage.files import NotARegularFileError
 
 
 class Killed(BaseException):
@@ -31,7 +31,7 @@ class MemoryFiles:
         self._raise_if_killed()
         with self._lock:
             if path not in self.contents and self._list_under(path):
-                raise NoFileError(f"{path} is a folder")
+                raise NotARegularFileError(f"{path} is a folder")
             if path not in self.contents:
                 raise FileNotFoundError(path)
             return self.contents[path]

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import pytest
 
 import sparkdl
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles, get_session_filesystem, spark_path
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles, get_session_filesystem, to_spark_url
 from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
-from sparkdl.storage.files import Files, LocalFiles, NoFileError, make_temporary_path
+from sparkdl.storage.files import Files, LocalFiles, NotARegularFileError, make_temporary_path
 from sparkdl.storage.filesystems import open_files
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_json, write_json
@@ -72,7 +72,7 @@ def test_reading_a_folder_raises(place: Place) -> None:
     files, root, _ = place
     files.mkdirs(f"{root}/new")
     for act in (files.read_bytes, files.size):
-        with pytest.raises(NoFileError, match=r"is .*a folder.*new"):
+        with pytest.raises(NotARegularFileError, match=r"is .*a folder.*new"):
             act(f"{root}/new")
 
 
@@ -260,4 +260,4 @@ def test_s3a_settings_are_translated_unless_only_s3a_supports_them(spark: Any) -
         translate = HadoopFiles(spark).translate_s3a_settings
     assert translate("b") == {"aws_access_key_id": "b", "aws_endpoint_url": "https://127.0.0.1:9"}
     assert translate("encrypted") is translate("custom") is None
-    assert spark_path("s3://b/lake", spark) == "s3a://b/lake"
+    assert to_spark_url("s3://b/lake", spark) == "s3a://b/lake"

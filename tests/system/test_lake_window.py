@@ -52,7 +52,7 @@ def test_training_replay_and_holdout_rows_have_the_configured_sizes(
     seen = lake.manifest("2013-02-09")
     assert len(seen.partitions) == 40
     first = plan_window(settings.window, settings.evaluation, seen, None)
-    champion = Manifest(seen.kind, seen.type).plus(seen, first.train)
+    champion = Manifest(seen.kind, seen.type).with_partitions(seen, first.train)
     later = lake.manifest("2013-02-12")
     window = plan_window(settings.window, settings.evaluation, later, champion)
     assert window.train == ("2013-02-08", "2013-02-09", "2013-02-10")

@@ -19,7 +19,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DoubleType, IntegerType, StringType, StructField, StructType
 
 from sparkdl.data import BatchPlan, DataSpec, LabelMap, Shard, ShardReader, pack_features, resolve, write_local_shards
-from sparkdl.data.spark.columns import _numbers_by_hash
+from sparkdl.data.spark.columns import _find_partition_keys
 from sparkdl.data.spark.materialize import resolve_packing, summarize_error, write_shards
 from sparkdl.errors import ConfigError, DataError, TrainingError
 
@@ -117,7 +117,7 @@ def test_jobs_over_the_handles_see_the_global_batches(spark, path, tmp_path):
 
         def batch(handle, step=2):
             reader = ShardReader(handle, info)
-            start = info.train_offset(handle.part)
+            start = info.get_shard_start_row(handle.part)
             return reader.train_batch(plan.batches(start, start + reader.train_rows, 0)[step])[0].tolist()
 
         got = [row for rows in shards.kept.rdd.map(batch).collect() for row in rows]
@@ -192,7 +192,7 @@ def test_column_names_may_contain_special_characters(spark):
 def test_hash_keys_reach_every_partition(spark):
     """Spark 4.0 has no other way to choose a partition."""
     for parts in (1, 2, 7, 100):
-        numbers = spark.createDataFrame([(n,) for n in _numbers_by_hash(parts)], "n int")
+        numbers = spark.createDataFrame([(n,) for n in _find_partition_keys(parts)], "n int")
         actual = numbers.select(F.expr(f"pmod(hash(n), {parts})")).toPandas().iloc[:, 0]
         assert actual.tolist() == list(range(parts))
 

@@ -13,8 +13,8 @@ from sparkdl.config import LakeConfig
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources import open_source
-from sparkdl.lake.sources.expressions import in_partitions
-from sparkdl.lake.sources.spark_conf import _override
+from sparkdl.lake.sources.expressions import build_partition_filter
+from sparkdl.lake.sources.spark_conf import _override_spark_setting
 from sparkdl.versions import to_arrow
 from tests.conftest import DRAW
 
@@ -39,7 +39,9 @@ def read(spark, lake, values=None):
     manifest = source.manifest(LAST[lake.type])
     values = manifest.values if values is None else values
     return sort_rows(
-        to_arrow(source.read(manifest, values).where(in_partitions(lake.partition, values, lake.type))).to_pylist()
+        to_arrow(
+            source.read(manifest, values).where(build_partition_filter(lake.partition, values, lake.type))
+        ).to_pylist()
     )
 
 
@@ -103,7 +105,7 @@ def test_timestamp_partitions_do_not_depend_on_the_session_time_zone(spark, tmp_
     daily.append(rows)
     hourly.append(rows)
     delta = {"partition": "ts", "path": str(tmp_path / "delta"), "format": "delta"}
-    with _override(spark, "spark.sql.session.timeZone", "America/New_York"):
+    with _override_spark_setting(spark, "spark.sql.session.timeZone", "America/New_York"):
         for lake, value, expected in (
             (LakeConfig(**delta, type="timestamp"), "2024-03-10 02:30:00", [2]),
             (LakeConfig(**delta), "2024-03-10", [2, 3]),

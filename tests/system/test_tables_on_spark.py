@@ -88,7 +88,7 @@ def test_a_short_configuration_trains_on_a_csv_file_and_scores_it(spark: SparkSe
     config = load(ROOT / "conf" / "income.toml", [f"{key}={value}" for key, value in (small | places).items()])
     outcome = job.train(config, spark)
     assert outcome.metrics["test.accuracy"] > 0.76  # what always answering "<=50K" gets
-    raw = job.read(spark, str(ROOT / "data/income/test.csv"))
+    raw = job.open_dataset(spark, str(ROOT / "data/income/test.csv"))
     scored = sparkdl.load(str(tmp_path / "model")).transform(raw).select("income", "prediction").toPandas()
     assert len(scored) == 2000
     assert (scored["income"] == scored["prediction"]).mean() == pytest.approx(outcome.metrics["test.accuracy"])

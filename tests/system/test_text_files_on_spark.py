@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl.api.sources import materialize_shards
-from sparkdl.cli.predicting import Output, write
+from sparkdl.cli.predicting import PredictionOutput, write_predictions
 from sparkdl.data import DataSpec, read_path
 from sparkdl.data.io.zones import to_wall_clock
 from sparkdl.data.spark.files import read_files
@@ -105,7 +105,9 @@ def test_csv_output_round_trips_and_has_no_formulas(spark, tmp_path):
     formulas, path = ["=1+1", "+A1", "-1+1", "@SUM(1)", "\t=1"], tmp_path / "out.csv"
     frame = spark.createDataFrame([(text, -1) for text in plain + formulas], "text string, n int")
     for options, prefix in (({}, "'"), ({"escapeFormulas": False}, "")):
-        write(frame, ["text"], Output(str(path), "csv", options, overwrite=True, single_file=True))
+        write_predictions(
+            frame, ["text"], PredictionOutput(str(path), "csv", options, overwrite=True, single_file=True)
+        )
         with path.open(newline="", encoding="utf-8") as file:
             assert list(csv.reader(file))[1:] == [[text, "-1"] for text in plain + [prefix + f for f in formulas]]
     assert list(tmp_path.iterdir()) == [path]

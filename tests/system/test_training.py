@@ -32,7 +32,7 @@ from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends import base
 from sparkdl.backends.spark.classic.backend import tree_sum
 from sparkdl.cli import job
-from sparkdl.cli.predicting import Output
+from sparkdl.cli.predicting import PredictionOutput
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.nn.zoo import cnn
@@ -419,12 +419,12 @@ def test_transform_rejects_invalid_input(spark: SparkSession) -> None:
 
 def test_jobs_reject_invalid_input_before_writing(spark: SparkSession, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"nowhere\.parquet"):
-        job.read(spark, str(tmp_path / "nowhere.parquet"))
+        job.open_dataset(spark, str(tmp_path / "nowhere.parquet"))
     (tmp_path / "rows.parquet").write_bytes(b"PAR1 and then nothing of the kind PAR1")
     with pytest.raises(DataError, match=r"rows\.parquet"):
-        fit(job.read(spark, str(tmp_path / "rows.parquet")), mlp(), SPEC)
+        fit(job.open_dataset(spark, str(tmp_path / "rows.parquet")), mlp(), SPEC)
     with pytest.raises(ModelFormatError, match="is not a model folder"):
         sparkdl.load(str(tmp_path))
     with pytest.raises(ConfigError, match="exists"):
-        Output(str(tmp_path)).check()
+        PredictionOutput(str(tmp_path)).check()
     assert [p.name for p in tmp_path.iterdir()] == ["rows.parquet"]

@@ -17,7 +17,7 @@ import sparkdl
 from sparkdl import DataSpec, Training
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.cli.job import train
-from sparkdl.cli.predicting import Output, read_for_model, write
+from sparkdl.cli.predicting import PredictionOutput, read_for_model, write_predictions
 from sparkdl.config import from_dict
 from sparkdl.data import Category
 from sparkdl.errors import ConfigError, TrainingError
@@ -36,20 +36,24 @@ def test_csv_is_scored_with_training_types_and_written(spark: SparkSession, tmp_
     expected = model.predict(pa.table({"code": ["07", "08", "07"], "shop": [1, None, 3]}))
 
     out = tmp_path / "scored"
-    write(model.transform(rows), rows.columns, Output(str(out), keep=("day", "id"), partition_by=("day",)))
+    write_predictions(
+        model.transform(rows), rows.columns, PredictionOutput(str(out), keep=("day", "id"), partition_by=("day",))
+    )
     actual = ds.dataset(out, partitioning="hive").to_table().sort_by("id")
     assert set(actual.column_names) == {"id", "prediction", "probability", "day"}
     assert actual["probability"].to_pylist() == [pytest.approx(p, rel=1e-5) for p in expected]
     assert actual["prediction"].to_pylist() == [model.classes[p.argmax()] for p in expected]
 
     today = model.transform(rows).where("day = 'b'").withColumn("id", F.lit(9))
-    again = Output(str(out), keep=("day", "id"), partition_by=("day",), overwrite=True)
-    write(today, rows.columns, again)  # the other day's folder stays
+    again = PredictionOutput(str(out), keep=("day", "id"), partition_by=("day",), overwrite=True)
+    write_predictions(today, rows.columns, again)  # the other day's folder stays
     assert sorted(ds.dataset(out, partitioning="hive").to_table()["id"].to_pylist()) == [1, 2, 9]
     with pytest.raises(ConfigError, match="contains day=a, so it is not partitioned by 'id'"):
-        write(today, rows.columns, Output(str(out), partition_by=("id",), overwrite=True))
+        write_predictions(today, rows.columns, PredictionOutput(str(out), partition_by=("id",), overwrite=True))
 
-    write(model.transform(rows), rows.columns, Output(str(tmp_path / "csv"), "csv", {"sep": "|"}, keep=("id",)))
+    write_predictions(
+        model.transform(rows), rows.columns, PredictionOutput(str(tmp_path / "csv"), "csv", {"sep": "|"}, keep=("id",))
+    )
     lines = [line for file in (tmp_path / "csv").glob("*.csv") for line in file.read_text().splitlines()]
     assert lines[0] == "id|prediction|probability"
     assert json.loads(lines[1].split("|")[2].strip('"').replace('\\"', '"')) == pytest.approx(expected[0], rel=1e-5)
@@ -91,13 +95,15 @@ def test_tolerant_model_predicts_null_for_invalid_rows(spark: SparkSession) -> N
 def test_failed_overwrite_keeps_old_predictions(spark: SparkSession, tmp_path: Path) -> None:
     out = str(tmp_path / "scored")
     old = spark.range(3).withColumn("prediction", F.lit(0.5))
-    write(old, ["id"], Output(out))
+    write_predictions(old, ["id"], PredictionOutput(out))
     with pytest.raises(ConfigError, match="Choose another output path, or pass --overwrite"):
-        write(old, ["id"], Output(out))
+        write_predictions(old, ["id"], PredictionOutput(out))
     broken = old.withColumn("prediction", F.expr("IF(id < 0, 0, raise_error('broken'))"))
     with pytest.raises(TrainingError, match="broken"):
-        write(broken, ["id"], Output(out, overwrite=True))
+        write_predictions(broken, ["id"], PredictionOutput(out, overwrite=True))
     assert pq.read_table(out).num_rows == 3
-    write(spark.read.parquet(out).where("id = 1"), ["id"], Output(out, overwrite=True))  # from the very same files
+    write_predictions(
+        spark.read.parquet(out).where("id = 1"), ["id"], PredictionOutput(out, overwrite=True)
+    )  # from the very same files
     assert pq.read_table(out)["id"].to_pylist() == [1]
     assert [entry.name for entry in tmp_path.iterdir()] == ["scored"]

@@ -23,10 +23,10 @@ from sparkdl.nn import (
     thaw,
 )
 from sparkdl.nn.losses.regression import MAX_LOG_MEAN, LogLinkLoss, Quantile
-from sparkdl.nn.onnx.common import Value
+from sparkdl.nn.onnx.common import ExportedTensor
 from sparkdl.nn.onnx.emit_tabular import emit_tabular_input
 from sparkdl.nn.onnx.write import emit_network
-from sparkdl.nn.onnx.writer import Writer, build_export_error
+from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
 
 __all__ = ["describe_inputs", "export_model"]
 
@@ -39,7 +39,7 @@ MAX_STD_ROUNDING, MAX_BIN_ROUNDING = 1e-4, 1e-3
 
 def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
     """Build the `onnx.ModelProto` for `TrainedModel.save_onnx`."""
-    w, dtypes = Writer(), _choose_dtypes(data, input_dtype)
+    w, dtypes = GraphWriter(), _choose_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
             w.parts[feature.column.name] = _emit_feature(w, feature, dtypes[feature.column.name])
@@ -48,7 +48,9 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
         x = _emit_preprocess(w, data.preprocess, dtypes, data.shape)
     loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
     z = emit_network(w, *for_inference(*thaw(model, params)), x)
-    return w.model(_emit_link(w, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT)
+    return w.model(
+        _emit_output_activation(w, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT
+    )
 
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
@@ -66,7 +68,7 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
 
 
 def _describe_feature(feature: Feature) -> dict[str, Any]:
-    if feature.column.is_variable:
+    if feature.column.is_variable_length:
         raise build_export_error(feature.column.name, "text, image and sparse vector columns have no ONNX equivalent.")
     kind = feature.column.kind
     entry: dict[str, Any] = {"kind": type(kind).__name__.lower()}
@@ -100,7 +102,7 @@ def _choose_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
         mean, std = (
             (0.0, 1.0) if preprocess.mean is None or preprocess.std is None else (preprocess.mean, preprocess.std)
         )
-        coarse = np.broadcast_to(_float32_step(mean) > MAX_STD_ROUNDING * std, data.shape)
+        coarse = np.broadcast_to(_estimate_float32_spacing(mean) > MAX_STD_ROUNDING * std, data.shape)
         lossy = dict(zip(names, np.asarray(coarse.reshape(len(names), -1).any(axis=1)), strict=True))
     return dtypes | {
         name: "float64" for name in lossy if requested == "float64" or (requested == "auto" and lossy[name])
@@ -110,103 +112,110 @@ def _choose_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
 def _needs_float64(feature: NumberFeature | SequenceFeature) -> bool:
     scale = getattr(feature.column.kind, "scale", "standard")
     if isinstance(feature, NumberFeature) and scale in ("bins", "quantile"):
-        rounding = _float32_step(feature.knots[1:]) / np.diff(feature.knots)
+        rounding = _estimate_float32_spacing(feature.knots[1:]) / np.diff(feature.knots)
         if np.median(rounding) > MAX_BIN_ROUNDING or rounding.max() >= 1:
             return True
-    return scale != "none" and bool(_float32_step(feature.mean) > MAX_STD_ROUNDING * feature.std)
+    return scale != "none" and bool(_estimate_float32_spacing(feature.mean) > MAX_STD_ROUNDING * feature.std)
 
 
-def _float32_step(x: Array | float) -> Array:
+def _estimate_float32_spacing(x: Array | float) -> Array:
     """Return an upper bound on the distance between neighboring float32 values around x."""
     return np.asarray(np.abs(x) * float(np.finfo(np.float32).eps))
 
 
-def _cast(w: Writer, x: Value, source: str, target: str) -> Value:
+def _emit_cast(w: GraphWriter, x: ExportedTensor, source: str, target: str) -> ExportedTensor:
     return x if source == target else w.node("Cast", [x.name], x.shape, to=ELEMENT_TYPES[target])
 
 
-def _emit_preprocess(w: Writer, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape) -> Value:
+def _emit_preprocess(w: GraphWriter, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape) -> ExportedTensor:
     """Add the ONNX inputs and feature scaling nodes of a model whose features are all numeric."""
     dtype, each = "float64" if "float64" in dtypes.values() else "float32", shape if len(dtypes) == 1 else (1,)
-    columns = [_cast(w, w.input(name, each, ELEMENT_TYPES[own]), own, dtype) for name, own in dtypes.items()]
+    columns = [_emit_cast(w, w.input(name, each, ELEMENT_TYPES[own]), own, dtype) for name, own in dtypes.items()]
     x = columns[0] if len(columns) == 1 else w.reshape(w.concatenate(columns), shape)
     steps = [("Mul", "scale", np.array(preprocess.scale))] if preprocess.scale != 1 else []
     if preprocess.mean is not None and preprocess.std is not None:
         steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]
     for op, name, value in steps:
         x = w.node(op, [x.name, w.weight(f"input/{name}", value.astype(dtype), exact=True)], x.shape)
-    return _cast(w, x, dtype, "float32")
+    return _emit_cast(w, x, dtype, "float32")
 
 
-def _emit_feature(w: Writer, feature: Feature, dtype: str) -> Value:
+def _emit_feature(w: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
     """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
     name, part = feature.column.name, feature.part
     if isinstance(feature, NumberFeature):
-        return _cast(w, _NumericColumn(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
+        return _emit_cast(w, _NumericColumn(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
     if isinstance(feature, SequenceFeature):
-        return _cast(w, _NumericColumn(w, name, (part.shape[0], 1), dtype).encode_sequence(feature), dtype, "float32")
+        return _emit_cast(
+            w, _NumericColumn(w, name, (part.shape[0], 1), dtype).encode_sequence(feature), dtype, "float32"
+        )
     return w.input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
 
 
 class _NumericColumn:
     """Emits the input and preprocessing of one numeric column, computing in the input's dtype."""
 
-    def __init__(self, w: Writer, name: str, shape: Shape, dtype: str) -> None:
+    def __init__(self, w: GraphWriter, name: str, shape: Shape, dtype: str) -> None:
         self.w, self.dtype = w, dtype
         self.x = w.input(name, shape, ELEMENT_TYPES[dtype])
-        self.missing = self._apply("IsNaN", self.x)
+        self.missing = self._emit_operator("IsNaN", self.x)
 
-    def encode_sequence(self, feature: SequenceFeature) -> Value:
+    def encode_sequence(self, feature: SequenceFeature) -> ExportedTensor:
         """Emit ONNX nodes that encode each time step as [standardized value, 1], or [0, 0] if missing."""
-        present = _cast(self.w, self._apply("Not", self.missing), "bool", self.dtype)
-        return self.w.concatenate([self._fill(self._standardize(self.x, feature), 0.0), present])
+        present = _emit_cast(self.w, self._emit_operator("Not", self.missing), "bool", self.dtype)
+        return self.w.concatenate([self._fill_missing(self._standardize(self.x, feature), 0.0), present])
 
-    def encode_number(self, feature: NumberFeature) -> Value:
+    def encode_number(self, feature: NumberFeature) -> ExportedTensor:
         """Emit the imputation and scaling of a scalar column."""
         scale = cast(Number, feature.column.kind).scale
         if scale == "bins":
-            z = self._apply("Clip", self._standardize(self.x, feature), *feature.range)
+            z = self._emit_operator("Clip", self._standardize(self.x, feature), *feature.range)
             position = self._interpolate(self.x, feature.knots, np.arange(len(feature.knots)))
-            return self.w.concatenate([self._fill(position, -1.0), self._fill(z, 0.0)])
-        x = self._fill(self.x, feature.fill)
+            return self.w.concatenate([self._fill_missing(position, -1.0), self._fill_missing(z, 0.0)])
+        x = self._fill_missing(self.x, feature.fill)
         if scale == "quantile":
             return self._interpolate(x, feature.knots, feature.ranks)
         return self._standardize(x, feature) if scale == "standard" else x
 
-    def _interpolate(self, x: Value, knots: Array, values: Array) -> Value:
+    def _interpolate(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
         """Emit ONNX nodes for piecewise linear interpolation, equal to `np.interp(x, knots, values)`."""
         reached = self.w.node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
-        count = self.w.node("ReduceSum", [_cast(self.w, reached, "bool", "float32").name, self.w.integers(1)], (1,))
-        index = _cast(self.w, count, "float32", "int64")
-        lower, width, base, rise = (
-            self._apply("Gather", per_bin, index) for per_bin in (knots, np.diff(knots), values, np.diff(values))
+        count = self.w.node(
+            "ReduceSum", [_emit_cast(self.w, reached, "bool", "float32").name, self.w.integers(1)], (1,)
         )
-        fraction = self._apply("Clip", self._apply("Div", self._apply("Sub", x, lower), width), 0.0, 1.0)
-        return self._apply("Add", base, self._apply("Mul", fraction, rise))
+        index = _emit_cast(self.w, count, "float32", "int64")
+        lower, width, base, rise = (
+            self._emit_operator("Gather", per_bin, index)
+            for per_bin in (knots, np.diff(knots), values, np.diff(values))
+        )
+        fraction = self._emit_operator(
+            "Clip", self._emit_operator("Div", self._emit_operator("Sub", x, lower), width), 0.0, 1.0
+        )
+        return self._emit_operator("Add", base, self._emit_operator("Mul", fraction, rise))
 
-    def _standardize(self, x: Value, feature: NumberFeature | SequenceFeature) -> Value:
-        return self._apply("Div", self._apply("Sub", x, feature.mean), feature.std)
+    def _standardize(self, x: ExportedTensor, feature: NumberFeature | SequenceFeature) -> ExportedTensor:
+        return self._emit_operator("Div", self._emit_operator("Sub", x, feature.mean), feature.std)
 
-    def _fill(self, x: Value, value: float) -> Value:
-        return self._apply("Where", self.missing, value, x)
+    def _fill_missing(self, x: ExportedTensor, value: float) -> ExportedTensor:
+        return self._emit_operator("Where", self.missing, value, x)
 
-    def _apply(self, op: str, *operands: Value | Array | float) -> Value:
-        names = [x.name if isinstance(x, Value) else self._add_constant(x) for x in operands]
+    def _emit_operator(self, op: str, *operands: ExportedTensor | Array | float) -> ExportedTensor:
+        names = [x.name if isinstance(x, ExportedTensor) else self._add_constant(x) for x in operands]
         return self.w.node(op, names, self.x.shape)
 
     def _add_constant(self, value: Array | float) -> str:
         return self.w.weight(f"{self.x.name}/constant_{len(self.w.weights)}", np.array(value, self.dtype), exact=True)
 
 
-def _emit_sort(w: Writer, x: Value) -> Value:
+def _emit_sort(w: GraphWriter, x: ExportedTensor) -> ExportedTensor:
     """Sort the last axis in ascending order."""
     return w.outputs("TopK", [x.name, w.integers(x.shape[-1])], [(x.shape, x.order)] * 2, axis=-1, largest=0)[0]
 
 
-def _emit_link(w: Writer, loss: Loss, z: Value) -> Value:
+def _emit_output_activation(w: GraphWriter, loss: Loss, z: ExportedTensor) -> ExportedTensor:
     """Emit the equivalent of `Loss.link`, which turns network outputs into predictions."""
     if isinstance(loss, MemberMean):
-        y = w.restore_order(_emit_link(w, loss.loss, z))
+        y = w.restore_order(_emit_output_activation(w, loss.loss, z))
         return w.node("ReduceMean", [y.name, w.integers(1)], y.shape[1:], keepdims=0)
     if isinstance(loss, Standardized):
         y = w.node("Cast", [w.restore_order(z).name], z.shape, to=DOUBLE)

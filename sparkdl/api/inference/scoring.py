@@ -23,7 +23,7 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import Model, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
-from sparkdl.train.step.threads import Threads, cores
+from sparkdl.train.step.threads import Threads, get_worker_core_count
 from sparkdl.versions import from_arrow_schema
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class Scorer:
     outputs: OutputColumns = field(default_factory=OutputColumns)
 
     @property
-    def probabilistic(self) -> bool:
+    def predicts_probabilities(self) -> bool:
         """Whether the model predicts probabilities rather than regression values."""
         return self.data.labels is not None or self.model.loss.from_logits
 
@@ -125,7 +125,9 @@ class Scorer:
         """Class labels: (0, 1) for a single sigmoid output, and () for regression and multi-label models."""
         if self.data.labels is not None:
             return self.data.labels.classes
-        return (0, 1) if self.probabilistic and self.prediction_shape in ((), (1,)) and not self.targets else ()
+        return (
+            (0, 1) if self.predicts_probabilities and self.prediction_shape in ((), (1,)) and not self.targets else ()
+        )
 
     @property
     def targets(self) -> tuple[Label, ...]:
@@ -158,7 +160,7 @@ class Scorer:
     def arrow_schema(self) -> pa.Schema:
         """Arrow schema of the output columns, with fields named after the attributes of `OutputColumns`."""
         types = {"prediction": self._prediction_type}
-        if self.probabilistic:
+        if self.predicts_probabilities:
             types |= {"probability": DOUBLE_LIST, "raw": DOUBLE_LIST}
         if self.classes:
             types["label"] = LABEL_TYPES[type(self.classes[0])]
@@ -182,7 +184,7 @@ class Scorer:
             return {}
         return {
             feature.column.name: position
-            for feature, (_, position) in zip(encoder.features, encoder.shape.slices(), strict=True)
+            for feature, (_, position) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True)
             if isinstance(feature, CategoryFeature) and feature.vocabulary is not None
         }
 
@@ -197,12 +199,12 @@ class Scorer:
         With `split=True`, a large input batch may give several smaller results. Otherwise it gives exactly one.
         """
         schema, pending = self.arrow_schema, []
-        for x, valid, ends_batch in self._encode(batches):
-            columns = {} if schema.names == ["unseen"] else self._compute_columns(x, valid, schema)
+        for x, valid, ends_batch in self._encode_chunks(batches):
+            columns = {} if schema.names == ["unseen"] else self._compute_output_columns(x, valid, schema)
             if self.outputs.explainer is not None:
                 columns |= self._compute_attributions(self.outputs.explainer, x, valid)
             if "unseen" in schema.names:
-                columns["unseen"] = _insert_nulls(_list_flagged_names(self.find_unseen(x), len(x)), valid)
+                columns["unseen"] = _insert_nulls(_list_flagged_names(self.find_unseen_categories(x), len(x)), valid)
             pending.append(pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)))
             if split or ends_batch:
                 yield pa.concat_arrays(pending) if len(pending) > 1 else pending[0]
@@ -225,7 +227,9 @@ class Scorer:
         if isinstance(rows, np.ndarray):
             return self._map_array(function, rows)
         chunks = []
-        for x, valid, _ in self._encode(rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows):
+        for x, valid, _ in self._encode_chunks(
+            rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
+        ):
             y = function(x)
             chunks.append(np.full((len(valid), *y.shape[1:]), np.nan, y.dtype))
             chunks[-1][valid] = y
@@ -249,7 +253,7 @@ class Scorer:
     def select_top_k(self, y: Array, k: int) -> tuple[Array, Array]:
         """Return the labels and probabilities (N, k) of the k largest entries of `y`. Ties go to the lowest index."""
         self._check_top_k(k)
-        y = _expand_binary(y) if self.classes else y
+        y = _expand_binary_probabilities(y) if self.classes else y
         order = np.argsort(-y, axis=1, kind="stable")[:, :k]
         labels, probabilities = np.array(self.output_labels, object)[order], np.take_along_axis(y, order, axis=1)
         labels[np.isnan(probabilities)] = None
@@ -262,14 +266,16 @@ class Scorer:
 
     def decode_labels(self, y: Array) -> Array:
         """Convert the probabilities from `predict` to class labels (N,), with None for invalid rows."""
-        y = _expand_binary(y)
+        y = _expand_binary_probabilities(y)
         labels: Array = np.array(self.classes)[self._choose_classes(y)]
         if (invalid := np.isnan(y).any(axis=1)).any():
             labels = labels.astype(object)
             labels[invalid] = None
         return labels
 
-    def pack_labelled(self, batch: pa.RecordBatch, spec: DataSpec | None = None, start: int = 0) -> LabelledRows | None:
+    def pack_labelled_rows(
+        self, batch: pa.RecordBatch, spec: DataSpec | None = None, start: int = 0
+    ) -> LabelledRows | None:
         """Validate and pack labelled rows as training does, or return None if no row is valid.
 
         `spec` defaults to the model's evaluation spec. `start` is the number of the first row in error messages.
@@ -282,11 +288,11 @@ class Scorer:
         """Preprocess packed features and return the network outputs (N, *out_shape)."""
         return self._run_network(self.data.preprocess(x))
 
-    def find_unseen(self, x: Array) -> dict[str, Array]:
+    def find_unseen_categories(self, x: Array) -> dict[str, Array]:
         """For each categorical feature, return a mask (N,) of the encoded rows with an out-of-vocabulary value."""
         return {name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.vocabulary_slices.items()}
 
-    def _encode(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
+    def _encode_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
         """Encode the batches in chunks of rows.
 
         Each item holds the network inputs of the chunk's valid rows, the mask of valid rows, and whether the chunk is
@@ -298,28 +304,28 @@ class Scorer:
             for start in range(0, max(batch.num_rows, 1), step):
                 packed, valid = pack_features(batch.slice(start, step), packing, rows)
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
-                unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen(x).items()})
+                unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
                 rows += len(valid)
                 yield x, valid, start + step >= batch.num_rows
         log_unseen_categories(unseen, rows)
 
     def _run_network(self, x: Array) -> Array:
-        return _get_threads().outputs(self.model, self.params, x)
+        return _get_thread_pool().outputs(self.model, self.params, x)
 
-    def _compute_columns(self, x: Array, valid: Array, schema: pa.Schema) -> dict[str, pa.Array]:
+    def _compute_output_columns(self, x: Array, valid: Array, schema: pa.Schema) -> dict[str, pa.Array]:
         z, valid = _drop_nan_rows(self._run_network(x), valid)
         y = self.model.loss.link(z)
         values = {"prediction": y}
-        if self.probabilistic:
+        if self.predicts_probabilities:
             values = {"prediction": y > 0.5, "probability": y}
             if self.outputs.raw:
-                values["raw"] = self._compute_raw(z, y)
+                values["raw"] = self._compute_raw_predictions(z, y)
         if self.classes:
-            values["probability"] = _expand_binary(y)
+            values["probability"] = _expand_binary_probabilities(y)
             index = self._choose_classes(values["probability"])
             values["label"] = (self.data.labels or LabelMap(self.classes)).decode(index)
             values["prediction"] = index if self.outputs.indexed else values["label"]
-        if self.data.spec.tags and self.probabilistic:
+        if self.data.spec.tags and self.predicts_probabilities:
             values["prediction"] = self.decode_tags(y)
         if self.outputs.top_k:
             values["top_labels"], values["top_probabilities"] = self.select_top_k(y, self.outputs.top_k)
@@ -337,7 +343,7 @@ class Scorer:
         return {"attributions": _insert_nulls(maps, valid), "baseline": _insert_nulls(pa.array(result[:, -1]), valid)}
 
     def _check_top_k(self, k: int) -> None:
-        if not self.probabilistic or len(self.prediction_shape) > 1:
+        if not self.predicts_probabilities or len(self.prediction_shape) > 1:
             raise ConfigError("Top-k output requires a classifier with one probability per label.")
         if not isinstance(k, int | np.integer) or k < 1:
             raise ConfigError(f"Top-k output needs an integer k >= 1; got {k!r}.")
@@ -354,7 +360,7 @@ class Scorer:
                 y = np.where(thresholds == 0, np.inf, y / thresholds)
         return np.asarray(y.argmax(axis=1))
 
-    def _compute_raw(self, z: Array, y: Array) -> Array:
+    def _compute_raw_predictions(self, z: Array, y: Array) -> Array:
         """Compute Spark ML's raw predictions from network outputs `z` and probabilities `y`.
 
         Softmax logits are centered, because Spark's evaluators and OneVsRest rank rows by a single entry. An ensemble
@@ -370,7 +376,7 @@ class Scorer:
     @property
     def _prediction_type(self) -> pa.DataType:
         labels = self.data.labels
-        if self.data.spec.tags and self.probabilistic:
+        if self.data.spec.tags and self.predicts_probabilities:
             return self._label_list_type
         if labels is None:
             return pa.float64() if self.prediction_shape in ((), (1,)) else DOUBLE_LIST
@@ -392,10 +398,10 @@ def log_unseen_categories(counts: dict[str, int], rows: int) -> None:
 
 
 @cache
-def _get_threads() -> Threads:
+def _get_thread_pool() -> Threads:
     """Return the process's scoring thread pool, and let the allocator reuse memory between batches."""
     retain_freed_memory(USUAL)
-    return Threads(cores())
+    return Threads(get_worker_core_count())
 
 
 def _reshape_samples(x: Array, shape: Shape) -> Array:
@@ -412,7 +418,7 @@ def _reshape_samples(x: Array, shape: Shape) -> Array:
     raise DataError(f"The model expects an array of shape (N, {', '.join(map(str, shape))}); got {x.shape}. {hint}")
 
 
-def _expand_binary(y: Array) -> Array:
+def _expand_binary_probabilities(y: Array) -> Array:
     """Turn a single probability p per row into (1 - p, p). Return wider arrays unchanged."""
     return np.column_stack([1 - y, y]) if y.shape[1:] in ((), (1,)) else y
 

@@ -13,10 +13,10 @@ from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.io.zones import to_wall_clock
 from sparkdl.data.tabular.column_types import Time
 
-__all__ = ["find_task_zone", "list_zoned_columns", "restore_session_zone"]
+__all__ = ["find_task_time_zone", "list_zoned_columns", "restore_session_time_zone"]
 
 
-def find_task_zone() -> str | None:
+def find_task_time_zone() -> str | None:
     """Return the session time zone of the running Spark task, or None outside a task."""
     module = sys.modules.get("pyspark.taskcontext")
     if module is None or (task := module.TaskContext.get()) is None:
@@ -34,7 +34,7 @@ def list_zoned_columns(info: DataInfo) -> list[str]:
     return [name for name, kind in kinds.items() if isinstance(kind, Time) and kind.zone]
 
 
-def restore_session_zone(batch: pa.RecordBatch, names: Collection[str], zone: str) -> pa.RecordBatch:
+def restore_session_time_zone(batch: pa.RecordBatch, names: Collection[str], zone: str) -> pa.RecordBatch:
     """Interpret naive timestamps in the columns `names` as local times in `zone`.
 
     A time in the repeated hour at the end of daylight saving time is ambiguous and may be off by that hour.

@@ -41,7 +41,7 @@ class RowEncoder:
     def __init__(self, info: DataInfo) -> None:
         self._info = info
         features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
-        self._supported = not info.spec.entries and not any(feature.column.is_variable for feature in features)
+        self._supported = not info.spec.entries and not any(feature.column.is_variable_length for feature in features)
         self._columns = [ColumnEncoder(info, feature).specialize() for feature in features if self._supported]
 
     def encode(self, row: Mapping[str, Any]) -> Array | None:

@@ -22,12 +22,19 @@ from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import Groups, bundle_columns, quote_column, unbundle_columns
-from sparkdl.data.spark.materialize import freeze_modules, resolve_packing
-from sparkdl.data.spark.vector_metadata import check_attributes
+from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_packing
+from sparkdl.data.spark.vector_metadata import check_ml_attributes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import for_inference
 
-__all__ = ["count_unseen", "create_scoring_udf", "is_case_sensitive", "match_names", "select_inputs", "transform"]
+__all__ = [
+    "count_unseen_categories",
+    "create_scoring_udf",
+    "is_case_sensitive",
+    "match_column_names",
+    "select_inputs",
+    "transform",
+]
 
 log = logging.getLogger(__name__)
 
@@ -46,12 +53,12 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
             raise DataError(f"Output column {name!r} already exists. Drop it, or choose another output column name.")
         taken.add(normalize(name))
     spec = scorer.data.scoring_spec
-    sources = _find_sources(df, spec.read_columns, renamed)
+    sources = _find_source_columns(df, spec.read_columns, renamed)
     # Check the schema on the driver, where the error is easier to read than in a failed task.
     scorer.data.match_columns(resolve_packing(select_inputs(df, scorer.data, spec.read_columns, renamed), spec))
     if not outputs:
         return df
-    arguments, to_batch = _plan_arguments(df, sources, scorer.data)
+    arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
     score = create_scoring_udf(df.sparkSession, scorer, to_batch)
     # Spark pushes a filter on a plain column below it, which would run the model twice. It keeps such a filter above
     # a generator, and still pushes filters on other columns down to the files.
@@ -65,7 +72,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     return scored.select("*", *columns).drop(struct)
 
 
-def count_unseen(df: DataFrame, scorer: Scorer) -> tuple[list[int], int]:
+def count_unseen_categories(df: DataFrame, scorer: Scorer) -> tuple[list[int], int]:
     """Return the number of rows with an out-of-vocabulary value per categorical feature, and the row count."""
     unseen = F.col(scorer.outputs.unseen)
     sums = [F.count(F.when(F.array_contains(unseen, name), 1)) for name in scorer.vocabulary_slices]
@@ -78,7 +85,7 @@ def is_case_sensitive(spark: SparkSession) -> bool:
     return str(spark.conf.get("spark.sql.caseSensitive")).lower() == "true"
 
 
-def match_names(columns: Sequence[str], wanted: Iterable[str], case_sensitive: bool) -> list[str]:
+def match_column_names(columns: Sequence[str], wanted: Iterable[str], case_sensitive: bool) -> list[str]:
     """Respell `columns` to match the names in `wanted` that differ only in case, unless `case_sensitive`."""
     present = set(columns)
     spellings = {} if case_sensitive else {name.lower(): name for name in wanted if name not in present}
@@ -89,10 +96,10 @@ def select_inputs(
     df: DataFrame, info: DataInfo, names: Sequence[str], renamed: Mapping[str, str] | None = None
 ) -> DataFrame:
     """Return a DataFrame in which the columns `names` are spelled as in training, and check their ML attributes."""
-    sources = _find_sources(df, names, renamed)
+    sources = _find_source_columns(df, names, renamed)
     if any(name != source for name, source in sources.items()):
         df = df.select(*(quote_column(source).alias(name) for name, source in sources.items()))
-    check_attributes(df, info, names)
+    check_ml_attributes(df, info, names)
     return df
 
 
@@ -111,7 +118,7 @@ def create_scoring_udf(
         batches = itertools.starmap(to_batch, arguments)
         for scored in replace(_load_scorer(shared), outputs=outputs).score_batches(batches, split):
             yield scored if output is None else scored.field(output)
-        freeze_modules()
+        exclude_modules_from_gc()
 
     return create_udf(score, scorer.schema if output is None else scorer.schema[output].dataType)
 
@@ -132,16 +139,16 @@ def _prepare_split_output(spark: SparkSession, scorer: Scorer) -> bool:
     return True
 
 
-def _find_sources(df: DataFrame, names: Sequence[str], renamed: Mapping[str, str] | None) -> dict[str, str]:
+def _find_source_columns(df: DataFrame, names: Sequence[str], renamed: Mapping[str, str] | None) -> dict[str, str]:
     """Map each column name from training to the column of `df` that provides it."""
     wanted = [(renamed or {}).get(name, name) for name in names]
-    respelled = match_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
+    respelled = match_column_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
     check_columns(wanted, respelled)
     actual = dict(zip(respelled, df.columns, strict=True))
     return {name: actual[source] for name, source in zip(names, wanted, strict=True)}
 
 
-def _plan_arguments(
+def _plan_udf_arguments(
     df: DataFrame, sources: Mapping[str, str], info: DataInfo
 ) -> tuple[list[Column], Callable[..., pa.RecordBatch]]:
     """Return the UDF's argument columns and the function that rebuilds a feature batch from them.

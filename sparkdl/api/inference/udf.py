@@ -12,8 +12,8 @@ from pyspark.sql import Column, SparkSession
 
 from sparkdl.api.inference.arrow_function import has_arrow_udf
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
-from sparkdl.api.inference.session_zone import list_zoned_columns, restore_session_zone
-from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_names
+from sparkdl.api.inference.session_zone import list_zoned_columns, restore_session_time_zone
+from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_column_names
 from sparkdl.data.io.arrow import is_image, is_vector
 from sparkdl.errors import ConfigError, DataError
 
@@ -36,7 +36,7 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     zone = str(spark.conf.get("spark.sql.session.timeZone"))
 
     def to_batch(*columns: pa.Array) -> pa.RecordBatch:
-        return restore_session_zone(_name_arguments(names, columns, case_sensitive), zoned, zone)
+        return restore_session_time_zone(_build_batch_from_arguments(names, columns, case_sensitive), zoned, zone)
 
     udf = create_scoring_udf(spark, scorer, to_batch, wanted[0] if len(wanted) == 1 else None)
 
@@ -49,11 +49,13 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     return predict
 
 
-def _name_arguments(names: Sequence[str], columns: Sequence[pa.Array], case_sensitive: bool) -> pa.RecordBatch:
+def _build_batch_from_arguments(
+    names: Sequence[str], columns: Sequence[pa.Array], case_sensitive: bool
+) -> pa.RecordBatch:
     """Build a feature batch from positional UDF arguments or from a single struct argument."""
     dtype = columns[0].type
     if len(columns) == 1 and pa.types.is_struct(dtype) and not (is_vector(dtype) or is_image(dtype)):
-        fields = match_names([field.name for field in dtype], names, case_sensitive)
+        fields = match_column_names([field.name for field in dtype], names, case_sensitive)
         return pa.RecordBatch.from_arrays(columns[0].flatten(), fields)
     _check_argument_count(names, len(columns))
     return pa.RecordBatch.from_arrays(list(columns), list(names))

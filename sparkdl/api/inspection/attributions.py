@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inference.single_row import ColumnEncoder
@@ -79,7 +79,9 @@ class Explainer:
             )
         for name in values:
             if name not in features:
-                raise ConfigError(f"baseline names {name!r}, which is not a feature. {suggest(name, features)}")
+                raise ConfigError(
+                    f"baseline names {name!r}, which is not a feature. {format_suggestion(name, features)}"
+                )
         encoded = _encode_baseline(scorer.data, list(features), values)
         return cls(features, encoded, _find_output(scorer, target), _draw_ranks(len(features), permutations))
 
@@ -102,7 +104,7 @@ class Explainer:
 def locate_features(info: DataInfo, purpose: str) -> dict[str, slice]:
     """Map each feature name to its slice of an encoded row. `purpose` names the caller in the error for images."""
     if isinstance(info.shape, Inputs):
-        return {part.name: at for part, at in info.shape.slices()}
+        return {part.name: at for part, at in info.shape.iter_column_slices()}
     names = info.spec.features
     if len(info.shape) != 1:
         raise ConfigError(f"{purpose} requires tabular or one-dimensional samples; got shape {tuple(info.shape)}.")
@@ -124,7 +126,7 @@ def _find_output(scorer: Scorer, target: Label | None) -> int | None:
     width = math.prod(scorer.prediction_shape)
     if target is None and (width == 1 or len(scorer.classes) == 2):
         return width - 1
-    if target is None and scorer.probabilistic:
+    if target is None and scorer.predicts_probabilities:
         return None
     names = scorer.output_labels[-width:]  # a single sigmoid output is the probability of the second class
     for index, name in enumerate(names):

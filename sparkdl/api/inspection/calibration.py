@@ -17,12 +17,12 @@ from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.evaluate import aggregate_rows, sum_metrics
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.train import Metric, MetricSet
-from sparkdl.train.metrics.base import ratio
+from sparkdl.train.metrics.base import divide_or_zero
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-__all__ = ["Calibration", "CalibrationBin", "ThresholdRow", "compute_calibration"]
+__all__ = ["Calibration", "CalibrationBin", "ThresholdMetrics", "compute_calibration"]
 
 BINS = 1000  # histogram bins, which resolve thresholds to three decimals
 DEFAULT_THRESHOLDS = tuple(i / 20 for i in range(1, 20))
@@ -36,7 +36,7 @@ class CalibrationBin(NamedTuple):
     rows: float
 
 
-class ThresholdRow(NamedTuple):
+class ThresholdMetrics(NamedTuple):
     """Metrics obtained by predicting the positive class when its probability is at least `threshold`.
 
     `flagged` is the fraction of rows predicted positive. `precision` is None if there are no such rows, and `recall` is
@@ -74,9 +74,13 @@ class Calibration:
         starts = np.arange(levels) * BINS // levels
         negatives, positives, sums = np.add.reduceat(self.counts, starts, axis=1)
         bins = zip(negatives + positives, positives, sums, strict=True)
-        return [CalibrationBin(ratio(total, n), ratio(hits, n), float(n)) for n, hits, total in bins if n > 0]
+        return [
+            CalibrationBin(divide_or_zero(total, n), divide_or_zero(hits, n), float(n))
+            for n, hits, total in bins
+            if n > 0
+        ]
 
-    def thresholds(self, values: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdRow]:
+    def thresholds(self, values: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdMetrics]:
         """Compute precision, recall, F1 and the predicted positive rate at decision thresholds.
 
         Args:
@@ -95,14 +99,14 @@ class Calibration:
                 raise InvalidValueError(f"Thresholds must be in [0, 1]; got {value}.")
             first_bin = round(value * BINS)
             fp, tp = negatives[first_bin:].sum(), positives[first_bin:].sum()
-            f1 = ratio(2 * tp, fp + tp + positives.sum())
+            f1 = divide_or_zero(2 * tp, fp + tp + positives.sum())
             metrics = (
                 _divide_or_none(tp, fp + tp),
                 _divide_or_none(tp, positives.sum()),
                 f1,
-                ratio(fp + tp, self.counts[:2].sum()),
+                divide_or_zero(fp + tp, self.counts[:2].sum()),
             )
-            table.append(ThresholdRow(first_bin / BINS, *metrics))
+            table.append(ThresholdMetrics(first_bin / BINS, *metrics))
         return table
 
     def __repr__(self) -> str:

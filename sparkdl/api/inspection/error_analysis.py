@@ -36,9 +36,9 @@ def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
         limit = min(limit, 2 * batch_rows)
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import select_inputs
-        from sparkdl.data.spark.columns import select_bundles, unbundle_columns
+        from sparkdl.data.spark.columns import select_bundled_columns, unbundle_columns
 
-        columns, groups = select_bundles(select_inputs(data, scorer.data, spec.read_columns), spec.read_columns)
+        columns, groups = select_bundled_columns(select_inputs(data, scorer.data, spec.read_columns), spec.read_columns)
         count = columns.count()
         table = to_arrow(columns.sample(fraction=limit / count, seed=0) if count > limit else columns)
         batches = [unbundle_columns(batch, spec.read_columns, groups) for batch in table.combine_chunks().to_batches()]
@@ -55,11 +55,13 @@ def _sample_reservoir(batches: Iterator[pa.RecordBatch], limit: int) -> Iterator
     for batch in batches:
         kept, keys = [*kept, batch], np.append(keys, rng.random(batch.num_rows))
         if len(keys) > 2 * limit:
-            kept, keys = _keep_smallest(kept, keys, limit)
-    yield from _keep_smallest(kept, keys, limit)[0] if len(keys) > limit else kept
+            kept, keys = _keep_rows_with_smallest_keys(kept, keys, limit)
+    yield from _keep_rows_with_smallest_keys(kept, keys, limit)[0] if len(keys) > limit else kept
 
 
-def _keep_smallest(batches: list[pa.RecordBatch], keys: Array, limit: int) -> tuple[list[pa.RecordBatch], Array]:
+def _keep_rows_with_smallest_keys(
+    batches: list[pa.RecordBatch], keys: Array, limit: int
+) -> tuple[list[pa.RecordBatch], Array]:
     """Keep the `limit` rows with the smallest keys, in their original order."""
     positions = np.sort(np.argpartition(keys, limit)[:limit])
     return pa.Table.from_batches(batches).take(pa.array(positions)).combine_chunks().to_batches(), keys[positions]
@@ -69,7 +71,7 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
     """Score labelled rows and return the report's error analysis as a JSON-serializable dict."""
     batch = table.combine_chunks().to_batches()[0]
     info = scorer.data
-    rows = scorer.pack_labelled(batch)
+    rows = scorer.pack_labelled_rows(batch)
     if rows is None:
         raise DataError("The report requires valid rows, but every row has an invalid feature, label or weight.")
     x, y = rows.rows.x, rows.rows.y

@@ -14,9 +14,9 @@ from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer, log_unseen_categories
 from sparkdl.api.sources import is_spark_frame, materialize_shards
 from sparkdl.backends.base import BroadcastRef
-from sparkdl.data import Handle, LabelMap, ShardReader
+from sparkdl.data import LabelMap, ShardHandle, ShardReader
 from sparkdl.errors import DataError
-from sparkdl.strategies.tree_aggregate import tree_depth
+from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Metric, MetricSet, PartialResult
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def aggregate_rows(
         ),
         backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)) as shared,
     ):
-        depth = tree_depth(len(shards.handles), 8 * size, backend.max_result_bytes)
+        depth = choose_tree_depth(len(shards.handles), 8 * size, backend.max_result_bytes)
         total = backend.tree_aggregate(
             shards, functools.partial(_reduce_shard, shared, classes), PartialResult.plus, depth
         )
@@ -89,7 +89,9 @@ def _report_unseen_labels(trained: LabelMap, extended: LabelMap, excluded: int, 
     log.warning("%s These rows are excluded from the metrics.", problem)
 
 
-def _reduce_shard(shared: BroadcastRef[tuple[Scorer, ShardReducer]], classes: int, handle: Handle) -> PartialResult:
+def _reduce_shard(
+    shared: BroadcastRef[tuple[Scorer, ShardReducer]], classes: int, handle: ShardHandle
+) -> PartialResult:
     """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""
     scorer, reducer = shared.value
     reader, counts = ShardReader(handle, scorer.data), np.zeros(2 + len(scorer.vocabulary_slices))
@@ -99,7 +101,7 @@ def _reduce_shard(shared: BroadcastRef[tuple[Scorer, ShardReducer]], classes: in
             min(scorer.chunk_rows, scorer.model.inference_chunk_rows(scorer.params.dtype))
         ):
             keep = y < classes if classes else np.ones(len(y), bool)
-            counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen(x).values())]
+            counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]
             yield (x, y, w) if keep.all() else (x[keep], y[keep], None if w is None else w[keep])
 
     try:

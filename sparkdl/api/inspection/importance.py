@@ -23,7 +23,7 @@ from sparkdl.config import from_python
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import improvement_sign
-from sparkdl.train.metrics import LogLoss, MeanSquaredError, loss_metric
+from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_loss
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -95,7 +95,7 @@ def permutation_importance(
         raise ConfigError(f"importance requires repeats >= 1 and rows >= 1; got repeats={repeats}, rows={rows}.")
     columns = locate_features(scorer.data, "importance")
     model = scorer.model
-    if (metric := metric or loss_metric(model.loss)) is None:
+    if (metric := metric or find_metric_for_loss(model.loss)) is None:
         metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()
     metrics = MetricSet(model.loss, (from_python(Metric, metric, "metric"),), model.out_shape)
     (metric,) = metrics.metrics

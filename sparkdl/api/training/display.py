@@ -42,7 +42,7 @@ class FitDisplay:
             line = partial(self._open_dashboard, *address)
             if self._setting is not True:
                 line = partial(str, line())  # a configured address opens even if progress is quiet
-            self._progress.announce(line)
+            self._progress.write_header_line(line)
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -17,7 +17,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.api.training.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
-from sparkdl.data import DataInfo, Handle, ShardReader
+from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.errors import ConfigError
 from sparkdl.fields import DefaultInt
 from sparkdl.nn import Layer, Model
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from sparkdl.api.training.presets import FitComponents
     from sparkdl.pretrained import Encoder
 
-__all__ = ["begin", "complete", "frozen_patterns", "load_weights"]
+__all__ = ["fill_finetuning_defaults", "fit_output_layer", "list_freeze_patterns", "load_weights"]
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ LORA_LR, RESNET_LR, NEW_LAYER_LR = 5e-4, 5e-5, 1e-3
 PROBE_ROWS = 20_000  # most rows whose features the driver collects
 
 
-def complete(net: Layer, info: DataInfo, chosen: FitComponents) -> FitComponents:
+def fill_finetuning_defaults(net: Layer, info: DataInfo, chosen: FitComponents) -> FitComponents:
     """Fill in fine-tuning defaults for the optimizer, schedule and epochs if the network has a pretrained encoder."""
     encoders = find_encoders(net, info.shape)
     if not encoders:
@@ -58,7 +58,7 @@ def complete(net: Layer, info: DataInfo, chosen: FitComponents) -> FitComponents
     )
 
 
-def frozen_patterns(net: Layer, in_shape: Shape) -> list[str]:
+def list_freeze_patterns(net: Layer, in_shape: Shape) -> list[str]:
     """Return the `freeze` patterns for the base weights under LoRA and for pretrained BatchNorm statistics."""
     patterns = []
     for prefix, (_, layer, shape) in find_encoders(net, in_shape).items():
@@ -86,7 +86,9 @@ def load_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> No
             views[prefix + name][...] = value
 
 
-def begin(task: FitSpec, run: TrainState, encoders: Sequence[Encoder], shards: Shards, backend: Backend) -> None:
+def fit_output_layer(
+    task: FitSpec, run: TrainState, encoders: Sequence[Encoder], shards: Shards, backend: Backend
+) -> None:
     """Fit the output layer on the pretrained features, in place, if it is a trainable Dense layer.
 
     The gradients of a random output layer would distort those features (Kumar et al. 2022, arXiv:2202.10054).
@@ -109,10 +111,12 @@ def _choose_lr(encoder: Layer) -> float:
     return LORA_LR if body.lora_rank else FULL_LR * min(1.0, FULL_LR_WIDTH / body.width)
 
 
-def _extract_features(shared: BroadcastRef[tuple[Model, Array, DataInfo]], handle: Handle) -> list[tuple[Array, ...]]:
+def _extract_features(
+    shared: BroadcastRef[tuple[Model, Array, DataInfo]], handle: ShardHandle
+) -> list[tuple[Array, ...]]:
     """Compute the output layer's inputs for a sample of one shard's rows, with their targets and sample weights."""
     model, params, info = shared.value
-    stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.train_offset(handle.part)
+    stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.get_shard_start_row(handle.part)
     batches = list[tuple[Array, ...]]()
     with closing(ShardReader(handle, info)) as reader:
         index, step = (

@@ -15,12 +15,12 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, Refine, as_table, create_backend, materialize_shards
+from sparkdl.api.sources import Master, Refine, create_backend, materialize_shards, to_tabular_spec
 from sparkdl.api.training import finetune
 from sparkdl.api.training.display import FitDisplay
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.quantiles import calibrate_quantiles
-from sparkdl.api.training.resume import CheckpointPlan, find_starting_point, locked_folder
+from sparkdl.api.training.resume import CheckpointPlan, find_starting_point, lock_checkpoint_folder
 from sparkdl.api.training.settings import (
     Build,
     FitSettings,
@@ -30,7 +30,7 @@ from sparkdl.api.training.settings import (
     resolve_training,
 )
 from sparkdl.api.training.targets import resolve_targets
-from sparkdl.api.training.text import list_tuned_encoders, refine_spec
+from sparkdl.api.training.text import declare_text_columns, list_tuned_encoders
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, from_python
@@ -41,8 +41,8 @@ from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import DefaultFloat, check_choice
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.strategies import LBFGS, Auto, Strategy, build_placement
-from sparkdl.strategies.compatibility import check_compatibility, check_fit, warn_of_dense_updates
+from sparkdl.strategies import LBFGS, Auto, Strategy, build_shard_placement
+from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility, warn_of_dense_updates
 from sparkdl.train import (
     INTERRUPTED,
     Callback,
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
     from pyspark.sql import DataFrame
 
-__all__ = ["fit", "train_task", "with_argument_hints"]
+__all__ = ["fit", "train_on_shards", "with_argument_hints"]
 
 
 P = ParamSpec("P")
@@ -187,34 +187,40 @@ def fit(
     data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
     data_spec, loss = resolve_targets(data, data_spec, resolve_loss(data_spec, loss))
     config = replace(config, loss=loss)
-    data_spec = config.spec(as_table(data, data_spec) if config.recipe else data_spec, valid is not None)
+    data_spec = config.spec(
+        to_tabular_spec(data, data_spec) if config.hyperparameter_preset else data_spec, valid is not None
+    )
     settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
     runtime = create_backend(data, workers, backend)
     strategy, workers = strategy.plan(workers, runtime.slots())
-    placement = build_placement(strategy, training)
-    with display, locked_folder(plan, runtime) as lock:
-        Callbacks(display.callbacks).phase("reading the data")
-        start = find_starting_point(plan, weights, settings, None if config.recipe else training.epochs, runtime)
+    placement = build_shard_placement(strategy, training)
+    with display, lock_checkpoint_folder(plan, runtime) as lock:
+        Callbacks(display.callbacks).start_phase("reading the data")
+        start = find_starting_point(
+            plan, weights, settings, None if config.hyperparameter_preset else training.epochs, runtime
+        )
         options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
-        infer = start.is_fresh and config.detects_text and not isinstance(strategy, LBFGS)  # n-grams need dropout
-        options["refine"] = _plan_refinement(config, from_python(DataSpec, spec, "spec"), plan, infer)
+        infer = (
+            start.is_from_scratch and config.detects_text and not isinstance(strategy, LBFGS)
+        )  # n-grams need dropout
+        options["refine"] = _build_text_spec_adapter(config, from_python(DataSpec, spec, "spec"), plan, infer)
         with materialize_shards(data, start.spec(data_spec), **options) as (shard_backend, shards):
-            training_workers = len(placement(len(shards.handles)).readers)
+            training_workers = len(placement(len(shards.handles)).partition_ranks)
             task, callbacks = config.task(shards.info, training_workers, start.net)
-            task = strategy.adapt(task) if isinstance(strategy, LBFGS) else task
+            task = strategy.to_full_batch_spec(task) if isinstance(strategy, LBFGS) else task
             _log_plan(task, training_workers)
             _warn_of_idle_workers(task.training, len(shards.handles))
             task, run, writer = start.begin(task, shard_backend, lock, freeze)
             run.settings = settings | flatten_settings(training=task.training)  # includes values chosen by a preset
             run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
-            display.collector.describe(task, run.settings)
+            display.collector.record_fit_metadata(task, run.settings)
             if on_start is not None:
                 on_start(task)
             del start  # frees the arrays read from the checkpoint
-            Callbacks(callbacks).phase("starting the workers")
-            trained = train_task(task, run, strategy, shards, shard_backend, callbacks, writer)
+            Callbacks(callbacks).start_phase("starting the workers")
+            trained = train_on_shards(task, run, strategy, shards, shard_backend, callbacks, writer)
             model = replace(calibrate_quantiles(trained, task, shards, shard_backend), record=display.collector.kept())
     _report_stop(model, run, plan, on_interrupt)
     return model
@@ -229,11 +235,11 @@ def _report_stop(model: TrainedModel, run: TrainState, plan: CheckpointPlan | No
         propagate_signal(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
 
 
-def _plan_refinement(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, infer: bool) -> Refine:
+def _build_text_spec_adapter(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, infer: bool) -> Refine:
     """Build a function that adds detected text columns to a `DataSpec`. `given` is the user's original spec."""
     monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
     return functools.partial(
-        refine_spec,
+        declare_text_columns,
         infer=infer,
         choose_holdout=isinstance(given.valid_fraction, DefaultFloat),
         monitored=any([*monitors, plan and plan.keep_best, getattr(config.schedule, "monitored_metric", None)]),
@@ -247,7 +253,7 @@ def _resolve_checkpoints(value: object) -> CheckpointPlan | None:
     return None if value is None else from_python(CheckpointPlan, value, "checkpoints")
 
 
-def train_task(
+def train_on_shards(
     task: FitSpec,
     run: TrainState,
     strategy: Strategy,
@@ -262,12 +268,12 @@ def train_task(
         ConfigError: If the strategy does not support the model or a training option.
         TrainingError: If training fails.
     """
-    check_fit(strategy, task)
+    check_fit_compatibility(strategy, task)
     warn_of_dense_updates(strategy, task)
     if pretrained := [encoder for encoder in list_tuned_encoders(task.info) if encoder.weights]:  # only in new models
         task = replace(task, info=drop_tuned_weights(task.info))
         if not run.step:
-            finetune.begin(task, run, pretrained, shards, backend)
+            finetune.fit_output_layer(task, run, pretrained, shards, backend)
     first_step, loop, training = run.step, Loop(task, run, callbacks, checkpoints), task.training
     batch_work = training.batch_size * task.model.net.cost(task.model.in_shape).work
     serial_blas = batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None

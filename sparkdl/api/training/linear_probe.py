@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.nn import Loss
-from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, dot, search_strong_wolfe
+from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, deterministic_dot, search_strong_wolfe
 
 __all__ = ["fit_linear_probe"]
 
@@ -29,27 +29,33 @@ def fit_linear_probe(loss: Loss, x: Array, y: Array, w: Array, outputs: int) -> 
     held = np.arange(len(x)) % HOLDOUT_STRIDE == HOLDOUT_STRIDE - 1
     best, best_loss, best_penalty = np.zeros((x.shape[1] + 1) * outputs, x.dtype), math.inf, PENALTIES[0]
     for penalty in PENALTIES if held.any() else ():
-        candidate = _minimize(partial(_evaluate, loss, x[~held], y[~held], w[~held], penalty), best)
-        held_loss, _ = _evaluate(loss, x[held], y[held], w[held], 0.0, candidate)
+        candidate = _minimize_with_lbfgs(
+            partial(_compute_loss_and_gradient, loss, x[~held], y[~held], w[~held], penalty), best
+        )
+        held_loss, _ = _compute_loss_and_gradient(loss, x[held], y[held], w[held], 0.0, candidate)
         if not held_loss < best_loss:
             break
         best, best_loss, best_penalty = candidate, held_loss, penalty
-    solution = _minimize(partial(_evaluate, loss, x, y, w, best_penalty), best).reshape(-1, outputs)
+    solution = _minimize_with_lbfgs(partial(_compute_loss_and_gradient, loss, x, y, w, best_penalty), best).reshape(
+        -1, outputs
+    )
     W = solution[:-1] / scale[:, None]
     return W, solution[-1] - mean @ W
 
 
-def _evaluate(loss: Loss, x: Array, y: Array, w: Array, penalty: float, vec: Array) -> tuple[float, Array]:
+def _compute_loss_and_gradient(
+    loss: Loss, x: Array, y: Array, w: Array, penalty: float, vec: Array
+) -> tuple[float, Array]:
     """Return the penalized loss and its gradient. `vec` holds the rows of W, followed by b."""
     rows = vec.reshape(x.shape[1] + 1, -1)
     W, b = rows[:-1], rows[-1]
     with np.errstate(all="ignore"):  # the line search rejects steps that overflow
         value, _, dz = loss(x @ W + b, y, w)
         gradient = np.vstack([x.T @ dz + penalty * W, dz.sum(axis=0)])
-    return value + penalty / 2 * dot(W, W), gradient.reshape(-1).astype(vec.dtype)
+    return value + penalty / 2 * deterministic_dot(W, W), gradient.reshape(-1).astype(vec.dtype)
 
 
-def _minimize(objective: Objective, vec: Array) -> Array:
+def _minimize_with_lbfgs(objective: Objective, vec: Array) -> Array:
     """Run L-BFGS from `vec` until the objective stops decreasing."""
     s, y = np.zeros((2, HISTORY, vec.size), vec.dtype)
     history, (value, gradient) = CurvatureHistory(s, y, np.zeros(HISTORY)), objective(vec)
@@ -57,11 +63,13 @@ def _minimize(objective: Objective, vec: Array) -> Array:
 
     def probe(step: float) -> LinePoint:
         trial_value, gradients[step] = objective(vec + step * direction)
-        return LinePoint(step, trial_value, dot(gradients[step], direction))
+        return LinePoint(step, trial_value, deterministic_dot(gradients[step], direction))
 
     for _ in range(ITERATIONS):
         direction = history.compute_direction(gradient)
-        point = search_strong_wolfe(probe, LinePoint(0.0, value, dot(gradient, direction)), LINE_EVALUATIONS)
+        point = search_strong_wolfe(
+            probe, LinePoint(0.0, value, deterministic_dot(gradient, direction)), LINE_EVALUATIONS
+        )
         if not value - point.value > TOLERANCE * abs(value):
             break
         history.append(point.step * direction, gradients[point.step] - gradient)

@@ -18,7 +18,7 @@ from sparkdl.nn import MSE, Layer, Loss, MemberMean, SoftmaxCrossEntropy, unwrap
 from sparkdl.nn.zoo import tabular
 from sparkdl.optim import Adam, AdamW, ConstantRate, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.train import Callback, EarlyStopping, Metric, Training, default_metrics
-from sparkdl.train.metrics import LogLoss, MeanSquaredError, loss_metric
+from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_loss
 
 __all__ = ["RECIPES", "FitComponents", "TabularRecipe", "find_legacy_target_scale", "find_preset", "inherit_defaults"]
 
@@ -35,7 +35,7 @@ class FitComponents(NamedTuple):
     training: Training
     callbacks: Sequence[Callback]
 
-    def filled(self) -> FitComponents:
+    def with_defaults(self) -> FitComponents:
         """Replace unspecified components with softmax cross-entropy, Adam and a constant learning rate."""
         return self._replace(
             loss=self.loss or SoftmaxCrossEntropy(),
@@ -66,15 +66,15 @@ class TabularRecipe:
 
     def net(self, info: DataInfo, known: Settings | None = None) -> Callable[[Shape, int], Layer]:
         """Return a function that builds the network. A warm start reuses the layer sizes stored in `known`."""
-        sizes = self.arguments(info)
-        return partial(tabular, **(sizes if known is None else {**sizes, **_infer_sizes(known), **self.args}))
+        sizes = self.choose_network_arguments(info)
+        return partial(tabular, **(sizes if known is None else {**sizes, **_infer_layer_sizes(known), **self.args}))
 
-    def arguments(self, info: DataInfo) -> dict[str, Any]:
+    def choose_network_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Choose the arguments of `nn.zoo.tabular` for a data set."""
         preset = select_hyperparameters(info)
         return {**{name: getattr(preset, name) for name in ("members", "hidden", "dim", "dropout")}, **self.args}
 
-    def complete(self, info: DataInfo, chosen: FitComponents) -> FitComponents:
+    def fill_unset_components(self, info: DataInfo, chosen: FitComponents) -> FitComponents:
         """Fill in the preset's values for every component that the user did not specify."""
         preset = select_hyperparameters(info)
         training = _complete_training(chosen.training, info, preset)
@@ -114,7 +114,7 @@ class TabularRecipe:
 
 def _find_loss_metric(loss: Loss, version: int) -> Metric | None:
     """Return the metric that evaluates `loss` on predictions, or None. Version 1 falls back to log loss or MSE."""
-    metric = loss_metric(loss)
+    metric = find_metric_for_loss(loss)
     if type(loss) in (SoftmaxCrossEntropy, MSE) or (version == 1 and metric in (None, LogLoss())):
         return LogLoss() if loss.target == "classes" else MeanSquaredError()
     return metric
@@ -150,7 +150,7 @@ def find_legacy_target_scale(net: Settings) -> TargetScale | None:
     return (net[f"{kinds['affine']}.shift"],), (net[f"{kinds['affine']}.scale"],)
 
 
-def _infer_sizes(net: Settings) -> dict[str, Any]:
+def _infer_layer_sizes(net: Settings) -> dict[str, Any]:
     """Recover the size arguments of `tabular` from a network's flattened settings."""
     kinds = _locate_layers(net)
     sources = {"members": ("members", "count"), "dense": ("hidden", "units"), "table_embedding": ("dim", "dim")}

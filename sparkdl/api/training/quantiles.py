@@ -18,7 +18,7 @@ from sparkdl.api.model import TrainedModel
 from sparkdl.backends import Backend, Shards
 from sparkdl.nn import Loss, MemberMean, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
-from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
+from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import INTERRUPTED, FitSpec, Metric, MetricSet, PartialResult
 
 __all__ = ["calibrate_quantiles"]
@@ -34,7 +34,7 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
         return trained
     metrics = MetricSet(model.loss, (_ResidualQuantiles(inner),), model.out_shape)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model, metrics=metrics)
-    depth = tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
+    depth = choose_tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(trained.params) as params:
         total = backend.tree_aggregate(shards, partial(evaluate_shard, shared, params), PartialResult.plus, depth)
     reliable = [rows * min(q, 1 - q) >= MIN_TAIL_ROWS for q in inner.levels]

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.api._filesystem import locate
+from sparkdl.api._filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
 from sparkdl.api.training.presets import find_legacy_target_scale, inherit_defaults
@@ -21,7 +21,7 @@ from sparkdl.api.training.text import list_tuned_encoders
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, describe_differences, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
-from sparkdl.data.tags import keep_tags
+from sparkdl.data.tags import reuse_trained_tags
 from sparkdl.data.text.encoders import drop_tuned_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
@@ -34,7 +34,7 @@ from sparkdl.train.checkpoint.reader import Checkpoint, newest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
 from sparkdl.train.update import learning_rate_at
 
-__all__ = ["CheckpointPlan", "StartingPoint", "find_starting_point", "locked_folder"]
+__all__ = ["CheckpointPlan", "StartingPoint", "find_starting_point", "lock_checkpoint_folder"]
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class StartingPoint:
     known: DataInfo | None = None
 
     @property
-    def is_fresh(self) -> bool:
+    def is_from_scratch(self) -> bool:
         """Whether the fit trains a new model, with neither saved weights nor a checkpoint."""
         return self.weights is None and self.checkpoint is None
 
@@ -111,7 +111,7 @@ class StartingPoint:
     def net(self) -> Settings | None:
         """The saved network's configuration as a flat dict, or None if it was not recorded."""
         if self.checkpoint is not None:
-            return self.checkpoint.about("net")  # type: ignore[no-any-return]
+            return self.checkpoint.get_run_metadata("net")  # type: ignore[no-any-return]
         if self.weights is None or self.weights.net is None:
             return None
         try:
@@ -125,7 +125,7 @@ class StartingPoint:
             return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
             return spec
-        spec = keep_tags(spec, self.known.spec)
+        spec = reuse_trained_tags(spec, self.known.spec)
         defaults = {f.name: f.default for f in fields(DataSpec)}
         for name in SCALING:
             old, new = getattr(self.known.spec, name), getattr(spec, name)
@@ -183,20 +183,20 @@ class StartingPoint:
         net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
         if self.checkpoint is not None:
             self.check_differences(
-                [*describe_differences(self.checkpoint.about("net"), net), *_compare_data(self.known, info)]
+                [*describe_differences(self.checkpoint.get_run_metadata("net"), net), *_compare_data(self.known, info)]
             )
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         if tuned := list_tuned_encoders(info):
-            frozen = [*finetune.frozen_patterns(task.model.net, info.shape), *frozen]
+            frozen = [*finetune.list_freeze_patterns(task.model.net, info.shape), *frozen]
             if self.weights is None and not all(encoder.weights for encoder in tuned):
                 raise ConfigError(
                     "A new network cannot reuse a fine-tuned encoder. Export the encoder and use its folder."
                 )
             finetune.load_weights(task.model, params, tuned)
-            task = task if self.is_fresh else replace(task, info=drop_tuned_weights(info))
+            task = task if self.is_from_scratch else replace(task, info=drop_tuned_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
-            self.weights.fill(task.model.layout, params, _measure_growth(known, info))
+            self.weights.fill(task.model.layout, params, _measure_vocabulary_growth(known, info))
         if frozen:
             try:
                 model, params = freeze(task.model, params, frozen)
@@ -215,7 +215,9 @@ class StartingPoint:
             writer.restore(run, self.checkpoint, self.same)
             _warn_of_schedule_change(self.checkpoint, task, run)
             # Mid-epoch sums are unusable if the metrics have changed, or if version 0.1.0 did not center R2.
-            uncentered = task.metrics.r2_offset is not None and self.checkpoint.about("total_steps") is None
+            uncentered = (
+                task.metrics.target_mean_for_r2 is not None and self.checkpoint.get_run_metadata("total_steps") is None
+            )
             if uncentered or run.epoch_metrics.shape != task.metrics.zeros().shape:
                 run.epoch_metrics = task.metrics.zeros()
         writer.begin(run)
@@ -260,7 +262,7 @@ def find_starting_point(
     """
     if not isinstance(weights, str | os.PathLike | None):
         raise ConfigError(f"weights must be the path of a saved model; got a {type(weights).__name__}. Save it first.")
-    weights = None if weights is None else locate(os.fspath(weights))
+    weights = None if weights is None else resolve_read_path(os.fspath(weights))
     saved = None if weights is None else read_weights(backend.files(weights), weights)
     if saved is not None and saved.data is None:
         log.info("%s contains only weights; classes and scaling are taken from the new data", saved.path)
@@ -277,7 +279,10 @@ def find_starting_point(
     start = StartingPoint(settings, plan, saved, checkpoint, same, known)
     if checkpoint is not None:
         start.check_differences(
-            [*describe_differences(checkpoint.about("settings"), settings), *_compare_epochs(checkpoint, epochs)]
+            [
+                *describe_differences(checkpoint.get_run_metadata("settings"), settings),
+                *_compare_epochs(checkpoint, epochs),
+            ]
         )
         if checkpoint.is_legacy:
             log.warning(
@@ -290,7 +295,7 @@ def find_starting_point(
 
 def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:
     """Warn if a different run length moves the learning rate, as it does with cosine or one-cycle schedules."""
-    if (old_total := checkpoint.about("total_steps")) is not None:
+    if (old_total := checkpoint.get_run_metadata("total_steps")) is not None:
         step = run.step
         old_rate = task.optimizer.lr * task.schedule.factor(step, task.steps_per_epoch, old_total, run.schedule_state)
     elif len(run.history) and task.schedule.monitored_metric is None:  # version 0.1.0 recorded only each epoch's rate
@@ -311,7 +316,7 @@ def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainSt
 
 
 @contextmanager
-def locked_folder(plan: CheckpointPlan | None, backend: Backend) -> Iterator[Lock | None]:
+def lock_checkpoint_folder(plan: CheckpointPlan | None, backend: Backend) -> Iterator[Lock | None]:
     """Lock the checkpoint folder for a `with` block. Raise ConfigError if another job holds the lock."""
     if plan is None:
         yield None
@@ -336,7 +341,9 @@ def _read_resume_folder(folder: str, epochs: int | None, backend: Backend) -> Ch
 
 def _is_same_run(checkpoint: Checkpoint, resume: str, settings: Settings) -> bool:
     """Return whether the checkpoint's run had the same resume folder and hyperparameters as this fit."""
-    return checkpoint.about("resume") == resume and not describe_differences(checkpoint.about("settings"), settings)
+    return checkpoint.get_run_metadata("resume") == resume and not describe_differences(
+        checkpoint.get_run_metadata("settings"), settings
+    )
 
 
 def _compare_epochs(checkpoint: Checkpoint, epochs: int | None) -> list[str]:
@@ -357,7 +364,7 @@ def _compare_data(old: DataInfo | None, new: DataInfo) -> list[str]:
     return [f"the data changed from {rows[0]} to {rows[1] if rows[0] != rows[1] else 'as many different rows'}"]
 
 
-def _measure_growth(old: DataInfo | None, new: DataInfo) -> VocabularyGrowth:
+def _measure_vocabulary_growth(old: DataInfo | None, new: DataInfo) -> VocabularyGrowth:
     """Find the class and vocabulary sizes that have increased since the weights were trained."""
     classes, values = (0, 0), frozenset[tuple[int, int]]()
     if old is not None and old.labels is not None and new.labels is not None:

@@ -8,18 +8,28 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
 from sparkdl.api.training import finetune
 from sparkdl.api.training.presets import RECIPES, FitComponents, TabularRecipe, find_preset
-from sparkdl.api.training.text import apply_preset, check_inputs_are_read, embed_columns, list_tuned_encoders
+from sparkdl.api.training.text import apply_preset, check_network_supports_columns, embed_columns, list_tuned_encoders
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, from_python
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.inputs import Inputs
-from sparkdl.nn import MSE, Graph, Layer, Loss, Model, Sequential, TableEmbedding, has_affine_output, standardized
+from sparkdl.nn import (
+    MSE,
+    Graph,
+    Layer,
+    Loss,
+    Model,
+    Sequential,
+    TableEmbedding,
+    adapt_to_target_scale,
+    has_affine_output,
+)
 from sparkdl.nn.losses.standardized import can_standardize, count_outputs
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
@@ -64,7 +74,9 @@ class FitSettings:
     def __post_init__(self) -> None:
         if isinstance(self.net, str):
             if self.net not in ZOO:
-                raise ConfigError(f"There is no network {self.net!r}. {suggest(self.net, ZOO, noun='networks')}")
+                raise ConfigError(
+                    f"There is no network {self.net!r}. {format_suggestion(self.net, ZOO, noun='networks')}"
+                )
             object.__setattr__(self, "net", RECIPES[self.net]() if self.net in RECIPES else ZOO[self.net])
         if isinstance(self.net, Mapping):
             object.__setattr__(self, "net", resolve_component("model", self.net))
@@ -82,23 +94,27 @@ class FitSettings:
         object.__setattr__(self, "metrics", tuple(resolve_component("metrics", metric) for metric in metrics))
 
     @property
-    def recipe(self) -> TabularRecipe | None:
+    def hyperparameter_preset(self) -> TabularRecipe | None:
         """The network's hyperparameter preset, or None if it has none."""
         return self.net if isinstance(self.net, TabularRecipe) else None
 
     @property
     def chosen(self) -> FitComponents:
         """The loss, optimizer and other components known before reading data. None is left for the preset to fill."""
-        return self._given if self.recipe else self._apply_defaults(self._given)
+        return self._user_components if self.hyperparameter_preset else self._apply_defaults(self._user_components)
 
     @property
     def detects_text(self) -> bool:
         """Whether to detect text and sparse vector columns automatically. True for "tabular" and "mlp"."""
         config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.net`
-        return bool(self.recipe) or self.net is ZOO["mlp"] or (isinstance(config, ModelConfig) and config.name == "mlp")
+        return (
+            bool(self.hyperparameter_preset)
+            or self.net is ZOO["mlp"]
+            or (isinstance(config, ModelConfig) and config.name == "mlp")
+        )
 
     @property
-    def _given(self) -> FitComponents:
+    def _user_components(self) -> FitComponents:
         loss, optimizer, schedule = (
             cast(Any, None if isinstance(v, Mapping) else v) for v in (self.loss, self.optimizer, self.schedule)
         )
@@ -107,7 +123,7 @@ class FitSettings:
     @property
     def weight_affecting_components(self) -> dict[str, Any]:
         """The components that affect the trained weights, by configuration section."""
-        sections = self.chosen._asdict() | (self._overrides if self.recipe else {})
+        sections = self.chosen._asdict() | (self._overrides if self.hyperparameter_preset else {})
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
     def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
@@ -123,7 +139,7 @@ class FitSettings:
         loss = self.chosen.loss
         target, unlabelled = loss.target if loss else "classes", getattr(loss, "ignore_index", None)
         spec = replace(spec, target=target, dtype=self.training.dtype, unlabelled=unlabelled)
-        spec = spec if self.recipe is None else self.recipe.spec(spec, held_out)
+        spec = spec if self.hyperparameter_preset is None else self.hyperparameter_preset.spec(spec, held_out)
         if spec.label is None:
             raise ConfigError("Training needs targets: name their column in DataSpec.label (data.label).")
         return spec
@@ -140,12 +156,14 @@ class FitSettings:
             ConfigError: If the network, loss or metrics do not fit the data.
         """
         chosen, net, metrics = self.chosen, self.net, cast(Sequence[Metric], self.metrics)
-        if self.recipe is not None:
-            chosen, net = apply_preset(self.recipe, info, chosen, known)
+        if self.hyperparameter_preset is not None:
+            chosen, net = apply_preset(self.hyperparameter_preset, info, chosen, known)
             chosen = self._apply_defaults(chosen)
-            metrics = self.recipe.metrics(metrics, chosen.loss, version=info.spec.defaults_version)
+            metrics = self.hyperparameter_preset.metrics(metrics, chosen.loss, version=info.spec.defaults_version)
         elif list_tuned_encoders(info):
-            chosen = self._apply_defaults(finetune.complete(_build_network(cast(Any, net), info, 1), info, self._given))
+            chosen = self._apply_defaults(
+                finetune.fill_finetuning_defaults(_build_network(cast(Any, net), info, 1), info, self._user_components)
+            )
         loss, optimizer, schedule, training, callbacks = chosen
         assert loss is not None
         assert optimizer is not None
@@ -164,7 +182,7 @@ class FitSettings:
 
     def _apply_defaults(self, chosen: FitComponents) -> FitComponents:
         """Fill in defaults for unset components, then apply the optimizer and schedule overrides."""
-        filled = chosen.filled()
+        filled = chosen.with_defaults()
         new = {
             section: apply_overrides(section, getattr(filled, section), keys)
             for section, keys in self._overrides.items()
@@ -226,9 +244,9 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
     try:
         loss = loss if info.labels is None else loss.for_classes(info.labels.classes, info.class_counts)
         built = _build_network(net, info, outputs)
-        check_inputs_are_read(built, info)
+        check_network_supports_columns(built, info)
         if info.target_scale is not None and can_standardize(loss) and has_affine_output(built):
-            loss = standardized(loss, *info.target_scale)
+            loss = adapt_to_target_scale(loss, *info.target_scale)
         else:
             info = replace(info, target_scale=None)
         model = Model(built, loss, info.shape)

@@ -11,9 +11,9 @@ import pyarrow as pa
 
 from sparkdl.api.sources import is_spark_frame, to_arrow_table
 from sparkdl.data import DataSpec
-from sparkdl.data.io.arrow import is_list, is_text, logical_type
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.files import find_format, open_files
-from sparkdl.data.io.normalize import normalize_layout, normalize_string
+from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import BinaryCrossEntropy, Loss
 
@@ -82,10 +82,10 @@ def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str
     """
     tags: set[str] | None = None
     for batch in batches:
-        dtype = logical_type(batch[name].type) if batch.schema.names.count(name) == 1 else pa.null()
+        dtype = get_logical_type(batch[name].type) if batch.schema.names.count(name) == 1 else pa.null()
         if not (is_list(dtype) and is_text(dtype.value_type)):
             break
-        tags = {*(tags or ()), *normalize_layout(batch[name]).flatten().unique().drop_null().to_pylist()}
+        tags = {*(tags or ()), *decode_arrow_encodings(batch[name]).flatten().unique().drop_null().to_pylist()}
         if len(tags) > MAX_TAGS:
             break
     return tags

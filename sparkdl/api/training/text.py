@@ -19,7 +19,7 @@ from sparkdl.data.text.encoders import list_encoder_features
 from sparkdl.errors import ConfigError
 from sparkdl.fields import DefaultInt
 from sparkdl.inputs import Input, Inputs
-from sparkdl.nn.layers.tabular import part_key
+from sparkdl.nn.layers.tabular import escape_column_name
 from sparkdl.optim import Adam, Cosine
 from sparkdl.optim.rule import Rule
 
@@ -28,7 +28,13 @@ if TYPE_CHECKING:
     from sparkdl.config.settings import Settings
     from sparkdl.pretrained import Encoder
 
-__all__ = ["apply_preset", "check_inputs_are_read", "embed_columns", "list_tuned_encoders", "refine_spec"]
+__all__ = [
+    "apply_preset",
+    "check_network_supports_columns",
+    "declare_text_columns",
+    "embed_columns",
+    "list_tuned_encoders",
+]
 
 BAG_DIM, BAG_DROPOUT, BAG_LR = 64, 0.6, 0.01
 FROZEN_HIDDEN, FROZEN_DROPOUT, FROZEN_LR = 512, 0.3, 3e-3
@@ -39,7 +45,7 @@ HOLDOUT = 0.05
 MIN_STOPPING_ROWS = 30  # fewer validation rows are too noisy to select an epoch
 
 
-def refine_spec(
+def declare_text_columns(
     spec: DataSpec, detect: Detect, *, infer: bool, choose_holdout: bool = False, monitored: bool = True
 ) -> DataSpec:
     """Mark the text and sparse vector columns in a data spec, and adjust the default validation split.
@@ -57,7 +63,7 @@ def refine_spec(
         spec = replace(spec, columns={**spec.columns, **kinds})
     if not choose_holdout or not spec.valid_fraction or not _uses_text_preset(spec):
         return spec
-    return replace(spec, valid_fraction=0.0 if _has_tuned(spec) and not monitored else HOLDOUT)
+    return replace(spec, valid_fraction=0.0 if _has_finetuned_encoder(spec) and not monitored else HOLDOUT)
 
 
 def list_tuned_encoders(info: DataInfo) -> list[Encoder]:
@@ -74,24 +80,26 @@ def apply_preset(
     hyperparameters. Other data gets those of `recipe`.
     """
     if not _uses_text_preset(info.spec):
-        completed = recipe.complete(info, chosen)
+        completed = recipe.fill_unset_components(info, chosen)
         if chosen.optimizer is None and isinstance(completed.optimizer, Rule) and _list_column_layers(info):
             rates = {f"*{pattern}": rate for pattern, rate in completed.optimizer.rates.items()}  # now inside a Graph
             rates = {"*_bag/E": BAG_LR * _scale_lr(info) / completed.optimizer.lr} | rates
             completed = completed._replace(optimizer=replace(completed.optimizer, rates=rates))
         return completed, recipe.net(info, known)
-    tuned = _has_tuned(info.spec)
+    tuned = _has_finetuned_encoder(info.spec)
     frozen = bool(list_encoder_features(info)) and not tuned
     if tuned:
-        chosen = finetune.complete(embed_columns(_build_shallow(info.shape, 1), info), info, chosen)
+        chosen = finetune.fill_finetuning_defaults(
+            embed_columns(_build_shallow_network(info.shape, 1), info), info, chosen
+        )
     else:
-        chosen = _complete(chosen, info, FROZEN_LR if frozen else BAG_LR)
-    completed = recipe.complete(info, chosen)._replace(training=chosen.training)
+        chosen = _fill_text_defaults(chosen, info, FROZEN_LR if frozen else BAG_LR)
+    completed = recipe.fill_unset_components(info, chosen)._replace(training=chosen.training)
     if tuned or info.valid_rows < MIN_STOPPING_ROWS:
         completed = completed._replace(callbacks=chosen.callbacks)
     if recipe.args:  # the user has sized the tabular network
         return completed, recipe.net(info, known)
-    return completed._replace(loss=chosen.loss), partial(_build_shallow, hidden=FROZEN_HIDDEN if frozen else 0)
+    return completed._replace(loss=chosen.loss), partial(_build_shallow_network, hidden=FROZEN_HIDDEN if frozen else 0)
 
 
 def embed_columns(net: nn.Layer, info: DataInfo) -> nn.Layer:
@@ -105,11 +113,11 @@ def embed_columns(net: nn.Layer, info: DataInfo) -> nn.Layer:
         return nn.Sequential((embed_columns(net.layers[0], info), *net.layers[1:]))
     if not isinstance(net, nn.TableEmbedding):
         return net
-    inputs, nodes = zip(*_build_branches(net, layers), strict=True)
+    inputs, nodes = zip(*_build_input_branches(net, layers), strict=True)
     return nn.Graph(nodes, [node.name for node in nodes], inputs)
 
 
-def check_inputs_are_read(net: nn.Layer, info: DataInfo) -> None:
+def check_network_supports_columns(net: nn.Layer, info: DataInfo) -> None:
     """Raise ConfigError if a network would treat the n-grams, tokens or pixels of a column as plain numbers."""
     while isinstance(net, nn.Sequential) and net.layers:
         net = net.layers[0]
@@ -123,16 +131,16 @@ def check_inputs_are_read(net: nn.Layer, info: DataInfo) -> None:
             )
 
 
-def _has_tuned(spec: DataSpec) -> bool:
+def _has_finetuned_encoder(spec: DataSpec) -> bool:
     return any(isinstance(kind, PretrainedKind) and kind.is_tuned for kind in spec.columns.values())
 
 
 def _uses_text_preset(spec: DataSpec) -> bool:
     kinds = map(spec.columns.get, spec.features)
-    return _has_tuned(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
+    return _has_finetuned_encoder(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
 
 
-def _complete(chosen: FitComponents, info: DataInfo, lr: float) -> FitComponents:
+def _fill_text_defaults(chosen: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
     training, rows = chosen.training, info.train_rows
     if isinstance(training.batch_size, DefaultInt):
@@ -149,7 +157,7 @@ def _scale_lr(info: DataInfo) -> float:
     return math.sqrt(min(1.0, (2 if info.labels is None else len(info.labels.classes)) / MANY_CLASSES))
 
 
-def _build_shallow(in_shape: Shape, outputs: int, hidden: int = 0) -> nn.Layer:
+def _build_shallow_network(in_shape: Shape, outputs: int, hidden: int = 0) -> nn.Layer:
     """Build a linear model on the column embeddings, with one hidden layer if `hidden` gives its width."""
     assert isinstance(in_shape, Inputs)
     dropout = nn.Dropout(FROZEN_DROPOUT)
@@ -165,7 +173,7 @@ def _list_column_layers(info: DataInfo) -> dict[str, nn.Layer]:
     return {**bags, **{f.column.name: f.kind.get_encoder().layer(f.kind.tune) for f in tuned}}
 
 
-def _build_branches(table: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:
+def _build_input_branches(table: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:
     """Yield the (input, node) pairs of the network's input graph.
 
     Each column in `layers` gets its own branch. Consecutive other columns share one.
@@ -174,7 +182,7 @@ def _build_branches(table: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> It
         parts = tuple(group)
         if has_layer:
             for part in parts:
-                name = f"{part_key(part)}_{'bag' if part.sparse else 'encoder'}"
+                name = f"{escape_column_name(part)}_{'bag' if part.sparse else 'encoder'}"
                 yield part, nn.Node(name, part.name, layers[part.name])
         else:
             run = Input(parts[0].name, tuple(Inputs(parts)))

@@ -15,10 +15,10 @@ from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Shards, Slots
 from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
 from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
-from sparkdl.backends.spark.watchdog import JobWatchdog, ThreadJobs
-from sparkdl.data import Handle, Placement
+from sparkdl.backends.spark.watchdog import JobTracker, JobWatchdog
+from sparkdl.data import Placement, ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.handles import freeze_modules
+from sparkdl.data.spark.handles import exclude_modules_from_gc
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.errors import TrainingError
@@ -43,16 +43,16 @@ class BaseSparkBackend(ABC):
         use_driver_python(spark)
 
     @abstractmethod
-    def shared(self, value: T) -> SharedValue[T]:
+    def broadcast_value(self, value: T) -> SharedValue[T]:
         """Make a value available to tasks until the returned reference is destroyed."""
 
     @abstractmethod
-    def thread_jobs(self) -> ThreadJobs:
+    def create_job_tracker(self) -> JobTracker:
         """Return a tracker that can monitor and cancel the Spark jobs that this thread starts."""
 
     @abstractmethod
     def run_aggregation_job(
-        self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int
+        self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         """Run one tree aggregation job, without retries."""
 
@@ -83,7 +83,7 @@ class BaseSparkBackend(ABC):
 
         Cleanup errors are only logged: if Spark has exited, as after Ctrl-C, they would hide the real exception.
         """
-        shared = self.shared(value)
+        shared = self.broadcast_value(value)
         try:
             yield shared
         finally:
@@ -95,7 +95,7 @@ class BaseSparkBackend(ABC):
     def tree_aggregate(
         self,
         shards: Shards,
-        fn: Callable[[Handle], T],
+        fn: Callable[[ShardHandle], T],
         plus: Callable[[T, T], T],
         depth: int,
         pace: AdaptiveTimeout | None = None,
@@ -104,10 +104,10 @@ class BaseSparkBackend(ABC):
         assert isinstance(shards, SparkShards)
         pace, rebuilds, retries = pace or AdaptiveTimeout(), 0, 0
         while True:
-            watch = JobWatchdog(self.thread_jobs(), pace, pace.timeout_s if retries else pace.patience_s())
+            watch = JobWatchdog(self.create_job_tracker(), pace, pace.timeout_s if retries else pace.get_timeout_s())
             try:
                 with watch:
-                    return self.run_aggregation_job(shards, functools.partial(_call_and_freeze, fn), plus, depth)
+                    return self.run_aggregation_job(shards, functools.partial(_call_then_freeze_gc, fn), plus, depth)
             except SPARK_ERRORS as e:
                 if watch.frozen is not None and retries < RETRIES:
                     retries += 1
@@ -128,7 +128,7 @@ class BaseSparkBackend(ABC):
         with translate_spark_errors():
             if not missing:
                 try:
-                    shards.complete()
+                    shards.restore_lost_shards()
                 except SPARK_ERRORS as e:
                     if not is_missing_shard(e):
                         raise
@@ -149,8 +149,8 @@ def _describe_timeout(watch: JobWatchdog) -> str:
     return f"{watch.frozen} did not finish its task within {watch.patience_s:.0f} s"
 
 
-def _call_and_freeze(fn: Callable[[Handle], T], handle: Handle) -> T:
+def _call_then_freeze_gc(fn: Callable[[ShardHandle], T], handle: ShardHandle) -> T:
     """Return fn(handle), then exclude newly imported modules from garbage collection."""
     value = fn(handle)
-    freeze_modules()
+    exclude_modules_from_gc()
     return value

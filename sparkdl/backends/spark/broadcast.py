@@ -11,12 +11,12 @@ from pyspark.sql import SparkSession
 
 from sparkdl.backends.spark.connect.values import broadcast_via_connect
 from sparkdl.backends.spark.serialization import from_bytes, from_file, hash_content, to_bytes
-from sparkdl.data.spark.session import is_connect, use_driver_python
+from sparkdl.data.spark.session import is_connect_session, use_driver_python
 
 if TYPE_CHECKING:
     from pyspark import Broadcast  # absent from the Connect-only client package
 
-__all__ = ["BroadcastValue", "SharedValue", "broadcast_cached", "share"]
+__all__ = ["BroadcastValue", "SharedValue", "broadcast_cached", "share_with_tasks"]
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -54,7 +54,7 @@ class BroadcastValue(Generic[T]):
         if self._key is None:
             return self._broadcast.value  # type: ignore[no-any-return]
         if self._key not in _worker_cache:
-            _worker_cache[self._key] = _read(self._broadcast)
+            _worker_cache[self._key] = _deserialize_broadcast(self._broadcast)
             while len(_worker_cache) > MAX_KEPT:
                 _worker_cache.popitem(last=False)
         return _worker_cache[self._key]  # type: ignore[no-any-return]
@@ -75,10 +75,10 @@ _driver_cache: OrderedDict[tuple[str, str], SharedValue[Any]] = OrderedDict()  #
 _driver_cache_lock = threading.Lock()
 
 
-def share(spark: SparkSession, value: T) -> SharedValue[T]:
+def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
     """Make a value available to the tasks of a session."""
     use_driver_python(spark)
-    if is_connect(spark):
+    if is_connect_session(spark):
         return broadcast_via_connect(spark, value)
     context = spark.sparkContext
     if isinstance(value, np.ndarray):
@@ -94,17 +94,17 @@ def broadcast_cached(spark: SparkSession, value: T) -> SharedValue[T]:
     once no query refers to it and `MAX_KEPT` newer values have been shared.
     """
     session: Any = spark  # a Connect session has an id but no SparkContext
-    key = session._session_id if is_connect(spark) else session.sparkContext.applicationId, hash_content(value)
+    key = session._session_id if is_connect_session(spark) else session.sparkContext.applicationId, hash_content(value)
     with _driver_cache_lock:
         if key not in _driver_cache:
-            _driver_cache[key] = share(spark, value)
+            _driver_cache[key] = share_with_tasks(spark, value)
             while len(_driver_cache) > MAX_KEPT:
                 _driver_cache.popitem(last=False)
         _driver_cache.move_to_end(key)
         return _driver_cache[key]
 
 
-def _read(broadcast: Broadcast[Any]) -> Any:
+def _deserialize_broadcast(broadcast: Broadcast[Any]) -> Any:
     """Deserialize a broadcast by mapping Spark's local file, or from memory if Spark encrypts its files."""
     path = None if broadcast._sc is not None else getattr(broadcast, "_path", None)
     return from_bytes(broadcast.value) if path is None else from_file(path)

@@ -15,12 +15,12 @@ from urllib.parse import urlsplit
 from pyspark.sql import SparkSession
 
 from sparkdl.credentials import redact_text
-from sparkdl.data.spark.session import is_connect
+from sparkdl.data.spark.session import is_connect_session
 from sparkdl.storage.files import (
     FileInfo,
     Files,
     LocalFiles,
-    NoFileError,
+    NotARegularFileError,
     PathExistsError,
     PathIsFolderError,
     PathNotFoundError,
@@ -35,7 +35,7 @@ try:
 except ImportError:  # Spark Connect clients may not have py4j
     Py4JJavaError = OSError
 
-__all__ = ["HadoopFiles", "get_session_filesystem", "spark_path"]
+__all__ = ["HadoopFiles", "get_session_filesystem", "to_spark_url"]
 
 # With this option, recent S3A versions create files with a conditional PUT (HADOOP-19256). Others ignore it.
 CONDITIONAL = "fs.option.create.conditional.overwrite"
@@ -67,7 +67,7 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
     whose connector is missing. S3 is accessed through obstore if the S3A settings can be translated, because obstore
     has conditional writes and needs far fewer requests.
     """
-    if spark is None or is_connect(spark):
+    if spark is None or is_connect_session(spark):
         return open_files(path)
     hadoop = HadoopFiles(spark)
     scheme = hadoop.scheme(path)
@@ -82,9 +82,9 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
     return hadoop
 
 
-def spark_path(path: str, spark: SparkSession) -> str:
+def to_spark_url(path: str, spark: SparkSession) -> str:
     """Convert a path to a URL that Spark can read. `s3://` becomes `s3a://` unless Spark has an s3 connector."""
-    return HadoopFiles(spark).resolve_scheme(path) if is_remote(path) and not is_connect(spark) else path
+    return HadoopFiles(spark).resolve_scheme(path) if is_remote(path) and not is_connect_session(spark) else path
 
 
 class HadoopFiles:
@@ -165,7 +165,7 @@ class HadoopFiles:
         with _translate_errors(path):
             status = self._get_filesystem(path).getFileStatus(self._path(path))
         if not status.isFile():
-            raise NoFileError(errno.EINVAL, "The path is a folder, not a file", path)
+            raise NotARegularFileError(errno.EINVAL, "The path is a folder, not a file", path)
         return int(status.getLen())
 
     def room(self, path: str) -> int:

@@ -19,15 +19,15 @@ from functools import cached_property
 
 from pyspark import TaskContext
 
-from sparkdl.backends.base import Endpoint, GroupId, Member, StartProgress
+from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank, StartProgress
 from sparkdl.backends.errors import DriverUnreachableError
-from sparkdl.backends.rendezvous import connect_member
+from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.comm import AllGather, Transport, TransportOptions
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.errors import TrainingError
 
-__all__ = ["PeerJob", "RankTask", "fingerprint"]
+__all__ = ["PeerJob", "RankTask", "get_shard_fingerprint"]
 
 STANDBY_S = 7 * 24 * 3600.0  # upper bound only: Spark kills a duplicate attempt as soon as its job ends
 
@@ -36,7 +36,7 @@ _starting: set[PeerJob] = set()  # at most one ordinary stage that is still coll
 _training: set[PeerJob] = set()
 
 
-def fingerprint(handle: Handle) -> tuple[int, ...]:
+def get_shard_fingerprint(handle: ShardHandle) -> tuple[int, ...]:
     """Return the row counts and checksums of a shard, which do not depend on where it was written."""
     return handle.train.rows, handle.train.checksum, handle.valid.rows, handle.valid.checksum
 
@@ -52,12 +52,12 @@ class RankTask:
         barrier: Whether the stage is a barrier stage.
     """
 
-    fn: Callable[[Member], None]
+    fn: Callable[[LaunchedRank], None]
     driver_host: str
     fingerprints: tuple[tuple[int, ...], ...]
     barrier: bool
 
-    def __call__(self, handles: Iterable[Handle]) -> Iterator[TrainingError]:
+    def __call__(self, handles: Iterable[ShardHandle]) -> Iterator[TrainingError]:
         """Run the rank. In an ordinary stage, yield its error instead of raising, so that Spark does not retry it."""
         context = TaskContext.get()
         assert context is not None
@@ -78,7 +78,7 @@ class RankTask:
 
 
 class PeerJob(ABC):
-    """A Spark job of ranks, run in a background thread. Implements `ScheduledPeers`.
+    """A Spark job of ranks, run in a background thread. Implements `ScheduledLaunchHandle`.
 
     The tasks run over the persisted shard handles, whose cached blocks place each task next to its shard. With
     `writes_shards`, each task instead writes its shard first, wherever it got a slot.
@@ -123,7 +123,7 @@ class PeerJob(ABC):
                 _training.add(self)
                 _turn.notify_all()
 
-    def has_competitor(self) -> bool:
+    def another_fit_holds_slots(self) -> bool:
         with _turn:  # a fit that was started by a callback would wait forever for the fit that called it
             return any(job._owner != self._owner for job in _training)
 
@@ -173,17 +173,17 @@ class PeerJob(ABC):
 class _SparkMember:
     task: RankTask
     rank: int
-    handles: Iterable[Handle]
+    handles: Iterable[ShardHandle]
 
     @property
     def size(self) -> int:
         return len(self.task.fingerprints)
 
     @cached_property
-    def handle(self) -> Handle:
+    def handle(self) -> ShardHandle:
         (handle,) = self.handles  # exhaust the input, or Spark will not reuse this Python worker
         assert handle.part == self.rank, (handle.part, self.rank)
-        if fingerprint(handle) != self.task.fingerprints[self.rank]:
+        if get_shard_fingerprint(handle) != self.task.fingerprints[self.rank]:
             raise TrainingError(
                 f"Shard {self.rank} had to be rebuilt, but the source data has changed since the fit began. Train on "
                 "a snapshot or on a deterministic query."
@@ -193,4 +193,4 @@ class _SparkMember:
     def connect(
         self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
     ) -> Transport:
-        return connect_member(self, group, options, allgather, endpoint, self.task.driver_host)
+        return join_process_group(self, group, options, allgather, endpoint, self.task.driver_host)

@@ -16,7 +16,7 @@ from typing_extensions import Self
 from sparkdl.backends.base import AdaptiveTimeout
 from sparkdl.data.spark.errors import SPARK_ENDED
 
-__all__ = ["BLOCKED", "SCALE_UP_S", "JobWatchdog", "ThreadJobs"]
+__all__ = ["BLOCKED", "SCALE_UP_S", "JobTracker", "JobWatchdog"]
 
 
 LOOK_S = 2.0  # polling interval; shorter jobs are never polled
@@ -29,7 +29,7 @@ BLOCKED = (
 )
 
 
-class ThreadJobs(Protocol):
+class JobTracker(Protocol):
     """A tracker for the Spark jobs that a thread starts while the context is open.
 
     Other threads may call its methods. They raise one of `SPARK_ENDED` if Spark has exited.
@@ -61,7 +61,7 @@ class JobWatchdog:
         frozen: Description of the hung workers, or None if nothing was cancelled.
     """
 
-    def __init__(self, jobs: ThreadJobs, pace: AdaptiveTimeout, patience_s: float) -> None:
+    def __init__(self, jobs: JobTracker, pace: AdaptiveTimeout, patience_s: float) -> None:
         self.frozen: str | None = None
         self.patience_s = patience_s
         self._jobs, self._pace = jobs, pace

@@ -16,7 +16,7 @@ from sparkdl.cli.command import (
     add_model_options,
     add_reader_options,
     create_parser,
-    import_code,
+    import_allowed_modules,
     start_session,
 )
 from sparkdl.cli.predicting import read_for_model
@@ -42,7 +42,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Evaluate the model and print one metric per line."""
     spark = start_session("sparkdl evaluate", args.master)
-    import_code(args.allow_code)
+    import_allowed_modules(args.allow_code)
     model = sparkdl.load(args.model)
     data = read_for_model(model.data, spark, args.data, args.format, args.option)
     metrics = model.evaluate(data)

@@ -39,7 +39,7 @@ def run(args: argparse.Namespace) -> int:
     hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)
     spark = None if hypothetical else start_session("sparkdl plan", args.master)
     with Progress() as progress:
-        progress.phase("planning; the measurements may take a minute")
+        progress.start_phase("planning; the measurements may take a minute")
         result = plan(config, None if spark is None else open_splits(config.data, spark)[0], workers=args.workers)
     if args.plot is not None:
         result.plot(args.plot)

@@ -20,11 +20,11 @@ from sparkdl.cli.command import (
     add_model_options,
     add_reader_options,
     create_parser,
-    import_code,
+    import_allowed_modules,
     parse_columns,
     start_session,
 )
-from sparkdl.cli.predicting import Output, read_for_model, write
+from sparkdl.cli.predicting import PredictionOutput, read_for_model, write_predictions
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
 
@@ -84,7 +84,7 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Score the input and print where the predictions were written."""
-    import_code(args.allow_code)
+    import_allowed_modules(args.allow_code)
     print(_score_files(args) if args.registry is None else _score_partition(args))
     return 0
 
@@ -96,7 +96,7 @@ def _score_files(args: argparse.Namespace) -> str:
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
     spark = start_session("sparkdl predict", args.master)
     inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
-    output = Output(
+    output = PredictionOutput(
         args.out,
         args.output_format or inferred or "parquet",
         args.output_option,
@@ -124,7 +124,7 @@ def _score_files(args: argparse.Namespace) -> str:
             log.warning(
                 "column %r: %.3g%% of rows have a category that was not seen in training", column, 100 * fraction
             )
-    write(scored, rows.columns, output)
+    write_predictions(scored, rows.columns, output)
     return f"predictions: {args.out}"
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import sparkdl
 from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.api.inspection.report import ModelReport
-from sparkdl.cli.command import add_model_options, create_parser, import_code
+from sparkdl.cli.command import add_model_options, create_parser, import_allowed_modules
 from sparkdl.cli.saving import REPORT
 from sparkdl.dashboard.page import extract_data
 from sparkdl.errors import ConfigError
@@ -27,16 +27,16 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Write the report and print its path."""
-    import_code(args.allow_code)
+    import_allowed_modules(args.allow_code)
     fits: list[dict[str, Any]] = []
     for path in args.models:
-        fits += [{**fit, "name": _display_name(path)} for fit in _read_fits(path)]
+        fits += [{**fit, "name": _display_name(path)} for fit in _read_fit_records(path)]
     ModelReport(tuple({**fit, "number": i} for i, fit in enumerate(fits, 1))).save(args.output)
     print(f"report: {args.output}")
     return 0
 
 
-def _read_fits(path: str) -> list[dict[str, Any]]:
+def _read_fit_records(path: str) -> list[dict[str, Any]]:
     page = path if path.endswith(".html") else posixpath.join(path, REPORT)
     files = resolve_filesystem(page)
     if not files.exists(page):

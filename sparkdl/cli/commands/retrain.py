@@ -61,18 +61,18 @@ def run(args: argparse.Namespace) -> int:
                 config, args.as_of, spark=spark, dry_run=args.dry_run, force=args.force, from_scratch=args.from_scratch
             )
         except BaseException:
-            _write_record(_find_record(config, started), args.json)
+            _write_record(_find_latest_run_record(config, started), args.json)
             raise
-        return _report(result, args.json)
+        return _report_result(result, args.json)
     code = 0
     for outcome in retrain_range(config, args.first, args.last, spark=spark, force=args.force):
-        code = _report(outcome, args.json)
+        code = _report_result(outcome, args.json)
         if isinstance(outcome, DataError):
-            _write_record(_find_record(config, started), args.json)
+            _write_record(_find_latest_run_record(config, started), args.json)
     return code
 
 
-def _find_record(config: Config, since: str) -> RunRecord | None:
+def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
     """Return the latest run record in the registry if that run started at or after `since`."""
     if config.registry is None:
         return None
@@ -87,7 +87,7 @@ def _write_record(record: RunRecord | None, path: str | None) -> None:
         write_json(resolve_filesystem(path) if is_remote(path) else LocalFiles(), path, record)
 
 
-def _report(result: RetrainResult | DataError, json_path: str | None) -> int:
+def _report_result(result: RetrainResult | DataError, json_path: str | None) -> int:
     """Print the result of one run, write its record if requested, and return its exit code."""
     if isinstance(result, DataError):
         print(f"error: {redact_text(str(result))}", file=sys.stderr)

@@ -23,7 +23,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import sparkdl
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl.cli.command import add_mapping_option, create_parser, quiet_jvm_environment
 from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
 from sparkdl.config import find_relative_paths, load
@@ -56,7 +56,9 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     args, passthrough = parser.parse_known_args(["--conf" if word == "-c" else word for word in argv[:start]])
     name = argv[start] if start < len(argv) else ""
     if name not in SPARK_COMMANDS:
-        parser.error(f"expected a command to submit; got {name!r}. {suggest(name, SPARK_COMMANDS, noun='commands')}")
+        parser.error(
+            f"expected a command to submit; got {name!r}. {format_suggestion(name, SPARK_COMMANDS, noun='commands')}"
+        )
     args.passthrough, args.command = passthrough, list(argv[start:])
     args.job = importlib.import_module(f"sparkdl.cli.commands.{name}").parse_args(argv[start + 1 :])
     if args.job.master is not None:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from sparkdl.cli import job
 from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import INTERRUPT_CODE, add_config_options, add_master_option, create_parser, start_session
-from sparkdl.cli.saving import check_output
+from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config, load
 from sparkdl.train import INTERRUPTED
 
@@ -66,7 +66,7 @@ def _configure_from_data(args: argparse.Namespace) -> Config:
     overrides = [override for override in args.set if override.startswith(prefixes)]
     draft = load(None, overrides, defaults={"data": {"features": [""]}})
     spark = None if draft.training.backend else start_session("sparkdl train", args.master)
-    check_output(draft.output)
+    check_output_paths(draft.output)
     inferred = infer_config(args, spark, draft.data)
     config = load(None, args.set, args.allow_code, defaults=inferred.to_dict())
     task = "classification" if config.loss.target == "classes" or config.loss.from_logits else "regression"

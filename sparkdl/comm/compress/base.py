@@ -137,7 +137,7 @@ class Compressor(ABC):
         Returns:
             The message, as a uint8 array.
         """
-        due = self.memory.due(vec, state)
+        due = self.memory.add_residual(vec, state)
         message = self.message(due, state, rng)
         if not is_nonfinite_marker(message):
             self.memory.keep(vec, due, lambda out: self.add_into(out, message, -1.0), state)

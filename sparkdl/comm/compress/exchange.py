@@ -39,7 +39,7 @@ class Traffic(NamedTuple):
         return self.sent / self.dense if self.dense else 1.0
 
 
-class _Piece(NamedTuple):
+class _CompressedChunk(NamedTuple):
     """A compressed message to decode and add to elements [start, stop) of the result."""
 
     start: int
@@ -47,7 +47,7 @@ class _Piece(NamedTuple):
     message: Array
 
 
-_ExchangeResult = tuple[list[_Piece], Callable[[Array], None]]
+_ExchangeResult = tuple[list[_CompressedChunk], Callable[[Array], None]]
 """The messages that sum to the result, and a function that subtracts this rank's sent values from its residual."""
 
 
@@ -114,7 +114,7 @@ def compressed_allreduce(
         reduce(vec)
         return Traffic(meter.sent_bytes, dense)
     rng = create_message_rng(compressor, seed, step, t.rank)
-    due = compressor.memory.due(vec, state)
+    due = compressor.memory.add_residual(vec, state)
     if not is_finite(due):
         due = np.full_like(due, np.nan)
     if isinstance(compressor, Summable):
@@ -137,14 +137,14 @@ def _exchange_by_allreduce(
     compressor: Summable, due: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
 ) -> _ExchangeResult:
     own, total = compressor.rounds(due, state, rng, reduce)
-    return [_Piece(0, due.size, total)], lambda out: compressor.add_into(out, own, -1.0)
+    return [_CompressedChunk(0, due.size, total)], lambda out: compressor.add_into(out, own, -1.0)
 
 
 def _exchange_by_allgather(
     t: Transport, compressor: Compressor, due: Array, state: CompressorState, rng: np.random.Generator, tag: int
 ) -> _ExchangeResult:
     own = compressor.message(due, state, rng)
-    pieces = [_Piece(0, due.size, message) for message in allgatherv(t, own, tag)]
+    pieces = [_CompressedChunk(0, due.size, message) for message in allgatherv(t, own, tag)]
     return pieces, lambda out: compressor.add_into(out, own, -1.0)
 
 
@@ -164,7 +164,7 @@ def _exchange_in_two_phases(
     out, sends = [], []
     for shift in range(1, t.size):
         to, source = (t.rank + shift) % t.size, (t.rank - shift) % t.size
-        piece = _Piece(*chunks[to], compressor.message(due[slice(*chunks[to])], state, rng))
+        piece = _CompressedChunk(*chunks[to], compressor.message(due[slice(*chunks[to])], state, rng))
         if piece.message.size:
             sends.append(t.isend(to, tag, piece.message))
             out.append(piece)
@@ -177,7 +177,7 @@ def _exchange_in_two_phases(
     messages = np.empty(offsets[-1], np.uint8)
     messages[offsets[t.rank] : offsets[t.rank + 1]] = compressor.message(total, state, rng)
     allgather(t, messages, offsets, tag)
-    pieces = [_Piece(*chunk, messages[i:j]) for chunk, (i, j) in zip(chunks, pairwise(offsets), strict=True)]
+    pieces = [_CompressedChunk(*chunk, messages[i:j]) for chunk, (i, j) in zip(chunks, pairwise(offsets), strict=True)]
 
     def subtract(residual: Array) -> None:
         for start, stop, message in out:

@@ -36,7 +36,7 @@ class Memory(ABC):
         """
 
     @abstractmethod
-    def due(self, vec: Array, state: CompressorState) -> Array:
+    def add_residual(self, vec: Array, state: CompressorState) -> Array:
         """Add the residual to a gradient, without modifying either.
 
         Args:
@@ -66,7 +66,7 @@ class Forgetful(Memory):
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
         return {}
 
-    def due(self, vec: Array, state: CompressorState) -> Array:
+    def add_residual(self, vec: Array, state: CompressorState) -> Array:
         return vec
 
     def keep(self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState) -> None:
@@ -84,7 +84,7 @@ class ErrorFeedback(Memory):
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
         return {"residual": np.zeros(size, dtype)}
 
-    def due(self, vec: Array, state: CompressorState) -> Array:
+    def add_residual(self, vec: Array, state: CompressorState) -> Array:
         due: Array = state["residual"].copy()
         with np.errstate(over="ignore", invalid="ignore"):
             due += vec
@@ -111,7 +111,7 @@ class MomentumResidual(Memory):
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
         return {"residual": np.zeros(size, dtype), "momentum": np.zeros(size, dtype)}
 
-    def due(self, vec: Array, state: CompressorState) -> Array:
+    def add_residual(self, vec: Array, state: CompressorState) -> Array:
         due: Array = state["momentum"] * vec.dtype.type(self.momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             due += vec

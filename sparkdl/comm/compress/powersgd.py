@@ -21,7 +21,7 @@ __all__ = ["PowerSGD"]
 DEPENDENCE_TOLERANCE = 100  # a row that shrinks to this many machine epsilons is linearly dependent
 
 
-class _Matrix(NamedTuple):
+class _MatrixLayout(NamedTuple):
     """A parameter tensor's offset in the flat vector, its matrix shape and its approximation rank."""
 
     start: int
@@ -71,7 +71,7 @@ class PowerSGD(Summable):
     ) -> tuple[Array, Array]:
         header = state["matrices"]
         matrices = _parse_header(header)
-        qs = list(_split(state["q"], [(m.rank, m.columns) for m in matrices]))
+        qs = list(_split_into_views(state["q"], [(m.rank, m.columns) for m in matrices]))
         ps = [_normalize_rows(q) @ m.view_in(v).T for m, q in zip(matrices, qs, strict=True)]
         rest = [v[a:b] for a, b in _uncompressed_ranges(v.size, matrices)]
         first = np.concatenate([p.reshape(-1) for p in ps] + rest)
@@ -79,13 +79,13 @@ class PowerSGD(Summable):
         reduce(first)
         if not is_finite(first):
             return nonfinite_marker(), nonfinite_marker()
-        ps = [_orthonormalize(p) for p in _split(first, [(m.rank, m.rows) for m in matrices])]
+        ps = [_orthonormalize(p) for p in _split_into_views(first, [(m.rank, m.rows) for m in matrices])]
         second = np.concatenate([(p @ m.view_in(v)).reshape(-1) for m, p in zip(matrices, ps, strict=True)] + [v[:0]])
         own = _build_message(header, ps, second, own_rest)
         reduce(second)
         if not is_finite(second):
             return nonfinite_marker(), nonfinite_marker()
-        for q, new in zip(qs, _split(second, [q.shape for q in qs]), strict=True):
+        for q, new in zip(qs, _split_into_views(second, [q.shape for q in qs]), strict=True):
             alive = new.any(axis=1)  # keep the old Q where the gradient is 0, since a zero Q never recovers
             q[alive] = new[alive]
         return own, _build_message(header, ps, second, first[first.size - own_rest.size :])
@@ -96,7 +96,7 @@ class PowerSGD(Summable):
         matrices, values = _parse_header(header), message.view(out.dtype)
         shapes = [(m.rank, m.rows) for m in matrices] + [(m.rank, m.columns) for m in matrices]
         gaps = _uncompressed_ranges(out.size, matrices)
-        parts = list(_split(values, shapes + [(b - a,) for a, b in gaps]))
+        parts = list(_split_into_views(values, shapes + [(b - a,) for a, b in gaps]))
         for m, p, q in zip(matrices, parts, parts[len(matrices) :], strict=False):
             # Elementwise operations round identically on every CPU; a BLAS product does not.
             for column, row in zip(p, q * out.dtype.type(scale), strict=True):
@@ -104,25 +104,25 @@ class PowerSGD(Summable):
         for (a, b), part in zip(gaps, parts[2 * len(matrices) :], strict=True):
             out[a:b] += part * out.dtype.type(scale)
 
-    def _select_matrices(self, size: int, segments: Sequence[Segment]) -> Iterator[_Matrix]:
+    def _select_matrices(self, size: int, segments: Sequence[Segment]) -> Iterator[_MatrixLayout]:
         for s in segments:
             if len(s.shape) < 2 or s.stop > size:
                 continue
             rows, columns = prod(s.shape[:-1]), s.shape[-1]
             rank = min(self.rank, rows, columns)
             if rank * (rows + columns) < rows * columns:
-                yield _Matrix(s.start, rows, columns, rank)
+                yield _MatrixLayout(s.start, rows, columns, rank)
 
 
-def _parse_header(header: Array) -> list[_Matrix]:
-    return [_Matrix(*row) for row in header.reshape(-1, 4).tolist()]
+def _parse_header(header: Array) -> list[_MatrixLayout]:
+    return [_MatrixLayout(*row) for row in header.reshape(-1, 4).tolist()]
 
 
 def _build_message(header: Array, ps: Sequence[Array], q: Array, rest: Array) -> Array:
     return concat_bytes(np.array([header.size], np.int64), header, *ps, q, rest)
 
 
-def _split(flat: Array, shapes: Sequence[tuple[int, ...]]) -> Iterator[Array]:
+def _split_into_views(flat: Array, shapes: Sequence[tuple[int, ...]]) -> Iterator[Array]:
     """Yield consecutive views of `flat` with the given shapes."""
     at = 0
     for shape in shapes:
@@ -130,7 +130,7 @@ def _split(flat: Array, shapes: Sequence[tuple[int, ...]]) -> Iterator[Array]:
         at += prod(shape)
 
 
-def _uncompressed_ranges(size: int, matrices: Sequence[_Matrix]) -> list[tuple[int, int]]:
+def _uncompressed_ranges(size: int, matrices: Sequence[_MatrixLayout]) -> list[tuple[int, int]]:
     """Return the index ranges of the vector that no compressed matrix covers."""
     edges = [0, *(edge for m in matrices for edge in (m.start, m.start + m.rows * m.columns)), size]
     return [(a, b) for a, b in list(pairwise(edges))[::2] if a < b]

@@ -43,13 +43,13 @@ class TopK(Compressor):
         return {}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _pairs_bytes(_count_kept(self.ratio, size), itemsize)
+        return _count_index_value_bytes(_count_kept(self.ratio, size), itemsize)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        return _pack_pairs(v, _top_k_indices(np.abs(v), _count_kept(self.ratio, v.size)))
+        return _pack_index_value_pairs(v, _top_k_indices(np.abs(v), _count_kept(self.ratio, v.size)))
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        _add_pairs(out, message, scale)
+        _add_index_value_pairs(out, message, scale)
 
 
 @dataclass(frozen=True)
@@ -77,7 +77,7 @@ class DGC(Compressor):
         return {"messages": np.zeros(1, np.int64)}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _pairs_bytes(_count_kept(self.ratio, size), itemsize)
+        return _count_index_value_bytes(_count_kept(self.ratio, size), itemsize)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         k = _count_kept(self.ratio_at(int(state["messages"][0])), v.size)
@@ -85,17 +85,17 @@ class DGC(Compressor):
         magnitude = np.abs(v)
         sampled = max(SAMPLE, v.size // 100)
         if v.size <= 4 * sampled:
-            return _pack_pairs(v, _top_k_indices(magnitude, k))
+            return _pack_index_value_pairs(v, _top_k_indices(magnitude, k))
         sample = magnitude[rng.integers(v.size, size=sampled)]
         expected = k * sampled / v.size
         rank = min(sampled, math.ceil(expected + 2 * math.sqrt(expected)) + 1)  # err toward too many
         indices = np.flatnonzero(magnitude >= np.partition(sample, -rank)[-rank])
         if indices.size > k:
             indices = indices[_top_k_indices(magnitude[indices], k)]
-        return _pack_pairs(v, indices)
+        return _pack_index_value_pairs(v, indices)
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        _add_pairs(out, message, scale)
+        _add_index_value_pairs(out, message, scale)
 
     def ratio_at(self, messages: int) -> float:
         """Evaluate the sparsity warm-up.
@@ -137,7 +137,7 @@ class RandomK(Summable):
         self, v: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
     ) -> tuple[Array, Array]:
         seed = rng.integers(1 << 62, size=1)
-        values = v[self._indices(v.size, int(seed[0]))]
+        values = v[self._draw_indices(v.size, int(seed[0]))]
         if not self.feedback:
             values *= v.dtype.type(v.size / values.size)
         own = concat_bytes(seed, values)
@@ -146,9 +146,9 @@ class RandomK(Summable):
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         seed, rest = read_values(message, 1, np.int64)
-        out[self._indices(out.size, int(seed[0]))] += rest.view(out.dtype) * out.dtype.type(scale)
+        out[self._draw_indices(out.size, int(seed[0]))] += rest.view(out.dtype) * out.dtype.type(scale)
 
-    def _indices(self, size: int, seed: int) -> Array:
+    def _draw_indices(self, size: int, seed: int) -> Array:
         rng = np.random.default_rng(seed)
         return np.sort(rng.choice(size, _count_kept(self.ratio, size), replace=False, shuffle=False))
 
@@ -207,15 +207,15 @@ def _top_k_indices(magnitude: Array, k: int) -> Array:
     return np.sort(np.argpartition(magnitude, -k)[-k:])
 
 
-def _pairs_bytes(count: int, itemsize: int) -> int:
+def _count_index_value_bytes(count: int, itemsize: int) -> int:
     return count * (itemsize + INDEX().itemsize)
 
 
-def _pack_pairs(v: Array, indices: Array) -> Array:
+def _pack_index_value_pairs(v: Array, indices: Array) -> Array:
     assert v.size < 1 << 32, v.size
     return concat_bytes(v[indices], indices.astype(INDEX))
 
 
-def _add_pairs(out: Array, message: Array, scale: float) -> None:
+def _add_index_value_pairs(out: Array, message: Array, scale: float) -> None:
     values, indices = read_values(message, message.size // (out.itemsize + INDEX().itemsize), out.dtype)
     out[indices.view(INDEX)] += values * out.dtype.type(scale)

@@ -55,7 +55,7 @@ class QSGD(Compressor):
         return {}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _nbytes(size, itemsize, self.block, self.bits)
+        return _count_message_bytes(size, itemsize, self.block, self.bits)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         rows = reshape_to_blocks(v, self.block)
@@ -64,7 +64,7 @@ class QSGD(Compressor):
             # Divide by the maximum first, so that the squares neither overflow nor underflow.
             ratios = np.divide(rows, scales[:, None], out=np.zeros_like(rows), where=scales[:, None] > 0)
             scales *= np.sqrt(np.square(ratios).sum(axis=1))
-        return _pack(rows, scales, self.levels, self.bits, v.size, rng)
+        return _quantize_and_pack(rows, scales, self.levels, self.bits, v.size, rng)
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         _unpack_into(out, message, scale, self.block, self.levels, self.bits)
@@ -93,7 +93,7 @@ class TernGrad(Compressor):
         return {}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _nbytes(size, itemsize, self.block, 2)
+        return _count_message_bytes(size, itemsize, self.block, 2)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         rows = reshape_to_blocks(v, self.block)
@@ -103,17 +103,19 @@ class TernGrad(Compressor):
             counts = np.full(len(rows), rows.shape[1])
             counts[-1] -= rows.size - v.size
             scales *= np.minimum(1, self.clip * np.sqrt(np.square(ratios).sum(axis=1) / counts)).astype(v.dtype)
-        return _pack(rows, scales, 1, 2, v.size, rng)
+        return _quantize_and_pack(rows, scales, 1, 2, v.size, rng)
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         _unpack_into(out, message, scale, self.block, 1, 2)
 
 
-def _nbytes(size: int, itemsize: int, block: int, bits: int) -> int:
+def _count_message_bytes(size: int, itemsize: int, block: int, bits: int) -> int:
     return itemsize * -(-size // block) + packed_bytes(size, bits)
 
 
-def _pack(rows: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator) -> Array:
+def _quantize_and_pack(
+    rows: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator
+) -> Array:
     """Quantize each block by stochastic rounding, and serialize the block scales followed by the integer codes.
 
     A code is the signed quantization level plus `levels`, so it is never negative.

@@ -8,7 +8,7 @@ from typing import ClassVar, NamedTuple
 
 from sparkdl.fields import check_fields
 
-__all__ = ["Neighbours", "Topology", "directed", "undirected"]
+__all__ = ["Neighbours", "Topology", "build_directed_neighbours", "build_undirected_neighbours"]
 
 
 class Neighbours(NamedTuple):
@@ -44,7 +44,7 @@ class Topology(ABC):
         """Return the neighbors of `rank` among `size` ranks in the given step. Must be a pure function."""
 
 
-def directed(rank: int, size: int, targets: Iterable[int], sources: Iterable[int]) -> Neighbours:
+def build_directed_neighbours(rank: int, size: int, targets: Iterable[int], sources: Iterable[int]) -> Neighbours:
     """Build a rank's sorted neighbor lists, dropping duplicates and the rank itself."""
     return Neighbours(
         tuple(sorted({*targets} - {rank}, key=lambda peer: (peer - rank) % size)),
@@ -52,7 +52,7 @@ def directed(rank: int, size: int, targets: Iterable[int], sources: Iterable[int
     )
 
 
-def undirected(rank: int, size: int, peers: Iterable[int]) -> Neighbours:
+def build_undirected_neighbours(rank: int, size: int, peers: Iterable[int]) -> Neighbours:
     """Build neighbor lists in which each peer is both a target and a source."""
     both = tuple(peers)
-    return directed(rank, size, both, both)
+    return build_directed_neighbours(rank, size, both, both)

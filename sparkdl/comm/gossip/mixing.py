@@ -47,15 +47,15 @@ def mix(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -
         else:
             incoming = np.empty_like(vec)
             t.recv(source, tag, incoming)
-            _blend(others, factor, incoming, weight)
+            _weighted_sum_in_place(others, factor, incoming, weight)
             factor = 1.0
     for send in sends:
         send.wait()
     if factor:
-        _blend(vec, own, others, factor)
+        _weighted_sum_in_place(vec, own, others, factor)
 
 
-def _blend(a: Array, weight_a: float, b: Array, weight_b: float) -> None:
+def _weighted_sum_in_place(a: Array, weight_a: float, b: Array, weight_b: float) -> None:
     """Compute a = weight_a * a + weight_b * b in place, in cache-sized blocks. Overwrites b."""
     for at in range(0, a.size, BLOCK):
         part, other = a[at : at + BLOCK], b[at : at + BLOCK]

@@ -9,7 +9,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from sparkdl.comm.gossip.base import Neighbours, Topology, directed, undirected
+from sparkdl.comm.gossip.base import Neighbours, Topology, build_directed_neighbours, build_undirected_neighbours
 from sparkdl.fields import COUNT, Interval
 
 __all__ = [
@@ -42,9 +42,9 @@ class Ring(Topology):
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         right, left = (rank + 1) % size, (rank - 1) % size
         if self.direction == "both":
-            return undirected(rank, size, (left, right))
+            return build_undirected_neighbours(rank, size, (left, right))
         to, source = (right, left) if self.direction == "right" else (left, right)
-        return directed(rank, size, (to,), (source,))
+        return build_directed_neighbours(rank, size, (to,), (source,))
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Torus(Topology):
         row, column = divmod(rank, columns)
         beside = ((row, (column + 1) % columns), (row, (column - 1) % columns))
         above = (((row + 1) % rows, column), ((row - 1) % rows, column))
-        return undirected(rank, size, (r * columns + c for r, c in beside + above))
+        return build_undirected_neighbours(rank, size, (r * columns + c for r, c in beside + above))
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Star(Topology):
     """A star topology, in which every rank exchanges with rank 0."""
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
-        return undirected(rank, size, (0,) if rank else range(size))
+        return build_undirected_neighbours(rank, size, (0,) if rank else range(size))
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Full(Topology):
     rotational: ClassVar[bool] = True
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
-        return undirected(rank, size, range(size))
+        return build_undirected_neighbours(rank, size, range(size))
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,9 @@ class Exponential(Topology):
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         shifts = [1 << k for k in range((size - 1).bit_length())]
-        return directed(rank, size, ((rank + s) % size for s in shifts), ((rank - s) % size for s in shifts))
+        return build_directed_neighbours(
+            rank, size, ((rank + s) % size for s in shifts), ((rank - s) % size for s in shifts)
+        )
 
 
 @dataclass(frozen=True)
@@ -105,7 +107,7 @@ class OnePeerExponential(Topology):
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         shift = 1 << step % max(1, (size - 1).bit_length())
-        return directed(rank, size, ((rank + shift) % size,), ((rank - shift) % size,))
+        return build_directed_neighbours(rank, size, ((rank + shift) % size,), ((rank - shift) % size,))
 
 
 @dataclass(frozen=True)
@@ -121,7 +123,7 @@ class RandomPairs(Topology):
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         partner = _draw_partners(self.seed, step, size)[rank]
-        return undirected(rank, size, (partner,))
+        return build_undirected_neighbours(rank, size, (partner,))
 
 
 @dataclass(frozen=True)
@@ -139,7 +141,9 @@ class RandomOut(Topology):
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         targets = _draw_targets(self.seed, step, size, min(self.out, size - 1))
-        return directed(rank, size, targets[rank], _find_sources(self.seed, step, size, len(targets[rank]))[rank])
+        return build_directed_neighbours(
+            rank, size, targets[rank], _find_sources(self.seed, step, size, len(targets[rank]))[rank]
+        )
 
 
 @dataclass(frozen=True)
@@ -160,9 +164,9 @@ class Hierarchical(Topology):
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         own, local_rank = divmod(rank, self.group)
         if step % (self.inner + 1) < self.inner:
-            return undirected(rank, size, range(own * self.group, min(size, (own + 1) * self.group)))
+            return build_undirected_neighbours(rank, size, range(own * self.group, min(size, (own + 1) * self.group)))
         groups = -(-(size - local_rank) // self.group)  # the last group may be too small to take part
-        return undirected(rank, size, ((own + s) % groups * self.group + local_rank for s in (-1, 1)))
+        return build_undirected_neighbours(rank, size, ((own + s) % groups * self.group + local_rank for s in (-1, 1)))
 
 
 TOPOLOGIES: dict[str, type[Topology]] = {

@@ -10,7 +10,7 @@ from sparkdl.comm.schedules.base import ReceiveMode, Recv, ScheduleStep, Send, s
 __all__ = ["chain_broadcast", "chain_reduce", "chain_schedule"]
 
 
-def _relay(
+def _iter_relay_steps(
     source: int | None, target: int | None, count: int, segment: int, how: ReceiveMode
 ) -> Iterator[ScheduleStep]:
     """Yield steps that forward segments from `source` to `target`. Either is None at an end of the chain."""
@@ -29,7 +29,7 @@ def chain_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[Sch
     See `CollectiveSchedule` for the arguments.
     """
     source, target = (rank + 1 if rank + 1 < size else None), (rank - 1 if rank else None)
-    return _relay(source, target, count, segment, "reduce")
+    return _iter_relay_steps(source, target, count, segment, "reduce")
 
 
 def chain_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
@@ -38,7 +38,7 @@ def chain_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[
     See `CollectiveSchedule` for the arguments.
     """
     source, target = (rank - 1 if rank else None), (rank + 1 if rank + 1 < size else None)
-    return _relay(source, target, count, segment, "copy")
+    return _iter_relay_steps(source, target, count, segment, "copy")
 
 
 def chain_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:

@@ -45,14 +45,14 @@ class FoldedRanks:
             yield ScheduleStep(sends=(Send(rank - 1, 0, count),))
 
 
-def _doubling(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
+def _iter_recursive_doubling_steps(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     bit = 1
     while bit < size:
         yield ScheduleStep((Send(rank ^ bit, 0, count),), (Recv(rank ^ bit, 0, count, "merge"),))
         bit <<= 1
 
 
-def _halving(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
+def _iter_halving_doubling_steps(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     # Start with the nearest partner, as in _doubling. This gives both algorithms the same summation order, and the
     # longest messages go between neighbours, which often share a host.
     bounds = chunk_bounds(count, size)
@@ -69,8 +69,8 @@ def _halving(rank: int, size: int, count: int, segment: int) -> Iterator[Schedul
         yield ScheduleStep((Send(peer, a, b),), (Recv(peer, c, d),))
 
 
-recursive_doubling_schedule = FoldedRanks(_doubling)
+recursive_doubling_schedule = FoldedRanks(_iter_recursive_doubling_steps)
 """Allreduce in which partners exchange whole vectors: the fewest rounds, but log2(size) times the bytes."""
 
-rabenseifner_schedule = FoldedRanks(_halving)
+rabenseifner_schedule = FoldedRanks(_iter_halving_doubling_steps)
 """Allreduce by recursive halving (a reduce-scatter) and its reverse (an allgather): few rounds, few bytes."""

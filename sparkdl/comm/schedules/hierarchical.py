@@ -34,8 +34,8 @@ class HierarchicalSchedule:
     between: CollectiveSchedule = rabenseifner_schedule
 
     def __post_init__(self) -> None:
-        if not 1 <= self.leaders <= self.hosts.leaders:
-            limit = self.hosts.leaders
+        if not 1 <= self.leaders <= self.hosts.max_leaders_per_host:
+            limit = self.hosts.max_leaders_per_host
             raise InvalidValueError(
                 f"leaders must be between 1 and {limit}, the number of ranks on the smallest host; got {self.leaders}"
             )
@@ -44,7 +44,7 @@ class HierarchicalSchedule:
         """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
         if size != len(self.hosts.groups):
             raise InvalidValueError(f"hosts must describe all {size} ranks; got {len(self.hosts.groups)}")
-        host = self.hosts.host_of(rank)
+        host = self.hosts.get_colocated_ranks(rank)
         bounds = chunk_bounds(count, self.leaders)
         gather: CollectiveSchedule = tree_reduce
         spread: CollectiveSchedule = tree_broadcast
@@ -54,7 +54,7 @@ class HierarchicalSchedule:
         yield from group_schedule(host, gather, rank, count, segment)
         local_rank = host.index(rank)
         if local_rank < self.leaders:
-            peers = [ranks[local_rank] for ranks in self.hosts.members]
+            peers = [ranks[local_rank] for ranks in self.hosts.ranks_by_host]
             own = bounds[local_rank + 1] - bounds[local_rank]
             yield from offset_steps(group_schedule(peers, self.between, rank, own, segment), bounds[local_rank])
         yield from group_schedule(host, spread, rank, count, segment)

@@ -15,7 +15,7 @@ from pathlib import Path
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.errors import ConfigError, SparkdlError
 
-__all__ = ["family", "interfaces", "listen", "local_address"]
+__all__ = ["get_address_family", "iter_network_interfaces", "listen", "local_address"]
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 SIOCGIFCONF = 0x8912  # Linux: the IPv4 addresses of all interfaces, as entries of IFREQ_BYTES
@@ -31,7 +31,7 @@ class _ResolveError(AddressError, socket.gaierror):
     """A host name cannot be resolved."""
 
 
-def family(address: str) -> socket.AddressFamily:
+def get_address_family(address: str) -> socket.AddressFamily:
     """Return the socket address family of a numeric IP address."""
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
@@ -45,7 +45,7 @@ def local_address(options: TransportOptions) -> str:
         ConfigError: If this host has no such interface or network.
         AddressError: If `route_to` cannot be resolved or reached.
     """
-    addresses = list(interfaces())
+    addresses = list(iter_network_interfaces())
     if options.interface is not None:
         chosen = [address for name, address in addresses if name == options.interface]
         if not chosen:
@@ -75,7 +75,7 @@ def listen(options: TransportOptions) -> socket.socket:
     first, last = options.port_range or (0, 0)
     ports = random.sample(range(first, last + 1), last + 1 - first)  # many ranks of one host rarely try the same one
     for port in ports:
-        sock = socket.socket(family(address), socket.SOCK_STREAM)
+        sock = socket.socket(get_address_family(address), socket.SOCK_STREAM)
         try:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a port of a job just ended is free
             sock.bind((address, port))
@@ -90,7 +90,7 @@ def listen(options: TransportOptions) -> socket.socket:
     raise AssertionError("port_range must contain at least one port")
 
 
-def interfaces() -> Iterator[tuple[str, Address]]:
+def iter_network_interfaces() -> Iterator[tuple[str, Address]]:
     """Yield this host's (interface name, address) pairs, IPv4 first. Yields nothing outside Linux."""
     if not Path("/proc/net").exists():
         return

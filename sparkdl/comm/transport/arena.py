@@ -50,7 +50,7 @@ _LOCATION = struct.Struct("<qq")  # behind the header: the number of a vector an
 
 def arena_bytes(members: int, slot_bytes: int) -> int:
     """Return the size in bytes of a group's shared-memory region, including its synchronization counters."""
-    return _control_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
+    return _count_control_block_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
 
 
 def vector_mapping_bytes(members: int, nbytes: int) -> int:
@@ -62,7 +62,7 @@ def _round_to_pages(nbytes: int) -> int:
     return -(-nbytes // _PAGE) * _PAGE
 
 
-def _control_bytes(members: int) -> int:
+def _count_control_block_bytes(members: int) -> int:
     return _round_to_pages(members * _LINES * _LINE)
 
 
@@ -73,7 +73,7 @@ class ArenaBarrier:
 
     def __init__(self, arena: Arena, stage: int, number: int) -> None:
         self.arena, self.stage, self._want, self._next = arena, stage, number + 1, 0
-        self._counters = arena.counters(stage)
+        self._counters = arena.get_counter_indices(stage)
 
     @property
     def done(self) -> bool:
@@ -150,7 +150,7 @@ class Arena:
         if memory is None:
             self.members, self.peers, self.index = (self.rank,), (self.peers[self.index],), 0
             return
-        size, base = len(self.members), _control_bytes(len(self.members))
+        size, base = len(self.members), _count_control_block_bytes(len(self.members))
         self._memory = memory
         self.words = memoryview(memory)[:base].cast("Q")
         whole = np.frombuffer(memory, np.uint8)
@@ -174,11 +174,11 @@ class Arena:
                 return number, start
         return -1, 0
 
-    def counters(self, stage: int) -> list[int]:
+    def get_counter_indices(self, stage: int) -> list[int]:
         """Return the position in shared memory of each rank's progress counter for an allreduce stage."""
         return [(i * _LINES + stage) * _STEP for i in range(len(self.members))]
 
-    def slot(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
+    def get_round_buffer(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
         """Return the buffer that member `index` uses in round `number`."""
         return self._slots[index][number % SLOTS].view(dtype)
 
@@ -192,12 +192,12 @@ class Arena:
         words[(index * _LINES + stage) * _STEP] = number + 1
         awaited = 1 + index * (TAKEN + 1) + stage
         with self._fence:
-            sleepers = [i for i, at in enumerate(self.counters(_ASLEEP)) if words[at] == awaited]
+            sleepers = [i for i, at in enumerate(self.get_counter_indices(_ASLEEP)) if words[at] == awaited]
         for sleeper in sleepers:
             words[(sleeper * _LINES + _ASLEEP) * _STEP] = 0
             self._wake[self.peers[sleeper]]()
 
-    def announce(self, number: int, tag: int, vec: Array) -> bool:
+    def publish_header(self, number: int, tag: int, vec: Array) -> bool:
         """Publish a collective's message header for the other ranks to verify. Return whether `vec` is shared.
 
         Call this before marking the COPIED stage as finished.
@@ -205,19 +205,19 @@ class Arena:
         self.begun = Header.of(number, tag, vec)
         location = self.find(vec)
         record = self.begun.pack() + _LOCATION.pack(*location)
-        at = self._header_at(self.index, number)
-        self._lines()[at : at + len(record)] = record
+        at = self._get_header_offset(self.index, number)
+        self._get_control_byte_view()[at : at + len(record)] = record
         return location[0] >= 0
 
-    def compare(self, number: int, tag: int, vec: Array) -> list[Array | None]:
+    def verify_headers(self, number: int, tag: int, vec: Array) -> list[Array | None]:
         """Verify the members' headers and return each member's vector, or None if it is not in shared memory.
 
         Call this after the COPIED stage of the first round. It raises MessageMismatch if the headers differ.
         """
-        expected, lines = self.begun.pack(), self._lines()
+        expected, lines = self.begun.pack(), self._get_control_byte_view()
         vectors: list[Array | None] = []
         for index, peer in enumerate(self.peers):
-            at = self._header_at(index, number)
+            at = self._get_header_offset(index, number)
             header = bytes(lines[at : at + HEADER_BYTES])
             if header != expected:
                 raise self._mismatch(peer, self.begun, UnexpectedMessage.of(header), tag, vec)
@@ -255,9 +255,9 @@ class Arena:
                 self._memory.close()
             self._memory, self.words = None, memoryview(b"")
 
-    def _lines(self) -> memoryview:
+    def _get_control_byte_view(self) -> memoryview:
         return self.words.cast("B")
 
     @staticmethod
-    def _header_at(index: int, number: int) -> int:
+    def _get_header_offset(index: int, number: int) -> int:
         return (index * _LINES + _HEADERS + number % SLOTS) * _LINE

@@ -71,7 +71,7 @@ class Identity(NamedTuple):
             raise InvalidValueError(f"the secret must have at least {MIN_SECRET_BYTES} bytes; got {len(secret)}")
         return cls(rank, size, hashlib.sha256(job_id.encode()).digest(), attempt, secret)
 
-    def proof(self, role: bytes, transcript: bytes) -> bytes:
+    def compute_auth_digest(self, role: bytes, transcript: bytes) -> bytes:
         return hmac.digest(self.secret, role + transcript, "sha256")
 
     def __repr__(self) -> str:
@@ -86,8 +86,8 @@ def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[Non
     )  # fmt: skip
     nonce = yield greeting, NONCE_BYTES
     transcript = greeting + nonce
-    proof = yield identity.proof(b"client", transcript), PROOF_BYTES
-    if not hmac.compare_digest(proof, identity.proof(b"server", transcript)):
+    proof = yield identity.compute_auth_digest(b"client", transcript), PROOF_BYTES
+    if not hmac.compare_digest(proof, identity.compute_auth_digest(b"server", transcript)):
         raise HandshakeRejected(
             f"the listener that should be rank {connection.peer} does not know the secret of this job"
         )
@@ -101,10 +101,10 @@ def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) 
     nonce = secrets.token_bytes(NONCE_BYTES)
     transcript = greeting + nonce
     proof = yield nonce, PROOF_BYTES
-    if not hmac.compare_digest(proof, identity.proof(b"client", transcript)):
+    if not hmac.compare_digest(proof, identity.compute_auth_digest(b"client", transcript)):
         raise HandshakeRejected(f"wrong secret from a client that claims to be rank {connection.peer}")
     admit(connection)  # again: another connection may have proved itself meanwhile
-    yield identity.proof(b"server", transcript), 0
+    yield identity.compute_auth_digest(b"server", transcript), 0
     return connection
 
 

@@ -51,16 +51,16 @@ class Channel(ABC):
         """Queue a message and begin to send it."""
 
     @abstractmethod
-    def push(self) -> bool:
+    def advance_sends(self) -> bool:
         """Advance the queued sends, and return whether any made progress."""
 
     @property
     @abstractmethod
-    def sending(self) -> bool:
+    def has_pending_sends(self) -> bool:
         """Whether sends are queued."""
 
     @abstractmethod
-    def expect(self, header: Header, out: Array, op: Op | None) -> Transfer:
+    def start_receive(self, header: Header, out: Array, op: Op | None) -> Transfer:
         """Start receiving a message that must match `header`, copying it into `out` or reducing it with `op`."""
 
     @property

@@ -14,7 +14,7 @@ import socket
 import time
 from collections.abc import Iterable, Mapping
 
-from sparkdl.comm.transport.addresses import family
+from sparkdl.comm.transport.addresses import get_address_family
 from sparkdl.comm.transport.auth import (
     ConnectionId,
     Frames,
@@ -24,7 +24,7 @@ from sparkdl.comm.transport.auth import (
     server_handshake,
 )
 from sparkdl.comm.transport.base import RendezvousError
-from sparkdl.comm.transport.handshake import Handshake, Handshakes
+from sparkdl.comm.transport.handshake import Handshake, HandshakeEventLoop
 from sparkdl.comm.transport.memory_sharing import accept_memory, offer_memory
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
@@ -65,8 +65,8 @@ class Connector:
         self._attempts: dict[ConnectionId, int] = {}
         self._errors: dict[int, str] = {}  # the latest error for each peer
         expected = len(addresses) * (1 + options.streams)
-        self._handshakes: Handshakes[Connected] = Handshakes(
-            f"rank {identity.rank}", listener, get_tls_factory(options), self._respond, expected
+        self._handshakes: HandshakeEventLoop[Connected] = HandshakeEventLoop(
+            f"rank {identity.rank}", listener, get_tls_factory(options), self._run_server_handshake, expected
         )
 
     def run(self) -> None:
@@ -78,7 +78,7 @@ class Connector:
         self._due = {each: 0.0 for each in sorted(self._missing) if each.peer < self._identity.rank}
         try:
             while self._missing:
-                self._advance(deadline)
+                self._advance_handshakes(deadline)
         except BaseException:
             self.close()
             raise
@@ -93,16 +93,16 @@ class Connector:
             channel.close()
         self.streams, self.memory = {}, {}
 
-    def _advance(self, deadline: float) -> None:
+    def _advance_handshakes(self, deadline: float) -> None:
         now = time.monotonic()
         if now >= deadline:
             raise self._build_timeout_error()
         for connection in [each for each, at in self._due.items() if at <= now]:
             del self._due[connection]
-            self._dial(connection)
+            self._open_connection(connection)
         for handshake in self._handshakes.advance(min([deadline, *self._due.values()])):
             if handshake.error is None:
-                self._add(handshake)
+                self._register_connection(handshake)
             elif handshake.connection is not None:
                 self._retry(handshake.connection, handshake.error)
 
@@ -112,38 +112,40 @@ class Connector:
         if peer < self._identity.rank:
             self._due.update(dict.fromkeys(wanted, 0.0))
 
-    def _dial(self, connection: ConnectionId) -> None:
+    def _open_connection(self, connection: ConnectionId) -> None:
         address = self._addresses[connection.peer]
-        sock = socket.socket(family(address[0]), socket.SOCK_STREAM)
+        sock = socket.socket(get_address_family(address[0]), socket.SOCK_STREAM)
         sock.setblocking(False)
         code = sock.connect_ex(address)
         if code in (0, errno.EINPROGRESS):  # how it went shows once the socket is writable
-            self._handshakes.begin(sock, address[0], connection, self._request(connection))
+            self._handshakes.begin(sock, address[0], connection, self._run_client_handshake(connection))
         else:
             sock.close()
             self._retry(connection, OSError(code, os.strerror(code)))
 
-    def _request(self, connection: ConnectionId) -> Frames[Connected]:
+    def _run_client_handshake(self, connection: ConnectionId) -> Frames[Connected]:
         yield from client_handshake(self._identity, connection)
         shares = connection.stream == 0 and connection.peer in self._sharing
         return connection, (yield from accept_memory(self._wake_event)) if shares else None
 
-    def _respond(self) -> Frames[Connected]:
-        connection = yield from server_handshake(self._identity, self._admit)
+    def _run_server_handshake(self) -> Frames[Connected]:
+        connection = yield from server_handshake(self._identity, self._check_new_connection)
         shares = connection.stream == 0 and connection.peer in self._sharing
         return connection, (yield from offer_memory(self._options.ring_bytes, self._wake_event)) if shares else None
 
-    def _admit(self, connection: ConnectionId) -> None:
+    def _check_new_connection(self, connection: ConnectionId) -> None:
         if connection.peer < self._identity.rank or connection not in self._missing:
             problem = "is connected already" if connection in self.streams else "is not expected"
             raise HandshakeRejected(f"rank {connection.peer}, stream {connection.stream}, {problem}")
 
-    def _add(self, handshake: Handshake[Connected]) -> None:
+    def _register_connection(self, handshake: Handshake[Connected]) -> None:
         connection, memory = handshake.result
         if connection in self.streams:  # two concurrent connections authenticated as the same rank
             if memory is not None:
                 memory.close()
-            self._handshakes.refuse(handshake, HandshakeRejected(f"rank {connection.peer} is connected already"))
+            self._handshakes.reject_connection(
+                handshake, HandshakeRejected(f"rank {connection.peer} is connected already")
+            )
             return
         self.streams[connection] = handshake.stream
         self._missing.remove(connection)

@@ -54,7 +54,15 @@ class CommError(SparkdlError):
         super().__init__(f"{where}: {reason}" + (f", after {elapsed_s:.1f} s" if operation else ""))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuild, (type(self), self.reason, self.rank, self.peer, self.operation, self.elapsed_s, self.culprit)
+        return _unpickle_error, (
+            type(self),
+            self.reason,
+            self.rank,
+            self.peer,
+            self.operation,
+            self.elapsed_s,
+            self.culprit,
+        )
 
 
 class PeerLost(CommError):
@@ -77,7 +85,7 @@ class RendezvousError(CommError):
     """The ranks could not find, reach or authenticate one another."""
 
 
-def _rebuild(
+def _unpickle_error(
     kind: type[CommError],
     reason: str,
     rank: int,

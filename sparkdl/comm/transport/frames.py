@@ -15,8 +15,8 @@ __all__ = [
     "DTYPES",
     "HEADER_BYTES",
     "MAX_CONTROL_BYTES",
-    "Control",
     "ControlFrame",
+    "ControlFrameKind",
     "ControlReader",
     "FrameError",
     "Header",
@@ -88,7 +88,7 @@ def describe_operation(verb: str, peer: int, tag: int, buf: Array) -> str:
     return f"{verb} {direction} rank {peer} (tag {tag}, {buf.dtype} x {buf.size})"
 
 
-class Control(IntEnum):
+class ControlFrameKind(IntEnum):
     """Kinds of control frames: this rank is alive, leaves without an error, or leaves because of a failure."""
 
     HEARTBEAT = 1
@@ -99,12 +99,12 @@ class Control(IntEnum):
 class ControlFrame(NamedTuple):
     """A control frame. For ABORT, `culprit` is the rank that failed first and `text` is the reason."""
 
-    kind: Control
+    kind: ControlFrameKind
     culprit: int = -1
     text: str = ""
 
     def pack(self) -> bytes:
-        if self.kind is not Control.ABORT:
+        if self.kind is not ControlFrameKind.ABORT:
             return _CONTROL.pack(self.kind, 0)
         text = self.text.encode()[: MAX_CONTROL_BYTES - 4]
         return _CONTROL.pack(self.kind, 4 + len(text)) + struct.pack("<i", self.culprit) + text
@@ -122,7 +122,7 @@ class ControlReader:
         frames = []
         while len(self._data) >= _CONTROL.size:
             kind, length = _CONTROL.unpack_from(self._data)
-            if kind not in Control.__members__.values() or length > MAX_CONTROL_BYTES or 0 < length < 4:
+            if kind not in ControlFrameKind.__members__.values() or length > MAX_CONTROL_BYTES or 0 < length < 4:
                 raise FrameError(
                     f"invalid control frame: kind {kind}, {length} bytes. "
                     f"Expected a known kind and a payload of 0 or 4 to {MAX_CONTROL_BYTES} bytes"
@@ -130,12 +130,12 @@ class ControlReader:
             end = _CONTROL.size + length
             if len(self._data) < end:
                 break
-            frames.append(self._parse_frame(Control(kind), bytes(self._data[_CONTROL.size : end])))
+            frames.append(self._parse_frame(ControlFrameKind(kind), bytes(self._data[_CONTROL.size : end])))
             del self._data[:end]
         return frames
 
     @staticmethod
-    def _parse_frame(kind: Control, payload: bytes) -> ControlFrame:
+    def _parse_frame(kind: ControlFrameKind, payload: bytes) -> ControlFrame:
         if not payload:
             return ControlFrame(kind)
         (culprit,) = struct.unpack_from("<i", payload)

@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 from sparkdl.comm.transport.auth import AUTHENTICATED, ConnectionId, Frames, HandshakeRejected
 from sparkdl.comm.transport.stream import Stream, Tls, wrap_socket
 
-__all__ = ["HANDSHAKE_S", "Handshake", "Handshakes"]
+__all__ = ["HANDSHAKE_S", "Handshake", "HandshakeEventLoop"]
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class Handshake(Generic[T]):
         A failed handshake raises OSError or HandshakeRejected.
         """
         if not self._secured:
-            if waiting := self.stream.secure():
+            if waiting := self.stream.advance_connection_setup():
                 return waiting
             self._secured = True
         while True:
@@ -92,7 +92,7 @@ class Handshake(Generic[T]):
         self.stream.close()
 
 
-class Handshakes(Generic[T]):
+class HandshakeEventLoop(Generic[T]):
     """An event loop for the handshakes of incoming and outgoing connections.
 
     Unauthenticated connections are capped. To make room, it prefers to evict those without a valid greeting, then those
@@ -134,16 +134,16 @@ class Handshakes(Generic[T]):
             if key.data is None:
                 self._accept(ended)
             elif key.data in self._open:
-                self._advance(key.data, ended)
+                self._advance_handshake(key.data, ended)
         now = time.monotonic()
         for handshake in [each for each in self._open if each.deadline <= now]:
             self._fail(handshake, TimeoutError(f"no answer within {HANDSHAKE_S:g} s"), ended)
         return ended
 
-    def refuse(self, handshake: Handshake[T], error: Exception) -> None:
+    def reject_connection(self, handshake: Handshake[T], error: Exception) -> None:
         """Close an incoming connection and log the reason."""
         handshake.close()
-        self._log(f"{handshake.address[0]} port {handshake.address[1]}", error)
+        self._log_rejection(f"{handshake.address[0]} port {handshake.address[1]}", error)
 
     def close(self) -> None:
         """Abort all unfinished handshakes. The listening socket stays open."""
@@ -163,18 +163,18 @@ class Handshakes(Generic[T]):
                 return
             except OSError as error:  # no descriptors left, a connection that has ended already, or a closed listener
                 if error.errno in NO_DESCRIPTORS:
-                    self._log("an unknown address", error)
-                    if not self._make_room(ended):
+                    self._log_rejection("an unknown address", error)
+                    if not self._evict_pending_connections(ended):
                         time.sleep(PAUSE_S)
                 return
             if len(self._open) >= self._limit:
-                self._make_room(ended)
+                self._evict_pending_connections(ended)
             handshake = Handshake(wrap_socket(sock, self._tls, None), self._respond(), address=address[:2])
             self._open[handshake] = None
             self._selector.register(handshake.stream, selectors.EVENT_READ, handshake)
-            self._advance(handshake, ended)  # its greeting may be there
+            self._advance_handshake(handshake, ended)  # its greeting may be there
 
-    def _make_room(self, ended: list[Handshake[T]]) -> bool:
+    def _evict_pending_connections(self, ended: list[Handshake[T]]) -> bool:
         """Evict the connections least likely to come from a rank. Return False if none can be evicted."""
         unknown = [each for each in self._open if each.connection is None and each.received < AUTHENTICATED]
         unknown = [each for each in unknown if not each.received] or unknown
@@ -186,7 +186,7 @@ class Handshakes(Generic[T]):
             self._fail(each, HandshakeRejected("too many connections at once"), ended)
         return True
 
-    def _advance(self, handshake: Handshake[T], ended: list[Handshake[T]]) -> None:
+    def _advance_handshake(self, handshake: Handshake[T], ended: list[Handshake[T]]) -> None:
         try:
             events = handshake.advance()
         except (OSError, HandshakeRejected) as error:
@@ -201,7 +201,7 @@ class Handshakes(Generic[T]):
     def _fail(self, handshake: Handshake[T], error: Exception, ended: list[Handshake[T]]) -> None:
         self._remove(handshake)
         if handshake.connection is None:
-            self.refuse(handshake, error)
+            self.reject_connection(handshake, error)
         else:
             handshake.close()
             handshake.error = error
@@ -211,7 +211,7 @@ class Handshakes(Generic[T]):
         self._selector.unregister(handshake.stream)
         del self._open[handshake]
 
-    def _log(self, who: str, error: Exception) -> None:
+    def _log_rejection(self, who: str, error: Exception) -> None:
         self._refused += 1
         if self._refused <= MAX_REFUSALS:
             log.warning("%s refused a connection from %s: %s", self._name, who, error)

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 from sparkdl.comm.transport.base import CommError, PeerAborted, PeerLost
-from sparkdl.comm.transport.frames import Control, ControlFrame, ControlReader, FrameError
+from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, ControlReader, FrameError
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.comm.transport.wake_event import WakeEvent
 
@@ -33,7 +33,7 @@ class _Peer:
         self._reader = ControlReader()
         self._buffer = memoryview(bytearray(1024))
 
-    def frames(self) -> Iterator[ControlFrame]:
+    def read_frames(self) -> Iterator[ControlFrame]:
         """Yield the received frames. Raise OSError if the connection has ended, or FrameError for invalid bytes."""
         while count := self.stream.read(self._buffer):
             self.seen = time.monotonic()
@@ -46,7 +46,7 @@ class _Peer:
 
 
 class Heartbeat:
-    """Exchange heartbeats until `leave` is called or a failure occurs, and relay that failure to all peers.
+    """Exchange heartbeats until `send_final_frame_and_stop` is called or a failure occurs, and relay that failure to all peers.
 
     The heartbeat thread calls `on_change` whenever one of the attributes changes.
 
@@ -82,10 +82,10 @@ class Heartbeat:
 
     def fail(self, error: CommError, reason: str) -> None:
         """Record `error` as the failure and send `reason` to all peers. Thread-safe."""
-        self._fail(error, ControlFrame(Control.ABORT, self._rank, reason))
+        self._fail(error, ControlFrame(ControlFrameKind.ABORT, self._rank, reason))
         self._stop.set()
 
-    def leave(self, last: ControlFrame) -> None:
+    def send_final_frame_and_stop(self, last: ControlFrame) -> None:
         """Send a last frame to all peers, unless a failure has been sent, close the connections and end the thread."""
         if self._last is None:
             self._last = last
@@ -96,36 +96,36 @@ class Heartbeat:
 
     def _run(self) -> None:
         try:
-            self._watch()
+            self._monitor_peers()
         except Exception as error:  # the thread must not end silently: the peers would wait for its heartbeat
             log.exception("the heartbeat of rank %d failed", self._rank)
             self._fail(
                 CommError(f"the heartbeat failed: {error}", rank=self._rank),
-                ControlFrame(Control.ABORT, self._rank, str(error)),
+                ControlFrame(ControlFrameKind.ABORT, self._rank, str(error)),
             )
         finally:
             for peer in self._peers.values():
                 peer.stream.close()
 
-    def _watch(self) -> None:
+    def _monitor_peers(self) -> None:
         interval = self._timeout_s / PEER_HEARTBEATS
         beat = before = time.monotonic()
         while self._last is None:
             alarm = min([beat, *(peer.seen + self._timeout_s for peer in self._peers.values())])
             ready = self._selector.select(max(0.0, alarm - time.monotonic()))
             now = time.monotonic()
-            self._discount_suspension(now - before - 2 * interval)
+            self._extend_deadlines_after_pause(now - before - 2 * interval)
             before = now
             for key, _ in ready:
                 if key.data is not None:
                     self._receive(key.data)
             if now >= beat:
                 beat = now + interval
-                self._send(ControlFrame(Control.HEARTBEAT))
+                self._send(ControlFrame(ControlFrameKind.HEARTBEAT))
             self._check_timeouts(now)
         self._send(self._last)
 
-    def _discount_suspension(self, gap: float) -> None:
+    def _extend_deadlines_after_pause(self, gap: float) -> None:
         if gap > 0:
             log.warning("rank %d was suspended for %.1f s", self._rank, gap)
             for peer in self._peers.values():
@@ -133,14 +133,14 @@ class Heartbeat:
 
     def _receive(self, peer: _Peer) -> None:
         try:
-            for frame in peer.frames():
-                if frame.kind is Control.LEAVE:
+            for frame in peer.read_frames():
+                if frame.kind is ControlFrameKind.LEAVE:
                     self._selector.unregister(peer.stream)
                     self._peers.pop(peer.rank).stream.close()
                     self.left.add(peer.rank)
                     self._notify()
                     return
-                if frame.kind is Control.ABORT:
+                if frame.kind is ControlFrameKind.ABORT:
                     source = "" if frame.culprit == peer.rank else f" (reported by rank {peer.rank})"
                     reason = f"rank {frame.culprit} failed: {frame.text}{source}"
                     self._fail(PeerAborted(reason, rank=self._rank, peer=peer.rank, culprit=frame.culprit), frame)
@@ -165,7 +165,7 @@ class Heartbeat:
 
     def _mark_lost(self, peer: _Peer, why: str) -> None:
         error = PeerLost(f"lost rank {peer.rank}: {why}", rank=self._rank, peer=peer.rank)
-        self._fail(error, ControlFrame(Control.ABORT, peer.rank, why))
+        self._fail(error, ControlFrame(ControlFrameKind.ABORT, peer.rank, why))
 
     def _fail(self, error: CommError, last: ControlFrame) -> None:
         if self.failure is None and self._last is None:

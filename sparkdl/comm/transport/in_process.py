@@ -52,7 +52,7 @@ class _Message(NamedTuple):
     buf: Array
 
 
-class _Pair:
+class _RankPairQueues:
     """Queues of messages and acknowledgements from one rank to another. A None entry wakes a blocked reader."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class _Group:
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self.pairs = {(a, b): _Pair() for a in range(size) for b in range(size)}
+        self.pairs = {(a, b): _RankPairQueues() for a in range(size) for b in range(size)}
         self.arrived = [threading.Event() for _ in range(size)]  # by receiver
         self.failure: CommError | None = None
         self._lock = threading.Lock()
@@ -97,13 +97,13 @@ class InProcessTransport(Transport):
         self._broken: CommError | None = None
 
     def isend(self, peer: int, tag: int, buf: Array) -> Pending:
-        self._check("isend", peer, tag, buf)
+        self._validate_operation("isend", peer, tag, buf)
         pair = self._group.pairs[self.rank, peer]
         message = _Message(Header.of(pair.sent, tag, buf), buf)
         pair.sent += 1
         pair.messages.put(message)
         self._group.arrived[peer].set()
-        return _Send(self, peer, message)
+        return _PendingSend(self, peer, message)
 
     def recv(self, peer: int, tag: int, out: Array) -> None:
         self._receive("recv", peer, tag, out, lambda buf: np.copyto(out, buf))
@@ -115,7 +115,7 @@ class InProcessTransport(Transport):
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         arrived = self._group.arrived[self.rank]
         while True:
-            self._check("wait_any", peers[0], 0, NO_DATA)
+            self._validate_operation("wait_any", peers[0], 0, NO_DATA)
             arrived.clear()  # clear before checking, so that no message is missed
             ready = next((peer for peer in peers if not self._group.pairs[peer, self.rank].messages.empty()), None)
             remaining_s = None if deadline is None else deadline - time.monotonic()
@@ -143,16 +143,16 @@ class InProcessTransport(Transport):
         """Return when peer has copied the message."""
         pair, header = self._group.pairs[self.rank, peer], message.header
         while pair.acknowledged <= header.sequence:
-            self._check("isend", peer, header.tag, message.buf)
-            self._take(pair.receipts, "isend", peer, header.tag, message.buf)
+            self._validate_operation("isend", peer, header.tag, message.buf)
+            self._wait_for_queue_item(pair.receipts, "isend", peer, header.tag, message.buf)
             pair.acknowledged += 1
 
     def _receive(self, verb: str, peer: int, tag: int, out: Array, use: Callable[[Array], None]) -> None:
-        self._check(verb, peer, tag, out)
+        self._validate_operation(verb, peer, tag, out)
         pair = self._group.pairs[peer, self.rank]
         expected = Header.of(pair.received, tag, out)
         pair.received += 1
-        message = self._take(pair.messages, verb, peer, tag, out)
+        message = self._wait_for_queue_item(pair.messages, verb, peer, tag, out)
         if message.header != expected:
             reason = f"rank {self.rank} expects {expected}, rank {peer} sent {message.header}"
             operation = describe_operation(verb, peer, tag, out)
@@ -160,7 +160,7 @@ class InProcessTransport(Transport):
         use(message.buf)
         pair.receipts.put(expected.sequence)
 
-    def _check(self, verb: str, peer: int, tag: int, buf: Array) -> None:
+    def _validate_operation(self, verb: str, peer: int, tag: int, buf: Array) -> None:
         if self._broken is not None:
             raise copy.copy(self._broken)
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
@@ -169,7 +169,9 @@ class InProcessTransport(Transport):
                 self._build_abort_error(self._group.failure, peer, describe_operation(verb, peer, tag, buf), 0.0)
             )
 
-    def _take(self, source: queue.SimpleQueue[T | None], verb: str, peer: int, tag: int, buf: Array) -> T:
+    def _wait_for_queue_item(
+        self, source: queue.SimpleQueue[T | None], verb: str, peer: int, tag: int, buf: Array
+    ) -> T:
         """Return the next queue item. Raise CommError if the group fails, the peer leaves or time runs out."""
         start = time.monotonic()
         kind: type[CommError] = PeerLost
@@ -196,7 +198,7 @@ class InProcessTransport(Transport):
         return error
 
 
-class _Send(NamedTuple):
+class _PendingSend(NamedTuple):
     transport: InProcessTransport
     peer: int
     message: _Message

@@ -25,7 +25,7 @@ from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["accept_memory", "can_share", "host_id", "map_shared_memory", "offer_memory", "shared_zeros"]
+__all__ = ["accept_memory", "host_id", "map_shared_memory", "offer_memory", "shared_zeros", "supports_shared_memory"]
 
 Sharing = Generator[tuple[bytes, int], bytes, SharedMemoryChannel | None]
 
@@ -35,7 +35,7 @@ _OFFER = struct.Struct(f"<qqqq{_TOKEN_BYTES}s")  # process, descriptors of memor
 _ANSWER = struct.Struct("<?qq")  # accepted, process, descriptor of the wake event
 
 
-def can_share() -> bool:
+def supports_shared_memory() -> bool:
     """Return whether shared-memory channels are supported. They need Linux and x86-64 store ordering."""
     return hasattr(os, "memfd_create") and platform.machine() == "x86_64"
 
@@ -52,7 +52,7 @@ def host_id() -> str:
 def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     """Create a shared-memory channel and offer it during a handshake. The result is None on failure."""
     size, token = CONTROL_BYTES + 2 * ring_bytes, secrets.token_bytes(_TOKEN_BYTES)
-    descriptor, memory = _new_memory(size, token)
+    descriptor, memory = _create_anonymous_memory(size, token)
     try:
         offer = _OFFER.pack(os.getpid(), descriptor, wake_event.write_end, size, token)
         accepted, process, peer_event = _ANSWER.unpack((yield offer, _ANSWER.size))
@@ -62,7 +62,7 @@ def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     channel = None
     if accepted and memory is not None:
         with suppress(OSError):
-            channel = SharedMemoryChannel(memory, 0, _open(_proc_path(process, peer_event), os.O_WRONLY))
+            channel = SharedMemoryChannel(memory, 0, _open_peer_file(_proc_path(process, peer_event), os.O_WRONLY))
     with _closed_on_error(channel):
         yield struct.pack("<?", channel is not None), 0
     return channel
@@ -116,7 +116,7 @@ def map_shared_memory(
         invitation = np.empty(record.size, np.uint8)
         t.recv(first, tag, invitation)
         name, token = record.unpack(invitation.tobytes())
-        memory = _map(os.fsdecode(name.rstrip(b"\0")), token, size)
+        memory = _map_peer_file(os.fsdecode(name.rstrip(b"\0")), token, size)
         success[0] = memory is not None
         t.isend(first, tag, success).wait()
         t.recv(first, tag, success)
@@ -126,7 +126,7 @@ def map_shared_memory(
 def _create_file(stack: ExitStack, size: int, token: bytes, on_disk: bool) -> tuple[str, mmap.mmap | None]:
     """Return the path and mapping (None on failure) of a new file that others can open until `stack` closes."""
     if not on_disk:
-        descriptor, memory = _new_memory(size, token)
+        descriptor, memory = _create_anonymous_memory(size, token)
         if memory is not None:
             stack.callback(os.close, descriptor)
         return _proc_path(os.getpid(), descriptor), memory
@@ -145,7 +145,7 @@ def _proc_path(process: int, descriptor: int) -> str:
     return f"/proc/{process}/fd/{descriptor}"
 
 
-def _new_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
+def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
     """Create an anonymous memory file and return (descriptor, mapping), or (-1, None) on failure."""
     try:
         descriptor = os.memfd_create("sparkdl")
@@ -162,16 +162,18 @@ def _new_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
 
 
 def _open_memory(process: int, descriptor: int, size: int, token: bytes, peer_event: int) -> SharedMemoryChannel | None:
-    memory = _map(_proc_path(process, descriptor), token, size)
+    memory = _map_peer_file(_proc_path(process, descriptor), token, size)
     return (
-        None if memory is None else SharedMemoryChannel(memory, 1, _open(_proc_path(process, peer_event), os.O_WRONLY))
+        None
+        if memory is None
+        else SharedMemoryChannel(memory, 1, _open_peer_file(_proc_path(process, peer_event), os.O_WRONLY))
     )
 
 
-def _map(path: str, token: bytes, size: int) -> mmap.mmap | None:
+def _map_peer_file(path: str, token: bytes, size: int) -> mmap.mmap | None:
     """Map another process's file. Return None if it cannot be opened or does not contain `token`."""
     with suppress(OSError, ValueError):  # ValueError where the file is shorter
-        opened = _open(path, os.O_RDWR)
+        opened = _open_peer_file(path, os.O_RDWR)
         try:
             memory = mmap.mmap(opened, size)
         finally:
@@ -181,7 +183,7 @@ def _map(path: str, token: bytes, size: int) -> mmap.mmap | None:
     return None
 
 
-def _open(path: str, flags: int) -> int:
+def _open_peer_file(path: str, flags: int) -> int:
     """Open another process's pipe (O_WRONLY) or memory file, after checking its file type."""
     is_kind = stat.S_ISFIFO if flags == os.O_WRONLY else stat.S_ISREG
     if not is_kind(os.stat(path).st_mode):

@@ -23,7 +23,7 @@ from sparkdl.comm.transport.base import (
     Transport,
 )
 from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
-from sparkdl.comm.transport.frames import Control, ControlFrame, Header, check_buffer, describe_operation
+from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, Header, check_buffer, describe_operation
 from sparkdl.comm.transport.heartbeat import Heartbeat
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
@@ -67,7 +67,7 @@ class Mesh(Transport):
         self.arena = self.subgroup_arena(range(self.size))
 
     def isend(self, peer: int, tag: int, buf: Array) -> Pending:
-        wait = self._begin("isend", peer, tag, buf)
+        wait = self._begin_operation("isend", peer, tag, buf)
         header = Header.of(self._sent[peer], tag, buf)
         self._sent[peer] += 1
         self.sent_bytes += 0 if peer in self._local_channels else buf.nbytes
@@ -78,7 +78,7 @@ class Mesh(Transport):
             raise self._handle_closed_channel(wait, peer, error) from error
         if not transfer.done:
             self._senders[peer] = channel
-        return _Send(self, transfer, wait)
+        return _PendingSend(self, transfer, wait)
 
     def recv(self, peer: int, tag: int, out: Array) -> None:
         self._receive("recv", peer, tag, out, None)
@@ -88,7 +88,7 @@ class Mesh(Transport):
 
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
         self._check_open()
-        wait = _Wait("wait_any", peers[0], 0, NO_DATA)
+        wait = _BlockingOperation("wait_any", peers[0], 0, NO_DATA)
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:
             self._check_health(wait)
@@ -96,88 +96,92 @@ class Mesh(Transport):
             remaining_s = deadline - time.monotonic()
             if ready is not None or remaining_s <= 0:
                 return ready
-            if not (self._senders and self._push(wait)):
-                self._sleep({channel: True for peer, channel in self._channels.items() if peer in peers}, remaining_s)
+            if not (self._senders and self._advance_pending_sends(wait)):
+                self._sleep_until_ready(
+                    {channel: True for peer, channel in self._channels.items() if peer in peers}, remaining_s
+                )
 
     def subgroup_arena(self, ranks: Sequence[int]) -> Arena:
         group = tuple(ranks)
         if group not in self._arenas:
             wake = {peer: channel.wake for peer, channel in self._local_channels.items()}
-            self._arenas[group] = Arena(self.rank, group, wake, self._complete_arrival, self._handle_mismatch)
+            self._arenas[group] = Arena(
+                self.rank, group, wake, self._wait_at_shared_memory_barrier, self._handle_mismatch
+            )
         return self._arenas[group]
 
     def abort(self, reason: str) -> None:
-        self._leave(CommError(reason, rank=self.rank), ControlFrame(Control.ABORT, self.rank, reason))
+        self._disconnect(CommError(reason, rank=self.rank), ControlFrame(ControlFrameKind.ABORT, self.rank, reason))
 
     def interrupt(self, reason: str) -> None:
         self._heartbeat.fail(CommError(reason, rank=self.rank, culprit=self.rank), reason)
 
     def close(self) -> None:
-        self._leave(CommError("the transport is closed", rank=self.rank), ControlFrame(Control.LEAVE))
+        self._disconnect(CommError("the transport is closed", rank=self.rank), ControlFrame(ControlFrameKind.LEAVE))
 
     def _receive(self, verb: str, peer: int, tag: int, out: Array, op: Op | None) -> None:
-        wait = self._begin(verb, peer, tag, out)
+        wait = self._begin_operation(verb, peer, tag, out)
         header = Header.of(self._received[peer], tag, out)
         self._received[peer] += 1
         try:
-            self.complete(self._channels[peer].expect(header, out, op), wait)
+            self.wait_for_transfer(self._channels[peer].start_receive(header, out, op), wait)
         except UnexpectedMessage as error:
             reason = f"rank {self.rank} expects {header}, rank {peer} sent {error}"
             raise self._fail(MessageMismatch, wait, reason) from error
 
-    def _complete_arrival(self, arrival: ArenaBarrier, tag: int, vec: Array) -> None:
+    def _wait_at_shared_memory_barrier(self, arrival: ArenaBarrier, tag: int, vec: Array) -> None:
         """Block until all ranks that share memory have reached the barrier."""
         self._check_open()
         arrival.step()
         if not arrival.done:
-            wait = _Wait("share", arrival.peer, tag, vec, arrival)
+            wait = _BlockingOperation("share", arrival.peer, tag, vec, arrival)
             self._check_health(wait)
-            self.complete(arrival, wait)
+            self.wait_for_transfer(arrival, wait)
 
     def _handle_mismatch(
         self, peer: int, expected: Header, received: UnexpectedMessage, tag: int, vec: Array
     ) -> CommError:
         reason = f"rank {self.rank} expects {expected}, rank {peer} sent {received}"
-        return self._fail(MessageMismatch, _Wait("share", peer, tag, vec), reason)
+        return self._fail(MessageMismatch, _BlockingOperation("share", peer, tag, vec), reason)
 
-    def _begin(self, verb: str, peer: int, tag: int, buf: Array) -> _Wait:
+    def _begin_operation(self, verb: str, peer: int, tag: int, buf: Array) -> _BlockingOperation:
         self._check_open()
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if peer not in self._channels:
             raise InvalidValueError(
                 f"rank {self.rank} is not connected with rank {peer}; name it among connect(peers=...)"
             )
-        wait = _Wait(verb, peer, tag, buf)
+        wait = _BlockingOperation(verb, peer, tag, buf)
         self._check_health(wait)
         return wait
 
-    def complete(self, transfer: Transfer, wait: _Wait) -> None:
+    def wait_for_transfer(self, transfer: Transfer, wait: _BlockingOperation) -> None:
         """Advance a transfer and all pending sends until the transfer is done, sleeping while they are blocked."""
         self._check_open()
         while not transfer.done:
             try:
                 moved = transfer.step()
                 if self._senders:
-                    moved |= self._push(wait)
+                    moved |= self._advance_pending_sends(wait)
                 if moved:
                     wait.idle_since = 0.0
                 else:
-                    self._idle(transfer, wait)
+                    self._spin_or_sleep(transfer, wait)
             except ChannelClosed as error:
                 raise self._handle_closed_channel(wait, wait.peer, error) from error
 
-    def _push(self, wait: _Wait) -> bool:
+    def _advance_pending_sends(self, wait: _BlockingOperation) -> bool:
         moved = False
         for peer, channel in list(self._senders.items()):
             try:
-                moved |= channel.push()
+                moved |= channel.advance_sends()
             except ChannelClosed as error:
                 raise self._handle_closed_channel(wait, peer, error) from error
-            if not channel.sending:
+            if not channel.has_pending_sends:
                 del self._senders[peer]
         return moved
 
-    def _idle(self, transfer: Transfer, wait: _Wait) -> None:
+    def _spin_or_sleep(self, transfer: Transfer, wait: _BlockingOperation) -> None:
         now = time.monotonic()
         wait.start = wait.start or now
         wait.idle_since = wait.idle_since or now
@@ -191,9 +195,9 @@ class Mesh(Transport):
         if remaining_s <= 0:
             raise self._fail(OperationTimeout, wait, f"timed out without progress, although rank {wait.peer} is alive")
         awaited = wait.arrival or self._channels[wait.peer]
-        self._sleep({awaited: wait.verb != "isend"}, remaining_s)
+        self._sleep_until_ready({awaited: wait.verb != "isend"}, remaining_s)
 
-    def _sleep(self, awaited: Mapping[ArenaBarrier | Channel, bool], remaining_s: float) -> None:
+    def _sleep_until_ready(self, awaited: Mapping[ArenaBarrier | Channel, bool], remaining_s: float) -> None:
         """Sleep until a channel can make progress. `awaited` maps each channel to whether to wait for input."""
         poller = select.poll()
         poller.register(self._wake_event, select.POLLIN)
@@ -205,7 +209,7 @@ class Mesh(Transport):
                 if descriptor == self._wake_event.fileno():
                     self._wake_event.clear()
 
-    def _check_peer(self, transfer: Transfer, wait: _Wait) -> bool:
+    def _check_peer(self, transfer: Transfer, wait: _BlockingOperation) -> bool:
         """Raise CommError if the peer has left or is in a different operation.
 
         The peer may have sent data just before, so the transfer is polled once more first. Return whether it advanced.
@@ -235,29 +239,33 @@ class Mesh(Transport):
         if self._broken is not None:
             raise copy.copy(self._broken)
 
-    def _check_health(self, wait: _Wait) -> None:
+    def _check_health(self, wait: _BlockingOperation) -> None:
         failure = self._heartbeat.failure
         if failure is not None:
             raise self._fail(type(failure), wait, failure.reason, failure.culprit) from failure
 
-    def _handle_closed_channel(self, wait: _Wait, peer: int, error: ChannelClosed) -> CommError:
+    def _handle_closed_channel(self, wait: _BlockingOperation, peer: int, error: ChannelClosed) -> CommError:
         failure = self._heartbeat.reason(peer, REASON_S)
         if failure is not None:
             return self._fail(type(failure), wait, failure.reason, failure.culprit)
         why = "it has closed its transport" if peer in self._heartbeat.left else str(error)
         return self._fail(PeerLost, wait, f"lost rank {peer}: {why}", peer)
 
-    def _fail(self, kind: type[CommError], wait: _Wait, reason: str, culprit: int | None = None) -> CommError:
+    def _fail(
+        self, kind: type[CommError], wait: _BlockingOperation, reason: str, culprit: int | None = None
+    ) -> CommError:
         elapsed_s = time.monotonic() - wait.start if wait.start else 0.0
         operation = describe_operation(wait.verb, wait.peer, wait.tag, wait.buf)
         error = kind(reason, rank=self.rank, peer=wait.peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)
-        self._leave(error, ControlFrame(Control.ABORT, error.culprit if error.culprit is not None else -1, str(error)))
+        self._disconnect(
+            error, ControlFrame(ControlFrameKind.ABORT, error.culprit if error.culprit is not None else -1, str(error))
+        )
         return error
 
-    def _leave(self, error: CommError, last: ControlFrame) -> None:
+    def _disconnect(self, error: CommError, last: ControlFrame) -> None:
         if self._broken is None:
             self._broken = copy.copy(error)  # without a traceback, whose frames hold this transport and its memory
-            self._heartbeat.leave(last)
+            self._heartbeat.send_final_frame_and_stop(last)
             for channel in self._channels.values():
                 channel.close()
             for arena in self._arenas.values():
@@ -266,7 +274,7 @@ class Mesh(Transport):
 
 
 @dataclass(slots=True)
-class _Wait:
+class _BlockingOperation:
     """A blocking operation in progress: its description for error messages and when it started waiting."""
 
     verb: str
@@ -278,14 +286,14 @@ class _Wait:
     idle_since: float = 0.0
 
 
-class _Send:
+class _PendingSend:
     """A pending send on a `Mesh`."""
 
     __slots__ = ("_mesh", "_transfer", "_wait")
 
-    def __init__(self, mesh: Mesh, transfer: Transfer, wait: _Wait) -> None:
+    def __init__(self, mesh: Mesh, transfer: Transfer, wait: _BlockingOperation) -> None:
         self._mesh, self._transfer, self._wait = mesh, transfer, wait
 
     def wait(self) -> None:
         if not self._transfer.done:
-            self._mesh.complete(self._transfer, self._wait)
+            self._mesh.wait_for_transfer(self._transfer, self._wait)

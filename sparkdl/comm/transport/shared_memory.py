@@ -47,19 +47,19 @@ class SharedMemoryChannel(Channel):
         self._reader = _Reader(self._page, 1 - side, rings[1 - side])
 
     def send(self, header: Header, buf: Array) -> Transfer:
-        task = _Outgoing(self._writer, header, buf)
+        task = _OutgoingMessage(self._writer, header, buf)
         self._writer.queue.append(task)
-        self._writer.push()
+        self._writer.write_next_chunk()
         return task
 
-    def push(self) -> bool:
-        return bool(self._writer.queue) and self._writer.push()
+    def advance_sends(self) -> bool:
+        return bool(self._writer.queue) and self._writer.write_next_chunk()
 
     @property
-    def sending(self) -> bool:
+    def has_pending_sends(self) -> bool:
         return bool(self._writer.queue)
 
-    def expect(self, header: Header, out: Array, op: Op | None) -> Transfer:
+    def start_receive(self, header: Header, out: Array, op: Op | None) -> Transfer:
         self._reader.begin(header, out, op)
         return self._reader
 
@@ -77,12 +77,12 @@ class SharedMemoryChannel(Channel):
 
     def watch(self, poller: select.poll, reading: bool) -> bool:
         self._page.sleep()
-        return not ((reading and self._reader.ready) or (self.sending and self._writer.ready))
+        return not ((reading and self._reader.ready) or (self.has_pending_sends and self._writer.ready))
 
     def close(self) -> None:
         if not self._closed:
             self._closed = True
-            self._page.leave()
+            self._page.mark_closed()
             self._writer.release()
             self._reader.release()
             with suppress(BufferError):  # a view in a traceback keeps the mapping until it goes itself
@@ -122,14 +122,14 @@ class _ControlPage:
         with self._fence:
             pass
 
-    def leave(self) -> None:
+    def mark_closed(self) -> None:
         """Tell the peer that nothing more will be sent."""
         self.publish(_CLOSED + self._mine, 1)
         self._page.release()
         os.close(self._wake_end)
 
 
-class _Outgoing:
+class _OutgoingMessage:
     """A message that has not been fully written to the ring buffer yet."""
 
     __slots__ = ("_writer", "at", "data", "done", "header")
@@ -142,14 +142,14 @@ class _Outgoing:
         self.done = False
 
     def step(self) -> bool:
-        return self._writer.push()
+        return self._writer.write_next_chunk()
 
 
 class _Writer:
     """The sending end of a shared-memory ring buffer."""
 
     def __init__(self, words: _ControlPage, direction: int, ring: memoryview) -> None:
-        self.queue: deque[_Outgoing] = deque()
+        self.queue: deque[_OutgoingMessage] = deque()
         self._page, self._ring, self._capacity = words, ring, len(ring)
         self._head_at, self._tail_at = (at + direction * _STEP for at in (_HEAD, _TAIL))
         self._head = 0
@@ -158,7 +158,7 @@ class _Writer:
     def ready(self) -> bool:
         return self._page.peer_left or self._head - self._page.load(self._tail_at) < self._capacity
 
-    def push(self) -> bool:
+    def write_next_chunk(self) -> bool:
         """Write the next chunk of the oldest queued message, if the ring buffer has room."""
         free = self._capacity - self._head + self._page.load(self._tail_at)
         if not free:
@@ -218,13 +218,13 @@ class _Reader:
             return False
         start = self._tail % self._capacity
         if self._at < 0:
-            self._take_header()
+            self._consume_header()
             self._tail += _LINE
             available -= _LINE
             start = (start + _LINE) % self._capacity
         count = min(available, self._capacity - start, len(self._bytes) - self._at, TURN_BYTES)
         if count:
-            self._take_piece(self._ring[start : start + count])
+            self._consume_payload_chunk(self._ring[start : start + count])
             self._tail += -(-count // _LINE) * _LINE
         self.done = self._at == len(self._bytes)
         self._page.publish(self._tail_at, self._tail)
@@ -239,13 +239,13 @@ class _Reader:
         start = self._tail % self._capacity
         return bytes(self._ring[start : start + HEADER_BYTES])
 
-    def _take_header(self) -> None:
+    def _consume_header(self) -> None:
         header = self._next_header()
         if header != self._expected:
             raise UnexpectedMessage.of(header)
         self._at = 0
 
-    def _take_piece(self, piece: memoryview) -> None:
+    def _consume_payload_chunk(self, piece: memoryview) -> None:
         start, self._at = self._at, self._at + len(piece)
         if self._op is None:
             self._bytes[start : self._at] = piece

@@ -41,7 +41,7 @@ class Stream(ABC):
     def close(self) -> None:
         self._sock.close()
 
-    def shut(self) -> None:
+    def shutdown(self) -> None:
         """Shut down both directions, which wakes any waiting thread. The socket stays open until `close`."""
         with suppress(OSError):  # it may have ended already
             self._sock.shutdown(socket.SHUT_RDWR)
@@ -55,18 +55,18 @@ class Stream(ABC):
     @property
     def readable(self) -> bool:
         """Whether the next read returns something, or the connection has ended."""
-        return self._ready(selectors.EVENT_READ, 0.0)
+        return self._poll_socket(selectors.EVENT_READ, 0.0)
 
     def wait(self, events: int, timeout_s: float) -> None:
         """Wait until the socket is ready for one of the selector events, or raise TimeoutError.
 
         The wait is split into intervals, so that a suspension of this process uses up only one of them.
         """
-        if not any(self._ready(events, timeout_s / PARTS) for _ in range(PARTS)):
+        if not any(self._poll_socket(events, timeout_s / PARTS) for _ in range(PARTS)):
             raise _StreamTimeout(f"the peer did not respond within {max(timeout_s, 0):.3g} s")
 
     @abstractmethod
-    def secure(self) -> int:
+    def advance_connection_setup(self) -> int:
         """Advance connection setup, including TLS. Return the selector events to wait for, or 0 when ready."""
 
     @abstractmethod
@@ -77,7 +77,7 @@ class Stream(ABC):
     def write(self, *views: memoryview) -> int:
         """Write as much of the views as the socket accepts, and return the number of bytes."""
 
-    def _ready(self, events: int, timeout_s: float) -> bool:
+    def _poll_socket(self, events: int, timeout_s: float) -> bool:
         poller = select.poll()  # unlike select(), takes descriptors of any number
         wanted = (events & selectors.EVENT_READ and select.POLLIN) | (events & selectors.EVENT_WRITE and select.POLLOUT)
         poller.register(self._sock, wanted)
@@ -92,7 +92,7 @@ class Stream(ABC):
 class PlainStream(Stream):
     """Plain TCP: header and payload take one system call in each direction."""
 
-    def secure(self) -> int:
+    def advance_connection_setup(self) -> int:
         self._check_connected()
         return 0
 
@@ -127,7 +127,7 @@ class TlsStream(Stream):
     def readable(self) -> bool:
         return (self._tls is not None and self._tls.pending() > 0) or super().readable
 
-    def secure(self) -> int:
+    def advance_connection_setup(self) -> int:
         if self._tls is None:
             self._check_connected()
             server_side = self._server_name is None

@@ -37,26 +37,26 @@ class TcpChannel(Channel):
     def send(self, header: Header, buf: Array) -> Transfer:
         data = buf.view(np.uint8).data
         parts = _split_message(buf.size, buf.itemsize, len(self._writers))
-        task = _Outgoing(self, len(parts))
+        task = _OutgoingMessage(self, len(parts))
         for index, (start, stop) in enumerate(parts):
             part = data[start * buf.itemsize : stop * buf.itemsize]
             self._writers[index].queue.append(_Frame(_with_stream_index(header, index).pack(), part, task))
         task.step()
         return task
 
-    def push(self) -> bool:
-        return sum(writer.push() for writer in self._writers if writer.queue) > 0
+    def advance_sends(self) -> bool:
+        return sum(writer.write_queued_frames() for writer in self._writers if writer.queue) > 0
 
     @property
-    def sending(self) -> bool:
+    def has_pending_sends(self) -> bool:
         return any(writer.queue for writer in self._writers)
 
-    def expect(self, header: Header, out: Array, op: Op | None) -> Transfer:
+    def start_receive(self, header: Header, out: Array, op: Op | None) -> Transfer:
         parts = _split_message(out.size, out.itemsize, len(self._readers))
         for index, (start, stop) in enumerate(parts):
             self._readers[index].begin(_with_stream_index(header, index), out[start:stop], op)
         readers = self._readers[: len(parts)]
-        return readers[0] if len(readers) == 1 else _Incoming(readers)
+        return readers[0] if len(readers) == 1 else _IncomingMessage(readers)
 
     @property
     def readable(self) -> bool:
@@ -88,7 +88,7 @@ def _split_message(count: int, itemsize: int, streams: int) -> list[tuple[int, i
     return [(count * i // streams, count * (i + 1) // streams) for i in range(streams)]
 
 
-class _Outgoing:
+class _OutgoingMessage:
     """A pending send, with the number of its chunks that are still unwritten."""
 
     def __init__(self, channel: TcpChannel, parts: int) -> None:
@@ -100,7 +100,7 @@ class _Outgoing:
         return not self.parts
 
     def step(self) -> bool:
-        return self._channel.push()
+        return self._channel.advance_sends()
 
 
 class _Frame:
@@ -108,7 +108,7 @@ class _Frame:
 
     __slots__ = ("header", "payload", "task")
 
-    def __init__(self, header: bytes, payload: memoryview, task: _Outgoing) -> None:
+    def __init__(self, header: bytes, payload: memoryview, task: _OutgoingMessage) -> None:
         self.header, self.payload, self.task = memoryview(header), payload, task
 
 
@@ -119,7 +119,7 @@ class _Writer:
         self.stream = stream
         self.queue: deque[_Frame] = deque()
 
-    def push(self) -> bool:
+    def write_queued_frames(self) -> bool:
         frame = self.queue[0]
         try:
             count = self.stream.write(frame.header, frame.payload) if frame.header else self.stream.write(frame.payload)
@@ -171,13 +171,13 @@ class _Reader:
         if not count:
             return False
         if self._missing:
-            count = self._take_header(count)
+            count = self._consume_header(count)
         self._fill += count
         if not self._missing and self._fill == len(self._view):
-            self._take_piece()
+            self._consume_payload_chunk()
         return True
 
-    def _take_header(self, count: int) -> int:
+    def _consume_header(self, count: int) -> int:
         """Consume received header bytes and validate the completed header. Return the number of payload bytes."""
         taken = min(count, self._missing)
         self._missing -= taken
@@ -185,7 +185,7 @@ class _Reader:
             raise UnexpectedMessage.of(bytes(self._header))
         return count - taken
 
-    def _take_piece(self) -> None:
+    def _consume_payload_chunk(self) -> None:
         self._at += self._fill
         if self._op is not None:
             start, stop = (at // self._out.itemsize for at in (self._at - self._fill, self._at))
@@ -196,7 +196,7 @@ class _Reader:
         self.done = self._at == self._out.nbytes
 
 
-class _Incoming:
+class _IncomingMessage:
     """A receive over several streams."""
 
     def __init__(self, readers: Sequence[_Reader]) -> None:

@@ -9,15 +9,15 @@ import pyarrow as pa
 __all__ = [
     "find_common_type",
     "fits_int64",
+    "get_logical_type",
     "is_bytes",
-    "is_identifier",
     "is_image",
+    "is_integral_type",
     "is_list",
     "is_list_view",
     "is_number",
     "is_text",
     "is_vector",
-    "logical_type",
     "map_leaf_types",
 ]
 
@@ -26,14 +26,14 @@ IMAGE_FIELDS = ["height", "width", "nChannels", "mode", "data"]
 STANDARD_TYPES = {pa.string_view().id: pa.string(), pa.binary_view().id: pa.binary(), pa.float16().id: pa.float32()}
 
 
-def logical_type(kind: pa.DataType) -> pa.DataType:
+def get_logical_type(kind: pa.DataType) -> pa.DataType:
     """Return the logical type of a column, without dictionary, run-end, view or extension encoding."""
     if isinstance(kind, pa.BaseExtensionType):
-        return logical_type(kind.storage_type)
+        return get_logical_type(kind.storage_type)
     if pa.types.is_dictionary(kind) or pa.types.is_run_end_encoded(kind):
-        return logical_type(kind.value_type)
+        return get_logical_type(kind.value_type)
     if is_list(kind) or is_list_view(kind):
-        element = logical_type(kind.value_type)
+        element = get_logical_type(kind.value_type)
         return kind if is_list(kind) and element == kind.value_type else pa.large_list(element)
     if pa.types.is_decimal(kind) and kind.precision <= 38:
         return pa.decimal128(kind.precision, kind.scale)
@@ -92,7 +92,7 @@ def fits_int64(kind: pa.DataType) -> bool:
     return bool(t.is_boolean(kind) or (t.is_integer(kind) and not t.is_uint64(kind)))
 
 
-def is_identifier(kind: pa.DataType) -> bool:
+def is_integral_type(kind: pa.DataType) -> bool:
     """Return whether a type holds integers of any size. Databases often store IDs as decimal(38, 0)."""
     return bool(pa.types.is_integer(kind) or (pa.types.is_decimal(kind) and kind.scale == 0))
 

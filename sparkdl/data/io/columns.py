@@ -12,35 +12,37 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import is_image, is_list, is_text
-from sparkdl.data.io.normalize import normalize_layout, parse_floats, trim_and_mask
-from sparkdl.data.schema import Field
-from sparkdl.data.shards.records import record
+from sparkdl.data.io.normalize import decode_arrow_encodings, parse_floats, trim_and_mask_missing
+from sparkdl.data.schema import StorageField
+from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.stats.invalid_rows import InvalidRows
-from sparkdl.data.vision.decode import decode, unpack_image
+from sparkdl.data.vision.decode import decode_image, unpack_image
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LABEL_BYTES
 
 TOO_LARGE = "too large for float32"
 
 __all__ = [
-    "column",
-    "drop_oversized",
-    "matrix",
+    "drop_oversized_strings",
+    "get_decoded_column",
     "null_mask",
     "read_floats",
-    "report_unparsed",
-    "scalar",
+    "read_matrix",
+    "read_scalar_column",
+    "report_unparsed_rows",
     "to_numeric_array",
     "to_numpy_vector",
 ]
 
 
-def column(batch: pa.RecordBatch, name: str) -> pa.Array:
+def get_decoded_column(batch: pa.RecordBatch, name: str) -> pa.Array:
     """Return the named column of a batch, with dictionary and other encodings decoded."""
-    return normalize_layout(batch.column(name))
+    return decode_arrow_encodings(batch.column(name))
 
 
-def report_unparsed(name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRows) -> pa.Array:
+def report_unparsed_rows(
+    name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRows
+) -> pa.Array:
     """Record the rows whose value could not be parsed (became null) as invalid, and return the parsed column."""
     if parsed.null_count > original.null_count:
         rows = np.flatnonzero(null_mask(parsed) & ~null_mask(original))
@@ -50,15 +52,15 @@ def report_unparsed(name: str, reason: str, original: pa.Array, parsed: pa.Array
 
 def read_floats(name: str, texts: pa.Array, problems: InvalidRows, decimal: str = ".") -> pa.Array:
     """Parse trimmed strings as float64, reporting the rows that are not numbers."""
-    return report_unparsed(name, "not a number", texts, parse_floats(texts, decimal), problems)
+    return report_unparsed_rows(name, "not a number", texts, parse_floats(texts, decimal), problems)
 
 
-def drop_oversized(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRows) -> pa.Array:
+def drop_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRows) -> pa.Array:
     """Replace strings longer than `max_bytes` with null, reporting their rows."""
     if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
         return texts
     reason = f"longer than the limit of {max_bytes:,} bytes"
-    return report_unparsed(name, reason, texts, pc.if_else(too_long, None, texts), problems)
+    return report_unparsed_rows(name, reason, texts, pc.if_else(too_long, None, texts), problems)
 
 
 def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
@@ -79,7 +81,7 @@ def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
         return np.asarray(values.to_numpy(zero_copy_only=False)).astype(dtype, copy=False)
 
 
-def matrix(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Array, Field]:
+def read_matrix(field: StorageField, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Array, StorageField]:
     """Read the feature or label columns of a batch as a matrix (N, width) in their storage dtype.
 
     Also return `field`, the description of those columns, with its sample shape filled in.
@@ -88,7 +90,7 @@ def matrix(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Arr
     """
     if field.kind == "scalars":
         return _read_scalars(field, batch, found), field
-    values = column(batch, field.name)
+    values = get_decoded_column(batch, field.name)
     if field.kind == "image":
         return _read_images(field, values, found)
     read = {"list": _read_lists, "vector": _read_vectors, "binary": _read_binary}[field.kind]
@@ -98,21 +100,21 @@ def matrix(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Arr
     return x, field
 
 
-def scalar(field: Field, batch: pa.RecordBatch, found: InvalidRows) -> pa.Array:
+def read_scalar_column(field: StorageField, batch: pa.RecordBatch, found: InvalidRows) -> pa.Array:
     """Read a label or weight column as int64, float64 or string. `found` collects the invalid rows."""
-    values = column(batch, field.name)
+    values = get_decoded_column(batch, field.name)
     null = null_mask(values)
     found.add(field.name, "null", np.flatnonzero(null), "null")
     if is_text(values.type):
-        return drop_oversized(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, found).fill_null("")
+        return drop_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, found).fill_null("")
     y = to_numpy_vector(values, field.dtype)
     _check_finite(field, field.name, y[:, None], values, found)
     return pa.array(y + 0.0 if y.dtype.kind == "f" else y)  # -0.0 equals 0.0
 
 
-def _read_scalars(field: Field, batch: pa.RecordBatch, problems: InvalidRows) -> Array:
+def _read_scalars(field: StorageField, batch: pa.RecordBatch, problems: InvalidRows) -> Array:
     """Stack scalar columns into a matrix. Columns of mixed dtypes are packed as one byte record per row (N, 1)."""
-    packed = record(field.dtype)
+    packed = parse_record_layout(field.dtype)
     if packed is None:
         x = np.empty((batch.num_rows, len(field.columns)), field.dtype)
         targets = list(x.T)
@@ -120,9 +122,9 @@ def _read_scalars(field: Field, batch: pa.RecordBatch, problems: InvalidRows) ->
         rows = np.empty(batch.num_rows, packed.dtype)
         x, targets = rows.view(f"V{rows.itemsize}")[:, None], packed.columns(rows)
     for name, target in zip(field.columns, targets, strict=True):
-        parsed = values = column(batch, name)
+        parsed = values = get_decoded_column(batch, name)
         if is_text(values.type) or pa.types.is_null(values.type):
-            values = trim_and_mask(values, ("",))
+            values = trim_and_mask_missing(values, ("",))
             parsed = read_floats(name, values, problems)
         target[:] = y = to_numpy_vector(parsed, target.dtype)
         _check_finite(field, name, y[:, None], values, problems)
@@ -134,15 +136,15 @@ def _read_scalars(field: Field, batch: pa.RecordBatch, problems: InvalidRows) ->
     return x
 
 
-def to_numeric_array(field: Field, x: Array) -> Array:
+def to_numeric_array(field: StorageField, x: Array) -> Array:
     """Convert stored rows, which may be byte records of mixed dtypes, to a numeric array (N, width)."""
-    packed = record(field.dtype)
-    return x if packed is None else packed.matrix(x[:, 0])
+    packed = parse_record_layout(field.dtype)
+    return x if packed is None else packed.unpack_matrix(x[:, 0])
 
 
-def _read_lists(field: Field, values: pa.Array, problems: InvalidRows) -> Array:
+def _read_lists(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
     """Read a column of numeric lists, reporting nulls and wrong lengths."""
-    arr = _as_lists(values)
+    arr = _cast_to_plain_lists(values)
     if field.depth > 1:
         return _read_nested_lists(field, values, arr, problems)
     null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
@@ -153,16 +155,16 @@ def _read_lists(field: Field, values: pa.Array, problems: InvalidRows) -> Array:
     return _read_elements(field, values, arr.flatten(), np.flatnonzero(valid), width, problems)
 
 
-def _read_nested_lists(field: Field, values: pa.Array, arr: pa.Array, problems: InvalidRows) -> Array:
+def _read_nested_lists(field: StorageField, values: pa.Array, arr: pa.Array, problems: InvalidRows) -> Array:
     """Read nested lists, checking the length at each level."""
     rows, sizes = np.arange(len(values)), field.shape or ()
     for level, size in enumerate(sizes):
         null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
         wrong = ~null & (length != size)
         inner = math.prod(sizes[:level])
-        bad = _find_rows(null, rows, inner)
+        bad = _find_masked_rows(null, rows, inner)
         problems.add(field.name, "null" if level == 0 else "null element", bad, "null", field.keep and level == 0)
-        bad = _find_rows(wrong, rows, inner)
+        bad = _find_masked_rows(wrong, rows, inner)
         if len(bad):
             text = f"{length[np.argmax(wrong)]} elements along axis {level}, expected {size}"
             problems.add(field.name, "wrong length", bad, text)
@@ -174,21 +176,21 @@ def _read_nested_lists(field: Field, values: pa.Array, arr: pa.Array, problems: 
 
 
 def _read_elements(
-    field: Field, values: pa.Array, flat: pa.Array, rows: Array, width: int, problems: InvalidRows
+    field: StorageField, values: pa.Array, flat: pa.Array, rows: Array, width: int, problems: InvalidRows
 ) -> Array:
     """Validate the flattened elements of the given `rows` and scatter them into a matrix (N, width)."""
     x = to_numpy_vector(flat, field.dtype).reshape(len(rows), width)
     _check_finite(field, field.name, x, values, problems, rows)
     if flat.null_count:
         null = null_mask(flat).reshape(x.shape)
-        bad = _find_rows(null, rows, width)
+        bad = _find_masked_rows(null, rows, width)
         problems.add(field.name, "null element", bad, values[int(bad[0])].as_py(), field.keep)
         if field.keep:
             x = np.where(null, np.nan, x).astype(field.dtype)
     return _scatter_rows(field, x, rows, len(values))
 
 
-def _read_vectors(field: Field, values: pa.Array, problems: InvalidRows) -> Array:
+def _read_vectors(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
     """Densify Spark ML vectors, which are structs of (type, size, indices, values). Type 1 means dense."""
     kind, size, indices, elements = values.flatten()
     null, dense = null_mask(values), to_numpy_vector(kind, np.int8) == 1
@@ -215,7 +217,7 @@ def _read_vectors(field: Field, values: pa.Array, problems: InvalidRows) -> Arra
     return x
 
 
-def _read_binary(field: Field, values: pa.Array, problems: InvalidRows) -> Array:
+def _read_binary(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
     """Read a binary column as a uint8 matrix with one element per byte."""
     arr, rows = values.cast(pa.large_binary()), np.arange(len(values))
     null, length = null_mask(arr), to_numpy_vector(pc.binary_length(arr), np.int64)
@@ -232,11 +234,11 @@ def _read_binary(field: Field, values: pa.Array, problems: InvalidRows) -> Array
     return _scatter_rows(field, x, rows, len(values))
 
 
-def _read_images(field: Field, values: pa.Array, problems: InvalidRows) -> tuple[Array, Field]:
+def _read_images(field: StorageField, values: pa.Array, problems: InvalidRows) -> tuple[Array, StorageField]:
     problems.add(field.name, "null", np.flatnonzero(null_mask(values)), "null")
     shape, x = field.shape, np.zeros((len(values), math.prod(field.shape or (0,))), np.uint8)
     size = None if shape is None else (shape[0], shape[1])
-    read: Any = unpack_image if is_image(values.type) else decode
+    read: Any = unpack_image if is_image(values.type) else decode_image
     for row in map(int, np.flatnonzero(~problems.bad)):
         data = values[row].as_py()
         try:
@@ -248,7 +250,7 @@ def _read_images(field: Field, values: pa.Array, problems: InvalidRows) -> tuple
         if shape is None:
             shape, x = pixels.shape, np.zeros((len(values), pixels.size), np.uint8)
         if not field.has_declared_shape:
-            problems.add_size(field.name, pixels.shape, row)
+            problems.record_sample_shape(field.name, pixels.shape, row)
         if pixels.shape == shape:
             x[row] = pixels.reshape(-1)
         elif not field.has_declared_shape:
@@ -259,7 +261,9 @@ def _read_images(field: Field, values: pa.Array, problems: InvalidRows) -> tuple
     return x, replace(field, shape=shape, learnt=not field.has_declared_shape)
 
 
-def _check_lengths(field: Field, length: Array, null: Array, problems: InvalidRows, unit: str) -> tuple[int, Array]:
+def _check_lengths(
+    field: StorageField, length: Array, null: Array, problems: InvalidRows, unit: str
+) -> tuple[int, Array]:
     """Return the expected sample length and a mask (N,) of the rows with another length.
 
     Without a declared shape, the first row sets the length, and all lengths are counted for the error message.
@@ -273,14 +277,14 @@ def _check_lengths(field: Field, length: Array, null: Array, problems: InvalidRo
         return width, wrong
     problems.add(field.name, "empty", np.flatnonzero(~null & (length == 0)), f"no {unit}")
     nonempty = np.flatnonzero(~null & (length > 0))
-    problems.measure(field.name, length[nonempty], nonempty)
+    problems.count_sample_lengths(field.name, length[nonempty], nonempty)
     width = math.prod(field.shape) if field.shape else int(length[nonempty[0]]) if len(nonempty) else 0
     wrong = ~null & ((length != width) | (length == 0))
     problems.bad |= wrong
     return width, wrong
 
 
-def _as_lists(values: pa.Array) -> pa.Array:
+def _cast_to_plain_lists(values: pa.Array) -> pa.Array:
     """Cast large and fixed-size lists to plain lists at every nesting level."""
 
     def to_list_type(kind: pa.DataType) -> pa.DataType:
@@ -290,7 +294,7 @@ def _as_lists(values: pa.Array) -> pa.Array:
     return values if values.type == target else values.cast(target)
 
 
-def _scatter_rows(field: Field, x: Array, rows: Array, n: int) -> Array:
+def _scatter_rows(field: StorageField, x: Array, rows: Array, n: int) -> Array:
     """Scatter `x` into the given `rows` of an n-row matrix. Other rows are NaN if `field.keep`, else 0."""
     if len(rows) == n:
         return x
@@ -300,7 +304,7 @@ def _scatter_rows(field: Field, x: Array, rows: Array, n: int) -> Array:
 
 
 def _check_finite(
-    field: Field, name: str, x: Array, values: pa.Array, problems: InvalidRows, rows: Array | None = None
+    field: StorageField, name: str, x: Array, values: pa.Array, problems: InvalidRows, rows: Array | None = None
 ) -> None:
     if x.dtype.kind != "f" or float(np.abs(x).max(initial=0.0)) <= field.largest:  # false for NaN, too
         return
@@ -313,7 +317,7 @@ def _check_finite(
             problems.add(name, reason, bad, values[int(bad[0])].as_py(), field.keep)
 
 
-def _find_rows(mask: Array, rows: Array, inner: int) -> Array:
+def _find_masked_rows(mask: Array, rows: Array, inner: int) -> Array:
     """Return the indices of the rows with any element flagged in `mask`. `inner` is the element count per row."""
     if not mask.any():
         return rows[:0]

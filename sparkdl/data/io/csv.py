@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
 
-from sparkdl.data.io.decoding import Layout, ReadState, check_record_size, count_lines
+from sparkdl.data.io.decoding import ReadState, TextFileLayout, check_record_size, count_lines
 from sparkdl.data.io.inference import MISSING_MARKERS, PLACEHOLDERS
 from sparkdl.data.io.normalize import NUMBER, normalize_string
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
@@ -34,8 +34,8 @@ class BackslashQuoteError(DataError):
 
 
 def detect_csv_layout(
-    head: bytes, layout: Layout, options: ReaderOptions, expected: Collection[str], state: ReadState
-) -> Layout:
+    head: bytes, layout: TextFileLayout, options: ReaderOptions, expected: Collection[str], state: ReadState
+) -> TextFileLayout:
     """Find the separator, header row and column names in the first block of a file.
 
     The best separator reveals the most `expected` column names, and then gives rows of the most uniform width.
@@ -45,14 +45,18 @@ def detect_csv_layout(
     separators = [options.sep] if options.sep else list(dict.fromkeys((layout.sep, *SEPARATORS)))
     if hint := re.match(rb'"?sep=([\t -~])"?(?:\r\n?|\n)', head):  # written for Excel
         start, separators = max(start, hint.end()), [options.sep or hint[1].decode()]
-    wanted = set(map(_fold_name, expected))
+    wanted = set(map(_normalize_column_name, expected))
     candidates = []
     for sep in separators:
-        if rows := _split_head(head, start, sep, options.quote):
+        if rows := _split_first_rows(head, start, sep, options.quote):
             index = _find_header(rows, wanted) if options.header and options.skip_rows is None else 0
             fields = rows[index][0]
             uniform = sum(len(row) == len(fields) for row, _ in rows[index:]) / len(rows)
-            score = (len(wanted.intersection(map(_fold_name, fields))), (len(fields) > 1) * uniform, uniform)
+            score = (
+                len(wanted.intersection(map(_normalize_column_name, fields))),
+                (len(fields) > 1) * uniform,
+                uniform,
+            )
             candidates.append((score, sep, rows, index))
     if not candidates:
         return layout
@@ -72,7 +76,7 @@ def detect_csv_layout(
     return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
 
-def _fold_name(name: str) -> str:
+def _normalize_column_name(name: str) -> str:
     return normalize_string(name).casefold()
 
 
@@ -81,7 +85,7 @@ def _skip_lines(block: bytes, lines: int) -> int:
     return max((end.end() for _, end in zip(range(lines), re.finditer(rb"\r\n?|\n", block), strict=False)), default=0)
 
 
-def _split_head(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
+def _split_first_rows(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
     """Split the first non-empty rows of a CSV file into fields, tolerating misplaced quotes."""
     s, q = re.escape(sep), re.escape(quote or "\0")
     field = re.compile(rf"(?: *{q}([^{q}]*(?:{q}{q}[^{q}]*)*){q} *?|([^{s}\r\n]*))(?:({s})|\r\n?|\n)".encode())
@@ -102,7 +106,7 @@ def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
 
     If no row has an expected name, choose the first row in which most fields are non-empty.
     """
-    matches = [len(wanted.intersection(map(_fold_name, row))) for row, _ in rows]
+    matches = [len(wanted.intersection(map(_normalize_column_name, row))) for row, _ in rows]
     widths = Counter(len(row) for row, _ in rows)
     width = max(widths, key=lambda size: (widths[size], size))
     if max(matches):  # a title may equal a column name
@@ -130,8 +134,8 @@ def _name_columns(fields: Sequence[str], expected: Collection[str], path: str) -
     """Return unique column names, spelled as in `expected` where only letter case or whitespace differs."""
     exact = set(expected)
     names = [name if name in exact else name.strip() or f"_c{i}" for i, name in enumerate(fields)]
-    spellings = {_fold_name(name): name for name in sorted(exact.difference(names))}
-    names = [name if name in exact else spellings.get(_fold_name(name), name) for name in names]
+    spellings = {_normalize_column_name(name): name for name in sorted(exact.difference(names))}
+    names = [name if name in exact else spellings.get(_normalize_column_name(name), name) for name in names]
     counts = Counter(names)
     for name in expected:
         if counts[name] > 1:
@@ -147,7 +151,7 @@ def _name_columns(fields: Sequence[str], expected: Collection[str], path: str) -
 class CsvParser:
     """Parses blocks of CSV lines into batches of string columns, with null for empty fields."""
 
-    def __init__(self, layout: Layout, options: ReaderOptions, state: ReadState) -> None:
+    def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: ReadState) -> None:
         self._layout, self._options, self._state = layout, options, state
         self._quote = options.quote.encode()
         s, q, e = (rf"\x{ord(char or chr(0)):02x}" for char in (layout.sep, options.quote, layout.escape))
@@ -172,7 +176,7 @@ class CsvParser:
                 start = _skip_lines(block, self._layout.skip_lines + 1 - state.line)
                 state.line += count_lines(block[:start])
                 block = block[start:]
-            block, rest = self._take_records(block)
+            block, rest = self._split_complete_records(block)
             if block and self._layout.names:
                 yield from self._drop_headers(self._split_fields(block)).to_batches()
             state.line += count_lines(block)
@@ -180,21 +184,21 @@ class CsvParser:
         if rest:
             raise self._build_quote_error(rest, 0, "a quoted field is never closed, so the file may be truncated")
 
-    def _take_records(self, block: bytes) -> tuple[bytes, bytes]:
+    def _split_complete_records(self, block: bytes) -> tuple[bytes, bytes]:
         """Split a block into complete records, rewritten as standard CSV, and an unfinished last record."""
         if not self._quote or self._quote not in block:
             return block, b""
         if pc.match_substring_regex(pa.array([block], pa.large_binary()), self._simple_block)[0].as_py():
-            return self._quoted_field.sub(self._requote, block) if self._layout.escape else block, b""
+            return self._quoted_field.sub(self._normalize_quoted_field, block) if self._layout.escape else block, b""
         end = records = 0
         while match := self._record.match(block, end):
             end, records = match.end(), records + 1
         if end < len(block) and not self._open_record.match(block, end):
             raise self._build_quote_error(block, end, "a quoted field has text after its closing quote")
         self._state.multiline |= records != count_lines(block)
-        return self._quoted_field.sub(self._requote, block[:end]), block[end:]
+        return self._quoted_field.sub(self._normalize_quoted_field, block[:end]), block[end:]
 
-    def _requote(self, field: re.Match[bytes]) -> bytes:
+    def _normalize_quoted_field(self, field: re.Match[bytes]) -> bytes:
         """Rewrite a quoted field without padding and with doubled instead of escaped quotes."""
         content, quote = field[1], self._quote
         if self._layout.escape:
@@ -207,7 +211,7 @@ class CsvParser:
 
     def _build_error(self, block: bytes, offset: int, message: str) -> DataError:
         error = BackslashQuoteError if self._quote and b"\\" + self._quote in block else DataError
-        return error(f"{self._state.locate(block, offset)}: {message} {OPTION_HELP}")
+        return error(f"{self._state.format_location(block, offset)}: {message} {OPTION_HELP}")
 
     def _split_fields(self, block: bytes) -> pa.Table:
         layout, options, malformed = self._layout, self._options, []

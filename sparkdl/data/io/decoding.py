@@ -23,7 +23,7 @@ NOT_WINDOWS_1252 = re.compile(rb"[\x80-\xff]{4}|[\xc2-\xc5][\x80-\xbf]|\xe2[\x80
 
 
 @dataclass(frozen=True)
-class Layout:
+class TextFileLayout:
     """The syntax of one text file, which a task needs in order to parse any part of it.
 
     Attributes:
@@ -67,7 +67,7 @@ class ReadState:
     dropped: int = 0
     warnings: set[str] = field(default_factory=set)
 
-    def locate(self, block: bytes = b"", offset: int = 0) -> str:
+    def format_location(self, block: bytes = b"", offset: int = 0) -> str:
         """Return "PATH, line N" for a byte offset in the current block."""
         return f"{self.path}, line {self.line + count_lines(block[:offset])}"
 
@@ -88,12 +88,12 @@ def check_record_size(size: int, state: ReadState) -> None:
     """Raise DataError if an unfinished record already exceeds the size limit."""
     if size > MAX_RECORD_BYTES:
         raise DataError(
-            f"{state.locate()}: a CSV row or JSON value must be at most {MAX_RECORD_BYTES >> 20} MiB. Check for an "
+            f"{state.format_location()}: a CSV row or JSON value must be at most {MAX_RECORD_BYTES >> 20} MiB. Check for an "
             "unclosed quote, and write large JSON arrays with one object per line."
         )
 
 
-def decode_blocks(chunks: Iterable[bytes], layout: Layout, state: ReadState) -> Iterator[bytes]:
+def decode_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state: ReadState) -> Iterator[bytes]:
     """Regroup arbitrary chunks of a file into UTF-8 blocks that end with a line break."""
     decoder = None if layout.encoding is None else codecs.getincrementaldecoder(layout.encoding)()
     rest = b""
@@ -107,14 +107,16 @@ def decode_blocks(chunks: Iterable[bytes], layout: Layout, state: ReadState) -> 
         if rest:
             yield _to_utf8(rest + b"\n", layout, state)
     except UnicodeError as error:
-        where = state.locate(error.object, error.start) if isinstance(error, UnicodeDecodeError) else state.path
+        where = (
+            state.format_location(error.object, error.start) if isinstance(error, UnicodeDecodeError) else state.path
+        )
         raise DataError(
             f"{where}: the text is not valid {layout.encoding or 'UTF-8'}. Save the file as UTF-8, or set the option "
             f'encoding, for example to "cp1252", "cp1251" or "shift_jis". {OPTION_HELP}'
         ) from None
 
 
-def _to_utf8(block: bytes, layout: Layout, state: ReadState) -> bytes:
+def _to_utf8(block: bytes, layout: TextFileLayout, state: ReadState) -> bytes:
     try:
         if not block.isascii():
             block.decode()

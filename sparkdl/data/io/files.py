@@ -15,13 +15,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import decoding
-from sparkdl.data.io.arrow import find_common_type, logical_type
-from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
-from sparkdl.data.io.normalize import normalize_layout
+from sparkdl.data.io.arrow import find_common_type, get_logical_type
+from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
+from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.options import (
     COMPRESSIONS,
     DELTA_LOG,
@@ -33,7 +33,7 @@ from sparkdl.data.io.options import (
     build_delta_error,
     detect_format,
 )
-from sparkdl.data.io.text_table import ScanResult, Split, TextReader
+from sparkdl.data.io.text_table import FileSplit, ScanResult, TextReader
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
@@ -44,7 +44,7 @@ __all__ = [
     "conform_batch",
     "find_format",
     "open_files",
-    "parquet_batches",
+    "read_parquet_batches",
     "read_path",
     "require_local_path",
 ]
@@ -58,7 +58,7 @@ REMOTE_READ_BYTES = 4 << 20  # larger, because each read is a request
 
 
 @dataclass(frozen=True)
-class _File:
+class _DataFile:
     """A data file: its name for messages, its location, and the partition values of its folders."""
 
     name: str
@@ -85,10 +85,10 @@ class FileTable:
     schema: pa.Schema
     all_names: Sequence[str]
     choices: ReaderChoices
-    _files: Sequence[_File]
-    _read: Callable[[_File, Sequence[str]], Iterator[pa.RecordBatch]]
+    _files: Sequence[_DataFile]
+    _read: Callable[[_DataFile, Sequence[str]], Iterator[pa.RecordBatch]]
 
-    def require(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
+    def require_columns(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
         """Raise DataError, naming `path`, unless the files have all of the named columns."""
         try:
             check_columns(names, self.all_names)
@@ -126,7 +126,7 @@ def read_path(
         ConfigError: If the format or a reader option is invalid or needs Spark.
     """
     table = open_files(path, columns=columns, text=text)
-    table.require(columns or (), path)
+    table.require_columns(columns or (), path)
     yield from table.batches()
 
 
@@ -162,11 +162,11 @@ def open_files(
     reader = TextReader(
         file_format, source.options, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
     )
-    _check_supported(reader, source.options)
-    partitions = partition_types([file.partitions for file in files], reader.text_columns)
+    _check_readable_without_spark(reader, source.options)
+    partitions = infer_partition_types([file.partitions for file in files], reader.text_columns)
     if file_format == "parquet":
         return _open_parquet(files, columns, partitions)
-    return _open_text(files, reader, partitions, redact(os.fspath(source)))
+    return _open_text_files(files, reader, partitions, redact(os.fspath(source)))
 
 
 def find_format(path: str | os.PathLike[str]) -> str:
@@ -175,7 +175,7 @@ def find_format(path: str | os.PathLike[str]) -> str:
     return detect_format([file.path for file in _list_files(os.fspath(path), declared)], declared) or "parquet"
 
 
-def _check_supported(reader: TextReader, options: Mapping[str, object]) -> None:
+def _check_readable_without_spark(reader: TextReader, options: Mapping[str, object]) -> None:
     """Raise ConfigError for a format or option that only Spark implements."""
     advice = "Pass a Spark DataFrame, or remove training.backend from the configuration."
     if reader.format not in ("parquet", *TEXT_FORMATS):
@@ -186,19 +186,23 @@ def _check_supported(reader: TextReader, options: Mapping[str, object]) -> None:
         if name in OPTION_FIELDS:
             raise ConfigError(f"The reader option {name}={reader.all_options[name]!r} is invalid or requires Spark.")
         if name in options:
-            hint = suggest(name, OPTION_FIELDS, noun="options")
+            hint = format_suggestion(name, OPTION_FIELDS, noun="options")
             raise ConfigError(f"The reader option {name!r} is unknown or requires Spark. {hint}")
         log.warning("ignoring the model's reader option %r, which requires Spark", name)
 
 
-def _open_text(files: list[_File], reader: TextReader, partitions: Mapping[str, pa.DataType], path: str) -> FileTable:
-    def scan(layouts: Mapping[str, decoding.Layout] | None) -> Iterator[ScanResult]:
+def _open_text_files(
+    files: list[_DataFile], reader: TextReader, partitions: Mapping[str, pa.DataType], path: str
+) -> FileTable:
+    def scan(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[ScanResult]:
         for file in files:
             if layouts is None or file.name in layouts:
-                yield reader.scan(Split(file.name, file.read_chunks()), None if layouts is None else layouts[file.name])
+                yield reader.scan(
+                    FileSplit(file.name, file.read_chunks()), None if layouts is None else layouts[file.name]
+                )
 
-    def read(file: _File, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        return table.read(Split(file.name, file.read_chunks()), names)
+    def read(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        return table.read(FileSplit(file.name, file.read_chunks()), names)
 
     table = reader.plan(scan, path)
     types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}
@@ -208,11 +212,11 @@ def _open_text(files: list[_File], reader: TextReader, partitions: Mapping[str, 
 
 
 def _open_parquet(
-    files: list[_File], columns: Collection[str] | None, partitions: Mapping[str, pa.DataType]
+    files: list[_DataFile], columns: Collection[str] | None, partitions: Mapping[str, pa.DataType]
 ) -> FileTable:
-    def read(file: _File, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         present = set(schemas[file.name].names)
-        return parquet_batches(file.path, [name for name in names if name in present], filesystem=file.filesystem)
+        return read_parquet_batches(file.path, [name for name in names if name in present], filesystem=file.filesystem)
 
     schemas = {file.name: _read_parquet_schema(file) for file in files}
     distinct: dict[pa.Schema, str] = {}  # thousands of files usually share a few schemas
@@ -225,12 +229,14 @@ def _open_parquet(
     return FileTable(schema, names, ReaderChoices(), files, read)
 
 
-def _read_parquet_schema(file: _File) -> pa.Schema:
+def _read_parquet_schema(file: _DataFile) -> pa.Schema:
     """Read a file's schema. Spark's INT96 timestamps are UTC instants, although PyArrow reports no zone for them."""
     with _translate_errors(file.name), pq.ParquetFile(file.path, filesystem=file.filesystem) as parquet:
         instants = {column.path for column in parquet.schema if column.physical_type == "INT96"}
         utc = pa.timestamp("us", "UTC")
-        return pa.schema([(f.name, utc if f.name in instants else logical_type(f.type)) for f in parquet.schema_arrow])
+        return pa.schema(
+            [(f.name, utc if f.name in instants else get_logical_type(f.type)) for f in parquet.schema_arrow]
+        )
 
 
 def _merge_types(schemas: Mapping[pa.Schema, str], wanted: set[str]) -> dict[str, pa.DataType]:
@@ -256,7 +262,7 @@ def require_local_path(path: str | os.PathLike[str]) -> Path:
     return Path(path)
 
 
-def _list_files(path: str, declared_format: str | None) -> list[_File]:
+def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
     """List the files at a path in sorted order, without those that Spark ignores, such as `_SUCCESS`."""
     name = redact(path).rstrip("/")
     filesystem, root = arrow_filesystem(path)
@@ -265,7 +271,7 @@ def _list_files(path: str, declared_format: str | None) -> list[_File]:
         if entry_type == fs.FileType.NotFound:
             raise DataError(f"{name} does not exist. Check the data path.")
         if entry_type != fs.FileType.Directory:
-            return [_File(name, filesystem, root, {})]
+            return [_DataFile(name, filesystem, root, {})]
         entries = filesystem.get_file_info(fs.FileSelector(root, recursive=True))
     except OSError as error:
         raise DataError(f"Cannot list the files at {name}: {error}") from error
@@ -275,7 +281,7 @@ def _list_files(path: str, declared_format: str | None) -> list[_File]:
     if declared_format is None and any(parts[0] == DELTA_LOG for parts, _ in relative):
         raise build_delta_error(name)
     files = [
-        _File("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
+        _DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
         for parts, full_path in relative
         if not any(map(_is_hidden, parts)) and not re.fullmatch(NEVER_DATA, parts[-1])
     ]
@@ -298,7 +304,7 @@ def _translate_errors(path: str) -> Iterator[None]:
         ) from error
 
 
-def parquet_batches(
+def read_parquet_batches(
     path: str,
     names: Sequence[str],
     part: tuple[int, int] | None = None,
@@ -320,13 +326,13 @@ def parquet_batches(
     ) as file:
         groups = {i: file.metadata.row_group(i) for i in range(file.metadata.num_row_groups)}
         if part is not None:
-            groups = {i: group for i, group in groups.items() if part[0] <= _find_midpoint(group) < part[1]}
+            groups = {i: group for i, group in groups.items() if part[0] <= _find_row_group_midpoint(group) < part[1]}
         row_bytes = max((g.total_byte_size / g.num_rows for g in groups.values() if g.num_rows), default=1)
         batch_rows = int(max(1, min(rows, BATCH_BYTES / max(1, row_bytes))))
         yield from file.iter_batches(batch_rows, row_groups=list(groups), columns=list(names))
 
 
-def _find_midpoint(group: pq.RowGroupMetaData) -> int:
+def _find_row_group_midpoint(group: pq.RowGroupMetaData) -> int:
     """Return the byte offset of a row group's midpoint, by which Spark assigns the group to a file split."""
     columns = [group.column(i) for i in range(group.num_columns)]
     starts = (columns[0].data_page_offset, columns[0].dictionary_page_offset)
@@ -343,13 +349,13 @@ def conform_batch(
         if field.name in partitions:
             columns.append(pa.repeat(pa.scalar(partitions[field.name], pa.string()).cast(field.type), batch.num_rows))
         elif field.name in present:
-            columns.append(_cast(normalize_layout(batch.column(field.name)), field, path))
+            columns.append(_cast_column(decode_arrow_encodings(batch.column(field.name)), field, path))
         else:
             columns.append(pa.nulls(batch.num_rows, field.type))
     return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
-def _cast(values: pa.Array, field: pa.Field, path: str) -> pa.Array:
+def _cast_column(values: pa.Array, field: pa.Field, path: str) -> pa.Array:
     try:
         return values if values.type == field.type else values.cast(field.type)
     except pa.ArrowInvalid as e:

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
-__all__ = ["parse_partitions", "partition_types", "partition_values"]
+__all__ = ["infer_partition_types", "parse_partition_values", "parse_partitions"]
 
 NULL = "__HIVE_DEFAULT_PARTITION__"
 INTEGER = re.compile(r"-?\d{1,38}")
@@ -18,7 +18,7 @@ NUMBER = re.compile(r"-?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?")
 DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
-def partition_values(file: str, base: Path) -> dict[str, str | None]:
+def parse_partition_values(file: str, base: Path) -> dict[str, str | None]:
     """Return the partition values, as strings, of the folders between `base` and `file`."""
     return {} if base.is_file() else parse_partitions(Path(file).relative_to(base).parts[:-1])
 
@@ -29,7 +29,7 @@ def parse_partitions(folders: Sequence[str]) -> dict[str, str | None]:
     return {unquote(key): None if value == NULL else unquote(value) for key, value in pairs}
 
 
-def partition_types(values: Sequence[dict[str, str | None]], text: Sequence[str]) -> dict[str, pa.DataType]:
+def infer_partition_types(values: Sequence[dict[str, str | None]], text: Sequence[str]) -> dict[str, pa.DataType]:
     """Infer the type of each partition column: the first of int32, int64, decimal, double, date and string that fits.
 
     This follows Spark, except that timestamps stay strings. Columns named in `text` are always strings.

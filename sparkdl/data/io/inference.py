@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import values as formats
 from sparkdl.data.io.arrow import find_common_type
-from sparkdl.data.io.normalize import NUMBER, normalize_text, trim_and_mask
+from sparkdl.data.io.normalize import NUMBER, normalize_text, trim_and_mask_missing
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.io.values import BOOLEAN, DECIMAL_COMMA, DECIMAL_POINT, ISO, PLAIN, TEXT, parse_values
 from sparkdl.data.spec import DataSpec
@@ -81,7 +81,7 @@ def _merge_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
     return pa.timestamp("us") if {a, b} == {pa.date32(), pa.timestamp("us")} else find_common_type(a, b)
 
 
-def assign_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
+def assign_column_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
     """Determine how each column is used, such as "number", "time" or "text", to guide type inference.
 
     The uses come from the data spec and, if `info` is given, from the trained model's columns.
@@ -125,7 +125,7 @@ class TypeInference:
     label: str | None = None
     missing: tuple[str, ...] = ()
 
-    def profile(self, name: str, column: pa.Array, quoted: bool) -> ColumnProfile:
+    def profile_column(self, name: str, column: pa.Array, quoted: bool) -> ColumnProfile:
         """Find the formats that fit one block of a column. `quoted` says that its strings are JSON strings."""
         role = self.roles.get(name, self.default_role)
         if pa.types.is_nested(column.type):
@@ -150,7 +150,7 @@ class TypeInference:
             and pc.any(pc.match_substring_regex(texts, r"^(0\d+$|\+)")).as_py()
         ):
             return ColumnProfile({}, True, quoted)  # postal codes and phone numbers must reach the output intact
-        parsed = _parse_candidates(texts, allowed, {} if numbers is None else {PLAIN: numbers.drop_null()})
+        parsed = _parse_candidate_formats(texts, allowed, {} if numbers is None else {PLAIN: numbers.drop_null()})
         profile = ColumnProfile({key: values.type for key, values in parsed.items()}, True, quoted)
         for first, a in parsed.items():
             for second, b in parsed.items():
@@ -168,7 +168,7 @@ class TypeInference:
         Where several formats fit, the options decide first, then `known` (the formats of the training files), then the
         unambiguous columns. `semicolons` says that a detected separator suggests a decimal comma.
         """
-        fitting = {name: self._filter_candidates(name, profile) for name, profile in profiles.items()}
+        fitting = {name: self._filter_candidate_formats(name, profile) for name, profile in profiles.items()}
         evidence = {next(iter(only)) for each in fitting.values() if len(only := each.keys() - {PLAIN}) == 1}
         types = {}
         for name, candidates in fitting.items():
@@ -177,7 +177,7 @@ class TypeInference:
                 continue
             choice = next(iter(candidates))
             rival = next((other for other in candidates if (choice, other) in profiles[name].ambiguous), None)
-            if rival is not None and choice not in self._patterns:
+            if rival is not None and choice not in self._date_patterns:
                 supported = evidence.intersection(candidates) or (candidates.keys() - {PLAIN}) & set(known.values())
                 if known.get(name) in candidates.keys() - {PLAIN}:
                     choice = known[name]
@@ -220,14 +220,14 @@ class TypeInference:
                     return numbers
         texts = self._mask_missing(name, column)
         if pa.types.is_string(arrow_type):
-            return pc.coalesce(formats.rewrite_values(texts, value_format), texts)
+            return pc.coalesce(formats.rewrite_in_standard_format(texts, value_format), texts)
         if texts.null_count == len(texts):
             return pa.nulls(len(texts), arrow_type)
         parsed = parse_values(texts, value_format)
         return None if parsed is None else parsed.cast(arrow_type, safe=False)
 
     @cached_property
-    def _patterns(self) -> tuple[str, ...]:
+    def _date_patterns(self) -> tuple[str, ...]:
         return tuple(filter(None, (self.options.timestamp_format, self.options.date_format)))
 
     def _list_formats(self, role: Role) -> tuple[str, ...]:
@@ -235,17 +235,22 @@ class TypeInference:
         if role in ("text", "verbatim") or not self.options.infer_schema:
             return ()
         by_decimal = {None: formats.NUMBER_FORMATS, ".": (PLAIN, DECIMAL_POINT), ",": (DECIMAL_COMMA,)}
-        numbers, times = (*by_decimal[self.options.decimal], BOOLEAN), (*self._patterns, *formats.TIME_FORMATS)
+        numbers, times = (*by_decimal[self.options.decimal], BOOLEAN), (*self._date_patterns, *formats.TIME_FORMATS)
         plain = (numbers[0], BOOLEAN)
-        allowed = {"any": numbers + times, "number": numbers, "code": plain, "unused": (*plain, *self._patterns, ISO)}
+        allowed = {
+            "any": numbers + times,
+            "number": numbers,
+            "code": plain,
+            "unused": (*plain, *self._date_patterns, ISO),
+        }
         return allowed.get(role, times)
 
     def _mask_missing(self, name: str, column: pa.Array) -> pa.Array:
         # A numeric marker such as "-1" would be a number in a Parquet file, so it stays one here.
         words = [marker for marker in self.missing if not re.match(NUMBER, marker)]
-        return trim_and_mask(column, (*MISSING_MARKERS, *words, *(() if name == self.label else PLACEHOLDERS)))
+        return trim_and_mask_missing(column, (*MISSING_MARKERS, *words, *(() if name == self.label else PLACEHOLDERS)))
 
-    def _filter_candidates(self, name: str, profile: ColumnProfile) -> dict[str, pa.DataType]:
+    def _filter_candidate_formats(self, name: str, profile: ColumnProfile) -> dict[str, pa.DataType]:
         """Remove unsuitable formats from a column's candidates.
 
         JSON strings are not parsed as numbers unless the column must be numeric. Class labels are not parsed as dates.
@@ -267,7 +272,7 @@ class TypeInference:
             value_format = {",": DECIMAL_COMMA, ".": DECIMAL_POINT}.get(self.options.decimal or "", known)
             return ColumnType(pa.string(), value_format if value_format in (DECIMAL_COMMA, DECIMAL_POINT) else TEXT)
         if role in ("time", "clock"):
-            value_format = next(iter(self._patterns), known if known in formats.TIME_FORMATS else ISO)
+            value_format = next(iter(self._date_patterns), known if known in formats.TIME_FORMATS else ISO)
             return ColumnType(pa.string(), value_format or ISO)
         return ColumnType(pa.string())
 
@@ -278,7 +283,9 @@ def _parse_clean_numbers(column: pa.Array) -> pa.Array | None:
     return None if numbers is None or pc.is_nan(numbers).true_count else numbers
 
 
-def _parse_candidates(texts: pa.Array, allowed: tuple[str, ...], parsed: dict[str, pa.Array]) -> dict[str, pa.Array]:
+def _parse_candidate_formats(
+    texts: pa.Array, allowed: tuple[str, ...], parsed: dict[str, pa.Array]
+) -> dict[str, pa.Array]:
     """Try to parse the strings in each allowed format, and store each fully successful result in `parsed`."""
     for name in allowed:
         plain = parsed.get(PLAIN)

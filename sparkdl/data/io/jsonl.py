@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 from pyarrow import json as arrow_json
 
 from sparkdl.data.io.arrow import map_leaf_types
-from sparkdl.data.io.decoding import Layout, ReadState, check_record_size, count_lines
+from sparkdl.data.io.decoding import ReadState, TextFileLayout, check_record_size, count_lines
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.errors import DataError
 
@@ -25,7 +25,7 @@ MAX_DEPTH = 32
 class JsonParser:
     """Parses blocks of JSON lines into batches. Values keep their JSON types; scalars of mixed types become strings."""
 
-    def __init__(self, layout: Layout, options: ReaderOptions, state: ReadState) -> None:
+    def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: ReadState) -> None:
         self._layout, self._options, self._state = layout, options, state
 
     def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:
@@ -59,7 +59,7 @@ class JsonParser:
         try:
             value = json.loads(text) if text.strip() else []
             rows = value if isinstance(value, list) else [value]
-            if all(isinstance(row, dict) and _is_shallow(row, MAX_DEPTH) for row in rows):
+            if all(isinstance(row, dict) and _is_within_depth_limit(row, MAX_DEPTH) for row in rows):
                 return rows
             problem = f"a row must be an object with at most {MAX_DEPTH} levels of nesting"
         except json.JSONDecodeError as error:
@@ -95,10 +95,12 @@ def _has_numbered_fields(arrow_type: pa.DataType) -> bool:
     return pa.types.is_struct(arrow_type) and len(arrow_type) > 0 and all(f.name.isdecimal() for f in arrow_type)
 
 
-def _is_shallow(value: object, depth: int) -> bool:
+def _is_within_depth_limit(value: object, depth: int) -> bool:
     if not isinstance(value, dict | list):
         return True
-    return depth > 0 and all(_is_shallow(v, depth - 1) for v in (value.values() if isinstance(value, dict) else value))
+    return depth > 0 and all(
+        _is_within_depth_limit(v, depth - 1) for v in (value.values() if isinstance(value, dict) else value)
+    )
 
 
 def _read_with_arrow(block: bytes) -> pa.Table | None:

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.arrow import is_list, is_list_view, logical_type
-from sparkdl.data.io.values import ISO, rewrite_values
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_list_view
+from sparkdl.data.io.values import ISO, rewrite_in_standard_format
 from sparkdl.data.io.zones import to_wall_clock
 
 NUMBER = r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$"
@@ -21,21 +21,21 @@ WITH_COMMA = r"^[+-]?((\d+|\d{1,3}(\.\d{3})+)(,\d*)?|,\d+)([eE][+-]?\d+)?$"  # d
 ISO_LENGTH = len("2024-01-31T12:00:00.000000")  # of a rewritten timestamp without its UTC offset
 
 
-def normalize_layout(values: pa.Array) -> pa.Array:
+def decode_arrow_encodings(values: pa.Array) -> pa.Array:
     """Convert dictionary, run-end, view and extension arrays to plain Arrow arrays, also inside lists."""
-    target = logical_type(values.type)
+    target = get_logical_type(values.type)
     if target == values.type:
         return values
     if isinstance(values, pa.ExtensionArray):
-        return normalize_layout(values.storage)
+        return decode_arrow_encodings(values.storage)
     if pa.types.is_dictionary(values.type):
-        return normalize_layout(values.dictionary).take(values.indices)
+        return decode_arrow_encodings(values.dictionary).take(values.indices)
     if pa.types.is_run_end_encoded(values.type):
-        return normalize_layout(pc.run_end_decode(values))
+        return decode_arrow_encodings(pc.run_end_decode(values))
     if is_list(values.type) or is_list_view(values.type):
         lengths = pc.list_value_length(values).fill_null(0).cast(pa.int64())
         offsets = pa.concat_arrays([pa.array([0]), pc.cumulative_sum(lengths)])
-        return pa.LargeListArray.from_arrays(offsets, normalize_layout(values.flatten()), mask=values.is_null())
+        return pa.LargeListArray.from_arrays(offsets, decode_arrow_encodings(values.flatten()), mask=values.is_null())
     return values.cast(target)
 
 
@@ -55,7 +55,7 @@ def normalize_text(texts: pa.Array) -> pa.Array:
     return pc.replace_with_mask(texts, special, distinct.take(encoded.indices))
 
 
-def trim_and_mask(values: pa.Array, missing: Sequence[str]) -> pa.Array:
+def trim_and_mask_missing(values: pa.Array, missing: Sequence[str]) -> pa.Array:
     """Convert values to trimmed strings, with null for the `missing` markers."""
     texts = pc.utf8_trim_whitespace(values.cast(pa.string()))
     is_missing = pc.is_in(texts, pa.array(missing, pa.string()))
@@ -67,14 +67,14 @@ def parse_floats(texts: pa.Array, decimal: str = ".") -> pa.Array:
     numbers = pc.if_else(pc.match_substring_regex(texts, WITH_COMMA if decimal == "," else NUMBER), texts, None)
     if decimal == ",":
         numbers = pc.replace_substring(pc.replace_substring(numbers, ".", ""), ",", ".")
-    return _fill_booleans(numbers.cast(pa.float64()), texts)
+    return _fill_booleans_as_numbers(numbers.cast(pa.float64()), texts)
 
 
 def parse_integers(texts: pa.Array) -> pa.Array:
     """Parse trimmed strings such as "3", "3.0" and "true" as int64, exactly."""
     (digits,) = pc.extract_regex(texts, r"^\+?(?P<digits>-?\d{1,19})(?:\.0*)?$").flatten()
     digits = pc.if_else(pc.match_substring_regex(texts, r"^0E-\d+$"), "0", digits)  # how Arrow prints a decimal zero
-    return _fill_booleans(_cast_or_null(digits, pa.int64()), texts)
+    return _fill_booleans_as_numbers(_cast_or_null(digits, pa.int64()), texts)
 
 
 def parse_times(texts: pa.Array, zone: str) -> pa.Array:
@@ -82,7 +82,7 @@ def parse_times(texts: pa.Array, zone: str) -> pa.Array:
 
     A time with a UTC offset is converted to `zone`. If there is no offset or no zone, the time is taken as written.
     """
-    standard = rewrite_values(texts, ISO)
+    standard = rewrite_in_standard_format(texts, ISO)
     as_written = _cast_or_null(pc.utf8_slice_codeunits(standard, 0, ISO_LENGTH), pa.timestamp("us"))
     if not zone:
         return as_written
@@ -91,7 +91,7 @@ def parse_times(texts: pa.Array, zone: str) -> pa.Array:
     return pc.if_else(has_offset, to_wall_clock(instants, zone), as_written)
 
 
-def _fill_booleans(numbers: pa.Array, texts: pa.Array) -> pa.Array:
+def _fill_booleans_as_numbers(numbers: pa.Array, texts: pa.Array) -> pa.Array:
     if numbers.null_count == texts.null_count:
         return numbers
     return pc.coalesce(numbers, pc.index_in(pc.ascii_lower(texts), pa.array(["false", "true"])).cast(numbers.type))

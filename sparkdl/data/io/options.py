@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from sparkdl.credentials import redact
-from sparkdl.data.io.values import translate_pattern
+from sparkdl.data.io.values import date_pattern_to_regex
 from sparkdl.errors import ConfigError, DataError
 
 TEXT_FORMATS = ("csv", "json")
@@ -151,7 +151,7 @@ def _parse_option(name: str, target: str, value: str) -> Any:
         return value if len(value) <= 1 and value.isascii() else None
     if target == "mode":
         return value.upper() if value.upper() in ("FAILFAST", "DROPMALFORMED") else None
-    return None if target.endswith("_format") and translate_pattern(value) is None else value
+    return None if target.endswith("_format") and date_pattern_to_regex(value) is None else value
 
 
 def merge_options(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
@@ -170,7 +170,7 @@ def is_listing_option(name: str) -> bool:
     return "." in name or name.lower() in (*listing, "ignoremissingfiles", "mergeschema")
 
 
-def select_storable(options: Mapping[str, Any]) -> dict[str, Any]:
+def select_storable_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that a model may store: those that describe file content and are not credentials."""
     masked = redact({"options": dict(options)})["options"]
     return {name: value for name, value in options.items() if not is_listing_option(name) and masked[name] == value}

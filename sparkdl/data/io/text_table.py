@@ -18,10 +18,10 @@ import pyarrow as pa
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.arrow import map_leaf_types
 from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, detect_csv_layout
-from sparkdl.data.io.decoding import Layout, ReadState, decode_blocks, detect_wide_encoding
-from sparkdl.data.io.inference import ColumnProfile, ColumnType, Role, TypeInference, assign_roles
+from sparkdl.data.io.decoding import ReadState, TextFileLayout, decode_blocks, detect_wide_encoding
+from sparkdl.data.io.inference import ColumnProfile, ColumnType, Role, TypeInference, assign_column_roles
 from sparkdl.data.io.jsonl import MIXED, JsonParser
-from sparkdl.data.io.options import ReaderChoices, ReaderOptions, merge_options, select_storable
+from sparkdl.data.io.options import ReaderChoices, ReaderOptions, merge_options, select_storable_options
 from sparkdl.data.io.values import DECIMAL_POINT, NUMBER_FORMATS, PLAIN, TEXT
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -30,7 +30,7 @@ from sparkdl.errors import DataError
 log = logging.getLogger(__name__)
 
 
-class Split(NamedTuple):
+class FileSplit(NamedTuple):
     """Consecutive lines of a file as chunks of bytes, and whether they include the file's start and end."""
 
     path: str
@@ -47,7 +47,7 @@ class ScanResult:
     """
 
     state: ReadState
-    layout: Layout
+    layout: TextFileLayout
     profiles: dict[str, ColumnProfile] = field(default_factory=dict)
     error: str | None = None
     rescan: bool = False
@@ -60,7 +60,7 @@ def merge_profiles(into: dict[str, ColumnProfile], other: Mapping[str, ColumnPro
 
 
 # Scans all splits of the given files. Given None, it scans the first split of every file.
-Scanner = Callable[[Mapping[str, Layout] | None], Iterable[ScanResult]]
+Scanner = Callable[[Mapping[str, TextFileLayout] | None], Iterable[ScanResult]]
 
 
 class TextReader:
@@ -92,7 +92,7 @@ class TextReader:
             self.options = replace(self.options, skip_rows=self._hints.skip_rows)
         self._known_sep: str = known.detected.get("sep") or self._hints.sep or ","
         self._known_formats: Mapping[str, str] = known.detected.get("columns", {})
-        roles: dict[str, Role] = {} if spec is None else assign_roles(spec, info)
+        roles: dict[str, Role] = {} if spec is None else assign_column_roles(spec, info)
         if scoring:  # keys are only copied to the output, so they keep their leading zeros
             roles = {name: role for name, role in roles.items() if role != "unused"}
         was_text = [name for name, each in self._known_formats.items() if each == TEXT]
@@ -106,12 +106,15 @@ class TextReader:
         if spec is not None:
             self.inference = TypeInference(self.options, roles, "unused", spec.label_name or None, spec.missing)
 
-    def scan(self, split: Split, layout: Layout | None) -> ScanResult:
+    def scan(self, split: FileSplit, layout: TextFileLayout | None) -> ScanResult:
         """Validate part of a text file, and find the value formats that match each column.
 
         Without a `layout`, the part must begin at the start of the file.
         """
-        result, complete = ScanResult(ReadState(split.path), layout or Layout()), split.at_start and split.at_end
+        result, complete = (
+            ScanResult(ReadState(split.path), layout or TextFileLayout()),
+            split.at_start and split.at_end,
+        )
         try:
             if layout is None:
                 result.layout, blocks = self._detect_layout(split.chunks, result.state)
@@ -122,7 +125,7 @@ class TextReader:
         if layout is None and not complete:
             return replace(result, rescan=True)
         try:
-            self._profile(self.parse(blocks, result.layout, result.state, split.at_start), result)
+            self._profile_columns(self.parse(blocks, result.layout, result.state, split.at_start), result)
         except DataError as error:
             result.error = str(error)
             undecided = split.at_start and not result.layout.escape and self.options.escape is None
@@ -139,7 +142,7 @@ class TextReader:
     def plan(self, scan: Scanner, path: str) -> TextTable:
         """Scan all files and choose the column types. Raises DataError for malformed or ambiguous files."""
         finished: list[ScanResult] = []
-        pending: dict[str, Layout] | None = None
+        pending: dict[str, TextFileLayout] | None = None
         warnings: dict[str, set[str]] = {}
         while pending is None or pending:
             results = sorted(scan(pending), key=lambda result: (result.state.path, result.layout.escape))
@@ -171,10 +174,10 @@ class TextReader:
             if name in self.inference.roles or self.inference.default_role == "any"
         }
         detected = {"format": self.format, "sep": sep, "columns": formats}
-        return TextTable(self, layouts, types, ReaderChoices(select_storable(self.all_options), detected))
+        return TextTable(self, layouts, types, ReaderChoices(select_storable_options(self.all_options), detected))
 
     def parse(
-        self, blocks: Iterable[bytes], layout: Layout, state: ReadState, at_start: bool
+        self, blocks: Iterable[bytes], layout: TextFileLayout, state: ReadState, at_start: bool
     ) -> Iterator[pa.RecordBatch]:
         """Parse UTF-8 blocks into batches whose columns are not yet converted."""
         parser = CsvParser if self.format == "csv" else JsonParser
@@ -185,7 +188,7 @@ class TextReader:
             return pa.string()
         return pa.int64() if self.format == "json" and pa.types.is_integer(leaf) else leaf
 
-    def _detect_layout(self, chunks: Iterator[bytes], state: ReadState) -> tuple[Layout, Iterator[bytes]]:
+    def _detect_layout(self, chunks: Iterator[bytes], state: ReadState) -> tuple[TextFileLayout, Iterator[bytes]]:
         """Detect the layout from the first block. Also return all decoded blocks, including the first."""
         options, first = self.options, next(chunks, b"")
         if first.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"PAR1\x15")):
@@ -196,7 +199,7 @@ class TextReader:
         encoding = detect_wide_encoding(first) or options.encoding
         escape = "" if options.escape in (None, options.quote) else str(options.escape)
         splittable = not (encoding or "").startswith(("utf-16", "utf-32"))
-        layout = Layout(encoding, self._hints.encoding, self._known_sep, escape, splittable=splittable)
+        layout = TextFileLayout(encoding, self._hints.encoding, self._known_sep, escape, splittable=splittable)
         blocks = decode_blocks(chain([first], chunks), layout, state)
         head = next(blocks, b"")
         while head.isspace() and (block := next(blocks, b"")):
@@ -209,7 +212,7 @@ class TextReader:
             layout = replace(layout, is_document=True, splittable=False)
         return layout, chain([head], blocks)
 
-    def _profile(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
+    def _profile_columns(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
         """Find the value formats that match each selected column, and record them in `result`."""
         selected = None if self.columns is None else set(self.columns)
         for batch in batches:
@@ -217,8 +220,8 @@ class TextReader:
                 profile = result.profiles.setdefault(column.name, ColumnProfile())
                 if (selected is None or column.name in selected) and profile.candidates != {}:
                     quoted = self.format == "json" and column.metadata != MIXED
-                    profile.merge(self.inference.profile(column.name, values, quoted))
-            if self.format == "csv" and batch.num_rows and _ends_with_totals(batch):
+                    profile.merge(self.inference.profile_column(column.name, values, quoted))
+            if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):
                 result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
 
     def _collect_columns(self, results: Sequence[ScanResult]) -> dict[str, ColumnProfile]:
@@ -249,7 +252,7 @@ class TextReader:
             )
 
 
-def _ends_with_totals(batch: pa.RecordBatch) -> bool:
+def _ends_with_totals_row(batch: pa.RecordBatch) -> bool:
     first = str(batch.column(0)[-1].as_py())
     return bool(re.fullmatch(r"(?i)(grand )?totals?:?|sum", first)) and any(not c[-1].is_valid for c in batch.columns)
 
@@ -259,7 +262,7 @@ class TextTable:
     """Scanned text files: the layout of each file and the type of each column."""
 
     reader: TextReader
-    layouts: Mapping[str, Layout]
+    layouts: Mapping[str, TextFileLayout]
     types: Mapping[str, ColumnType]
     choices: ReaderChoices
 
@@ -268,7 +271,7 @@ class TextTable:
         """All columns of the files. Columns that the reader did not select are reported as strings."""
         return pa.schema([(name, column.arrow_type) for name, column in self.types.items()])
 
-    def read(self, split: Split, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read(self, split: FileSplit, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Yield the named columns of a split in their inferred types, omitting those that the split lacks."""
         layout, state = self.layouts[split.path], ReadState(split.path)
         for batch in self.reader.parse(decode_blocks(split.chunks, layout, state), layout, state, split.at_start):

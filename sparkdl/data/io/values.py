@@ -58,7 +58,7 @@ _JAVA_FIELDS = {
 }
 
 
-def translate_pattern(pattern: str) -> str | None:
+def date_pattern_to_regex(pattern: str) -> str | None:
     """Translate a Java date pattern to a regular expression, or return None if it uses unsupported syntax."""
     regex = ""
     for match in re.finditer(r"'[^']+'|([A-Za-z])\1*|.", pattern):
@@ -78,17 +78,21 @@ def parse_values(texts: pa.Array, value_format: str) -> pa.Array | None:
         return _parse_booleans(texts)
     if value_format == PLAIN:
         return _parse_numbers(texts)
-    if value_format == ISO and (times := _cast_to_first(texts, TIME_TYPES)) is not None:
+    if value_format == ISO and (times := _cast_to_first_fitting_type(texts, TIME_TYPES)) is not None:
         return times
     encoded = texts.dictionary_encode()
-    standard = rewrite_values(encoded.dictionary, value_format)
+    standard = rewrite_in_standard_format(encoded.dictionary, value_format)
     if standard.null_count:
         return None
-    parsed = _parse_numbers(standard) if value_format in NUMBER_FORMATS else _cast_to_first(standard, TIME_TYPES)
+    parsed = (
+        _parse_numbers(standard)
+        if value_format in NUMBER_FORMATS
+        else _cast_to_first_fitting_type(standard, TIME_TYPES)
+    )
     return None if parsed is None else parsed.take(encoded.indices)
 
 
-def rewrite_values(texts: pa.Array, value_format: str) -> pa.Array:
+def rewrite_in_standard_format(texts: pa.Array, value_format: str) -> pa.Array:
     """Rewrite strings as plain numbers or ISO 8601 times. Strings in another format become null."""
     if value_format in NUMBER_FORMATS:
         point, group = (",", ".") if value_format == DECIMAL_COMMA else (".", ",")
@@ -96,7 +100,9 @@ def rewrite_values(texts: pa.Array, value_format: str) -> pa.Array:
         regex = rf"^[+-]?((\d+|[1-9]\d?\d?({marks}\d{{3}})+)([{point}]\d*)?|[{point}]\d+)([eE][+-]?\d+)?$|^-?inf$"
         numbers = pc.replace_substring(pc.replace_substring_regex(texts, marks, ""), point, ".")
         return pc.if_else(pc.match_substring_regex(texts, regex), numbers, None)
-    regexes = [date + _CLOCK for date in _DATE_REGEXES.get(value_format, ())] or [str(translate_pattern(value_format))]
+    regexes = [date + _CLOCK for date in _DATE_REGEXES.get(value_format, ())] or [
+        str(date_pattern_to_regex(value_format))
+    ]
     times = pa.nulls(len(texts), pa.string())
     for regex in regexes:
         fields = pc.extract_regex(texts, f"(?i)^{regex}$")
@@ -132,11 +138,11 @@ def _parse_booleans(texts: pa.Array) -> pa.Array | None:
 
 
 def _parse_numbers(texts: pa.Array) -> pa.Array | None:
-    numbers = _cast_to_first(texts, NUMBER_TYPES)
+    numbers = _cast_to_first_fitting_type(texts, NUMBER_TYPES)
     if numbers is None:
         return None
     if pa.types.is_integer(numbers.type):  # Arrow accepts hexadecimal, which in a table is an identifier
-        return None if b"x" in _get_bytes(texts).lower() else numbers
+        return None if b"x" in _get_string_bytes(texts).lower() else numbers
     large = texts.filter(pc.greater_equal(pc.abs(numbers), 2.0**53))
     if not len(large) or not pc.any(pc.match_substring_regex(large, r"^[+-]?\d+$")).as_py():
         return numbers
@@ -146,12 +152,12 @@ def _parse_numbers(texts: pa.Array) -> pa.Array | None:
     return None if pc.any(pc.match_substring_regex(large, r"^-?\d{19,}$")).as_py() else numbers
 
 
-def _get_bytes(texts: pa.Array) -> bytes:
+def _get_string_bytes(texts: pa.Array) -> bytes:
     """Return the concatenated bytes of a string array."""
     return bytes(pa.concat_arrays([texts.drop_null()]).buffers()[2] or b"")
 
 
-def _cast_to_first(texts: pa.Array, types: tuple[pa.DataType, ...]) -> pa.Array | None:
+def _cast_to_first_fitting_type(texts: pa.Array, types: tuple[pa.DataType, ...]) -> pa.Array | None:
     """Cast strings to the first of the types that holds them all."""
     for arrow_type in types:
         with suppress(pa.ArrowInvalid):

@@ -85,7 +85,7 @@ class BatchPlan:
         strata = 1 << (min(self.batch_size, n, MAX_STRATA).bit_length() - 1)
         edges = np.arange(strata + 1) * n // strata
         size = np.diff(edges)  # differs by at most one between strata
-        turn = _bit_reversed(strata)
+        turn = _build_bit_reversal_permutation(strata)
         full = n // strata  # rounds in which every stratum deals a row
         longer = np.zeros(strata, np.int64)
         longer[turn] = size > full
@@ -101,7 +101,7 @@ class BatchPlan:
         return np.concatenate(positions), np.concatenate(rows)
 
 
-def _bit_reversed(n: int) -> Array:
+def _build_bit_reversal_permutation(n: int) -> Array:
     """Return the bit-reversal permutation of 0..n-1 for a power of two, such as [0, 2, 1, 3] for n = 4."""
     order = np.zeros(1, np.int64)
     while len(order) < n:

@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.data.schema import PackingSpec
 from sparkdl.data.shards.hashing import validation_mask
 from sparkdl.data.shards.shard import batch_to_columns
-from sparkdl.data.stats.dataset import Stats, TrainingRows
+from sparkdl.data.stats.dataset import DatasetStats, TrainingRows
 
 __all__ = ["DuplicateSplitter", "OccurrenceCounter"]
 
@@ -37,10 +37,10 @@ class OccurrenceCounter:
             before += np.where(known[position] == values, counts[position], 0)
         number = np.empty(len(h), np.int64)
         number[order] = np.arange(len(h)) + np.repeat(before - starts, rows)
-        self._add(values, rows.astype(np.uint32))
+        self._add_counts(values, rows.astype(np.uint32))
         return number
 
-    def _add(self, values: Array, rows: Array) -> None:
+    def _add_counts(self, values: Array, rows: Array) -> None:
         while self._runs and len(self._runs[-1][0]) < 2 * len(values):
             known, counts = self._runs.pop()
             values, rows = np.concatenate([known, values]), np.concatenate([counts, rows])
@@ -63,7 +63,7 @@ class DuplicateSplitter:
     """
 
     def __init__(self, packing: PackingSpec) -> None:
-        self.stats = Stats()
+        self.stats = DatasetStats()
         self._packing, self._seen = packing, OccurrenceCounter()
 
     def __call__(self, valid: bool, rows: pa.RecordBatch) -> Iterator[tuple[bool, pa.RecordBatch]]:

@@ -14,12 +14,12 @@ from sparkdl.data.io.columns import to_numpy_vector
 __all__ = [
     "KEY_BITS",
     "assign_shards",
-    "combine",
+    "combine_hashes",
+    "compute_split_position",
     "hash_column",
     "hash_rows",
     "mix64",
-    "prefix_with_key",
-    "split_position",
+    "prefix_with_key_hash",
     "validation_mask",
 ]
 
@@ -106,7 +106,7 @@ def _to_bytes(value: pa.Scalar) -> bytes:
     return b"" if buffer is None else buffer.to_pybytes()
 
 
-def combine(hashes: Sequence[Array]) -> Array:
+def combine_hashes(hashes: Sequence[Array]) -> Array:
     """Combine several hashes per row into one. The result depends on their order."""
     h = hashes[0].copy()
     for part in hashes[1:]:
@@ -116,7 +116,7 @@ def combine(hashes: Sequence[Array]) -> Array:
     return h
 
 
-def prefix_with_key(key: Array, content: Array) -> Array:
+def prefix_with_key_hash(key: Array, content: Array) -> Array:
     """Build row hashes that sort rows with the same group key next to each other.
 
     The top KEY_BITS bits come from the hash of the key columns, and the rest from the hash of the row's content.
@@ -130,7 +130,7 @@ def assign_shards(h: Array, parts: int) -> Array:
     return (((h >> np.uint64(32)) * np.uint64(parts)) >> np.uint64(32)).astype(np.int64)
 
 
-def split_position(h: Array) -> Array:
+def compute_split_position(h: Array) -> Array:
     """Map row hashes (N,) to uniform uint64 values that decide the training/validation split.
 
     The rows with the lowest values go to validation. Rows with the same group key get the same value.
@@ -144,7 +144,7 @@ def validation_mask(h: Array, fraction: float, before: Array | None = None) -> A
     `before` (N,) counts the earlier duplicates of each row. Each duplicate is shifted by `fraction` * 2**64, modulo
     2**64, so n * fraction of n duplicates are selected, rounded up or down.
     """
-    position, share = split_position(h), np.uint64(int(fraction * 2.0**64))
+    position, share = compute_split_position(h), np.uint64(int(fraction * 2.0**64))
     if before is not None:
         position -= before.astype(np.uint64) * share
     return np.asarray(position < share)

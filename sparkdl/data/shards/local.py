@@ -16,11 +16,11 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import PackingSpec, align_packing, resolve
 from sparkdl.data.shards.pack import PackedRows, pack_batches
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import Handle
-from sparkdl.data.shards.writer import BATCH_BYTES, PartWriter
+from sparkdl.data.shards.shard import ShardHandle
+from sparkdl.data.shards.writer import BATCH_BYTES, TrainValidWriter
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info
-from sparkdl.data.tabular.encoder import Preparation, match_model
+from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError
 
 __all__ = ["LocalShards", "write_local_shards"]
@@ -37,7 +37,7 @@ class LocalShards:
 
     over: Callable[[Placement], LocalShards]
 
-    def __init__(self, handles: tuple[Handle, ...], info: DataInfo, folder: str) -> None:
+    def __init__(self, handles: tuple[ShardHandle, ...], info: DataInfo, folder: str) -> None:
         self.handles, self.info = handles, info
         self._folder = folder
 
@@ -85,13 +85,13 @@ def write_local_shards(
     directory = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
     try:
         with ExitStack() as stack:
-            packing, blocks = _pack(batches, spec, placement, None if valid is None else False, preprocess)
+            packing, blocks = _pack_dataset(batches, spec, placement, None if valid is None else False, preprocess)
             writers = [
-                stack.enter_context(PartWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing))
+                stack.enter_context(TrainValidWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing))
                 for part in range(parts)
             ]
             if valid is not None:
-                blocks = chain(blocks, _pack(valid, spec, placement, True, preprocess, packing)[1])
+                blocks = chain(blocks, _pack_dataset(valid, spec, placement, True, preprocess, packing)[1])
             for block in blocks:
                 writers[block.part].add(block)
             handles = tuple(writer.close() for writer in writers)
@@ -101,7 +101,7 @@ def write_local_shards(
         raise
 
 
-def _pack(
+def _pack_dataset(
     batches: Iterable[pa.RecordBatch],
     spec: DataSpec,
     placement: Placement,
@@ -113,6 +113,6 @@ def _pack(
     first = next(stream, None)
     if first is None:
         raise DataError("the data have no rows. Check the path, the filter and the dates.")
-    packing = match_model(resolve(spec if like is None else like.validation_spec, first.schema), preprocess)
+    packing = match_training_types(resolve(spec if like is None else like.validation_spec, first.schema), preprocess)
     packing = packing if like is None else align_packing(packing, like)
     return packing, pack_batches(chain([first], stream), packing, placement, int(bool(valid)), valid)

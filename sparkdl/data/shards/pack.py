@@ -11,14 +11,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import column, matrix, null_mask, scalar, to_numeric_array
-from sparkdl.data.schema import Field, PackingSpec
-from sparkdl.data.shards.hashing import combine, hash_column, hash_rows, prefix_with_key, validation_mask
+from sparkdl.data.io.columns import get_decoded_column, null_mask, read_matrix, read_scalar_column, to_numeric_array
+from sparkdl.data.schema import PackingSpec, StorageField
+from sparkdl.data.shards.hashing import combine_hashes, hash_column, hash_rows, prefix_with_key_hash, validation_mask
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import Rows, attach_payloads, batch_to_rows
-from sparkdl.data.stats.dataset import Stats, TrainingRows, format_row_errors
+from sparkdl.data.shards.shard import StoredRows, attach_payloads, batch_to_rows
+from sparkdl.data.stats.dataset import DatasetStats, TrainingRows, format_row_errors
 from sparkdl.data.stats.invalid_rows import InvalidRows
-from sparkdl.data.tabular.columns import record_type
+from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.records import EncodedCategories, pack_records
 from sparkdl.data.tags import encode_tags
@@ -51,7 +51,7 @@ class PackedRows(NamedTuple):
 class LabelledRows(NamedTuple):
     """The M valid rows of a batch, their hashes `h` (M,), and the mask `usable` (N,) that selects them."""
 
-    rows: Rows
+    rows: StoredRows
     h: Array
     usable: Array
 
@@ -76,22 +76,22 @@ def pack_batches(
         Blocks with the columns x (fixed-size bytes), y, optional weight w, optional variable-length values v and hash
         h, then one block of statistics.
     """
-    packer = _Packer(packing, place, valid)
+    packer = _RowPacker(packing, place, valid)
     pending: list[tuple[pa.RecordBatch, Array]] = []
     for batch in batches:
         offset = 0
         while offset < batch.num_rows:
-            piece = batch.slice(offset, packer.piece_rows)
+            piece = batch.slice(offset, packer.rows_per_slice)
             offset += piece.num_rows
             if (packed := packer.pack(piece)) is not None:
                 rows, in_valid = packed
-                shard = placement.ranks_of(rows.column("h").to_numpy())
+                shard = placement.assign_rows_to_ranks(rows.column("h").to_numpy())
                 pending.append((rows, 2 * shard + in_valid))
             if sum(r.nbytes for r, _ in pending) >= FLUSH_BYTES:
-                yield from _split(pending)
+                yield from _split_by_shard(pending)
                 pending.clear()
     if pending:
-        yield from _split(pending)
+        yield from _split_by_shard(pending)
     yield PackedRows(place % len(placement.parts), False, None, packer.stats.to_json())
 
 
@@ -114,8 +114,8 @@ def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -
         x, _ = pack_records(field.table, expand_vectors(batch, packing.spec, problems), packing.spec.missing, problems)
         x = attach_payloads(x, pack_payloads(field.table, batch, packing.spec.missing, problems, x))
     else:
-        x, field = matrix(field, batch, problems)
-    stats = Stats()
+        x, field = read_matrix(field, batch, problems)
+    stats = DatasetStats()
     stats.add_invalid_rows(problems)
     text = format_row_errors(stats, packing)
     if text is not None:
@@ -129,7 +129,7 @@ def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -
 
 def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> LabelledRows | None:
     """Pack features, label and weight in batch order, like `pack_features`. Return None if no row is valid."""
-    packer = _Packer(packing, 0, valid=True)  # validation rows add no statistics
+    packer = _RowPacker(packing, 0, valid=True)  # validation rows add no statistics
     packer.stats.rows = start
     packed = packer.pack(batch)
     if text := format_row_errors(packer.stats, packing):
@@ -139,21 +139,21 @@ def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 
     return LabelledRows(batch_to_rows(packed[0]), packed[0].column("h").to_numpy(), packer.usable)
 
 
-class _Packer:
+class _RowPacker:
     """Converts one task's rows to the shard storage format. Undeclared shapes are inferred from the first rows."""
 
     def __init__(self, packing: PackingSpec, place: int, valid: bool | None) -> None:
         assert packing.label is not None
         self.spec, self.features, self.label = packing.spec, packing.features, packing.label
         self._packing = packing
-        self.stats = Stats()
+        self.stats = DatasetStats()
         self.usable: Array = np.empty(0, bool)  # valid rows of the last slice
         self._partition, self._valid = place, valid
         self._categories: dict[str, EncodedCategories] = {}
         self._payloads: Array | None = None
 
     @property
-    def piece_rows(self) -> int:
+    def rows_per_slice(self) -> int:
         """Number of rows to pack at once, about FLUSH_BYTES of features."""
         if self.features.shape is None:
             return 1 if self.features.kind == "image" else FIRST_ROWS
@@ -172,11 +172,11 @@ class _Packer:
             self._payloads = pack_payloads(self.features.table, table, spec.missing, problems, rows)
             x = rows.view(f"V{rows.itemsize}")[:, None]
         else:
-            x, self.features = matrix(self.features, piece, problems)
+            x, self.features = read_matrix(self.features, piece, problems)
         y = self._read_target(piece, problems)
         w = None if spec.weight is None else _read_weights(spec.weight, piece, problems)
         for name in filter(None, (*spec.key, spec.valid_column)):
-            problems.add(name, "null", np.flatnonzero(null_mask(column(piece, name))), "null")
+            problems.add(name, "null", np.flatnonzero(null_mask(get_decoded_column(piece, name))), "null")
         self.stats.add_invalid_rows(problems)
         kept = ~problems.bad if spec.unlabelled is None else ~problems.bad & self._has_label(y, spec.unlabelled)
         self.usable = kept
@@ -184,19 +184,21 @@ class _Packer:
             return None
         if not kept.all():
             ok = pa.array(kept)
-            keys = pa.record_batch({name: column(piece, name) for name in (*spec.key, spec.valid_column) if name})
+            keys = pa.record_batch(
+                {name: get_decoded_column(piece, name) for name in (*spec.key, spec.valid_column) if name}
+            )
             x, y, piece = x[kept], y.filter(ok), keys.filter(ok) if keys.num_columns else keys
             self._categories = {name: coded.rows(kept) for name, coded in self._categories.items()}
             self._payloads = None if self._payloads is None else self._payloads[kept]
             w = None if w is None else w.filter(ok)
-        return self._assemble(piece, np.ascontiguousarray(x), y, w)
+        return self._build_packed_batch(piece, np.ascontiguousarray(x), y, w)
 
     def _read_target(self, piece: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
         if self.label.kind == "tags":
             return _to_fixed_binary(encode_tags(piece, self.label.name, self.spec.tags, problems))
         if self.label.kind not in ("list", "vector", "scalars"):
-            return scalar(self.label, piece, problems)
-        y, self.label = matrix(self.label, piece, problems)
+            return read_scalar_column(self.label, piece, problems)
+        y, self.label = read_matrix(self.label, piece, problems)
         return _to_fixed_binary(y)
 
     def _has_label(self, y: pa.Array, absent: int) -> Array:
@@ -204,15 +206,15 @@ class _Packer:
         value = pa.scalar(str(absent) if self.label.kind == "string" else absent, y.type)
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))
 
-    def _assemble(
+    def _build_packed_batch(
         self, piece: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None
     ) -> tuple[pa.RecordBatch, Array]:
         spec = self.spec
-        h = _hash(spec.key, piece, x, y, w)
+        h = _compute_row_hashes(spec.key, piece, x, y, w)
         if self._valid is not None:
             valid = np.full(len(x), self._valid)
         elif spec.valid_column is not None:
-            valid = np.asarray(column(piece, spec.valid_column).to_numpy(zero_copy_only=False))
+            valid = np.asarray(get_decoded_column(piece, spec.valid_column).to_numpy(zero_copy_only=False))
         else:
             valid = validation_mask(h, spec.valid_fraction)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
@@ -223,7 +225,9 @@ class _Packer:
         if self._payloads is not None:
             assert self.stats.table is not None
             table, counted = self.features.table, ~valid if rows.w is None else ~valid & (rows.w > 0)
-            self.stats.table.add_embeddings(table, x[counted, 0].view(record_type(table)), self._payloads[counted])
+            self.stats.table.add_embeddings(
+                table, x[counted, 0].view(build_record_dtype(table)), self._payloads[counted]
+            )
             columns += [(pa.field("v", pa.large_binary()), pa.array(self._payloads, pa.large_binary()))]
         columns += [(pa.field("h", pa.uint64()), pa.array(h))]
         return pa.RecordBatch.from_arrays([a for _, a in columns], schema=pa.schema([f for f, _ in columns])), valid
@@ -235,18 +239,22 @@ def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
 
 
 def _read_weights(name: str, piece: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
-    w = scalar(Field((name,), "float", "float64"), piece, problems)
+    w = read_scalar_column(StorageField((name,), "float", "float64"), piece, problems)
     negative = np.flatnonzero(w.to_numpy() < 0)
     if len(negative):
         problems.add(name, "negative weight", negative, w[int(negative[0])].as_py())
     return w
 
 
-def _hash(key: tuple[str, ...], piece: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None) -> Array:
+def _compute_row_hashes(
+    key: tuple[str, ...], piece: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None
+) -> Array:
     content = [hash_rows(x.view(np.uint8)), hash_column(y), *([] if w is None else [hash_column(w)])]
     if not key:
-        return combine(content)
-    return prefix_with_key(combine([hash_column(column(piece, name)) for name in key]), combine(content))
+        return combine_hashes(content)
+    return prefix_with_key_hash(
+        combine_hashes([hash_column(get_decoded_column(piece, name)) for name in key]), combine_hashes(content)
+    )
 
 
 def _to_fixed_binary(x: Array) -> pa.Array:
@@ -255,13 +263,13 @@ def _to_fixed_binary(x: Array) -> pa.Array:
     return pa.FixedSizeBinaryArray.from_buffers(pa.binary(x.shape[1] * x.itemsize), len(x), [None, pa.py_buffer(x)])
 
 
-def _attach_metadata(name: str, values: pa.Array, field: Field) -> tuple[pa.Field, pa.Array]:
+def _attach_metadata(name: str, values: pa.Array, field: StorageField) -> tuple[pa.Field, pa.Array]:
     """Pair a column with an Arrow field whose metadata records its dtype and shape."""
     metadata = {"dtype": field.dtype, "shape": json.dumps(field.shape)}
     return pa.field(name, values.type, metadata=metadata), values
 
 
-def _split(pending: list[tuple[pa.RecordBatch, Array]]) -> Iterator[PackedRows]:
+def _split_by_shard(pending: list[tuple[pa.RecordBatch, Array]]) -> Iterator[PackedRows]:
     """Split buffered rows into one block per group, where group = 2 * shard + is_validation."""
     rows = concat_batches([r for r, _ in pending])
     group = np.concatenate([g for _, g in pending])

@@ -43,28 +43,28 @@ class Placement:
         return cls((*[None] * idle, *range(ranks - idle)), ranges)
 
     @cached_property
-    def readers(self) -> Array:
+    def partition_ranks(self) -> Array:
         """The rank that reads each partition, shape (P,)."""
         pairs = [(part, rank) for rank, part in enumerate(self.parts) if part is not None]
         return np.array([rank for _, rank in sorted(pairs)], np.int64)
 
-    def ranks_of(self, h: Array) -> Array:
+    def assign_rows_to_ranks(self, h: Array) -> Array:
         """Return the rank (N,) that reads each row, given the row hashes h (N,)."""
-        return self._range_ranks[assign_shards(h, len(self._range_ranks))]
+        return self._rank_by_hash_range[assign_shards(h, len(self._rank_by_hash_range))]
 
-    def ranges_of(self, rank: int) -> list[int]:
+    def get_hash_ranges(self, rank: int) -> list[int]:
         """Return the indices of the hash ranges that `rank` reads."""
-        indices: list[int] = np.flatnonzero(self._range_ranks == rank).tolist()
+        indices: list[int] = np.flatnonzero(self._rank_by_hash_range == rank).tolist()
         return indices
 
     @property
     def largest_partition_fraction(self) -> float:
         """The fraction of all hash ranges that is in the largest partition."""
-        return float(np.bincount(self._range_ranks).max() / len(self._range_ranks))
+        return float(np.bincount(self._rank_by_hash_range).max() / len(self._rank_by_hash_range))
 
     @cached_property
-    def _range_ranks(self) -> Array:
+    def _rank_by_hash_range(self) -> Array:
         """For each range of row hashes, the worker rank that reads its rows."""
-        parts = len(self.readers)
+        parts = len(self.partition_ranks)
         ranges = self.ranges or parts
-        return self.readers[np.arange(ranges) * parts // ranges]
+        return self.partition_ranks[np.arange(ranges) * parts // ranges]

@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo
 from sparkdl.data.shards.hashing import assign_shards
-from sparkdl.data.shards.shard import Handle, Rows, Shard
+from sparkdl.data.shards.shard import Shard, ShardHandle, StoredRows
 
 __all__ = ["Batch", "ShardReader"]
 
@@ -33,7 +33,7 @@ class ShardReader:
         info: Description of the data, including its preprocessing.
     """
 
-    def __init__(self, handle: Handle, info: DataInfo) -> None:
+    def __init__(self, handle: ShardHandle, info: DataInfo) -> None:
         self.handle, self.info = handle, info
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
 
@@ -45,15 +45,15 @@ class ShardReader:
             change: Augmentation applied to the stored features before preprocessing.
         """
         if not len(index):
-            return self._empty_batch()
-        if change is None and (cached := self._cached_train) is not None:
+            return self._make_empty_batch()
+        if change is None and (cached := self._cached_train_rows) is not None:
             return _take_rows(cached, index)
-        rows = self._train.gather(index)
+        rows = self._train_shard.gather(index)
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
 
     def train_chunks(self, rows: int) -> Iterator[Batch]:
         """Yield all training rows as batches (x, y, w) in a fixed order. `rows` is the maximum batch size."""
-        return map(self._preprocess, self._train.chunks(rows))
+        return map(self._preprocess, self._train_shard.chunks(rows))
 
     def valid_chunks(self, rows: int, among: slice = slice(None)) -> Iterator[Batch]:
         """Yield batches (x, y, w) of validation rows in a fixed order.
@@ -65,13 +65,14 @@ class ShardReader:
         start, stop, _ = among.indices(self.valid_rows)
         for offset in range(start, stop, rows):
             index = np.arange(offset, min(offset + rows, stop))
-            cached = self._cached_valid
-            yield self._preprocess(self._valid.gather(index)) if cached is None else _take_rows(cached, index)
+            cached = self._cached_valid_rows
+            yield self._preprocess(self._valid_shard.gather(index)) if cached is None else _take_rows(cached, index)
 
-    def ranges(self, count: int) -> list[tuple[slice, slice]]:
+    def slice_by_hash_range(self, count: int) -> list[tuple[slice, slice]]:
         """Divide the row hash space into `count` equal ranges. Return each range's training and validation slices."""
         bounds = [
-            np.searchsorted(assign_shards(s.hashes, count), np.arange(count + 1)) for s in (self._train, self._valid)
+            np.searchsorted(assign_shards(s.hashes, count), np.arange(count + 1))
+            for s in (self._train_shard, self._valid_shard)
         ]
         train, valid = ([slice(*pair) for pair in pairwise(each.tolist())] for each in bounds)
         return list(zip(train, valid, strict=True))
@@ -84,22 +85,22 @@ class ShardReader:
                 shard.close()
 
     @cached_property
-    def _train(self) -> Shard:
+    def _train_shard(self) -> Shard:
         return Shard.open(self.handle.train)
 
     @cached_property
-    def _valid(self) -> Shard:
+    def _valid_shard(self) -> Shard:
         return Shard.open(self.handle.valid)
 
     @cached_property
-    def _cached_train(self) -> Batch | None:
-        return self._preprocess_all(self._train, self.handle.train.bytes)
+    def _cached_train_rows(self) -> Batch | None:
+        return self._preprocess_small_shard(self._train_shard, self.handle.train.bytes)
 
     @cached_property
-    def _cached_valid(self) -> Batch | None:
-        return self._preprocess_all(self._valid, self.handle.valid.bytes)
+    def _cached_valid_rows(self) -> Batch | None:
+        return self._preprocess_small_shard(self._valid_shard, self.handle.valid.bytes)
 
-    def _preprocess_all(self, shard: Shard, file_bytes: int) -> Batch | None:
+    def _preprocess_small_shard(self, shard: Shard, file_bytes: int) -> Batch | None:
         """Preprocess a small shard all at once, to avoid repeating the work for every batch."""
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)
@@ -109,12 +110,12 @@ class ShardReader:
         x, y, w = zip(*map(self._preprocess, shard.chunks(CHUNK_ROWS)), strict=True)
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
 
-    def _preprocess(self, rows: Rows) -> Batch:
+    def _preprocess(self, rows: StoredRows) -> Batch:
         labels = self.info.labels
         y = labels.encode(rows.y) if labels is not None else rows.y.astype(np.float64, copy=False)
         return self.info.preprocess(rows.x), y, rows.w
 
-    def _empty_batch(self) -> Batch:
+    def _make_empty_batch(self) -> Batch:
         info = self.info
         y = np.empty((0, *info.target_shape), np.int64 if info.labels is not None else np.float64)
         return np.empty((0, *info.shape), info.spec.dtype), y, None if info.spec.weight is None else np.empty(0)

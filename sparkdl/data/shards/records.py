@@ -9,10 +9,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Record", "common_type", "record"]
+__all__ = ["RecordLayout", "format_column_dtypes", "parse_record_layout"]
 
 
-class Record:
+class RecordLayout:
     """The packed layout of D numeric columns. Its structured `dtype` has one subarray field per column dtype."""
 
     def __init__(self, types: Sequence[str]) -> None:
@@ -27,7 +27,7 @@ class Record:
         packed = [rows[name][:, j] for name in self.dtype.names or () for j in range(self.dtype[name].shape[0])]
         return [packed[position] for position in self._positions]
 
-    def matrix(self, rows: Array) -> Array:
+    def unpack_matrix(self, rows: Array) -> Array:
         """Unpack rows (N,), structured or as raw bytes, into a matrix (N, D) of their common dtype."""
         rows = rows.view(self.dtype)
         packed = np.concatenate([rows[name] for name in self.dtype.names or ()], axis=1, dtype=self._common)
@@ -35,11 +35,11 @@ class Record:
 
 
 @lru_cache(maxsize=64)
-def record(dtype: str) -> Record | None:
+def parse_record_layout(dtype: str) -> RecordLayout | None:
     """Return the layout for a comma-separated list of dtypes, or None for a single dtype."""
-    return Record(dtype.split(",")) if "," in dtype else None
+    return RecordLayout(dtype.split(",")) if "," in dtype else None
 
 
-def common_type(types: Sequence[str]) -> str:
+def format_column_dtypes(types: Sequence[str]) -> str:
     """Return the dtype that all columns share, or else a list such as "int32,float32,int32"."""
     return types[0] if len(set(types)) == 1 else ",".join(types)

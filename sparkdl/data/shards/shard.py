@@ -11,15 +11,15 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data.shards.records import Record, record
+from sparkdl.data.shards.records import RecordLayout, parse_record_layout
 from sparkdl.errors import SparkdlError
 
 __all__ = [
-    "Handle",
-    "Rows",
     "Shard",
     "ShardFile",
+    "ShardHandle",
     "ShardMissing",
+    "StoredRows",
     "attach_payloads",
     "batch_to_columns",
     "batch_to_rows",
@@ -48,7 +48,7 @@ class ShardFile(NamedTuple):
     checksum: int
 
 
-class Handle(NamedTuple):
+class ShardHandle(NamedTuple):
     """A reference to one worker's shard.
 
     Attributes:
@@ -64,7 +64,7 @@ class Handle(NamedTuple):
     stats: str
 
 
-class Rows(NamedTuple):
+class StoredRows(NamedTuple):
     """Stored rows before preprocessing: features x (N, *shape), targets y (N, ...) and weights w (N,) or None."""
 
     x: Array
@@ -89,7 +89,7 @@ class Shard:
         self._path = piece.path
         self._map: mmap.mmap | None = None
         self._batches: list[dict[str, Any]] = []
-        self._record: Record | None = None  # set if the features have mixed dtypes
+        self._record: RecordLayout | None = None  # set if the features have mixed dtypes
         self._page_ranges: list[tuple[int, int]] = []  # each batch's start and length in the file, in whole pages
         hashes = self._open() if self.rows else np.empty(0, np.uint64)
         self._starts = np.cumsum([0, *(len(b["h"]) for b in self._batches)])
@@ -112,10 +112,10 @@ class Shard:
         h: Array = np.concatenate([np.empty(0, np.uint64), *(b["h"] for b in self._batches)])[self._order]
         return h
 
-    def gather(self, index: Array) -> Rows:
+    def gather(self, index: Array) -> StoredRows:
         """Copy the rows at the given indices (N,) out of the file."""
         if not self._batches:
-            return Rows(np.empty(0), np.empty(0), None)
+            return StoredRows(np.empty(0), np.empty(0), None)
         position = self._order[index].astype(np.int64)
         file_order = np.argsort(position)
         bounds = np.searchsorted(position[file_order], self._starts)
@@ -126,11 +126,11 @@ class Shard:
                 rows = position[destinations] - self._starts[i]
                 for name, target in out.items():
                     target[destinations] = _take_rows(batch[name], rows)
-                self._release(i)
-        x = out["x"] if self._record is None else self._record.matrix(out["x"])
-        return Rows(attach_payloads(x, out.get("v")), out["y"], out.get("w"))
+                self._release_pages(i)
+        x = out["x"] if self._record is None else self._record.unpack_matrix(out["x"])
+        return StoredRows(attach_payloads(x, out.get("v")), out["y"], out.get("w"))
 
-    def chunks(self, rows: int) -> Iterator[Rows]:
+    def chunks(self, rows: int) -> Iterator[StoredRows]:
         """Yield all rows in chunks of size `rows`, sorted by hash so that the order is reproducible."""
         for offset in range(0, self.rows, rows):
             yield self.gather(np.arange(offset, min(offset + rows, self.rows)))
@@ -159,16 +159,16 @@ class Shard:
             hashes = []
             for i in range(reader.num_record_batches):
                 batch = reader.get_batch(i)
-                self._record = record(batch.schema.field("x").metadata[b"dtype"].decode())
+                self._record = parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
                 self._batches.append(batch_to_columns(batch))
                 self._page_ranges.append(_find_page_range(batch, buffer.address))
                 hashes.append(self._batches[i]["h"].copy())
-                self._release(i)
+                self._release_pages(i)
         except (OSError, ValueError, pa.ArrowInvalid) as e:
             raise ShardMissing(f"Cannot open the shard file {self._path}: {e}") from e
         return np.concatenate(hashes)
 
-    def _release(self, i: int) -> None:
+    def _release_pages(self, i: int) -> None:
         """Release the pages of record batch `i` of a large file. They stay in the kernel's page cache.
 
         This must happen at once, because the kernel may map a whole huge page around each row that is touched.
@@ -187,18 +187,18 @@ def attach_payloads(records: Array, payloads: Array | None) -> Array:
     return rows
 
 
-def batch_to_rows(batch: pa.RecordBatch) -> Rows:
+def batch_to_rows(batch: pa.RecordBatch) -> StoredRows:
     """Convert a batch of packed rows to NumPy arrays, keeping their order."""
     columns = batch_to_columns(batch)
-    rows, packed = np.arange(batch.num_rows), record(batch.schema.field("x").metadata[b"dtype"].decode())
-    x = columns["x"] if packed is None else packed.matrix(columns["x"])
+    rows, packed = np.arange(batch.num_rows), parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
+    x = columns["x"] if packed is None else packed.unpack_matrix(columns["x"])
     payloads = _take_rows(columns["v"], rows) if "v" in columns else None
-    return Rows(attach_payloads(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
+    return StoredRows(attach_payloads(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
 
 
 def batch_to_columns(batch: pa.RecordBatch) -> dict[str, Any]:
     """Return a zero-copy view of each column in a batch of packed rows, by name."""
-    return {f.name: _view(f, batch.column(f.name)) for f in batch.schema}
+    return {f.name: _view_column(f, batch.column(f.name)) for f in batch.schema}
 
 
 def _find_page_range(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
@@ -210,7 +210,7 @@ def _find_page_range(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
     return start, stop - start
 
 
-def _view(field: pa.Field, values: pa.Array) -> Any:
+def _view_column(field: pa.Field, values: pa.Array) -> Any:
     """View a packed column as a NumPy array without copying. Variable-length columns stay Arrow arrays."""
     if pa.types.is_string(values.type) or pa.types.is_large_binary(values.type):
         return values
@@ -218,7 +218,7 @@ def _view(field: pa.Field, values: pa.Array) -> Any:
         return np.from_dlpack(values)  # to_numpy() would import pandas, half a second of a worker's first step
     dtype, shape = (field.metadata[key].decode() for key in (b"dtype", b"shape"))
     data = values.buffers()[1].slice(0, len(values) * values.type.byte_width)
-    if record(dtype):  # raw bytes: NumPy would copy a record field by field
+    if parse_record_layout(dtype):  # raw bytes: NumPy would copy a record field by field
         return np.frombuffer(data, f"V{values.type.byte_width}")
     return np.frombuffer(data, dtype).reshape(len(values), *json.loads(shape))
 

@@ -10,14 +10,14 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 
-__all__ = ["from_wire", "to_wire"]
+__all__ = ["deserialize_rows", "serialize_rows"]
 
 NARROW = ("uint8", "int16", "int32")  # candidate dtypes for integer features, smallest first
 
 
-def to_wire(rows: pa.RecordBatch) -> bytes:
+def serialize_rows(rows: pa.RecordBatch) -> bytes:
     """Serialize packed rows as a compressed Arrow stream, narrowing integer features where that is lossless."""
-    dtype, shape = _get_layout(rows)
+    dtype, shape = _get_feature_layout(rows)
     if dtype.kind in "iu" and dtype.itemsize > 1:
         x = _view_features(rows, dtype)
         low, high = x.min(), x.max()
@@ -32,10 +32,10 @@ def to_wire(rows: pa.RecordBatch) -> bytes:
     return sink.getvalue().to_pybytes()  # type: ignore[no-any-return]
 
 
-def from_wire(data: pa.Buffer) -> pa.RecordBatch:
-    """Restore the packed rows that `to_wire` serialized."""
+def deserialize_rows(data: pa.Buffer) -> pa.RecordBatch:
+    """Restore the packed rows that `serialize_rows` serialized."""
     rows = pa.ipc.open_stream(data).read_next_batch()
-    dtype, shape = _get_layout(rows)
+    dtype, shape = _get_feature_layout(rows)
     sent = rows.schema.field("x").type.byte_width // shape
     if dtype.kind not in "iu" or sent == dtype.itemsize:
         return rows
@@ -43,7 +43,7 @@ def from_wire(data: pa.Buffer) -> pa.RecordBatch:
     return _replace_features(rows, _view_features(rows, np.dtype(name)).astype(dtype), shape)
 
 
-def _get_layout(rows: pa.RecordBatch) -> tuple[np.dtype, int]:
+def _get_feature_layout(rows: pa.RecordBatch) -> tuple[np.dtype, int]:
     """Return the storage dtype of the features and their number per row."""
     metadata = rows.schema.field("x").metadata
     return np.dtype(metadata[b"dtype"].decode()), math.prod(json.loads(metadata[b"shape"]))

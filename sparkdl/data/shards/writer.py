@@ -15,11 +15,11 @@ import pyarrow as pa
 from sparkdl.data.schema import PackingSpec
 from sparkdl.data.shards.duplicates import DuplicateSplitter
 from sparkdl.data.shards.pack import PackedRows, concat_batches
-from sparkdl.data.shards.shard import Handle, ShardFile
-from sparkdl.data.stats.dataset import Stats
+from sparkdl.data.shards.shard import ShardFile, ShardHandle
+from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
 
-__all__ = ["BATCH_BYTES", "PartWriter", "ShardWriter"]
+__all__ = ["BATCH_BYTES", "ShardWriter", "TrainValidWriter"]
 
 BATCH_BYTES = 16 << 20  # buffered before a record batch is written
 SPLITS = ("train", "valid")
@@ -110,7 +110,7 @@ def _explain_full_disk(path: str, written: int) -> Iterator[None]:
         ) from e
 
 
-class PartWriter:
+class TrainValidWriter:
     """Writes the training and validation files of one shard and merges its statistics.
 
     Given a `packing`, it also splits duplicate rows between the two files. As a context manager, it deletes the files
@@ -124,12 +124,12 @@ class PartWriter:
         name = os.path.join(folder, f"shard-{part:05d}-{uuid.uuid4().hex[:12]}")
         self.part = part
         self._files = {valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes) for valid, split in enumerate(SPLITS)}
-        self._stats, self._duplicates = Stats(), None if packing is None else DuplicateSplitter(packing)
+        self._stats, self._duplicates = DatasetStats(), None if packing is None else DuplicateSplitter(packing)
 
     def add(self, block: PackedRows) -> None:
         """Write a block of rows, or merge a block of statistics."""
         if block.note is not None:
-            self._stats.merge(Stats.from_json(block.note))
+            self._stats.merge(DatasetStats.from_json(block.note))
         if block.rows is not None:
             divided = (
                 [(block.valid, block.rows)] if self._duplicates is None else self._duplicates(block.valid, block.rows)
@@ -137,13 +137,13 @@ class PartWriter:
             for valid, rows in divided:
                 self._files[valid].write(rows)
 
-    def close(self) -> Handle:
+    def close(self) -> ShardHandle:
         """Finish both files and return the shard's handle."""
         if self._duplicates is not None:
             self._stats.merge(self._duplicates.stats)
-        return Handle(self.part, self._files[False].close(), self._files[True].close(), self._stats.to_json())
+        return ShardHandle(self.part, self._files[False].close(), self._files[True].close(), self._stats.to_json())
 
-    def __enter__(self) -> PartWriter:
+    def __enter__(self) -> TrainValidWriter:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:

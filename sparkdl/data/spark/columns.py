@@ -24,7 +24,7 @@ __all__ = [
     "plan_spark_read",
     "quote_column",
     "repartition_by_id",
-    "select_bundles",
+    "select_bundled_columns",
     "unbundle_columns",
 ]
 
@@ -32,7 +32,7 @@ Groups = tuple[tuple[int, ...], ...]  # for each bundle, the indices of its orig
 TableReader = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]  # task input -> data batches
 
 
-def select_bundles(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
+def select_bundled_columns(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
     """Select columns for transfer to Python, combining numeric columns of the same type into array columns.
 
     The results are named c0, c1, ..., because mapInArrow rejects some column names.
@@ -46,7 +46,7 @@ def plan_spark_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Tab
 
     Return the new DataFrame and a function that restores the original columns from its Arrow batches.
     """
-    columns, groups = select_bundles(df, names)
+    columns, groups = select_bundled_columns(df, names)
     return columns, partial(_unbundle_batches, tuple(names), groups)
 
 
@@ -93,12 +93,12 @@ def repartition_by_id(df: DataFrame, parts: int, name: str) -> DataFrame:
     if hasattr(df, "repartitionById"):
         return df.repartitionById(parts, name)
     # Up to Spark 4.0 there is only hash partitioning, so map each ID to a number that hashes to it.
-    numbers = F.array(*(F.lit(number) for number in _numbers_by_hash(parts)))
+    numbers = F.array(*(F.lit(number) for number in _find_partition_keys(parts)))
     return df.repartition(parts, F.get(numbers, quote_column(name)))
 
 
 @lru_cache(maxsize=8)
-def _numbers_by_hash(parts: int) -> tuple[int, ...]:
+def _find_partition_keys(parts: int) -> tuple[int, ...]:
     """Find, for each partition, an integer that Spark's hash partitioning assigns to it."""
     keys: Array = np.full(parts, -1)
     start, step = 0, 16 * parts

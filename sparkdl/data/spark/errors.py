@@ -14,7 +14,7 @@ try:
 except ImportError:  # Spark Connect clients may lack py4j
     Py4JError = PySparkException
 
-from sparkdl.data.spark.session import is_connect, worker_python
+from sparkdl.data.spark.session import get_worker_python, is_connect_session
 from sparkdl.errors import DataError, TrainingError
 
 __all__ = ["SPARK_ENDED", "SPARK_ERRORS", "convert_ingest_error", "summarize_error"]
@@ -81,7 +81,7 @@ def _describe_interpreter() -> str:
     """Return a clause that names the executors' Python interpreter, or "" if it is unknown."""
     session = SparkSession.getActiveSession()
     with suppress(*SPARK_ENDED):
-        python = "" if session is None else worker_python(session)
+        python = "" if session is None else get_worker_python(session)
         return f", where {python} runs" if python else ""
     return ""
 
@@ -89,7 +89,7 @@ def _describe_interpreter() -> str:
 def _advise_install(module: str) -> str:
     """Return advice for a module that is installed on the driver but not on the executors."""
     session = SparkSession.getActiveSession()
-    connect = session is not None and is_connect(session)
+    connect = session is not None and is_connect_session(session)
     if module == "sparkdl":
         archive = "dist/sparkdl.zip"
         shipping = (

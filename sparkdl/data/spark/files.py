@@ -26,9 +26,9 @@ from pyspark.sql import types as T
 
 from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
-from sparkdl.data.io.decoding import BLOCK_BYTES, Layout, ReadState
+from sparkdl.data.io.decoding import BLOCK_BYTES, ReadState, TextFileLayout
 from sparkdl.data.io.files import conform_batch
-from sparkdl.data.io.hive_partitions import parse_partitions, partition_types
+from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.inference import ColumnProfile
 from sparkdl.data.io.options import (
     DELTA_LOG,
@@ -38,18 +38,18 @@ from sparkdl.data.io.options import (
     build_delta_error,
     detect_format,
     is_listing_option,
-    select_storable,
+    select_storable_options,
 )
-from sparkdl.data.io.text_table import ScanResult, Split, TextReader, TextTable, merge_profiles
+from sparkdl.data.io.text_table import FileSplit, ScanResult, TextReader, TextTable, merge_profiles
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
-from sparkdl.data.spark.native_csv import read_natively
-from sparkdl.data.spark.session import is_connect, use_driver_python
+from sparkdl.data.spark.native_csv import read_with_spark_parser
+from sparkdl.data.spark.session import is_connect_session, use_driver_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow_schema
 
-__all__ = ["CHOICES_KEY", "get_choices", "read_files"]
+__all__ = ["CHOICES_KEY", "get_reader_choices", "read_files"]
 
 log = logging.getLogger(__name__)
 
@@ -97,44 +97,46 @@ def read_files(
         if format is None and file_format == "parquet" and _has_delta_log(spark, paths[0]):
             raise build_delta_error(name)
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
-        choices = None if like is None else get_choices(like)
+        choices = None if like is None else get_reader_choices(like)
         reader = TextReader(
             file_format, content, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
         )
         if file_format not in TEXT_FORMATS:
-            return _read_binary(spark, paths, reader, options)
+            return _read_binary_format(spark, paths, reader, options)
         if unsupported := ", ".join(reader.options.unsupported):
             log.warning("%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported)
-            rows = read_natively(spark, paths, reader, listing)
-            choices = ReaderChoices(select_storable(reader.all_options), {"format": file_format})
+            rows = read_with_spark_parser(spark, paths, reader, listing)
+            choices = ReaderChoices(select_storable_options(reader.all_options), {"format": file_format})
         else:
             rows, choices = _read_text(_load_lines(spark, paths, listing), reader, name)
     except SPARK_ERRORS as error:
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
-    return rows if spec is None and info is not None else _attach_choices(rows, choices, reader.inference.label)
+    return rows if spec is None and info is not None else _attach_reader_choices(rows, choices, reader.inference.label)
 
 
-def get_choices(df: DataFrame) -> ReaderChoices | None:
+def get_reader_choices(df: DataFrame) -> ReaderChoices | None:
     """Return the reader options and detected formats that `read_files` attached to a DataFrame, if any."""
     stored = next((field.metadata[CHOICES_KEY] for field in df.schema if CHOICES_KEY in field.metadata), None)
     return None if stored is None else ReaderChoices(*json.loads(stored))
 
 
-def _attach_choices(df: DataFrame, choices: ReaderChoices, label: str | None) -> DataFrame:
+def _attach_reader_choices(df: DataFrame, choices: ReaderChoices, label: str | None) -> DataFrame:
     carrier, metadata = label if label in df.columns else df.columns[-1], {CHOICES_KEY: json.dumps(choices)}
     return df.select(*(quote_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
 
 
 def _has_delta_log(spark: Any, path: str) -> bool:
     """Return whether a path is a Delta table. Spark Connect cannot see the log, so there the answer is False."""
-    if is_connect(spark):
+    if is_connect_session(spark):
         return False
     folder = spark._jvm.org.apache.hadoop.fs.Path(path)
     filesystem = folder.getFileSystem(spark._jsparkSession.sessionState().newHadoopConf())
     return bool(filesystem.isDirectory(folder) and filesystem.exists(folder.suffix(f"/{DELTA_LOG}")))
 
 
-def _read_binary(spark: SparkSession, paths: list[str], reader: TextReader, options: Mapping[str, Any]) -> DataFrame:
+def _read_binary_format(
+    spark: SparkSession, paths: list[str], reader: TextReader, options: Mapping[str, Any]
+) -> DataFrame:
     """Read a format that has its own schema, keeping partition columns as strings where they must be text."""
     source = spark.read.format(reader.format).options(**options)
     rows = source.load(paths[0] if len(paths) == 1 else paths)
@@ -164,19 +166,19 @@ def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFr
         lines = lines.where(~F.substring_index("uri", "/", -1).isin(accompanying))
     uris: dict[str, str] = {}
 
-    def scan(layouts: Mapping[str, Layout] | None) -> Iterator[ScanResult]:
+    def scan(layouts: Mapping[str, TextFileLayout] | None) -> Iterator[ScanResult]:
         selected = lines.where("split < 2") if layouts is None else _select_files(lines, layouts, uris)
         task = partial(_scan_splits, reader, layouts or {})
         for uri, result in selected.mapInArrow(task, "uri string, result string").collect():
             uris[_to_display_path(uri)] = uri
-            yield _decode_result(result)
+            yield _decode_scan_result(result)
 
     table = reader.plan(scan, name)
     keys = [key for key in source.columns if key != LINE]
     folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
     partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}
     types = {field.name: field.type for field in table.schema}
-    types |= partition_types(list(partitions.values()), reader.text_columns)
+    types |= infer_partition_types(list(partitions.values()), reader.text_columns)
     if reader.columns is not None and types.keys() >= set(reader.columns):  # else later errors list all columns
         types = {key: value for key, value in types.items() if key in reader.columns}
     schema = from_arrow_schema(pa.schema(list(types.items())))
@@ -189,7 +191,7 @@ def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFr
     return rows, table.choices
 
 
-def _select_files(lines: DataFrame, layouts: Mapping[str, Layout], uris: Mapping[str, str]) -> DataFrame:
+def _select_files(lines: DataFrame, layouts: Mapping[str, TextFileLayout], uris: Mapping[str, str]) -> DataFrame:
     """Select the lines of the given files. Each file that is not splittable goes to a single task, in order."""
     parts = []
     for splittable in (True, False):
@@ -208,10 +210,10 @@ def _to_display_path(uri: str) -> str:
     return "/" + path.removeprefix("file:").lstrip("/") if path.startswith("file:") else str(redact(path))
 
 
-def _group_splits(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, Split]]:
+def _group_lines_by_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, FileSplit]]:
     """Reassemble a task's lines into file splits, each with the URI of its file."""
     for (uri, code), runs in groupby(_join_lines(batches), key=lambda run: run[:2]):
-        yield uri, Split(_to_display_path(uri), _coalesce(run[2] for run in runs), code < 2, bool(code % 2))
+        yield uri, FileSplit(_to_display_path(uri), _coalesce_chunks(run[2] for run in runs), code < 2, bool(code % 2))
 
 
 def _join_lines(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, bytes]]:
@@ -225,7 +227,7 @@ def _join_lines(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, b
             start = stop
 
 
-def _coalesce(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def _coalesce_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """Regroup chunks into blocks of BLOCK_BYTES, the same blocks that are read without Spark."""
     buffer = bytearray()
     for chunk in chunks:
@@ -237,14 +239,14 @@ def _coalesce(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _scan_splits(
-    reader: TextReader, layouts: Mapping[str, Layout], batches: Iterator[pa.RecordBatch]
+    reader: TextReader, layouts: Mapping[str, TextFileLayout], batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Validate a Spark task's file splits and collect the value formats of their columns.
 
     The results for completed files are merged in the task, to limit memory use on the driver.
     """
     results, merged = [], None
-    for uri, split in _group_splits(batches):
+    for uri, split in _group_lines_by_split(batches):
         result = reader.scan(split, layouts.get(split.path))
         if split.at_start and split.at_end and not result.rescan:
             if merged is None:
@@ -254,7 +256,7 @@ def _scan_splits(
                 result.profiles = {}
         results.append((uri, result))
     for uri, result in results:
-        yield pa.record_batch({"uri": [uri], "result": [_encode_result(result)]})
+        yield pa.record_batch({"uri": [uri], "result": [_encode_scan_result(result)]})
 
 
 def _read_splits(
@@ -263,12 +265,12 @@ def _read_splits(
     partitions: Mapping[str, Mapping[str, str | None]],
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    for _, split in _group_splits(batches):
+    for _, split in _group_lines_by_split(batches):
         for batch in table.read(split, schema.names):
             yield conform_batch(batch, schema, partitions[split.path], split.path)
 
 
-def _encode_result(result: ScanResult) -> str:
+def _encode_scan_result(result: ScanResult) -> str:
     """Serialize a scan result as JSON, so that the driver does not have to unpickle task output."""
     profiles = {}
     for name, profile in result.profiles.items():
@@ -280,10 +282,10 @@ def _encode_result(result: ScanResult) -> str:
     )
 
 
-def _decode_result(text: str) -> ScanResult:
+def _decode_scan_result(text: str) -> ScanResult:
     state, layout, profiles, error, rescan = json.loads(text)
     for name, (encoded, has_text, all_quoted, ambiguous) in profiles.items():
         types = encoded and {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
         profiles[name] = ColumnProfile(types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous})
     state["warnings"], layout["names"] = set(state["warnings"]), tuple(map(sys.intern, layout["names"]))
-    return ScanResult(ReadState(**state), Layout(**layout), profiles, error, rescan)
+    return ScanResult(ReadState(**state), TextFileLayout(**layout), profiles, error, rescan)

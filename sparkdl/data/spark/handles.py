@@ -17,8 +17,8 @@ from pyspark import StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StringType, StructField, StructType
 
-from sparkdl.data.shards.shard import Handle, ShardFile
-from sparkdl.data.spark.session import count_slots, is_connect, require_executors
+from sparkdl.data.shards.shard import ShardFile, ShardHandle
+from sparkdl.data.spark.session import count_task_slots, is_connect_session, require_executors
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -30,23 +30,23 @@ __all__ = [
     "PersistedHandles",
     "decode_handles",
     "encode_handle",
-    "freeze_modules",
+    "exclude_modules_from_gc",
     "persist_handles",
 ]
 
 HANDLES = StructType([StructField("handle", StringType())])
-NOWHERE = Handle(0, ShardFile("", 0, 0, 0), ShardFile("", 0, 0, 0), "")
+NOWHERE = ShardHandle(0, ShardFile("", 0, 0, 0), ShardFile("", 0, 0, 0), "")
 SWEPT = 1 << 14  # more rows than any cluster has cores
-_frozen_modules = 0  # number of loaded modules at the last call of `freeze_modules`
+_frozen_modules = 0  # number of loaded modules at the last call of `exclude_modules_from_gc`
 
 
 class PersistedHandles(Protocol):
     """References to the executors' shard files, cached in a classic or Spark Connect session."""
 
-    def collect(self) -> tuple[Handle, ...]:
+    def collect(self) -> tuple[ShardHandle, ...]:
         """Return all handles in shard order. The first call writes the shards."""
 
-    def foreach(self, fn: Callable[[Handle], None]) -> None:
+    def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         """Call `fn` with each handle on the executor that holds its shard."""
 
     def renew(self) -> None:
@@ -64,14 +64,14 @@ class HandleRdd:
 
     def __init__(self, written: DataFrame) -> None:
         with require_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
-            self.rdd: RDD[Handle] = written.rdd.map(_read_handle_row).persist(StorageLevel.MEMORY_AND_DISK)
+            self.rdd: RDD[ShardHandle] = written.rdd.map(_read_handle_row).persist(StorageLevel.MEMORY_AND_DISK)
 
-    def collect(self) -> tuple[Handle, ...]:
+    def collect(self) -> tuple[ShardHandle, ...]:
         with require_executors(self.rdd.context):
             return tuple(sorted(self.rdd.collect()))
 
-    def foreach(self, fn: Callable[[Handle], None]) -> None:
-        if count_slots(self.rdd.context):  # without executors there are no shards to visit
+    def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
+        if count_task_slots(self.rdd.context):  # without executors there are no shards to visit
             with require_executors(self.rdd.context):
                 self.rdd.foreach(fn)
 
@@ -101,16 +101,16 @@ class HandleFrame:
             self._checkpoint = self.written.localCheckpoint()
         return self._checkpoint
 
-    def collect(self) -> tuple[Handle, ...]:
+    def collect(self) -> tuple[ShardHandle, ...]:
         return tuple(sorted(decode_handles(self.frame.toArrow().to_batches())))
 
-    def foreach(self, fn: Callable[[Handle], None]) -> None:
+    def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         """Call `fn` with each shard's handle, on the executor that stores the shard.
 
         If writing the shards failed, run one task per core and pass a placeholder handle instead.
         """
         frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
-        frame.mapInArrow(partial(_visit, fn, self._checkpoint is not None), HANDLES).toArrow()
+        frame.mapInArrow(partial(_apply_to_handles, fn, self._checkpoint is not None), HANDLES).toArrow()
 
     def renew(self) -> None:
         self._checkpoint = None
@@ -121,21 +121,21 @@ class HandleFrame:
 
 def persist_handles(written: DataFrame) -> HandleRdd | HandleFrame:
     """Persist a DataFrame of shard handles in the cheapest form that its session supports."""
-    return HandleFrame(written) if is_connect(written.sparkSession) else HandleRdd(written)
+    return HandleFrame(written) if is_connect_session(written.sparkSession) else HandleRdd(written)
 
 
-def encode_handle(handle: Handle) -> pa.RecordBatch:
+def encode_handle(handle: ShardHandle) -> pa.RecordBatch:
     """Encode a handle as one row of the `HANDLES` schema."""
     return pa.RecordBatch.from_arrays([pa.array([json.dumps(handle)])], ["handle"])
 
 
-def decode_handles(batches: Any) -> Iterator[Handle]:
+def decode_handles(batches: Any) -> Iterator[ShardHandle]:
     """Decode the handles in record batches of the `HANDLES` schema."""
     for batch in batches:
         yield from map(_parse_handle, batch.column(0).to_pylist())
 
 
-def freeze_modules() -> None:
+def exclude_modules_from_gc() -> None:
     """Exclude the modules loaded in a worker process from garbage collection.
 
     Spark's daemon collects garbage after every task. That takes 30 ms with pandas and PyArrow loaded and twice as long
@@ -148,17 +148,19 @@ def freeze_modules() -> None:
         _frozen_modules = len(sys.modules)
 
 
-def _visit(fn: Callable[[Handle], None], written: bool, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _apply_to_handles(
+    fn: Callable[[ShardHandle], None], written: bool, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
     for handle in decode_handles(batches) if written else (NOWHERE for _ in batches):
         fn(handle)
     return iter(())
 
 
-def _read_handle_row(row: tuple[str]) -> Handle:
-    freeze_modules()
+def _read_handle_row(row: tuple[str]) -> ShardHandle:
+    exclude_modules_from_gc()
     return _parse_handle(row[0])
 
 
-def _parse_handle(text: str) -> Handle:
+def _parse_handle(text: str) -> ShardHandle:
     part, train, valid, stats = json.loads(text)
-    return Handle(part, ShardFile(*train), ShardFile(*valid), stats)
+    return ShardHandle(part, ShardFile(*train), ShardFile(*valid), stats)

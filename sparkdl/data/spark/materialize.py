@@ -30,22 +30,35 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import PackingSpec, align_packing, check_columns, resolve
 from sparkdl.data.shards.pack import FLUSH_BYTES, PackedRows, pack_batches
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import Handle
-from sparkdl.data.shards.wire import from_wire, to_wire
-from sparkdl.data.shards.writer import PartWriter
+from sparkdl.data.shards.shard import ShardHandle
+from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
+from sparkdl.data.shards.writer import TrainValidWriter
 from sparkdl.data.spark.columns import TableReader, plan_spark_read, repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
-from sparkdl.data.spark.files import get_choices
-from sparkdl.data.spark.handles import HANDLES, PersistedHandles, encode_handle, freeze_modules, persist_handles
+from sparkdl.data.spark.files import get_reader_choices
+from sparkdl.data.spark.handles import (
+    HANDLES,
+    PersistedHandles,
+    encode_handle,
+    exclude_modules_from_gc,
+    persist_handles,
+)
 from sparkdl.data.spark.parquet_scan import is_direct_read_error, plan_direct_read
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info
-from sparkdl.data.tabular.encoder import Preparation, match_model
+from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.versions import to_arrow_schema
 
-__all__ = ["SparkShards", "freeze_modules", "resolve_packing", "scratch_folder", "summarize_error", "write_shards"]
+__all__ = [
+    "SparkShards",
+    "exclude_modules_from_gc",
+    "resolve_packing",
+    "resolve_scratch_folder",
+    "summarize_error",
+    "write_shards",
+]
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +78,7 @@ class SparkShards:
     def __init__(
         self,
         kept: PersistedHandles,
-        handles: tuple[Handle, ...],
+        handles: tuple[ShardHandle, ...],
         info: DataInfo,
         folder: str,
         over: Callable[[Placement, LabelMap | None, Preparation], SparkShards],
@@ -80,9 +93,9 @@ class SparkShards:
     def rebuild(self) -> None:
         """Rewrite all shards after a task reported a missing shard. Raise TrainingError if the source data changed."""
         self.kept.renew()
-        self.complete()
+        self.restore_lost_shards()
 
-    def complete(self) -> None:
+    def restore_lost_shards(self) -> None:
         """Rewrite the shards that were lost with their executors. Raises TrainingError if the source changed."""
         handles = self.kept.collect()
         for old, new in zip(self.handles, handles, strict=True):
@@ -138,23 +151,25 @@ def write_shards(
     kept: PersistedHandles | None = None
     use_driver_python(df.sparkSession)
     try:
-        packing = match_model(resolve_packing(df, spec), preprocess)
+        packing = match_training_types(resolve_packing(df, spec), preprocess)
         tables = [(df, packing, None if valid_df is None else False)]
         if valid_df is not None:
             tables.append(
                 (
                     valid_df,
-                    align_packing(match_model(resolve_packing(valid_df, packing.validation_spec), preprocess), packing),
+                    align_packing(
+                        match_training_types(resolve_packing(valid_df, packing.validation_spec), preprocess), packing
+                    ),
                     True,
                 )
             )
         try:
-            kept = persist_handles(_plan_write(tables, placement, folder, share, scan=True))
+            kept = persist_handles(_plan_shard_write(tables, placement, folder, share, scan=True))
             handles = kept.collect()
         except SPARK_ERRORS as e:
             if not is_direct_read_error(e):
                 raise
-            kept = persist_handles(_plan_write(tables, placement, folder, share, scan=False))
+            kept = persist_handles(_plan_shard_write(tables, placement, folder, share, scan=False))
             handles = kept.collect()
         info = build_data_info(handles, packing, labels, preprocess, placement)
     except BaseException as e:
@@ -163,7 +178,7 @@ def write_shards(
         if isinstance(e, SPARK_ERRORS):
             raise convert_ingest_error(e) from e
         raise
-    if (choices := get_choices(df)) is not None:
+    if (choices := get_reader_choices(df)) is not None:
         info = replace(info, csv=choices.options, detected=choices.detected)
     megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
     rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
@@ -195,7 +210,7 @@ def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
     return converted
 
 
-def _plan_write(
+def _plan_shard_write(
     tables: Sequence[tuple[DataFrame, PackingSpec, bool | None]],
     placement: Placement,
     folder: str,
@@ -211,9 +226,11 @@ def _plan_write(
     for i, (df, packing, valid) in enumerate(tables):
         names = packing.spec.read_columns
         source, read = (scan and plan_direct_read(df, names)) or plan_spark_read(df, names)
-        packed.append(source.mapInArrow(partial(_run_task, _pack_task, shared, i, (read, placement, valid)), BLOCKS))
+        packed.append(
+            source.mapInArrow(partial(_run_task, _run_pack_task, shared, i, (read, placement, valid)), BLOCKS)
+        )
     blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
-    return blocks.mapInArrow(partial(_run_task, partial(_write_task, folder), shared, 0, ()), HANDLES)
+    return blocks.mapInArrow(partial(_run_task, partial(_run_write_task, folder), shared, 0, ()), HANDLES)
 
 
 def _run_task(
@@ -230,7 +247,7 @@ def _run_task(
     return task(packings.value[index], *extra, batches)
 
 
-def _pack_task(
+def _run_pack_task(
     packing: PackingSpec, read: TableReader, placement: Placement, valid: bool | None, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
@@ -244,7 +261,7 @@ def _pack_task(
         if size >= FLUSH_BYTES or block.note is not None:
             yield _serialize_blocks(pending)
             pending, size = [], 0
-    freeze_modules()
+    exclude_modules_from_gc()
 
 
 def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
@@ -253,44 +270,44 @@ def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
         [
             pa.array(part, pa.int32()),
             pa.array(valid, pa.bool_()),
-            pa.array([None if r is None else to_wire(r) for r in rows], pa.binary()),
+            pa.array([None if r is None else serialize_rows(r) for r in rows], pa.binary()),
             pa.array(note, pa.string()),
         ],
         ["part", "valid", "rows", "note"],
     )
 
 
-def _write_task(folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _run_write_task(folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Write one shard's shuffled rows to the executor's disk, and yield a handle to the files."""
     context = TaskContext.get()
     assert context is not None
-    with PartWriter(context.partitionId(), scratch_folder(folder), packing=packing) as writer:
+    with TrainValidWriter(context.partitionId(), resolve_scratch_folder(folder), packing=packing) as writer:
         for batch in batches:
             for part, valid, rows, note in zip(*batch.columns, strict=True):
                 assert part.as_py() == writer.part, (part, writer.part)
                 buffer = rows.as_buffer()
-                block = None if buffer is None else from_wire(buffer)
+                block = None if buffer is None else deserialize_rows(buffer)
                 writer.add(PackedRows(writer.part, valid.as_py(), block, note.as_py()))
         handle = writer.close()
-    freeze_modules()
+    exclude_modules_from_gc()
     yield encode_handle(handle)
 
 
-def scratch_folder(folder: str) -> str:
+def resolve_scratch_folder(folder: str) -> str:
     """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
     spark_dirs = os.environ.get("SPARK_LOCAL_DIRS", "")
     return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
 
 
-def _delete_shards(kept: PersistedHandles, folder: str, handles: tuple[Handle, ...] = ()) -> None:
+def _delete_shards(kept: PersistedHandles, folder: str, handles: tuple[ShardHandle, ...] = ()) -> None:
     """Delete the shard files on all executors. Failures are only logged, since Spark cleans up later anyway."""
     directories = {directory for handle in handles for directory in _list_directories(handle)}
     try:
         try:
             if directories and all(map(os.path.isdir, directories)):  # executors on this machine
-                _remove(directories)
+                _remove_directories(directories)
             else:
-                kept.foreach(partial(_remove_here, folder))
+                kept.foreach(partial(_remove_local_shards, folder))
         finally:
             kept.forget()
     except Exception as e:
@@ -301,14 +318,14 @@ def _delete_shards(kept: PersistedHandles, folder: str, handles: tuple[Handle, .
         )
 
 
-def _remove_here(folder: str, handle: Handle) -> None:
-    _remove({scratch_folder(folder), *_list_directories(handle)})
+def _remove_local_shards(folder: str, handle: ShardHandle) -> None:
+    _remove_directories({resolve_scratch_folder(folder), *_list_directories(handle)})
 
 
-def _list_directories(handle: Handle) -> set[str]:
+def _list_directories(handle: ShardHandle) -> set[str]:
     return {os.path.dirname(piece.path) for piece in (handle.train, handle.valid) if piece.path}
 
 
-def _remove(directories: Iterable[str]) -> None:
+def _remove_directories(directories: Iterable[str]) -> None:
     for directory in directories:
         shutil.rmtree(directory, ignore_errors=True)

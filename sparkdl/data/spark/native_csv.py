@@ -15,7 +15,7 @@ from sparkdl.data.io.text_table import TextReader
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError
 
-__all__ = ["cast_numeric_strings", "read_natively"]
+__all__ = ["cast_numeric_strings", "read_with_spark_parser"]
 
 INTEGER = r"^[+-]?\d{1,18}$"  # always fits in int64
 LONG_IDENTIFIER = r"^[+-]?\d{19,}$"  # would collide as floats
@@ -23,7 +23,9 @@ PROBE_ROWS = 1000  # rules out most text columns cheaply
 STRICT_CSV = {"header": True, "inferSchema": True, "escape": '"', "multiLine": True, "enforceSchema": False}
 
 
-def read_natively(spark: SparkSession, paths: list[str], reader: TextReader, listing: Mapping[str, Any]) -> DataFrame:
+def read_with_spark_parser(
+    spark: SparkSession, paths: list[str], reader: TextReader, listing: Mapping[str, Any]
+) -> DataFrame:
     """Read text files with Spark's parser, configured for standard quoting and to fail on malformed rows."""
     if reader.options.decimal or reader.options.skip_rows:
         raise ConfigError(
@@ -52,7 +54,7 @@ def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequenc
     for rows in (df.limit(PROBE_ROWS), df):
         if not candidates:
             return df
-        (totals,) = rows.agg(*(c for name in candidates for c in _count_values(name, missing))).collect()
+        (totals,) = rows.agg(*(c for name in candidates for c in _build_numeric_counts(name, missing))).collect()
         counts = {name: tuple(totals[3 * i : 3 * i + 3]) for i, name in enumerate(candidates)}
         candidates = [name for name, (numbers, words, _) in counts.items() if not words and (numbers or rows is not df)]
     for name in candidates:
@@ -61,7 +63,7 @@ def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequenc
     return df
 
 
-def _count_values(name: str, missing: Sequence[str]) -> list[Column]:
+def _build_numeric_counts(name: str, missing: Sequence[str]) -> list[Column]:
     """Build aggregates that count the numbers, non-numbers and non-integers among a column's non-missing values."""
     value = F.trim(quote_column(name))
     present, number = ~value.isin([*missing]), value.rlike(NUMBER) & ~value.rlike(LONG_IDENTIFIER)

@@ -22,11 +22,11 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame
 from pyspark.sql.types import BinaryType, BooleanType, NumericType, StringType, StructType
 
-from sparkdl.data.io.arrow import is_text, logical_type
-from sparkdl.data.io.files import parquet_batches
+from sparkdl.data.io.arrow import get_logical_type, is_text
+from sparkdl.data.io.files import read_parquet_batches
 from sparkdl.data.spark.columns import TableReader, quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS
-from sparkdl.data.spark.session import is_connect
+from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import SparkdlError
 from sparkdl.versions import to_arrow_schema
 
@@ -55,12 +55,12 @@ def is_direct_read_error(error: BaseException) -> bool:
 
 def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader] | None:
     """Return a DataFrame of partition IDs and a function that reads them, or None if Spark must read `df`."""
-    if is_connect(df.sparkSession):  # the physical plan is not accessible
+    if is_connect_session(df.sparkSession):  # the physical plan is not accessible
         return None
     try:
         wanted = df.select(*(quote_column(name) for name in df.columns if name in set(names)))
         scan = _find_bare_scan(wanted)
-        partitions = None if scan is None else _list_extents(scan)
+        partitions = None if scan is None else _list_file_ranges(scan)
     except SPARK_ERRORS:  # different Spark internals, a restricted session, or an invalid plan
         return None
     if not partitions:
@@ -69,7 +69,7 @@ def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Ta
     schema = pa.schema([schema.field(name) for name in names])
     if not all(_has_schema(path, schema) for path in {path for path, *_ in chain(*partitions)}):
         return None
-    return df.sparkSession.range(0, len(partitions), 1, len(partitions)), partial(_read, partitions, schema)
+    return df.sparkSession.range(0, len(partitions), 1, len(partitions)), partial(_read_partitions, partitions, schema)
 
 
 def _find_bare_scan(df: DataFrame) -> Any:
@@ -87,7 +87,7 @@ def _find_bare_scan(df: DataFrame) -> Any:
     return plan if same and known else None  # excludes partition columns, case mismatches and timestamps
 
 
-def _list_extents(scan: Any) -> list[list[Extent]] | None:
+def _list_file_ranges(scan: Any) -> list[list[Extent]] | None:
     """List the file ranges of each partition. Return None for remote files or many small ones."""
     relation = scan.relation()
     files = len(relation.location().inputFiles())
@@ -108,20 +108,20 @@ def _has_schema(path: str, schema: pa.Schema) -> bool:
     """Return whether a Parquet file has all columns of `schema`, with the same types."""
     try:
         file_schema = pq.read_schema(path)
-        kinds = [logical_type(file_schema.field(name).type) for name in schema.names]
+        kinds = [get_logical_type(file_schema.field(name).type) for name in schema.names]
     except (OSError, KeyError, pa.ArrowException):
         return False
     return all(a == b or (is_text(a) and is_text(b)) for a, b in zip(kinds, schema.types, strict=True))
 
 
-def _read(
+def _read_partitions(
     partitions: Sequence[Sequence[Extent]], schema: pa.Schema, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Read the partitions whose IDs are in `batches`."""
     for number in chain.from_iterable(batch.column(0).to_pylist() for batch in batches):
         for path, *part in partitions[number]:
             try:
-                for batch in parquet_batches(path, schema.names, part, BATCH_ROWS):
+                for batch in read_parquet_batches(path, schema.names, part, BATCH_ROWS):
                     yield batch.select(schema.names).cast(schema)
             except (OSError, KeyError, pa.ArrowException) as e:
                 raise DirectReadError(f"{path}: {e}") from e

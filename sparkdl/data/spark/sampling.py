@@ -14,13 +14,13 @@ from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.tabular.column_types import Kind, SparseVector
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_kind
 
-__all__ = ["detect_kinds"]
+__all__ = ["detect_column_kinds"]
 
 MAX_CHARS = 1000  # of each string that reach the driver
 VECTOR_ROWS = 10
 
 
-def detect_kinds(df: DataFrame, names: Sequence[str], missing: Sequence[str] = ("",)) -> dict[str, Kind]:
+def detect_column_kinds(df: DataFrame, names: Sequence[str], missing: Sequence[str] = ("",)) -> dict[str, Kind]:
     """Find free text and wide sparse vectors among the named columns. Other column types cost no Spark job."""
     fields = [field for field in df.schema if field.name in names and df.columns.count(field.name) == 1]
     strings = [field.name for field in fields if field.dataType.simpleString() == "string"]

@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from pyspark import SparkContext
 
 __all__ = [
-    "add_tag",
-    "count_slots",
-    "is_connect",
-    "parallelism",
+    "add_job_tag",
+    "count_task_slots",
+    "get_default_parallelism",
+    "get_worker_python",
+    "is_connect_session",
     "require_executors",
     "use_driver_python",
-    "worker_python",
 ]
 
 LATER = "spark.sql.execution.pyspark.python"  # can be set at run time, but applies only to DataFrame UDFs
@@ -34,25 +34,25 @@ MANY = 1 << 14  # more rows than any cluster has cores
 NO_EXECUTORS_S = 3600  # generous, because a batch queue may be full for a long time
 
 
-def is_connect(spark: SparkSession) -> bool:
+def is_connect_session(spark: SparkSession) -> bool:
     """Return whether this is a Spark Connect session, which has no local JVM, SparkContext or RDDs."""
     return type(spark).__module__.startswith("pyspark.sql.connect")  # importing that package needs grpcio
 
 
-def parallelism(spark: SparkSession) -> int:
+def get_default_parallelism(spark: SparkSession) -> int:
     """Return Spark's default parallelism, normally one task per core."""
-    if is_connect(spark):  # a range defaults to that many partitions
+    if is_connect_session(spark):  # a range defaults to that many partitions
         return spark.range(MANY).select(F.spark_partition_id()).distinct().count()
     return int(spark.sparkContext.defaultParallelism)
 
 
-def count_slots(context: SparkContext) -> int:
+def count_task_slots(context: SparkContext) -> int:
     """Return the number of task slots of the current executors, under the default resource profile."""
     scala: Any = context._jsc.sc()  # Spark has no public API for this number
     return int(scala.maxNumConcurrentTasks(scala.resourceProfileManager().defaultResourceProfile()))
 
 
-def add_tag(context: SparkContext, tag: str) -> None:
+def add_job_tag(context: SparkContext, tag: str) -> None:
     """Tag the jobs that this thread starts from now on.
 
     CrossValidator's threads share one set of local properties, so copy them first to avoid tagging other fits.
@@ -71,12 +71,12 @@ def require_executors(context: SparkContext) -> Iterator[None]:
         waited_s = 0
         with suppress(Exception):  # the JVM has exited, which the job itself reports
             while not finished.wait(1):
-                waited_s = 0 if count_slots(context) else waited_s + 1
+                waited_s = 0 if count_task_slots(context) else waited_s + 1
                 if waited_s >= NO_EXECUTORS_S:
                     starved.set()
                     context.cancelJobsWithTag(tag)
 
-    add_tag(context, tag)
+    add_job_tag(context, tag)
     threading.Thread(target=watch, name="sparkdl-executors", daemon=True).start()
     try:
         yield
@@ -100,8 +100,8 @@ def use_driver_python(spark: SparkSession) -> None:
     """
     if "PYSPARK_PYTHON" in os.environ or not sys.executable:
         return
-    if is_connect(spark):  # only a server that this process has started is sure to be on this machine
-        if "SPARK_LOCAL_REMOTE" in os.environ and not worker_python(spark):
+    if is_connect_session(spark):  # only a server that this process has started is sure to be on this machine
+        if "SPARK_LOCAL_REMOTE" in os.environ and not get_worker_python(spark):
             spark.conf.set(LATER, sys.executable)
         return
     context: Any = spark.sparkContext
@@ -109,7 +109,7 @@ def use_driver_python(spark: SparkSession) -> None:
         context.pythonExec = sys.executable  # read whenever a function is made ready for workers
 
 
-def worker_python(spark: SparkSession) -> str:
+def get_worker_python(spark: SparkSession) -> str:
     """Return the interpreter configured for the session's Python workers, or "" if it is unknown."""
-    named = spark.conf.get(LATER, "") or (spark.conf.get(EARLY, "") if is_connect(spark) else "")
-    return str(named or ("" if is_connect(spark) else spark.sparkContext.pythonExec))
+    named = spark.conf.get(LATER, "") or (spark.conf.get(EARLY, "") if is_connect_session(spark) else "")
+    return str(named or ("" if is_connect_session(spark) else spark.sparkContext.pythonExec))

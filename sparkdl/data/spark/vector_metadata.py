@@ -17,11 +17,11 @@ from sparkdl.errors import DataError
 
 __all__ = [
     "MAX_ENTRIES",
-    "check_attributes",
+    "check_ml_attributes",
     "expand_vector_columns",
     "list_indexed_classes",
     "read_vector_attributes",
-    "record_attributes",
+    "record_ml_attributes",
 ]
 
 MAX_ENTRIES = 512  # longest vector that is split into tabular features, each with its own embedding
@@ -40,12 +40,14 @@ def expand_vector_columns(df: DataFrame, spec: DataSpec) -> DataSpec:
     existing_entries = {entry for names in entries.values() for entry in names}
     taken = {*spec.read_columns}
     for name in spec.features:
-        size = _count_entries(df, name) if name in df.columns and name not in {*spec.columns, *existing_entries} else 0
+        size = (
+            _get_vector_length(df, name) if name in df.columns and name not in {*spec.columns, *existing_entries} else 0
+        )
         if not 0 < size <= MAX_ENTRIES:
             features.append(name)
             continue
         entry_attributes = read_vector_attributes(df, name)
-        names = _name_entries(name, size, entry_attributes, taken)
+        names = _name_vector_entries(name, size, entry_attributes, taken)
         kinds |= {names[attribute["idx"]]: Category() for attribute, nominal in entry_attributes if nominal}
         taken |= {*names}
         features += names
@@ -59,7 +61,7 @@ def read_vector_attributes(df: DataFrame, name: str) -> list[tuple[Mapping[str, 
     return [(attribute, kind == "nominal") for kind, group in groups.items() for attribute in group]
 
 
-def _name_entries(
+def _name_vector_entries(
     name: str, size: int, entry_attributes: Sequence[tuple[Mapping[str, Any], bool]], taken: Collection[str]
 ) -> list[str]:
     """Name vector entries after their source columns, or by position if those names are not unique."""
@@ -75,7 +77,7 @@ def _get_ml_attr(df: DataFrame, name: str) -> Mapping[str, Any]:
     return df.schema[name].metadata.get("ml_attr", {})  # type: ignore[no-any-return]
 
 
-def _count_entries(df: DataFrame, name: str) -> int:
+def _get_vector_length(df: DataFrame, name: str) -> int:
     """Return the length of a vector or numeric array column, or 0 if it has another type or only nulls."""
     from pyspark.ml.linalg import VectorUDT  # a slow import that scoring workers do not need
 
@@ -99,13 +101,13 @@ def list_indexed_classes(df: DataFrame, label: str | None) -> tuple[float, ...] 
     return tuple(map(float, range(count))) if ml_attr.get("type") == "nominal" and count > 1 else None
 
 
-def record_attributes(df: DataFrame, info: DataInfo) -> DataInfo:
-    """Return `info` with the ML attributes of the training columns, for later use by `check_attributes`."""
-    columns = {name: _read_entries(df, name) for name in info.spec.read_columns}
+def record_ml_attributes(df: DataFrame, info: DataInfo) -> DataInfo:
+    """Return `info` with the ML attributes of the training columns, for later use by `check_ml_attributes`."""
+    columns = {name: _read_entry_metadata(df, name) for name in info.spec.read_columns}
     return replace(info, vectors={name: entries for name, entries in columns.items() if entries})
 
 
-def check_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -> None:
+def check_ml_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -> None:
     """Raise DataError if Spark ML metadata shows that feature order or category indices changed since training.
 
     Renamed entries, appended categories and columns without ML attributes are accepted.
@@ -116,7 +118,7 @@ def check_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -> N
         if not (trained := info.vectors.get(name, fallback)):
             continue
         trained_names = {entry.get("name") for entry in trained.values()}
-        for position, entry in _read_entries(df, name).items():
+        for position, entry in _read_entry_metadata(df, name).items():
             before = trained.get(position, {})
             old, new = before.get("name"), entry.get("name")
             # A one-hot entry is named after its category, so any other name changes its meaning.
@@ -138,7 +140,7 @@ def _check_category_order(where: str, trained: Sequence[str], current: Sequence[
             )
 
 
-def _read_entries(df: DataFrame, name: str) -> dict[str, dict[str, Any]]:
+def _read_entry_metadata(df: DataFrame, name: str) -> dict[str, dict[str, Any]]:
     """Return the name and categories of each vector entry by position. A scalar column has an empty position."""
     metadata = _get_ml_attr(df, name)
     if "vals" in metadata:

@@ -12,15 +12,15 @@ import pyarrow as pa
 from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.schema import PackingSpec
-from sparkdl.data.shards.hashing import split_position
+from sparkdl.data.shards.hashing import compute_split_position
 from sparkdl.data.stats.invalid_rows import Found, InvalidRows, RowProblem, Sizes, merge_problems
 from sparkdl.data.stats.moments import Moments
-from sparkdl.data.tabular.columns import record_type
+from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.records import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.limits import MAX_CLASSES
 
-__all__ = ["MAX_LABELS", "Stats", "TrainingRows", "describe", "format_row_errors"]
+__all__ = ["MAX_LABELS", "DatasetStats", "TrainingRows", "describe_invalid_rows", "format_row_errors"]
 
 MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
@@ -43,7 +43,7 @@ class TrainingRows(NamedTuple):
     categories: Mapping[str, EncodedCategories] | None = None
 
 
-class Stats:
+class DatasetStats:
     """Statistics that a task collects while packing rows.
 
     Attributes:
@@ -87,8 +87,8 @@ class Stats:
         counted = train if w is None else train & (w > 0)
         self.weighed += times * int(np.count_nonzero(counted))
         if spec.key and spec.valid_fraction:
-            positions = split_position(h) / 2.0**64
-            self._extend_split(float(positions.min()), float(positions.max()))
+            positions = compute_split_position(h) / 2.0**64
+            self._extend_split_range(float(positions.min()), float(positions.max()))
         if spec.target == "classes":
             assert packing.label is not None
             self._add_labels(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, times)
@@ -98,23 +98,23 @@ class Stats:
                 self.target = self.target or Moments(values.shape[1])
                 self.target.add(values[counted], times=times)
         if packing.features.kind == "table":
-            self._add_tabular(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, times)
+            self._add_tabular_stats(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, times)
         if spec.standardize:
             weights = None if w is None else w[train]
             train_features = to_numeric_array(packing.features, x[train])
             self.moments = self.moments or Moments(train_features.shape[1])
             self.moments.add(train_features, weights, times)
 
-    def _extend_split(self, low: float, high: float) -> None:
+    def _extend_split_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
 
-    def _add_tabular(self, packing: PackingSpec, rows: TrainingRows, counted: Array, times: int) -> None:
+    def _add_tabular_stats(self, packing: PackingSpec, rows: TrainingRows, counted: Array, times: int) -> None:
         columns, (x, _, _, h, categories) = packing.features.table, rows
         if not counted.all():
             x, h = x[counted], h[counted]
             categories = categories and {name: coded.rows(counted) for name, coded in categories.items()}
         self.table = self.table or TableStats.of(columns)
-        self.table.add(columns, x.view(record_type(columns)), categories, h, times)
+        self.table.add(columns, x.view(build_record_dtype(columns)), categories, h, times)
 
     def _add_labels(self, y: pa.Array, counted: Array, times: int) -> None:
         """Record the distinct labels in y (N,). Only rows where the mask `counted` is True add to the class counts."""
@@ -123,14 +123,14 @@ class Stats:
         counted_rows = dict(zip(labels.to_pylist(), (times * counts.to_numpy()).tolist(), strict=True))
         self._merge_labels(rows | counted_rows)
 
-    def merge(self, other: Stats) -> None:
+    def merge(self, other: DatasetStats) -> None:
         """Add the statistics of `other`, in place."""
         self.rows += other.rows
         self.dropped += other.dropped
         self.weighed += other.weighed
         merge_problems(self.found, other.found)
         self._merge_sizes(other.sizes)
-        self._extend_split(*other.split_extent)
+        self._extend_split_range(*other.split_extent)
         self.shapes |= other.shapes
         self._merge_labels(other.labels)
         if self.moments is None:
@@ -164,11 +164,11 @@ class Stats:
         )
 
     @classmethod
-    def from_json(cls, text: str) -> Stats:
+    def from_json(cls, text: str) -> DatasetStats:
         data = json.loads(text)
         new = cls()
         new.rows, new.dropped, new.weighed = data["rows"], data["dropped"], data["weighed"]
-        new._extend_split(*data["split_extent"])
+        new._extend_split_range(*data["split_extent"])
         new.found = {(column, reason): RowProblem(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): RowProblem(*rest) for column, shape, *rest in data["sizes"]}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
@@ -200,17 +200,17 @@ def _unpack_targets(y: pa.Array) -> Array:
     return np.frombuffer(y.buffers()[1].slice(y.offset * width, len(y) * width)).reshape(len(y), width // 8)
 
 
-def format_row_errors(stats: Stats, packing: PackingSpec) -> str | None:
+def format_row_errors(stats: DatasetStats, packing: PackingSpec) -> str | None:
     """Build the error message for invalid rows that `handle_invalid` does not allow, or return None."""
     for column in dict.fromkeys(column for column, _ in stats.sizes):
         sizes = {shape: example for (name, shape), example in stats.sizes.items() if name == column}
         if len(sizes) > 1:
             return f"{_describe_shapes(column, sizes)} {_advise_on_shapes(packing, column)}"
-    bad = {key: finding for key, finding in stats.found.items() if not _is_allowed(*key, packing)}
-    return f"{describe(bad, stats)} {_advise_on_rows(bad, stats.rows, packing)}" if bad else None
+    bad = {key: finding for key, finding in stats.found.items() if not _is_problem_tolerated(*key, packing)}
+    return f"{describe_invalid_rows(bad, stats)} {_advise_on_invalid_rows(bad, stats.rows, packing)}" if bad else None
 
 
-def describe(found: Found, stats: Stats) -> str:
+def describe_invalid_rows(found: Found, stats: DatasetStats) -> str:
     """Summarize invalid rows: counts by column and reason, and the first example."""
     problems = sorted(found.items(), key=lambda item: -item[1].rows)
     listed = "; ".join(f"column {column!r}: {reason} in {f.rows:,}" for (column, reason), f in problems[:MAX_REASONS])
@@ -235,7 +235,7 @@ def _describe_shapes(column: str, sizes: dict[Shape, RowProblem]) -> str:
     return f"column {column!r}: {most.rows:,} samples have {size}, but {named}{more}."
 
 
-def _is_allowed(column: str, reason: str, packing: PackingSpec) -> bool:
+def _is_problem_tolerated(column: str, reason: str, packing: PackingSpec) -> bool:
     policy, features = packing.spec.handle_invalid, packing.features
     if policy == "skip":
         return True
@@ -261,7 +261,7 @@ def _advise_on_shapes(packing: PackingSpec, column: str) -> str:
     )
 
 
-def _advise_on_rows(bad: Found, rows: int, packing: PackingSpec) -> str:
+def _advise_on_invalid_rows(bad: Found, rows: int, packing: PackingSpec) -> str:
     features = packing.features
     for (column, reason), finding in bad.items():
         if finding.rows == rows > 1 and reason != "wrong size":

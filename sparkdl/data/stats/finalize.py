@@ -15,9 +15,9 @@ from sparkdl.data.labels import LabelMap, find_label_typos
 from sparkdl.data.preprocess import Preprocess
 from sparkdl.data.schema import PackingSpec
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import Handle
+from sparkdl.data.shards.shard import ShardHandle
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.dataset import MAX_LABELS, Stats, describe, format_row_errors
+from sparkdl.data.stats.dataset import MAX_LABELS, DatasetStats, describe_invalid_rows, format_row_errors
 from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.warnings import find_suspicious_columns
@@ -34,7 +34,7 @@ SKEW_SIGMAS = 6.0  # and by this many standard deviations
 
 
 def build_data_info(
-    handles: Sequence[Handle],
+    handles: Sequence[ShardHandle],
     packing: PackingSpec,
     labels: LabelMap | None,
     preprocess: Preparation | None,
@@ -52,11 +52,11 @@ def build_data_info(
     Raises:
         DataError: If rows are invalid, or no training row remains.
     """
-    stats = Stats()
+    stats = DatasetStats()
     for handle in handles:
-        stats.merge(Stats.from_json(handle.stats))
+        stats.merge(DatasetStats.from_json(handle.stats))
     spec = packing.spec
-    refused = _check_rows(stats, packing)
+    refused = _check_invalid_rows(stats, packing)
     shape, target_shape = next(iter(stats.shapes))
     train, valid = (tuple(piece.rows for piece in pieces) for pieces in zip(*(h[1:3] for h in handles), strict=True))
     check_grouped_split(spec, stats.split_extent)
@@ -91,12 +91,12 @@ def build_data_info(
         labels,
         "-".join(f"{sum(checksums) % 2**64:016x}" for checksums in _list_checksums(handles)),
         _fit_target_scale(spec, stats),
-        None if labels is None else _count_classes(stats, labels),
+        None if labels is None else _count_rows_per_class(stats, labels),
         refused,
     )
 
 
-def _fit_target_scale(spec: DataSpec, stats: Stats) -> TargetScale | None:
+def _fit_target_scale(spec: DataSpec, stats: DatasetStats) -> TargetScale | None:
     """Return the means and standard deviations of the regression targets, if they are standardized."""
     if spec.target_mean is not None and spec.target_std is not None:
         return spec.target_mean, spec.target_std
@@ -106,7 +106,7 @@ def _fit_target_scale(spec: DataSpec, stats: Stats) -> TargetScale | None:
     return tuple(mean.tolist()), tuple(np.where(std > 0, std, 1.0).tolist())
 
 
-def _fit_encoder(packing: PackingSpec, stats: Stats, known: Preparation | None) -> TableEncoder:
+def _fit_encoder(packing: PackingSpec, stats: DatasetStats, known: Preparation | None) -> TableEncoder:
     """Fit the tabular feature encoder. When fine-tuning, reuse or extend the initial model's encoder (`known`)."""
     columns = packing.features.table
     if isinstance(known, TableEncoder) and not known.grows:
@@ -125,7 +125,7 @@ def _fit_encoder(packing: PackingSpec, stats: Stats, known: Preparation | None) 
     return encoder
 
 
-def _list_checksums(handles: Sequence[Handle]) -> tuple[list[int], list[int]]:
+def _list_checksums(handles: Sequence[ShardHandle]) -> tuple[list[int], list[int]]:
     """Return the training checksums and the validation checksums of all shards."""
     return [handle.train.checksum for handle in handles], [handle.valid.checksum for handle in handles]
 
@@ -139,7 +139,7 @@ def _normalize_channels(spec: DataSpec, mean: tuple[float, ...], std: tuple[floa
     return Preprocess(spec.dtype, spec.scale, np.array(mean, np.float64), np.array(std, np.float64))
 
 
-def _check_rows(stats: Stats, packing: PackingSpec) -> str:
+def _check_invalid_rows(stats: DatasetStats, packing: PackingSpec) -> str:
     """Return a summary of the invalid rows that `handle_invalid` permits.
 
     Raise DataError if there are other invalid rows, or if no usable row remains.
@@ -149,7 +149,7 @@ def _check_rows(stats: Stats, packing: PackingSpec) -> str:
         raise DataError(text)
     if not stats.rows:
         raise DataError("the data have no rows. Check the path, the filter and the dates.")
-    summary = describe(stats.found, stats) if stats.found else ""
+    summary = describe_invalid_rows(stats.found, stats) if stats.found else ""
     if summary:
         log.warning('data.handle_invalid = "%s": %s', packing.spec.handle_invalid, summary)
     if stats.dropped == stats.rows:
@@ -157,7 +157,7 @@ def _check_rows(stats: Stats, packing: PackingSpec) -> str:
     return summary
 
 
-def _fit_labels(stats: Stats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:
+def _fit_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:
     if stats.labels is None:
         raise DataError(
             f"column {spec.label!r} has more than {MAX_LABELS:,} distinct labels. For a regression "
@@ -188,7 +188,7 @@ def _check_class_labels(spec: DataSpec, labels: Sequence[Any]) -> None:
     )
 
 
-def _count_classes(stats: Stats, labels: LabelMap) -> tuple[int, ...]:
+def _count_rows_per_class(stats: DatasetStats, labels: LabelMap) -> tuple[int, ...]:
     """Return the number of training rows per class, in class order."""
     assert stats.labels is not None
     values, rows = np.array(list(stats.labels)), np.array(list(stats.labels.values()))

@@ -10,7 +10,7 @@ from typing import TypeVar
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 
-__all__ = ["check_grouped_split", "write_with_validation"]
+__all__ = ["check_grouped_split", "write_with_nonempty_splits"]
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ def check_grouped_split(spec: DataSpec, extent: tuple[float, float]) -> None:
     raise error
 
 
-def write_with_validation(write: Callable[[DataSpec], T], spec: DataSpec) -> T:
+def write_with_nonempty_splits(write: Callable[[DataSpec], T], spec: DataSpec) -> T:
     """Write shards by calling `write(spec)`.
 
     If a grouped split leaves the training or validation set empty, retry with one group moved to that set.

@@ -72,12 +72,12 @@ class InvalidRows:
         finding = RowProblem(len(rows), self._partition, self._start + int(rows[0]), excerpt)
         merge_problems(self.found, {(column, reason): finding})
 
-    def measure(self, column: str, lengths: Array, rows: Array) -> None:
+    def count_sample_lengths(self, column: str, lengths: Array, rows: Array) -> None:
         """Count how many rows have each array length, to report inconsistent shapes. `rows` must be sorted."""
         for length, first, count in zip(*np.unique(lengths, return_index=True, return_counts=True), strict=True):
-            self.add_size(column, (int(length),), int(rows[first]), int(count))
+            self.record_sample_shape(column, (int(length),), int(rows[first]), int(count))
 
-    def add_size(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
+    def record_sample_shape(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
         """Record how many samples of a column have the given shape. `row` is the index of the first such sample."""
         merge_problems(self.sizes, {(column, shape): RowProblem(count, self._partition, self._start + row, "")})
 

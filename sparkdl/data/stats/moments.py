@@ -30,9 +30,9 @@ class ExactSum:
         spare = FLOAT_BITS - len(v).bit_length()  # bits left for q if its column sums must stay exact
         while (top := max(v.max(initial=0.0), -v.min(initial=0.0))) > 0.0:
             k = -((spare - int(np.frexp(top)[1])) // DIGIT)  # the smallest with |v| < 2^(DIGIT k + spare)
-            q = np.rint(_shift(v, -DIGIT * k))
-            v -= _shift(q, DIGIT * k)  # exact: both are multiples of v's last place
-            digit = _column_sums(q)
+            q = np.rint(_scale_by_power_of_two(v, -DIGIT * k))
+            v -= _scale_by_power_of_two(q, DIGIT * k)  # exact: both are multiples of v's last place
+            digit = _sum_columns(q)
             self._add_digit(k + 1, digit >> DIGIT)
             self._add_digit(k, digit & (2**DIGIT - 1))
 
@@ -86,13 +86,13 @@ class Moments:
             v = x[start : start + rows].astype(np.float64)
             finite = np.isfinite(v)
             v[~finite] = 0.0
-            square = _square(v)
+            square = _square_exactly(v)
             if w is None:
-                self.weight.add_integers(_column_sums(finite))
-                self._add([v], square)
+                self.weight.add_integers(_sum_columns(finite))
+                self._add_terms([v], square)
             else:
                 share = np.where(finite, w[start : start + rows, None], 0.0)
-                self._add(
+                self._add_terms(
                     _multiply_exactly(share, v), [part for term in square for part in _multiply_exactly(share, term)]
                 )
                 self.weight.add(share)
@@ -126,20 +126,20 @@ class Moments:
         new.weight, new.sum, new.square = (ExactSum.from_json(data[name]) for name in ("weight", "sum", "square"))
         return new
 
-    def _add(self, terms: Iterable[Array], squares: Iterable[Array]) -> None:
+    def _add_terms(self, terms: Iterable[Array], squares: Iterable[Array]) -> None:
         for part in terms:
             self.sum.add(part)
         for part in squares:
             self.square.add(part)
 
 
-def _column_sums(whole: Array) -> Array:
+def _sum_columns(whole: Array) -> Array:
     """Sum the columns of an integer-valued matrix. For narrow rows, a matrix product is 5x faster than `sum`."""
     sums: Array = np.ones(len(whole)) @ whole.astype(np.float64, copy=False)
     return sums.astype(np.int64)
 
 
-def _shift(v: Array, bits: int) -> Array:
+def _scale_by_power_of_two(v: Array, bits: int) -> Array:
     """Compute v * 2**bits exactly."""
     return v * 2.0**bits if abs(bits) < 1000 else np.ldexp(v, bits)  # ldexp is several times slower
 
@@ -157,7 +157,7 @@ def _multiply_exactly(a: Array, b: Array) -> tuple[Array, Array]:
     return product, rest
 
 
-def _square(v: Array) -> tuple[Array, ...]:
+def _square_exactly(v: Array) -> tuple[Array, ...]:
     """Compute v * v exactly, as a sum of arrays. One term suffices if the values fit in float32."""
     with np.errstate(over="ignore"):
         return (v * v,) if (v.astype(np.float32) == v).all() else _multiply_exactly(v, v)

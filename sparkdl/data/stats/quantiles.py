@@ -13,12 +13,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Sample", "compute_bin_edges", "compute_edge_ranks"]
+__all__ = ["RowSample", "compute_bin_edges", "compute_edge_ranks"]
 
 MIN_ROWS, MAX_ROWS, TARGET_BYTES = 10_000, 100_000, 16 << 20  # bounds on the sample size
 
 
-class Sample:
+class RowSample:
     """A mergeable row sample that keeps the rows with the smallest hashes (a bottom-k sketch)."""
 
     def __init__(self, columns: int) -> None:
@@ -36,21 +36,21 @@ class Sample:
         self._x.append(x)
         self._buffered_rows += len(h)
         if self._buffered_rows > 2 * self.rows:
-            self._sort()
+            self._sort_and_truncate()
 
     @property
-    def h(self) -> Array:
+    def row_hashes(self) -> Array:
         """Hashes of the sampled rows, ascending."""
-        self._sort()
+        self._sort_and_truncate()
         return self._h[0]
 
     @property
     def x(self) -> Array:
         """The sampled rows (n, D), in hash order."""
-        self._sort()
+        self._sort_and_truncate()
         return self._x[0]
 
-    def _sort(self) -> None:
+    def _sort_and_truncate(self) -> None:
         """Sort the buffered rows by hash and truncate them to the sample size."""
         if len(self._h) > 1:
             h, x = np.concatenate(self._h), np.concatenate(self._x)
@@ -58,9 +58,9 @@ class Sample:
             self._h, self._x, self._buffered_rows = [h[order]], [x[order]], len(order)
             self._limit = self._h[0][-1] if len(order) == self.rows else None
 
-    def merge(self, other: Sample) -> None:
+    def merge(self, other: RowSample) -> None:
         """Add the rows of another sample, in place."""
-        self.add(other.h, other.x)
+        self.add(other.row_hashes, other.x)
 
     def to_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict. Arrays are Base64-encoded, as float32 if that is lossless."""
@@ -70,13 +70,13 @@ class Sample:
         x = small if np.array_equal(small, x, equal_nan=True) else x
         return {
             "columns": x.shape[1],
-            "h": base64.b64encode(self.h.tobytes()).decode(),
+            "h": base64.b64encode(self.row_hashes.tobytes()).decode(),
             "type": x.dtype.name,
             "x": base64.b64encode(x.tobytes()).decode(),
         }
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Sample:
+    def from_json(cls, data: Mapping[str, Any]) -> RowSample:
         """Rebuild a sample from the output of `to_json`."""
         new = cls(data["columns"])
         h = np.frombuffer(base64.b64decode(data["h"]), np.uint64)

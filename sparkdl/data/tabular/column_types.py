@@ -33,10 +33,10 @@ __all__ = [
     "Text",
     "Time",
     "has_same_encoding",
-    "infer",
+    "infer_column_kind",
     "kind_from_json",
-    "kind_of_column",
     "kind_to_json",
+    "parse_column_kind",
 ]
 
 FIELD_LIMITS = {
@@ -284,7 +284,7 @@ def kind_from_json(data: Mapping[str, Any]) -> Kind:
     return KINDS[data["kind"]](**{key: value for key, value in data.items() if key != "kind"})
 
 
-def kind_of_column(name: str, given: Any) -> Kind:
+def parse_column_kind(name: str, given: Any) -> Kind:
     """Convert an entry of `DataSpec.columns` (a Kind, a kind name or a dict) to a Kind, or raise ConfigError."""
     if isinstance(given, Kind):
         return given
@@ -309,7 +309,7 @@ def has_same_encoding(a: Kind, b: Kind) -> bool:
     return a == b
 
 
-def infer(name: str, kind: pa.DataType) -> Kind:
+def infer_column_kind(name: str, kind: pa.DataType) -> Kind:
     """Infer a column's encoding, such as Number or Category, from its Arrow type.
 
     Raise DataError for lists and unsupported types.

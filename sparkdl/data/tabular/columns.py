@@ -9,12 +9,31 @@ from typing import Literal
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import fits_int64, is_bytes, is_image, is_list, is_number, is_text, is_vector, logical_type
-from sparkdl.data.tabular.column_types import Categories, Category, Image, Kind, Number, SparseVector, Text, Time, infer
+from sparkdl.data.io.arrow import (
+    fits_int64,
+    get_logical_type,
+    is_bytes,
+    is_image,
+    is_list,
+    is_number,
+    is_text,
+    is_vector,
+)
+from sparkdl.data.tabular.column_types import (
+    Categories,
+    Category,
+    Image,
+    Kind,
+    Number,
+    SparseVector,
+    Text,
+    Time,
+    infer_column_kind,
+)
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.errors import DataError
 
-__all__ = ["ColumnSource", "TableColumn", "check_sources", "record_type", "resolve_column"]
+__all__ = ["ColumnSource", "TableColumn", "align_column_types", "build_record_dtype", "resolve_column"]
 
 ColumnSource = Literal["text", "whole", "number", "time", "date", "image", "nothing"]
 
@@ -36,14 +55,14 @@ class TableColumn:
     arrow_type: pa.DataType = field(default=pa.null(), compare=False, repr=False, kw_only=True)
 
     @property
-    def is_variable(self) -> bool:
+    def is_variable_length(self) -> bool:
         """Whether values vary in length, like text, and are therefore stored outside the row's fixed-size record."""
         return isinstance(self.kind, Text | Image | SparseVector)
 
     @property
     def dtype(self) -> str:
         """NumPy dtype of the column's record field: uint64 codes, int64 microseconds or float64 numbers."""
-        if self.is_variable:
+        if self.is_variable_length:
             return "(3,)u8"
         kind = self.kind
         element = "u8" if isinstance(kind, Category) else "i8" if isinstance(kind, Time) else "f8"
@@ -55,14 +74,14 @@ def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers:
 
     Raise DataError if the declared encoding does not support the Arrow type.
     """
-    kind = logical_type(kind)
-    chosen = declared or infer(name, kind)
+    kind = get_logical_type(kind)
+    chosen = declared or infer_column_kind(name, kind)
     if declared is None and numbers is not None and isinstance(chosen, Number):
         chosen = numbers
     if isinstance(chosen, Time) and pa.types.is_timestamp(kind) and kind.tz is not None:
         chosen = replace(chosen, zone=chosen.zone or kind.tz)
     if isinstance(chosen, Text | Image | SparseVector):
-        return TableColumn(name, chosen, _find_variable_source(name, kind, chosen), arrow_type=kind)
+        return TableColumn(name, chosen, _infer_variable_length_type(name, kind, chosen), arrow_type=kind)
     needs_list = isinstance(chosen, Categories | Steps)
     if isinstance(chosen, Categories | Steps) and not chosen.length:
         raise DataError(f"column {name!r} needs a maximum list length. Set it in data.columns, as in length=50.")
@@ -75,11 +94,11 @@ def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers:
             f'column {name!r} has type {kind}, but kind "{type(chosen).__name__.lower()}" needs {expected}.'
         )
     return TableColumn(
-        name, chosen, _find_source(name, kind.value_type if needs_list else kind, chosen), arrow_type=kind
+        name, chosen, _infer_value_type(name, kind.value_type if needs_list else kind, chosen), arrow_type=kind
     )
 
 
-def check_sources(
+def align_column_types(
     old: Sequence[TableColumn], new: Sequence[TableColumn], then: str, *, digit_strings: Collection[str] = ()
 ) -> tuple[TableColumn, ...]:
     """Adjust the columns of new data so that categorical values are read with the types they had in training.
@@ -116,12 +135,12 @@ def check_sources(
     return tuple(matched)
 
 
-def record_type(columns: Iterable[TableColumn]) -> np.dtype[np.void]:
+def build_record_dtype(columns: Iterable[TableColumn]) -> np.dtype[np.void]:
     """Return the structured dtype of a packed row, with fields f0, f1, ... in column order."""
     return np.dtype([(f"f{i}", column.dtype) for i, column in enumerate(columns)])
 
 
-def _find_source(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
+def _infer_value_type(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
     if pa.types.is_null(element):
         return "nothing"
     if isinstance(kind, Time):
@@ -144,7 +163,7 @@ def _find_source(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
     return "whole" if fits_int64(element) or pa.types.is_floating(element) else "text"
 
 
-def _find_variable_source(name: str, dtype: pa.DataType, kind: Text | Image | SparseVector) -> ColumnSource:
+def _infer_variable_length_type(name: str, dtype: pa.DataType, kind: Text | Image | SparseVector) -> ColumnSource:
     if pa.types.is_null(dtype) or pa.types.is_floating(dtype):  # pandas gives an empty column the type float64
         return "nothing"
     if isinstance(kind, Text) and (is_text(dtype) or fits_int64(dtype)):

@@ -15,7 +15,7 @@ from sparkdl.data.schema import PackingSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind, Number, has_same_encoding
 from sparkdl.data.tabular.column_types import Sequence as Steps
-from sparkdl.data.tabular.columns import TableColumn, check_sources, record_type
+from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype
 from sparkdl.data.tabular.features import (
     CategoryFeature,
     Feature,
@@ -26,13 +26,13 @@ from sparkdl.data.tabular.features import (
 )
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.vocabulary import Vocabulary
-from sparkdl.data.text.features import fit_variable_feature, read_feature
+from sparkdl.data.text.features import fit_variable_length_feature, read_feature
 from sparkdl.data.text.values import split_payloads
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_VOCABULARY_BYTES
 
-__all__ = ["Preparation", "TableEncoder", "match_model"]
+__all__ = ["Preparation", "TableEncoder", "match_training_types"]
 
 VOCABULARY_BYTES = MAX_VOCABULARY_BYTES
 MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more distinct values
@@ -71,7 +71,7 @@ class TableEncoder:
             DataError: If a column's type has changed, or the vocabularies exceed the size limit.
         """
         if known is not None:
-            check_sources(known.columns, columns, "the model was trained on")
+            align_column_types(known.columns, columns, "the model was trained on")
         mean, std = stats.moments.mean_std()
         number, features = 0, list[Feature]()
         for i, column in enumerate(columns):
@@ -80,8 +80,8 @@ class TableEncoder:
                 features.append(CategoryFeature(column, _fit_vocabulary(column, stats, previous, spec)))
             elif previous is not None:
                 features.append(previous)
-            elif column.is_variable:
-                features.append(fit_variable_feature(column, stats))
+            elif column.is_variable_length:
+                features.append(fit_variable_length_feature(column, stats))
             elif isinstance(column.kind, Number):
                 features.append(NumberFeature.fit(column, mean[number], std[number], stats.sample.x[:, number]))
             elif isinstance(column.kind, Steps):
@@ -91,7 +91,7 @@ class TableEncoder:
                 legacy = spec is not None and spec.defaults_version == 1
                 features.append(TimeFeature.fit(column, stats.times[column.name].x[:, 0], legacy))
             number += isinstance(column.kind, Number)
-        _check_size(features)
+        _check_vocabulary_size(features)
         return cls(tuple(features))
 
     @property
@@ -111,7 +111,7 @@ class TableEncoder:
 
     def __call__(self, x: Array) -> Array:
         """Encode records (N,), structured or as raw bytes, as a matrix (N, width)."""
-        if self._has_payloads:
+        if self._has_variable_length_columns:
             return self._encode_with_payloads(x)
         x = x.view(self._record_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
@@ -151,12 +151,12 @@ class TableEncoder:
         return np.concatenate([f.encode(values.get(i, records[f"f{i}"])) for i, f in enumerate(self.features)], axis=1)
 
     @cached_property
-    def _has_payloads(self) -> bool:
-        return any(column.is_variable for column in self.columns)
+    def _has_variable_length_columns(self) -> bool:
+        return any(column.is_variable_length for column in self.columns)
 
     @cached_property
     def _record_dtype(self) -> np.dtype[np.void]:
-        return record_type(self.columns)
+        return build_record_dtype(self.columns)
 
     def describe(self) -> Iterator[str]:
         """Yield one line per column that summarizes its encoding."""
@@ -173,7 +173,7 @@ class TableEncoder:
         return cls(tuple(map(read_feature, data["table"])))
 
 
-def _check_size(features: Sequence[Feature]) -> None:
+def _check_vocabulary_size(features: Sequence[Feature]) -> None:
     """Raise DataError if the vocabularies are too large to be saved with a model."""
     known = {f.column.name: f.vocabulary for f in features if isinstance(f, CategoryFeature)}
     sizes = {name: vocabulary.values.nbytes for name, vocabulary in known.items() if vocabulary is not None}
@@ -189,7 +189,7 @@ def _check_size(features: Sequence[Feature]) -> None:
 Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs
 
 
-def match_model(packing: PackingSpec, preprocess: Preparation | None) -> PackingSpec:
+def match_training_types(packing: PackingSpec, preprocess: Preparation | None) -> PackingSpec:
     """Adjust a PackingSpec to read tabular columns with their training types. Raise DataError on a mismatch."""
     if not isinstance(preprocess, TableEncoder) or not packing.features.table:
         return packing
@@ -202,7 +202,7 @@ def match_model(packing: PackingSpec, preprocess: Preparation | None) -> Packing
         and old.vocabulary.accepts_integers
     ]
     trained = "the model was trained on"
-    table = check_sources(preprocess.columns, packing.features.table, trained, digit_strings=digit_strings)
+    table = align_column_types(preprocess.columns, packing.features.table, trained, digit_strings=digit_strings)
     return replace(packing, features=replace(packing.features, table=table))
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_vector, logical_type
-from sparkdl.data.io.columns import matrix
-from sparkdl.data.schema import Field
+from sparkdl.data.io.arrow import get_logical_type, is_vector
+from sparkdl.data.io.columns import read_matrix
+from sparkdl.data.schema import StorageField
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRows
 
@@ -23,10 +23,10 @@ def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, found: InvalidRows) ->
         return batch
     columns: dict[str, pa.Array] = {}
     for name, entries in spec.entries.items():
-        kind = logical_type(batch.schema.field(name).type)
-        field = Field((name,), "vector" if is_vector(kind) else "list", "float64", (len(entries),), keep=True)
+        kind = get_logical_type(batch.schema.field(name).type)
+        field = StorageField((name,), "vector" if is_vector(kind) else "list", "float64", (len(entries),), keep=True)
         problems = InvalidRows(batch.num_rows)
-        x, _ = matrix(field, batch, problems)
+        x, _ = read_matrix(field, batch, problems)
         for (_, reason), problem in problems.found.items():
             if reason not in ("null", "null element", "NaN", "infinite"):  # these are handled per column later
                 found.add(name, reason, np.flatnonzero(problems.bad), problem.text)

@@ -57,7 +57,7 @@ class Feature(ABC):
     def describe(self) -> str:
         """Summarize the encoding for the log."""
 
-    def learnt(self) -> dict[str, Any]:
+    def export_fitted_state(self) -> dict[str, Any]:
         """Return the fitted state as a JSON-serializable dict."""
         return {}
 
@@ -119,7 +119,7 @@ class NumberFeature(Feature):
     def describe(self) -> str:
         return f"number, mean {self.mean:.4g}, standard deviation {self.std:.4g}"
 
-    def learnt(self) -> dict[str, Any]:
+    def export_fitted_state(self) -> dict[str, Any]:
         plain = {name: getattr(self, name) for name in ("mean", "std", "fill", "low", "high")}
         return plain | {"knots": self.knots.tolist(), "ranks": self.ranks.tolist()}
 
@@ -165,7 +165,7 @@ class CategoryFeature(Feature):
             return f"{noun}, hashed to {cast(Category, self.column.kind).hash:,} indices"
         return f"{noun}, {len(self.vocabulary.values):,} values"
 
-    def learnt(self) -> dict[str, Any]:
+    def export_fitted_state(self) -> dict[str, Any]:
         return {"vocabulary": None if self.vocabulary is None else self.vocabulary.to_json()}
 
 
@@ -188,7 +188,7 @@ class SequenceFeature(Feature):
     def describe(self) -> str:
         return f"sequence of up to {cast(Steps, self.column.kind).length} numbers, mean {self.mean:.4g}"
 
-    def learnt(self) -> dict[str, Any]:
+    def export_fitted_state(self) -> dict[str, Any]:
         return {"mean": self.mean, "std": self.std}
 
 
@@ -235,7 +235,7 @@ class TimeFeature(Feature):
     def describe(self) -> str:
         return f"time, by {', '.join(cast(Time, self.column.kind).parts)}{' and trend' if self.knots else ''}"
 
-    def learnt(self) -> dict[str, Any]:
+    def export_fitted_state(self) -> dict[str, Any]:
         return {"knots": list(self.knots)} if self.knots else {}
 
 
@@ -261,7 +261,7 @@ def feature_to_json(feature: Feature) -> dict[str, Any]:
     """Return a column's fitted encoder as a JSON-serializable dict."""
     column = feature.column
     identity = {"name": column.name, "source": column.source}
-    return identity | {"kind": kind_to_json(column.kind), "learnt": feature.learnt()}
+    return identity | {"kind": kind_to_json(column.kind), "learnt": feature.export_fitted_state()}
 
 
 def feature_from_json(data: Mapping[str, Any]) -> Feature:

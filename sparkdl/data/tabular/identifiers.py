@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import is_identifier, logical_type
+from sparkdl.data.io.arrow import get_logical_type, is_integral_type
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category
 
@@ -27,4 +27,4 @@ def declare_integer_categories(spec: DataSpec, schema: pa.Schema) -> DataSpec:
 
 def _holds_integer_categories(field: pa.Field) -> bool:
     categorical = pa.types.is_dictionary(field.type) and not field.type.ordered
-    return is_identifier(logical_type(field.type)) and bool(categorical or IDENTIFIER_NAME.search(field.name))
+    return is_integral_type(get_logical_type(field.type)) and bool(categorical or IDENTIFIER_NAME.search(field.name))

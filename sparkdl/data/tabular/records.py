@@ -15,21 +15,21 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import fits_int64, is_text
-from sparkdl.data.io.columns import drop_oversized, read_floats, report_unparsed
+from sparkdl.data.io.columns import drop_oversized_strings, read_floats, report_unparsed_rows
 from sparkdl.data.io.normalize import (
     NUMBER,
     WITH_COMMA,
-    normalize_layout,
+    decode_arrow_encodings,
     normalize_text,
     parse_integers,
     parse_times,
-    trim_and_mask,
+    trim_and_mask_missing,
 )
 from sparkdl.data.io.zones import to_wall_clock
 from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
-from sparkdl.data.tabular.columns import TableColumn, record_type
+from sparkdl.data.tabular.columns import TableColumn, build_record_dtype
 from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.limits import MAX_CATEGORY_BYTES
 
@@ -64,12 +64,12 @@ def pack_records(
 
     `found` collects the invalid rows.
     """
-    x, categories = np.zeros(batch.num_rows, record_type(columns)), dict[str, EncodedCategories]()
+    x, categories = np.zeros(batch.num_rows, build_record_dtype(columns)), dict[str, EncodedCategories]()
     for i, column in enumerate(columns):
-        values, target = normalize_layout(batch.column(column.name)), x[f"f{i}"]
+        values, target = decode_arrow_encodings(batch.column(column.name)), x[f"f{i}"]
         if column.source == "nothing":
-            values = _require_missing(column, values, found)
-        if column.is_variable:  # filled by `pack_payloads`
+            values = _require_all_missing(column, values, found)
+        if column.is_variable_length:  # filled by `pack_payloads`
             continue
         if isinstance(column.kind, Category):
             read = _read_category_lists if isinstance(column.kind, Categories) else _read_categories
@@ -84,7 +84,7 @@ def pack_records(
     return x, categories
 
 
-def _require_missing(column: TableColumn, values: pa.Array, problems: InvalidRows) -> pa.Array:
+def _require_all_missing(column: TableColumn, values: pa.Array, problems: InvalidRows) -> pa.Array:
     """Read a column of the wrong type as all nulls, and report each non-missing value as invalid.
 
     This accepts empty columns, which pandas stores as all-NaN floats.
@@ -93,7 +93,7 @@ def _require_missing(column: TableColumn, values: pa.Array, problems: InvalidRow
     if pa.types.is_floating(values.type):
         wanted = "list" if isinstance(column.kind, Categories | Steps) else "string"
         reason = f"a number instead of a {'time' if isinstance(column.kind, Time) else wanted}"
-        report_unparsed(column.name, reason, pc.if_else(pc.is_nan(values), None, values), nothing, problems)
+        report_unparsed_rows(column.name, reason, pc.if_else(pc.is_nan(values), None, values), nothing, problems)
     return nothing
 
 
@@ -101,7 +101,7 @@ def _read_numbers(column: TableColumn, values: pa.Array, missing: Sequence[str],
     """Convert a column to float64 (N,), with NaN for missing values."""
     if is_text(values.type):
         decimal = column.kind.decimal if isinstance(column.kind, Number) else "."
-        values = read_floats(column.name, trim_and_mask(values, missing), problems, decimal)
+        values = read_floats(column.name, trim_and_mask_missing(values, missing), problems, decimal)
     x: Array = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     infinite = np.flatnonzero(np.isinf(x))
     if len(infinite):
@@ -118,11 +118,11 @@ def _read_categories(
     if not text or pa.types.is_floating(values.type):
         values = _read_integers(column, values, missing, problems)
     if text:
-        values = drop_oversized(column.name, values.cast(pa.string()), MAX_CATEGORY_BYTES, problems)
+        values = drop_oversized_strings(column.name, values.cast(pa.string()), MAX_CATEGORY_BYTES, problems)
     coded = values.dictionary_encode()
     distinct, index = coded.dictionary, coded.indices
     index = (index.fill_null(-1) if index.null_count else index).to_numpy(zero_copy_only=False)
-    if text and (distinct := normalize_text(trim_and_mask(distinct, missing))).null_count:
+    if text and (distinct := normalize_text(trim_and_mask_missing(distinct, missing))).null_count:
         present = distinct.is_valid().to_numpy(zero_copy_only=False)
         index = np.append(np.where(present, np.cumsum(present) - 1, -1), -1)[index]
     return EncodedCategories(distinct.drop_null(), index)
@@ -133,22 +133,22 @@ def _read_integers(column: TableColumn, values: pa.Array, missing: Sequence[str]
     if fits_int64(values.type):
         return values.cast(pa.int64())
     if not pa.types.is_floating(values.type):
-        texts = trim_and_mask(values, missing)
-        return report_unparsed(column.name, "not an integer", texts, parse_integers(texts), problems)
+        texts = trim_and_mask_missing(values, missing)
+        return report_unparsed_rows(column.name, "not an integer", texts, parse_integers(texts), problems)
     x = pc.if_else(pc.is_nan(values), None, values).cast(pa.float64())  # pandas stores nullable integers as floats
     integral = pc.if_else(pc.and_(pc.is_finite(x), pc.equal(pc.floor(x), x)), x, None)
-    report_unparsed(column.name, "not an integer", x, integral, problems)
+    report_unparsed_rows(column.name, "not an integer", x, integral, problems)
     exact = pc.if_else(pc.less_equal(pc.abs(x), MAX_EXACT_INTEGER), integral, None)
     reason = "not exact as a float; name the column in data.text"
-    return report_unparsed(column.name, reason, integral, exact, problems).cast(pa.int64())
+    return report_unparsed_rows(column.name, reason, integral, exact, problems).cast(pa.int64())
 
 
 def _read_times(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
     """Convert a column to local microseconds since 1970, with NO_TIME for missing values."""
     zone = cast(Time, column.kind).zone
     if is_text(values.type):
-        texts = trim_and_mask(values, (*missing, "NaT"))
-        values = report_unparsed(column.name, "not an ISO 8601 time", texts, parse_times(texts, zone), problems)
+        texts = trim_and_mask_missing(values, (*missing, "NaT"))
+        values = report_unparsed_rows(column.name, "not an ISO 8601 time", texts, parse_times(texts, zone), problems)
     elif pa.types.is_timestamp(values.type) and values.type.tz is not None:
         values = to_wall_clock(values, zone or values.type.tz)
     values = values.cast(pa.timestamp("us"), safe=False).cast(pa.int64()).fill_null(NO_TIME)
@@ -159,8 +159,8 @@ def _read_category_lists(
     column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows
 ) -> EncodedCategories:
     """Keep the first `length` categories of each list, padding on the right."""
-    flat, row, position, _ = _flatten(lists)
-    coded = _read_elements(_read_categories, column, flat, row, missing, problems)
+    flat, row, position, _ = _flatten_lists(lists)
+    coded = _read_list_elements(_read_categories, column, flat, row, missing, problems)
     length = cast(Categories, column.kind).length
     index, kept = np.full((len(lists), length), -1), position < length
     index[row[kept], position[kept]] = coded.which[kept]
@@ -169,15 +169,15 @@ def _read_category_lists(
 
 def _read_sequences(column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
     """Keep the last `length` numbers of each list, padding on the left with NaN."""
-    flat, row, position, lengths = _flatten(lists)
-    numbers = _read_elements(_read_numbers, column, flat, row, missing, problems)
+    flat, row, position, lengths = _flatten_lists(lists)
+    numbers = _read_list_elements(_read_numbers, column, flat, row, missing, problems)
     length = cast(Steps, column.kind).length
     x, position = np.full((len(lists), length), np.nan), position + length - lengths[row]
     x[row[position >= 0], position[position >= 0]] = numbers[position >= 0]
     return x
 
 
-def _flatten(lists: pa.Array) -> tuple[pa.Array, Array, Array, Array]:
+def _flatten_lists(lists: pa.Array) -> tuple[pa.Array, Array, Array, Array]:
     """Return all list elements, the row and position of each element, and the length of each list."""
     element = pa.float64() if pa.types.is_null(lists.type) else lists.type.value_type
     lists = lists.cast(pa.large_list(element))
@@ -186,7 +186,7 @@ def _flatten(lists: pa.Array) -> tuple[pa.Array, Array, Array, Array]:
     return flat, row, np.arange(len(flat)) - np.repeat(np.cumsum(lengths) - lengths, lengths), lengths
 
 
-def _read_elements(
+def _read_list_elements(
     read: Callable[[TableColumn, pa.Array, Sequence[str], InvalidRows], T],
     column: TableColumn,
     flat: pa.Array,

@@ -11,12 +11,12 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.data.stats.moments import Moments
-from sparkdl.data.stats.quantiles import Sample
+from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.column_types import Category, Number, PretrainedKind, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.records import NO_TIME, EncodedCategories
-from sparkdl.data.tabular.vocabulary import Counts
+from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.data.text.values import SIZE, TRUNCATED, split_payloads
 
 __all__ = ["TableStats"]
@@ -39,11 +39,11 @@ class TableStats:
 
     def __init__(self, numbers: int = 0) -> None:
         self.rows = 0
-        self.moments, self.sample = Moments(numbers), Sample(numbers)
+        self.moments, self.sample = Moments(numbers), RowSample(numbers)
         self.steps: dict[str, Moments] = {}
-        self.times: dict[str, Sample] = {}
-        self.counts: dict[str, Counts] = {}
-        self.codes: dict[str, Counts] = {}
+        self.times: dict[str, RowSample] = {}
+        self.counts: dict[str, ValueCounts] = {}
+        self.codes: dict[str, ValueCounts] = {}
         self.missing: dict[str, int] = {}
         self.truncated = Counter[str]()
 
@@ -72,13 +72,13 @@ class TableStats:
             self.sample.add(h, table)  # a removed row has duplicates that remain
         for i, column in enumerate(columns):
             if isinstance(column.kind, Category):
-                values, which = _encode_codes(x[f"f{i}"]) if categories is None else categories[column.name]
+                values, which = _dictionary_encode_hashes(x[f"f{i}"]) if categories is None else categories[column.name]
                 is_missing = which < 0
                 if not column.kind.hash:
                     rows = np.bincount((which + 1).ravel(), minlength=len(values) + 1)[1:]
                     counts = self.codes if categories is None else self.counts
-                    counts.setdefault(column.name, Counts()).add(values, times * rows)
-            elif column.is_variable:
+                    counts.setdefault(column.name, ValueCounts()).add(values, times * rows)
+            elif column.is_variable_length:
                 is_missing = x[f"f{i}"][:, SIZE] == 0
                 self.truncated[column.name] += times * int(x[f"f{i}"][:, TRUNCATED].sum())
             else:
@@ -87,7 +87,7 @@ class TableStats:
             if isinstance(column.kind, Steps):
                 self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), times=times)
             if isinstance(column.kind, Time) and times > 0:
-                self.times.setdefault(column.name, Sample(1)).add(h[~is_missing], stored[~is_missing, None] * 1.0)
+                self.times.setdefault(column.name, RowSample(1)).add(h[~is_missing], stored[~is_missing, None] * 1.0)
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
 
@@ -114,10 +114,10 @@ class TableStats:
         for name, moments in other.steps.items():
             self.steps.setdefault(name, Moments(moments.columns)).merge(moments)
         for name, sample in other.times.items():
-            self.times.setdefault(name, Sample(1)).merge(sample)
+            self.times.setdefault(name, RowSample(1)).merge(sample)
         for mine, theirs in ((self.counts, other.counts), (self.codes, other.codes)):
             for name, counts in theirs.items():
-                mine.setdefault(name, Counts()).merge(counts)
+                mine.setdefault(name, ValueCounts()).merge(counts)
         for name, rows in other.missing.items():
             self.missing[name] = self.missing.get(name, 0) + rows
 
@@ -141,16 +141,16 @@ class TableStats:
         new = cls()
         new.truncated = Counter(data["truncated"])
         new.rows, new.missing = data["rows"], dict(data["missing"])
-        new.moments, new.sample = Moments.from_json(data["moments"]), Sample.from_json(data["sample"])
+        new.moments, new.sample = Moments.from_json(data["moments"]), RowSample.from_json(data["sample"])
         new.steps = {name: Moments.from_json(moments) for name, moments in data["steps"].items()}
-        new.times = {name: Sample.from_json(sample) for name, sample in data["times"].items()}
+        new.times = {name: RowSample.from_json(sample) for name, sample in data["times"].items()}
         new.counts, new.codes = (
-            {name: Counts.from_json(counts) for name, counts in data[key].items()} for key in ("counts", "codes")
+            {name: ValueCounts.from_json(counts) for name, counts in data[key].items()} for key in ("counts", "codes")
         )
         return new
 
 
-def _encode_codes(stored: Array) -> EncodedCategories:
+def _dictionary_encode_hashes(stored: Array) -> EncodedCategories:
     """Dictionary-encode category hashes as int64, for rows whose original values are no longer available."""
     codes, which = np.unique(stored, return_inverse=True)
     has_missing = int(len(codes) > 0 and codes[0] == 0)

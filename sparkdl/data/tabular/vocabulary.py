@@ -21,7 +21,7 @@ from sparkdl.data.io.normalize import NUMBER, normalize_text
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
 from sparkdl.errors import InvalidTypeError
 
-__all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "Counts", "Vocabulary", "hash_categories"]
+__all__ = ["FIRST", "MAX_VALUES", "MISSING", "UNSEEN", "ValueCounts", "Vocabulary", "hash_categories"]
 
 MISSING, UNSEEN, FIRST = 0, 1, 2  # indices of a missing value, an unseen value and the first known value
 MAX_VALUES = 1 << 20  # distinct values that are counted exactly
@@ -50,7 +50,7 @@ def _hash_strings(texts: pa.Array) -> Array:
     while len(active := active[lengths[active] > 0]):
         if len(active) < FEW_TEXTS and lengths[active].max() > len(active) * WORD:
             for i in active:
-                codes[i] = _continue_hash(int(codes[i]), raw[starts[i] : starts[i] + lengths[i]])
+                codes[i] = _hash_remaining_bytes(int(codes[i]), raw[starts[i] : starts[i] + lengths[i]])
             break
         take = np.minimum(lengths[active], WORD)
         width = int(take.max())
@@ -63,7 +63,7 @@ def _hash_strings(texts: pa.Array) -> Array:
     return codes
 
 
-def _continue_hash(code: int, data: Array) -> int:
+def _hash_remaining_bytes(code: int, data: Array) -> int:
     """Mix the remaining bytes of one string into its hash, with `mix64` written out for Python integers."""
     words = np.append(data, np.zeros(-len(data) % WORD, np.uint8)).reshape(-1, WORD)
     golden, mask = int(GOLDEN), 2**64 - 1
@@ -75,7 +75,7 @@ def _continue_hash(code: int, data: Array) -> int:
     return code
 
 
-class Counts:
+class ValueCounts:
     """Value counts in bounded memory.
 
     Beyond MAX_VALUES distinct values, the rarer half is dropped. `forgotten` counts the rows lost in this way.
@@ -89,25 +89,25 @@ class Counts:
     def add(self, values: pa.Array, rows: Array) -> None:
         """Add `rows[i]` occurrences of each `values[i]`. Negative counts subtract."""
         if len(values):
-            self._append(pa.table({"value": values, "count": rows}))
+            self._append_counts(pa.table({"value": values, "count": rows}))
 
-    def merge(self, other: Counts) -> None:
+    def merge(self, other: ValueCounts) -> None:
         """Add the counts of `other`, in place."""
         for table in other._tables:
-            self._append(table)
+            self._append_counts(table)
         self.forgotten += other.forgotten
 
-    def table(self, by_code: Counts | None = None) -> pa.Table:
+    def table(self, by_code: ValueCounts | None = None) -> pa.Table:
         """Return a (value, count) table, sorted by descending count and then by value.
 
         `by_code` holds further counts of the same values, keyed by their hash codes as int64.
         """
-        self._compact()
+        self._compact_counts()
         if not self._tables:
             return pa.table({"value": pa.array([], pa.string()), "count": [0][:0]})
         (totals,) = self._tables
         if by_code is not None:
-            by_code._compact()
+            by_code._compact_counts()
             (more,) = by_code._tables
             codes = pa.array(hash_categories(totals["value"].combine_chunks()).view(np.int64))
             rows = more["count"].take(pc.index_in(codes, more["value"])).fill_null(0)
@@ -116,7 +116,7 @@ class Counts:
 
     def to_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict, with the counts as a compressed Arrow stream in Base64."""
-        self._compact()
+        self._compact_counts()
         sink = pa.BufferOutputStream()
         for table in self._tables:
             with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as out:
@@ -124,21 +124,21 @@ class Counts:
         return {"counts": base64.b64encode(sink.getvalue()).decode(), "forgotten": self.forgotten}
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Counts:
+    def from_json(cls, data: Mapping[str, Any]) -> ValueCounts:
         """Rebuild the counts from the output of `to_json`."""
         new = cls()
         if data["counts"]:
-            new._append(pa.ipc.open_stream(base64.b64decode(data["counts"])).read_all())
+            new._append_counts(pa.ipc.open_stream(base64.b64decode(data["counts"])).read_all())
         new.forgotten = data["forgotten"]
         return new
 
-    def _append(self, table: pa.Table) -> None:
+    def _append_counts(self, table: pa.Table) -> None:
         self._tables.append(table)
         self._pending_rows += table.num_rows
         if self._pending_rows > 2 * MAX_VALUES:
-            self._compact()
+            self._compact_counts()
 
-    def _compact(self) -> None:
+    def _compact_counts(self) -> None:
         if not self._tables:
             return
         summed = pa.concat_tables(self._tables).group_by("value").aggregate([("count", "sum")])

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.arrow import is_text, is_vector, logical_type
-from sparkdl.data.io.normalize import normalize_layout, trim_and_mask
+from sparkdl.data.io.arrow import get_logical_type, is_text, is_vector
+from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.tabular.column_types import Kind, SparseVector, Text
 
-__all__ = ["MIN_SPARSE_SIZE", "SAMPLE_ROWS", "detect_kind", "is_detectable"]
+__all__ = ["MIN_SPARSE_SIZE", "SAMPLE_ROWS", "detect_kind", "needs_value_sample"]
 
 SAMPLE_ROWS = 1000
 MIN_VALUES = 20
@@ -26,20 +26,20 @@ TEXT_THRESHOLDS = ((4, 0.8), (8, 0.3))
 UNSPACED_WORD = re.compile("[\u3040-\u30ff\u3400-\u9fff]{2}|[\u0e00-\u109f\u1780-\u17ff]{4}")
 
 
-def is_detectable(dtype: pa.DataType) -> bool:
+def needs_value_sample(dtype: pa.DataType) -> bool:
     """Return whether a column of this Arrow type may hold free text or sparse vectors, and so needs sampling."""
-    return is_text(logical_type(dtype)) or is_vector(logical_type(dtype))
+    return is_text(get_logical_type(dtype)) or is_vector(get_logical_type(dtype))
 
 
 def detect_kind(sample: pa.ChunkedArray, missing: Sequence[str] = ("",)) -> Kind | None:
     """Return `Text` for free text, `SparseVector` for wide sparse vectors, and None for any other column."""
-    if not len(sample) or not is_detectable(sample.type):
+    if not len(sample) or not needs_value_sample(sample.type):
         return None
-    values = pa.concat_arrays([normalize_layout(chunk) for chunk in sample.chunks])
+    values = pa.concat_arrays([decode_arrow_encodings(chunk) for chunk in sample.chunks])
     if is_vector(values.type):
         size = pc.max(values.flatten()[1]).as_py() or 0  # dense vectors store no size
         return SparseVector(size) if size >= MIN_SPARSE_SIZE else None
-    texts = trim_and_mask(values, missing).drop_null().to_pylist()
+    texts = trim_and_mask_missing(values, missing).drop_null().to_pylist()
     distinct = set(texts)
     if len(distinct) < MIN_VALUES:
         return None

@@ -34,7 +34,7 @@ def load_encoders(spec: DataSpec) -> DataSpec:
     loaded: dict[Kind, Kind] = {}  # columns with equal kinds share one encoder
     for name, kind in spec.columns.items():
         if isinstance(kind, PretrainedKind) and kind.encoder and not kind.is_loaded and kind not in loaded:
-            loaded[kind] = kind.with_encoder(_load(name, kind, kind.revision))
+            loaded[kind] = kind.with_encoder(_load_column_encoder(name, kind, kind.revision))
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
 
@@ -61,23 +61,29 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
     encoders = {}
     for number, feature in enumerate(list_encoder_features(info)):
         name = feature.column.name
-        encoder = _load(name, feature.kind, feature.revision) if tensors is None else _unpack(number, tensors)
+        encoder = (
+            _load_column_encoder(name, feature.kind, feature.revision)
+            if tensors is None
+            else _unpack_encoder(number, tensors)
+        )
         if encoder.revision != feature.revision:
             raise ConfigError(
                 f"Column {name!r} was trained with revision {feature.revision} of {feature.kind.encoder}, but the "
                 f"encoder now has revision {encoder.revision}. Restore its files, or train from scratch."
             )
         encoders[name] = encoder
-    return _attach(info, encoders)
+    return _attach_encoders(info, encoders)
 
 
 def drop_tuned_weights(info: DataInfo) -> DataInfo:
     """Drop the pretrained weights of the encoders that are trained, since the model's parameters replace them."""
     tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
-    return _attach(info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned})
+    return _attach_encoders(
+        info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned}
+    )
 
 
-def _load(column: str, kind: PretrainedKind, revision: str) -> Encoder:
+def _load_column_encoder(column: str, kind: PretrainedKind, revision: str) -> Encoder:
     from sparkdl import pretrained
 
     encoder = pretrained.load(
@@ -95,14 +101,14 @@ def _load(column: str, kind: PretrainedKind, revision: str) -> Encoder:
     return encoder
 
 
-def _unpack(number: int, tensors: Mapping[str, Array]) -> Encoder:
+def _unpack_encoder(number: int, tensors: Mapping[str, Array]) -> Encoder:
     from sparkdl.pretrained import Encoder
 
     prefix = f"{number}/"
     return Encoder.from_tensors({k.removeprefix(prefix): t for k, t in tensors.items() if k.startswith(prefix)})
 
 
-def _attach(info: DataInfo, encoders: Mapping[str, Encoder]) -> DataInfo:
+def _attach_encoders(info: DataInfo, encoders: Mapping[str, Encoder]) -> DataInfo:
     """Return `info` with the given encoders, by column name, in both its spec and its preprocessing."""
     if not encoders or not isinstance(info.preprocess, TableEncoder):
         return info

@@ -16,7 +16,7 @@ from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text.ngrams import hash_ngrams
 from sparkdl.inputs import Bags, Input
 
-__all__ = ["EncoderFeature", "NgramFeature", "VectorFeature", "fit_variable_feature", "read_feature"]
+__all__ = ["EncoderFeature", "NgramFeature", "VectorFeature", "fit_variable_length_feature", "read_feature"]
 
 CHUNK_BYTES = 1 << 16  # text that is hashed at once; the temporary arrays are about 100 times larger
 VECTOR_SCALE = 0.25  # gives 50 word counts about the norm of a text's n-grams
@@ -42,7 +42,7 @@ class NgramFeature(Feature):
     def describe(self) -> str:
         return f"text, word and character n-grams hashed to {self.part.size:,} indices"
 
-    def learnt(self) -> dict[str, Any]:
+    def export_fitted_state(self) -> dict[str, Any]:
         return {"truncated": self.truncated}
 
 
@@ -108,11 +108,11 @@ class EncoderFeature(Feature):
         kind = self.kind
         return f"{type(kind).__name__.lower()}, encoder {kind.encoder} at {self.revision[:12]}, tune {kind.tune!r}"
 
-    def learnt(self) -> dict[str, Any]:
+    def export_fitted_state(self) -> dict[str, Any]:
         return {f.name: getattr(self, f.name) for f in fields(self) if f.name != "column"}
 
 
-def fit_variable_feature(column: TableColumn, stats: TableStats) -> Feature:
+def fit_variable_length_feature(column: TableColumn, stats: TableStats) -> Feature:
     """Fit the encoding of a text, image or sparse vector column."""
     kind, truncated = column.kind, stats.truncated.get(column.name, 0)
     if not isinstance(kind, PretrainedKind):

@@ -21,7 +21,7 @@ WORD_NORM = 0.7  # Euclidean norm of a text's word n-grams; that of its characte
 SPACE = ord(" ")
 
 
-class _Spacing(dict[int, str]):
+class _TokenSpacingTable(dict[int, str]):
     """A `str.translate` table that puts spaces around the characters that are tokens by themselves."""
 
     def __missing__(self, code: int) -> str:
@@ -35,7 +35,7 @@ class _Spacing(dict[int, str]):
         return self[code]
 
 
-_SPACING = _Spacing()
+_SPACING = _TokenSpacingTable()
 
 
 def split_words(text: str) -> list[str]:
@@ -56,7 +56,7 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> Bags:
     keys = np.concatenate(
         [
             (2 * rows[starts] + family) << 32 | (mix64(hashes) % np.uint64(buckets)).view(np.int64)
-            for family, ngrams in enumerate((_hash_words(chars, rows), _hash_characters(chars)))
+            for family, ngrams in enumerate((_hash_words(chars, rows), _hash_character_ngrams(chars)))
             for starts, hashes in ngrams
         ]
     )
@@ -78,7 +78,7 @@ def _hash_words(chars: Array, rows: Array) -> Iterator[tuple[Array, Array]]:
     yield starts[:-1][same_row], (words[:-1] * GOLDEN + words[1:])[same_row]
 
 
-def _hash_characters(chars: Array) -> Iterator[tuple[Array, Array]]:
+def _hash_character_ngrams(chars: Array) -> Iterator[tuple[Array, Array]]:
     """For each length, yield the start positions and hashes of the character n-grams without an inner space."""
     hashes, in_word = chars[:-1] * GOLDEN + chars[1:], chars != SPACE
     valid = np.ones(len(hashes), bool)

@@ -17,7 +17,7 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.columns import null_mask, to_numpy_vector
-from sparkdl.data.io.normalize import normalize_layout, trim_and_mask
+from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.column_types import Image, SparseVector, Text
 from sparkdl.data.tabular.columns import TableColumn
@@ -34,7 +34,7 @@ CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token be
 TEXT_ROWS, IMAGE_ROWS = 2048, 64  # rows that are processed at once
 
 
-class _Values(NamedTuple):
+class _ColumnPayloads(NamedTuple):
     """A variable-length column: each row's bytes to store, its bytes to hash, and whether it was truncated."""
 
     payloads: Sequence[bytes]
@@ -44,7 +44,9 @@ class _Values(NamedTuple):
 
 def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
     """Return how many rows to pack or encode at once, or None if no column varies in length."""
-    return min((IMAGE_ROWS if isinstance(c.kind, Image) else TEXT_ROWS for c in columns if c.is_variable), default=None)
+    return min(
+        (IMAGE_ROWS if isinstance(c.kind, Image) else TEXT_ROWS for c in columns if c.is_variable_length), default=None
+    )
 
 
 def pack_payloads(
@@ -58,9 +60,9 @@ def pack_payloads(
     """
     payloads = []
     for i, column in enumerate(columns):
-        if not column.is_variable:
+        if not column.is_variable_length:
             continue
-        values = _read_column(column, normalize_layout(batch.column(column.name)), missing, problems)
+        values = _read_column(column, decode_arrow_encodings(batch.column(column.name)), missing, problems)
         digests = b"".join(blake2b(identity, digest_size=8).digest() for identity in values.identities)
         headers = records[f"f{i}"]
         headers[:, HASH], headers[:, TRUNCATED] = np.frombuffer(digests, "<u8"), values.truncated
@@ -73,51 +75,53 @@ def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Arr
     """Split each row's concatenated variable-length values by column. Return bytes (N,) by column index."""
     by_column, starts = {}, np.zeros(len(records), np.uint64)
     for i, column in enumerate(columns):
-        if column.is_variable:
+        if column.is_variable_length:
             stops = starts + records[f"f{i}"][:, SIZE]
             rows = zip(payloads, starts.tolist(), stops.tolist(), strict=True)
             by_column[i], starts = np.array([row[start:stop] for row, start, stop in rows], object), stops
     return by_column
 
 
-def _read_column(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> _Values:
+def _read_column(
+    column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows
+) -> _ColumnPayloads:
     kind = column.kind
     if column.source == "nothing" or not len(values):
-        return _Values([b""] * len(values), [b""] * len(values))
+        return _ColumnPayloads([b""] * len(values), [b""] * len(values))
     if isinstance(kind, Image):
         return _read_images(column.name, kind, values, problems)
     if isinstance(kind, SparseVector):
         return _read_vectors(column.name, kind.size, values, problems)
     assert isinstance(kind, Text)
     limit = kind.get_encoder().in_shape[0] if kind.encoder else kind.max_length or MAX_WORDS
-    full = trim_and_mask(values, missing).fill_null("")
+    full = trim_and_mask_missing(values, missing).fill_null("")
     texts = pc.utf8_slice_codeunits(full, 0, CHARS_PER_TOKEN * limit).to_pylist()
     result = _read_tokens(kind, texts) if kind.encoder else _read_words(texts, limit)
     was_cut = to_numpy_vector(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
     return result._replace(truncated=result.truncated | was_cut)
 
 
-def _read_words(texts: Sequence[str], limit: int) -> _Values:
+def _read_words(texts: Sequence[str], limit: int) -> _ColumnPayloads:
     payloads, truncated = [], []
     for words in map(split_words, texts):
         payloads.append(" ".join(words[:limit]).encode())
         truncated.append(len(words) > limit)
-    return _Values(payloads, payloads, np.array(truncated))
+    return _ColumnPayloads(payloads, payloads, np.array(truncated))
 
 
-def _read_tokens(kind: Text, texts: Sequence[str]) -> _Values:
+def _read_tokens(kind: Text, texts: Sequence[str]) -> _ColumnPayloads:
     encoder = kind.get_encoder()
     assert hasattr(encoder.processor, "tokenize")
     tokens = encoder.processor.tokenize(texts)
     ids = [row.tobytes() for row in np.split(tokens.ids.astype(np.int32), np.cumsum(tokens.lengths)[:-1])]
     if kind.is_tuned:
-        return _Values(ids, ids, tokens.truncated)
+        return _ColumnPayloads(ids, ids, tokens.truncated)
     vectors = encoder.embed(tokens.padded()).astype(np.float32)
     payloads = [vector.tobytes() if row else b"" for row, vector in zip(ids, vectors, strict=True)]
-    return _Values(payloads, ids, tokens.truncated)
+    return _ColumnPayloads(payloads, ids, tokens.truncated)
 
 
-def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows) -> _Values:
+def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows) -> _ColumnPayloads:
     encoder, payloads, identities = kind.get_encoder(), [b""] * len(values), [b""] * len(values)
     for start in range(0, len(values), IMAGE_ROWS):
         pixels = {}
@@ -135,10 +139,10 @@ def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows
             x = np.stack(list(pixels.values()))
             for row, result in zip(pixels, x if kind.is_tuned else encoder.embed(x).astype(np.float32), strict=True):
                 payloads[row] = result.tobytes()
-    return _Values(payloads, identities)
+    return _ColumnPayloads(payloads, identities)
 
 
-def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _Values:
+def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _ColumnPayloads:
     """Read the nonzero entries of Spark ML vectors (type, size, indices, values; type 1 is dense), or of arrays."""
     is_struct = pa.types.is_struct(values.type)
     elements = values.flatten()[3] if is_struct else values
@@ -160,4 +164,4 @@ def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows)
     kept = weights != 0
     offsets = np.searchsorted(rows[kept], np.arange(len(values) + 1))
     cells = Bags(offsets, indices[kept], weights[kept]).to_cells().tolist()
-    return _Values(cells, cells)
+    return _ColumnPayloads(cells, cells)

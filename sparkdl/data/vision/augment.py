@@ -15,7 +15,7 @@ from typing import Any, Literal
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data.shards.hashing import GOLDEN, combine, mix64
+from sparkdl.data.shards.hashing import GOLDEN, combine_hashes, mix64
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, UNIT, check_fields
 
@@ -192,7 +192,7 @@ def augment(steps: Sequence[Augmentation], x: Array, rows: Array, seed: int, epo
 def draw_row_uniforms(seed: int, epoch: int, rows: Array, draws: int) -> Array:
     """Return uniform random numbers (N, draws) in [0, 1) that depend only on seed, epoch and row index."""
     parts = [np.full(len(rows), n % 2**64, np.uint64) for n in (seed, PURPOSE, epoch)]
-    h = combine([*(mix64(part) for part in parts), rows.astype(np.uint64)])
+    h = combine_hashes([*(mix64(part) for part in parts), rows.astype(np.uint64)])
     z = mix64(h[:, None] + GOLDEN * np.arange(1, draws + 1, dtype=np.uint64))
     u: Array = (z >> np.uint64(11)) * 2.0**-53
     return u

@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import DataError, InvalidValueError
 
-__all__ = ["decode", "unpack_image"]
+__all__ = ["decode_image", "unpack_image"]
 
 MODES = {1: "L", 3: "RGB", 4: "RGBA"}
 OWN_CHANNELS = {"1": 1, "L": 1, "LA": 4, "RGBA": 4}  # by Pillow mode; all other modes become RGB
@@ -20,7 +20,7 @@ EXCERPT = 12  # bytes of an invalid file shown in a message
 Size = tuple[int, int]
 
 
-def decode(data: bytes, channels: int | None, size: Size | None = None, resize: str = "none") -> Array:
+def decode_image(data: bytes, channels: int | None, size: Size | None = None, resize: str = "none") -> Array:
     """Decode a PNG, JPEG or other image file to uint8 (height, width, channels). 16-bit pixels keep their top 8 bits.
 
     Args:
@@ -39,7 +39,7 @@ def decode(data: bytes, channels: int | None, size: Size | None = None, resize: 
         with pillow.Image.open(io.BytesIO(data)) as image:
             native = _to_8_bit(image)
             mode = MODES[channels or OWN_CHANNELS.get(native.mode, 3)]
-            return _to_array(_resize(native.convert(mode), size, resize))
+            return _to_array(_resize_image(native.convert(mode), size, resize))
     except pillow.UnidentifiedImageError:
         raise InvalidValueError(f"not an image file: it begins with {data[:EXCERPT]!r}") from None
     except Exception as e:  # Pillow's decoders raise nearly anything on damaged bytes
@@ -51,7 +51,7 @@ def unpack_image(
 ) -> Array:
     """Convert a BGR struct from Spark's image data source to RGB uint8 (height, width, channels).
 
-    See `decode` for the other arguments and the errors. Pillow is needed only to resize or change channels.
+    See `decode_image` for the other arguments and the errors. Pillow is needed only to resize or change channels.
     """
     native, shape = OPENCV.get(image["mode"]), (image["height"], image["width"], image["nChannels"])
     if native is None or native != shape[2] or min(shape) < 1 or len(image["data"]) != shape[0] * shape[1] * native:
@@ -61,7 +61,7 @@ def unpack_image(
     if channels in (None, native) and (resize == "none" or shape[:2] == size):
         return pixels
     picture = _import_pillow().Image.fromarray(pixels if native > 1 else pixels[:, :, 0])
-    return _to_array(_resize(picture.convert(MODES[channels or native]), size, resize))
+    return _to_array(_resize_image(picture.convert(MODES[channels or native]), size, resize))
 
 
 def _to_8_bit(image: Any) -> Any:
@@ -73,7 +73,7 @@ def _to_8_bit(image: Any) -> Any:
     return image.convert("RGBA") if image.mode == "P" and "transparency" in image.info else image
 
 
-def _resize(image: Any, size: Size | None, resize: str) -> Any:
+def _resize_image(image: Any, size: Size | None, resize: str) -> Any:
     if resize == "none" or size is None or image.size == size[::-1]:
         return image
     pillow, target = _import_pillow(), size[::-1]

@@ -17,14 +17,14 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, Identity, server_handshake
-from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake, Handshakes
+from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake, HandshakeEventLoop
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.tls import get_tls_factory
-from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Message, report_schemas
+from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Message, build_rank_message_schemas
 from sparkdl.distributed.protocol.wire import Wire
 from sparkdl.distributed.worker.link import DRIVER_HEARTBEATS
 
-__all__ = ["GONE", "Coordinator", "Report"]
+__all__ = ["GONE", "Coordinator", "RankMessage"]
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ GONE = "gone"  # message kind that the coordinator generates when a connection e
 IDLE_S = 60.0
 
 
-class Report(NamedTuple):
+class RankMessage(NamedTuple):
     """A message together with the rank that sent it."""
 
     rank: int
@@ -56,8 +56,8 @@ class Coordinator:
     ) -> None:
         self.size = identity.rank
         self._identity, self._options, self._max_bytes = identity, options, max_bytes
-        self._schemas = report_schemas(state or {})
-        self._reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
+        self._schemas = build_rank_message_schemas(state or {})
+        self._reports: queue.SimpleQueue[RankMessage] = queue.SimpleQueue()
         self._wires: dict[int, tuple[Wire, threading.Lock]] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -66,10 +66,10 @@ class Coordinator:
         self._listener = listen(options)
         self.port: int = self._listener.getsockname()[1]
         self._threads: list[threading.Thread] = []
-        self._start_thread(self._accept, "accept")
+        self._start_thread(self._accept_connections, "accept")
         self._start_thread(self._send_heartbeats, "beat")
 
-    def next(self, timeout_s: float) -> Report | None:
+    def receive_next_report(self, timeout_s: float) -> RankMessage | None:
         """Return the next report, or None after `timeout_s`. A closed or silent connection is reported as GONE."""
         try:
             return self._reports.get(timeout=timeout_s)
@@ -103,7 +103,7 @@ class Coordinator:
                 self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
             wires, threads = list(self._wires.values()), list(self._threads)
         for wire, _ in wires:
-            wire.shut()
+            wire.shutdown()
         for thread in threads:
             thread.join()
 
@@ -118,13 +118,13 @@ class Coordinator:
         self._threads.append(thread)
         thread.start()
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         """Authenticate incoming connections until every rank is connected, then stop listening."""
-        handshakes: Handshakes[ConnectionId] = Handshakes(
+        handshakes: HandshakeEventLoop[ConnectionId] = HandshakeEventLoop(
             "the coordinator",
             self._listener,
             get_tls_factory(self._options),
-            lambda: server_handshake(self._identity, self._admit),
+            lambda: server_handshake(self._identity, self._check_new_connection),
             self.size,
         )
         try:
@@ -133,31 +133,31 @@ class Coordinator:
                     try:
                         self._register(handshake)
                     except (OSError, HandshakeRejected) as e:
-                        handshakes.refuse(handshake, e)
+                        handshakes.reject_connection(handshake, e)
         finally:
             handshakes.close()
             with self._lock:
                 self._listener.close()
 
-    def _admit(self, connection: ConnectionId) -> None:
+    def _check_new_connection(self, connection: ConnectionId) -> None:
         if connection.peer in self._wires or connection.stream:
             raise HandshakeRejected(f"rank {connection.peer} is connected already")
 
     def _register(self, handshake: Handshake[ConnectionId]) -> None:
         """Register an authenticated rank, start its reader thread and send it a first heartbeat."""
         rank = handshake.result.peer
-        self._admit(handshake.result)
+        self._check_new_connection(handshake.result)
         wire, sending = Wire(handshake.stream, f"rank {rank}", self._schemas, self._max_bytes), threading.Lock()
         with sending:
             with self._lock:
                 if self._closed.is_set():
                     raise HandshakeRejected("the coordinator is closed")
                 self._wires[rank], aborted = (wire, sending), self._aborted
-                self._start_thread(self._serve, f"rank-{rank}", rank, wire, aborted)
+                self._start_thread(self._read_rank_reports, f"rank-{rank}", rank, wire, aborted)
             with suppress(OSError):  # the thread that reads reports it
                 wire.send(Message(ALIVE), HANDSHAKE_S)
 
-    def _serve(self, rank: int, wire: Wire, aborted: tuple[int | None, str] | None) -> None:
+    def _read_rank_reports(self, rank: int, wire: Wire, aborted: tuple[int | None, str] | None) -> None:
         """Queue a rank's reports until its connection ends, then queue GONE."""
         if aborted is not None:
             self._send_abort(rank, *aborted)
@@ -165,13 +165,13 @@ class Coordinator:
             while True:
                 message = wire.receive(self._options.timeout_s)
                 if message.kind == GATHER:
-                    self._gather(rank, message.data["text"])
+                    self._relay_allgather(rank, message.data["text"])
                 elif message.kind != ALIVE:
-                    self._reports.put(Report(rank, message))
+                    self._reports.put(RankMessage(rank, message))
         except OSError as e:
             silent = f"no heartbeat for {self._options.timeout_s:g} s"
             reason = silent if isinstance(e, TimeoutError) else str(e)
-            self._reports.put(Report(rank, Message(GONE, {"reason": reason})))
+            self._reports.put(RankMessage(rank, Message(GONE, {"reason": reason})))
         finally:
             wire.close()
 
@@ -179,7 +179,7 @@ class Coordinator:
         if rank != culprit:
             self.send(rank, ABORT, {"culprit": culprit, "reason": reason})
 
-    def _gather(self, rank: int, text: str) -> None:
+    def _relay_allgather(self, rank: int, text: str) -> None:
         """Record a rank's allgather contribution, and send the result to all ranks once it is complete."""
         with self._lock:
             self._texts[rank] = text

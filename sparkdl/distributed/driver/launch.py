@@ -7,15 +7,23 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from sparkdl.backends.base import Peers, ScheduledPeers
+from sparkdl.backends.base import LaunchHandle, ScheduledLaunchHandle
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.compiled import KernelStatus
 from sparkdl.distributed.driver.coordinator import GONE, Coordinator
-from sparkdl.distributed.driver.supervisor import GRACE_S, Abort, Action, Cancel, Finish, SendMessage, Supervisor
+from sparkdl.distributed.driver.supervisor import (
+    GRACE_S,
+    AbortRanks,
+    Action,
+    CancelJob,
+    FinishLaunch,
+    SendMessage,
+    Supervisor,
+)
 from sparkdl.distributed.failure import Failure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
-from sparkdl.distributed.state_parts import PartCollector, StateParts
+from sparkdl.distributed.state_parts import StatePartitionCollector, StatePartitioning
 from sparkdl.train import Loop, Profile
 from sparkdl.train.profiling.usage import Usage, WorkerUsage
 from sparkdl.train.state import StateSnapshot
@@ -41,19 +49,19 @@ class LaunchMonitor:
         self,
         loop: Loop,
         coordinator: Coordinator,
-        peers: Peers,
+        peers: LaunchHandle,
         options: TransportOptions,
-        parts: StateParts | None = None,
+        parts: StatePartitioning | None = None,
         pause: Callable[[], bool] = lambda: False,
     ) -> None:
         self._loop, self._coordinator, self._peers = loop, coordinator, peers
-        self._parts = None if parts is None else PartCollector(parts, loop.run)
+        self._parts = None if parts is None else StatePartitionCollector(parts, loop.run)
         self._supervisor = Supervisor(
             coordinator.size, options.timeout_s, options.connect_timeout_s, start_timeout_s=options.start_timeout_s
         )
-        self._scheduled = peers if isinstance(peers, ScheduledPeers) else None
+        self._scheduled = peers if isinstance(peers, ScheduledLaunchHandle) else None
         self._cancelled = self._had_competitor = self._wait_logged = False
-        self._saved_counters = loop.run.counters()  # from the last full state that rank 0 sent
+        self._saved_counters = loop.run.get_progress_counters()  # from the last full state that rank 0 sent
         self._pause = pause
         self._pause_reason: str | None = None  # reason for ending this launch but not the fit
         self._workers = loop.run.workers = WorkerUsage(coordinator.size)
@@ -61,15 +69,15 @@ class LaunchMonitor:
         self._seconds, self._last_tick = 0.0, time.monotonic()
         self._next_poll_s = 0.0
 
-    def follow(self) -> Failure | None:
+    def wait_for_completion(self) -> Failure | None:
         """Wait for the launch to end and return its failure, or None. Exceptions from callbacks propagate.
 
         After a failure, the training state is the last one that rank 0 sent.
         """
         try:
-            finish = self._listen()
+            finish = self._process_reports()
         except BaseException:
-            self._abandon()
+            self._cancel_workers()
             raise
         if finish.failure is not None:
             self._loop.run.restore_counters(self._saved_counters)
@@ -77,27 +85,27 @@ class LaunchMonitor:
                 return replace(finish.failure, transient=True)
         return finish.failure
 
-    def _listen(self) -> Finish:
+    def _process_reports(self) -> FinishLaunch:
         """Receive reports and carry out the supervisor's actions until it returns `Finish`."""
         run = self._loop.run
         while True:
-            report = self._coordinator.next(TICK_S)
+            report = self._coordinator.receive_next_report(TICK_S)
             if report is not None and self._parts is not None:
                 report = self._parts.take(report)
             if report is not None:
                 self._supervisor.report(*report)
-                self._dispatch(*report)
+                self._dispatch_report(*report)
             elif self._seconds >= self._next_poll_s:
                 self._next_poll_s = self._seconds + LOOK_S
                 self._poll_backend()
             elif not self._job_over and self._peers.done():
                 self._job_over = True
-                self._supervisor.job_ended(self._get_job_error())
+                self._supervisor.record_job_end(self._get_job_error())
             stop_reason = self._pause_reason if run.stop_reason is None else run.stop_reason
-            for action in self._supervisor.tick(self._clock(), stop_reason):
-                if isinstance(action, Finish):
+            for action in self._supervisor.tick(self._get_listening_seconds(), stop_reason):
+                if isinstance(action, FinishLaunch):
                     return action
-                self._perform(action)
+                self._perform_action(action)
             if report is not None and report.message.kind in (MessageKind.STATE, MessageKind.EPOCH):
                 self._loop.save()  # rank 0 has its answer and trains on
 
@@ -111,16 +119,16 @@ class LaunchMonitor:
             return
         elif self._scheduled is not None and (progress := self._scheduled.start_progress()) is not None:
             self._supervisor.record_progress(progress)
-            self._had_competitor = self._had_competitor or self._scheduled.has_competitor()
+            self._had_competitor = self._had_competitor or self._scheduled.another_fit_holds_slots()
             if self._seconds > NOTICE_S and progress.started < self._coordinator.size and not self._wait_logged:
                 self._wait_logged = True
                 log.warning(
                     "waiting for task slots: %d of %d workers have started", progress.started, self._coordinator.size
                 )
-        elif self._supervisor.waiting and self._peers.running():
-            self._supervisor.started()
+        elif self._supervisor.is_waiting_for_start and self._peers.running():
+            self._supervisor.record_ranks_started()
 
-    def _clock(self) -> float:
+    def _get_listening_seconds(self) -> float:
         """Return the seconds spent listening, excluding time in callbacks or while the process was suspended."""
         before, self._last_tick = self._last_tick, time.monotonic()
         self._seconds += min(self._last_tick - before, LONGEST_S)
@@ -134,7 +142,7 @@ class LaunchMonitor:
             return e
         return None
 
-    def _dispatch(self, rank: int, message: Message) -> None:
+    def _dispatch_report(self, rank: int, message: Message) -> None:
         """Apply a report to the training state and call the callbacks, as if the driver had run the steps."""
         kind, data, loop = message.kind, message.data, self._loop
         if kind == MessageKind.HELLO:
@@ -142,9 +150,9 @@ class LaunchMonitor:
             if self._scheduled is not None and self._supervisor.all_connected:
                 self._scheduled.mark_connected()
         elif kind == MessageKind.KERNELS:
-            self._workers.record_kernels(rank, KernelStatus(*(data[name] for name in KernelStatus._fields)))
+            self._workers.record_kernel_status(rank, KernelStatus(*(data[name] for name in KernelStatus._fields)))
         elif kind == MessageKind.USAGE:
-            self._workers.note(rank, Usage(**{name: data[name] for name in Usage._fields}))
+            self._workers.record_usage(rank, Usage(**{name: data[name] for name in Usage._fields}))
             if data["profile"] is not None:
                 loop.run.profile = Profile.from_dict(data["profile"])
         elif kind == MessageKind.STEPS:
@@ -153,24 +161,24 @@ class LaunchMonitor:
                 loop.step_end(step["logs"])
         elif kind in (MessageKind.STATE, MessageKind.EPOCH):
             loop.run.restore(StateSnapshot(message.arrays, data))
-            self._saved_counters = loop.run.counters()
+            self._saved_counters = loop.run.get_progress_counters()
             if kind == MessageKind.EPOCH:
                 loop.epoch_end(data["record"])
                 self._pause_reason = "the fit goes on with other workers" if self._pause() else None
         elif kind == MessageKind.END and data["profile"] is not None and loop.profile is not None:
             loop.profile.merge(Profile.from_dict(data["profile"]))
 
-    def _perform(self, action: Action) -> None:
+    def _perform_action(self, action: Action) -> None:
         if isinstance(action, SendMessage):
             self._coordinator.send(0, action.kind, action.data)
-        elif isinstance(action, Abort):
+        elif isinstance(action, AbortRanks):
             self._coordinator.abort(action.rank, action.reason)
-        elif isinstance(action, Cancel):
+        elif isinstance(action, CancelJob):
             log.warning("%s; cancelling their tasks", action.why)
             self._cancelled = True
             self._peers.cancel()
 
-    def _abandon(self) -> None:
+    def _cancel_workers(self) -> None:
         """Cancel the workers after an exception on the driver, and wait up to `GRACE_S` for them to exit."""
         self._coordinator.abort(None, "the driver has cancelled the fit")
         deadline = time.monotonic() + GRACE_S
@@ -178,6 +186,6 @@ class LaunchMonitor:
             if not self._job_over:
                 self._peers.cancel()  # repeatedly: the job may only just be starting
                 self._job_over = self._peers.done()
-            report = self._coordinator.next(TICK_S)
+            report = self._coordinator.receive_next_report(TICK_S)
             if report is not None and report.message.kind == GONE:
                 self._supervisor.present.discard(report.rank)

@@ -12,7 +12,7 @@ from sparkdl.distributed.driver.coordinator import GONE
 from sparkdl.distributed.failure import Failure, FailureEvidence, RankFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 
-__all__ = ["GRACE_S", "SETTLE_S", "Abort", "Action", "Cancel", "Finish", "SendMessage", "Supervisor"]
+__all__ = ["GRACE_S", "SETTLE_S", "AbortRanks", "Action", "CancelJob", "FinishLaunch", "SendMessage", "Supervisor"]
 
 SETTLE_S = 2.0  # time for a job to finish after all of its ranks have exited
 WRITE_S = 3600.0  # time for a task to write its shard before it connects
@@ -26,26 +26,26 @@ class SendMessage(NamedTuple):
     data: Mapping[str, Any]
 
 
-class Abort(NamedTuple):
+class AbortRanks(NamedTuple):
     """Notify all ranks that `rank` has failed, or that the driver has given up if it is None."""
 
     rank: int | None
     reason: str
 
 
-class Cancel(NamedTuple):
+class CancelJob(NamedTuple):
     """Cancel the backend's job."""
 
     why: str
 
 
-class Finish(NamedTuple):
+class FinishLaunch(NamedTuple):
     """End the launch. `failure` is None on success."""
 
     failure: Failure | None
 
 
-Action = SendMessage | Abort | Cancel | Finish
+Action = SendMessage | AbortRanks | CancelJob | FinishLaunch
 
 
 @dataclass
@@ -81,7 +81,7 @@ class Supervisor:
         self._evidence = FailureEvidence()
         self._survivors: dict[int, Message] = {}
         self._ended: set[int] = set()
-        self._first_failure: Abort | None = None  # the first failure
+        self._first_failure: AbortRanks | None = None  # the first failure
         self._cancelled = False
         self._job_error: Exception | None = None
         self._job_over = False
@@ -111,7 +111,7 @@ class Supervisor:
             if self._cancelled:  # a consequence of the cancellation, not a cause
                 failure = replace(failure, own=False, culprit=None)
             self._evidence.failed[rank] = failure
-            self._first_failure = self._first_failure or Abort(
+            self._first_failure = self._first_failure or AbortRanks(
                 rank, f"rank {rank} failed: {failure.kind}: {failure.text}"
             )
         elif kind == GONE:
@@ -120,11 +120,11 @@ class Supervisor:
                 self._mark_lost(rank, data["reason"])
 
     @property
-    def waiting(self) -> bool:
+    def is_waiting_for_start(self) -> bool:
         """Whether no rank is known to have started yet."""
         return not self._running and not self._evidence.hosts
 
-    def started(self) -> None:
+    def record_ranks_started(self) -> None:
         """Record that all ranks are running, although they may not have connected yet."""
         self._running = True
 
@@ -138,7 +138,7 @@ class Supervisor:
         if progress != self._progress:
             self._progress, self._since.started = progress, None
 
-    def job_ended(self, error: Exception | None) -> None:
+    def record_job_end(self, error: Exception | None) -> None:
         """Record that the backend's job has ended, with its exception if it failed."""
         self._job_over, self._job_error = True, error
 
@@ -146,7 +146,7 @@ class Supervisor:
         """Return the actions due at `now` (seconds on any clock). Pass `stop_reason` to stop the fit."""
         if self._progress is None:
             self._check_connections(now)
-        elif cancellation := self._check_start(now, self._progress, stop_reason is not None):
+        elif cancellation := self._check_start_timeout(now, self._progress, stop_reason is not None):
             return cancellation
         actions = [*self._build_replies(stop_reason), *self._on_failure(now)]
         if self._job_over:
@@ -155,9 +155,9 @@ class Supervisor:
 
     def _mark_lost(self, rank: int, reason: str) -> None:
         self._evidence.lost.setdefault(rank, reason)
-        self._first_failure = self._first_failure or Abort(rank, f"rank {rank} failed: {reason}")
+        self._first_failure = self._first_failure or AbortRanks(rank, f"rank {rank} failed: {reason}")
 
-    def _check_start(self, now: float, progress: StartProgress, stopping: bool) -> list[Action]:
+    def _check_start_timeout(self, now: float, progress: StartProgress, stopping: bool) -> list[Action]:
         """Enforce the start timeout, and release the task slots if only some of the ranks have started."""
         if self.all_connected or self._first_failure is not None or self._cancelled or self._job_over:
             return []
@@ -177,11 +177,11 @@ class Supervisor:
         reason = f"Only {started} of {self._size} workers got a task slot within {limit_s:g} s"
         reason = "The fit was stopped before all workers had started" if stopping else reason
         self._stalled, self._cancelled = InsufficientSlotsError(reason, started), True
-        return [Abort(None, reason), Cancel(reason)]
+        return [AbortRanks(None, reason), CancelJob(reason)]
 
     def _check_connections(self, now: float) -> None:
         hosts = self._evidence.hosts
-        if self._first_failure is not None or self.waiting:
+        if self._first_failure is not None or self.is_waiting_for_start:
             return
         if not hosts:
             if self._since.started is None:
@@ -217,7 +217,7 @@ class Supervisor:
         if self._job_over or now - self._since.trouble <= (SETTLE_S if len(known) == self._size else self._patience_s):
             return []
         self._cancelled = True
-        return [Cancel("workers have not ended after a failure")]
+        return [CancelJob("workers have not ended after a failure")]
 
     def _on_job_over(self, now: float, stopping: bool) -> list[Action]:
         """Finish once all connections have closed, so that no report is missed."""
@@ -227,10 +227,10 @@ class Supervisor:
         if self.present and now - self._since.job_ended < patience_s:
             return []
         if self._stalled is not None:
-            return [Finish(Failure(self._stalled, transient=False))]
+            return [FinishLaunch(Failure(self._stalled, transient=False))]
         if self._job_error is None or len(self._ended) == self._size:  # or was cancelled after its work
-            return [Finish(None)]
-        return [Finish(replace(self._evidence.cause(self._job_error), survivors=self._survivors))]
+            return [FinishLaunch(None)]
+        return [FinishLaunch(replace(self._evidence.find_root_cause(self._job_error), survivors=self._survivors))]
 
     def _on_all_ended(self, now: float) -> list[Action]:
         """Cancel a job that keeps running after all ranks have finished, as on a hung executor."""
@@ -241,5 +241,5 @@ class Supervisor:
         waited_s = now - self._since.all_ended
         if waited_s >= GRACE_S and not self._cancelled:
             self._cancelled = True
-            return [Cancel("all workers are done, but their tasks do not end")]
-        return [Finish(None)] if waited_s >= 3 * GRACE_S else []
+            return [CancelJob("all workers are done, but their tasks do not end")]
+        return [FinishLaunch(None)] if waited_s >= 3 * GRACE_S else []

@@ -25,8 +25,8 @@ __all__ = [
     "Message",
     "MessageKind",
     "MessageSchema",
+    "build_rank_message_schemas",
     "find_schema_violation",
-    "report_schemas",
 ]
 
 
@@ -88,7 +88,7 @@ ANSWERS: Mapping[str, MessageSchema] = {
 """Schemas of the messages that the driver sends."""
 
 
-def report_schemas(state: Mapping[str, Array]) -> dict[str, MessageSchema]:
+def build_rank_message_schemas(state: Mapping[str, Array]) -> dict[str, MessageSchema]:
     """Return the schemas of the messages that ranks send. `state` holds the fixed-shape state arrays."""
     metrics = {name: a for name, a in state.items() if name == "metrics"}
     return {

@@ -85,31 +85,31 @@ class Wire:
             )
         arrays = {name: mapped_zeros(shape, dtype) for name, dtype, shape, _ in specs}
         for array in arrays.values():
-            self._fill(_as_bytes(array), timeout_s)
+            self._read_into(_as_bytes(array), timeout_s)
         message = Message(kind, data, arrays)
         if problem := find_schema_violation(message, self._schema):
             raise WireError(f"a message from {self._peer} is malformed: {problem}")
         return message
 
-    def pending(self) -> bool:
+    def has_pending_data(self) -> bool:
         """Return whether data is waiting to be received."""
         return self._stream.readable
 
-    def shut(self) -> None:
+    def shutdown(self) -> None:
         """Shut down the connection, which makes a blocked `receive` raise."""
-        self._stream.shut()
+        self._stream.shutdown()
 
     def close(self) -> None:
         """Shut down and release the connection. No thread may still be in `receive`."""
-        self._stream.shut()
+        self._stream.shutdown()
         self._stream.close()
 
     def _read_exactly(self, count: int, timeout_s: float) -> bytearray:
         data = bytearray(count)
-        self._fill(memoryview(data), timeout_s)
+        self._read_into(memoryview(data), timeout_s)
         return data
 
-    def _fill(self, view: memoryview, timeout_s: float) -> None:
+    def _read_into(self, view: memoryview, timeout_s: float) -> None:
         while view:
             with self._lock:
                 count = self._stream.read(view)

@@ -17,7 +17,7 @@ from sparkdl.comm import Transport, allreduce
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.nn.layout import Segment
 
-__all__ = ["MIB", "BucketSize", "Buckets", "ReductionThread", "bucket_bounds"]
+__all__ = ["MIB", "BucketSizeTuner", "Buckets", "ReductionThread", "bucket_bounds"]
 
 
 def bucket_bounds(segments: Sequence[Segment], itemsize: int, bucket_bytes: int) -> tuple[int, ...]:
@@ -79,14 +79,14 @@ class Buckets:
         self._reset()
 
     @classmethod
-    def cut(
+    def from_bucket_size(
         cls, segments: Sequence[Segment], vec: Array, tail: Array, bucket_bytes: int, reductions: ReductionThread
     ) -> Self | None:
         """Create buckets of `bucket_bytes` bytes, or return None if there would be only one."""
         bounds = bucket_bounds(segments, vec.itemsize, bucket_bytes)
         return cls(segments, vec, tail, bounds, reductions) if len(bounds) > 2 else None
 
-    def ready(self, path: str) -> None:
+    def mark_gradients_ready(self, path: str) -> None:
         """Mark the gradients of the layer at `path` as complete and send any completed buckets."""
         if path not in self._owned:
             self._owned[path] = [name for name in self._starts if not path or name.startswith(f"{path}/")]
@@ -127,7 +127,7 @@ REQUIRED_RATIO = 0.97  # overlap must reduce the step time to this fraction to b
 STATE_KEY = "bucket_bytes"  # key of the tuned size in the strategy state
 
 
-class BucketSize:
+class BucketSizeTuner:
     """The bucket size shared by all ranks: `mib` MiB, or tuned during the first steps if `mib` is None.
 
     Attributes:

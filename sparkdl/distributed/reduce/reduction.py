@@ -28,7 +28,7 @@ __all__ = [
     "CompressedRange",
     "CompressedSum",
     "check_algorithm",
-    "check_hosts",
+    "check_algorithm_suits_hosts",
     "create_reducer",
     "export_compressor_states",
     "rebase_segments",
@@ -48,7 +48,7 @@ def check_algorithm(name: str) -> None:
         raise InvalidValueError(f"algorithm must be one of {', '.join(NAMES)}; got {name!r}.")
 
 
-def check_hosts(name: str, slots: Slots) -> None:
+def check_algorithm_suits_hosts(name: str, slots: Slots) -> None:
     """Raise ConfigError if a hierarchical algorithm is requested but all ranks share one host."""
     if name in HIERARCHICAL and slots.within != "cluster":
         raise ConfigError(_format_hosts_error(name, "all workers run on one host"))
@@ -155,7 +155,7 @@ class CompressedSum:
             self.pieces.append(CompressedRange(slice(start, stop), reducer, state))
 
     @property
-    def memories(self) -> list[CompressorState]:
+    def compressor_states(self) -> list[CompressorState]:
         """The compressor state of each gradient range, which a restart must restore."""
         return [piece.state for piece in self.pieces]
 
@@ -179,7 +179,7 @@ class CompressedSum:
             self.sum_over_ranks(sums.mean(), step)
         return sums.gradient
 
-    def figures(self) -> dict[str, Any]:
+    def collect_traffic_metrics(self) -> dict[str, Any]:
         """Return and reset the megabytes sent and their ratio to an uncompressed ring allreduce."""
         figures = {"sent_mb": self._sent / 1e6, "sent_ratio": self._sent / self._dense if self._dense else 1.0}
         self._sent = self._dense = 0

@@ -19,10 +19,10 @@ from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.train import FitSpec, StepSums, StepVector, TrainState, apply_update
 from sparkdl.train.update import ParameterShard
 
-__all__ = ["ShardedOptimizerStep", "clip_segments", "slice_bounds"]
+__all__ = ["ShardedOptimizerStep", "compute_shard_boundaries", "restrict_segments_to_range"]
 
 
-def slice_bounds(optimizer: Optimizer, layout: Layout, size: int, whole: bool = False) -> tuple[int, ...]:
+def compute_shard_boundaries(optimizer: Optimizer, layout: Layout, size: int, whole: bool = False) -> tuple[int, ...]:
     """Compute the size + 1 boundaries that divide the parameters among the ranks.
 
     No tensor is split if `whole` is true or the optimizer works layer by layer.
@@ -44,9 +44,11 @@ class ShardedOptimizerStep:
     def __init__(self, task: FitSpec, run: TrainState, comm: Transport, allreduce: Callable[[Array], None]) -> None:
         self._task, self._run, self._comm, self._allreduce = task, run, comm, allreduce
         layout = task.model.layout
-        self._bounds = slice_bounds(task.optimizer, layout, comm.size)
+        self._bounds = compute_shard_boundaries(task.optimizer, layout, comm.size)
         own = slice(self._bounds[comm.rank], self._bounds[comm.rank + 1])
-        self._own = ParameterShard(own, tuple(clip_segments(layout, own)), self._norm)
+        self._own = ParameterShard(
+            own, tuple(restrict_segments_to_range(layout, own)), self._compute_global_gradient_norm
+        )
         self._sliced = set(run.opt_state) - {"t"}  # t is the step counter
         for name in self._sliced:
             run.opt_state[name] = run.opt_state[name][own].copy()
@@ -66,14 +68,14 @@ class ShardedOptimizerStep:
         }
         return self._run.opt_state | whole
 
-    def _norm(self, grad: Array) -> float:
+    def _compute_global_gradient_norm(self, grad: Array) -> float:
         """Compute the global gradient norm from this rank's shard."""
         squares = np.array([norm(grad) ** 2])
         self._allreduce(squares)
         return float(np.sqrt(squares[0]))
 
 
-def clip_segments(layout: Layout, own: slice) -> list[Segment]:
+def restrict_segments_to_range(layout: Layout, own: slice) -> list[Segment]:
     """Return the parts of the trainable parameters inside this rank's shard, with shard-relative offsets."""
     parts = []
     for s in layout.trainable_segments:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint, GroupId, Member
+from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank
 from sparkdl.comm import AllGather, Metered, Transport, TransportOptions, allgatherv, allreduce, broadcast, reduce
 from sparkdl.comm.transport.subgroup import Subgroup
 
@@ -21,7 +21,9 @@ The caller must close the transports, except those from `WorkerContext.new_group
 """
 
 
-def create_group_factory(member: Member, launch: GroupId, options: TransportOptions, allgather: AllGather) -> NewGroup:
+def create_group_factory(
+    member: LaunchedRank, launch: GroupId, options: TransportOptions, allgather: AllGather
+) -> NewGroup:
     """Return the function with which this rank joins additional process groups."""
 
     def new_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:

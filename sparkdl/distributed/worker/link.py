@@ -23,7 +23,7 @@ from sparkdl.distributed.protocol.messages import ABORT, ALIVE, ANSWERS, GATHER,
 from sparkdl.distributed.protocol.wire import Wire
 from sparkdl.errors import TrainingError
 
-__all__ = ["DRIVER_HEARTBEATS", "Link"]
+__all__ = ["DRIVER_HEARTBEATS", "DriverConnection"]
 
 DRIVER_HEARTBEATS = 3  # heartbeats per timeout_s, in each direction
 REPORTS_PER_S = 100  # cap on the usage reports of all ranks together
@@ -31,7 +31,7 @@ RETRY_S = 0.3
 MAX_ANSWER_BYTES = 1 << 20  # arrays go to the driver, not from it
 
 
-class Link:
+class DriverConnection:
     """Send a rank's reports to the driver and receive its replies.
 
     Methods raise TrainingError if the driver is silent for `timeout_s`, and PeerAborted if it reports a failed rank.
@@ -53,7 +53,7 @@ class Link:
         self._heartbeat_thread.start()
 
     @classmethod
-    def to(cls, address: tuple[str, int], identity: Identity, options: TransportOptions) -> Link:
+    def to(cls, address: tuple[str, int], identity: Identity, options: TransportOptions) -> DriverConnection:
         """Connect to the coordinator at `address` and wait for its first heartbeat.
 
         Raises:
@@ -84,7 +84,7 @@ class Link:
         """Return a pending message from the driver, or None, without blocking."""
         if self._deferred:
             return self._deferred.pop(0)
-        while self._wire.pending():
+        while self._wire.has_pending_data():
             message = self._read_message()
             if message.kind != ALIVE:
                 return self._raise_if_aborted(message)
@@ -107,7 +107,7 @@ class Link:
     def close(self) -> None:
         """Close the connection and stop the heartbeat thread."""
         self._closed.set()
-        self._wire.shut()
+        self._wire.shutdown()
         self._heartbeat_thread.join()
         self._wire.close()
 

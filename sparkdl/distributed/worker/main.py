@@ -19,17 +19,17 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, Member
+from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, LaunchedRank
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
 from sparkdl.comm.transport.auth import Identity
 from sparkdl.compiled import kernel_status
-from sparkdl.data import Handle, ShardReader
+from sparkdl.data import ShardHandle, ShardReader
 from sparkdl.distributed.context import BY_RANK, PeerMode, WorkerContext, WorkerSteps, split_rank_state
 from sparkdl.distributed.failure import RankFailure
 from sparkdl.distributed.protocol.messages import MessageKind
 from sparkdl.distributed.recovery import send_survivor_state
 from sparkdl.distributed.worker.groups import NewGroup, create_group_factory
-from sparkdl.distributed.worker.link import Link
+from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.train import Callback, FitSpec, Loop, ShardWorker, TrainState
 from sparkdl.train.callbacks.base import Logs
 from sparkdl.train.sparse.dirty_rows import ROWS
@@ -86,7 +86,7 @@ def run_rank(
     driver: DriverAddress,
     job: BroadcastRef[WorkerJob],
     states: Sequence[Mapping[str, BroadcastRef[Array]]],
-    member: Member,
+    member: LaunchedRank,
 ) -> None:
     """Run one rank from connection to final report, and report any failure to the driver.
 
@@ -94,7 +94,7 @@ def run_rank(
     """
     network, group = driver.network, driver.group
     identity = Identity.of(member.rank, member.size + 1, group.job_id, group.attempt, group.secret)
-    with Link.to(driver.address, identity, network) as link:
+    with DriverConnection.to(driver.address, identity, network) as link:
         try:
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
             worker_job, handle = job.value, member.handle
@@ -116,12 +116,12 @@ def run_rank(
 def _train(
     job: WorkerJob,
     arrays: Mapping[str, BroadcastRef[Array]],
-    handle: Handle,
+    handle: ShardHandle,
     comm: Transport,
     new_group: NewGroup,
-    link: Link,
+    link: DriverConnection,
 ) -> None:
-    run = _restore_run(
+    run = _restore_train_state(
         StateSnapshot({name: np.array(shared.read_once()) for name, shared in arrays.items()}, job.values), comm.rank
     )
     own, run.strategy_state = split_rank_state(run.strategy_state)
@@ -140,8 +140,8 @@ def _train(
         context = WorkerContext(job.task, run, comm, worker, join, job.every_steps, own=own)
         link.send(MessageKind.KERNELS, kernel_status()._asdict())
         steps = job.mode.steps(context)
-        stack.push(partial(_close, steps))
-        link.usage = lambda: context.usage(sum(transport.sent_bytes for transport in joined))
+        stack.push(partial(_close_worker_steps, steps))
+        link.usage = lambda: context.build_usage_report(sum(transport.sent_bytes for transport in joined))
         reporter = _Reporter(context, steps, link, job)
         loop = Loop(job.task, run, [reporter])
         try:
@@ -149,11 +149,11 @@ def _train(
             reporter.finish(loop)
             barrier(comm)
         except CommError:
-            send_survivor_state(link, run, steps.survivor_state())
+            send_survivor_state(link, run, steps.get_recovery_state())
             raise
 
 
-def _restore_run(state: StateSnapshot, rank: int) -> TrainState:
+def _restore_train_state(state: StateSnapshot, rank: int) -> TrainState:
     """Build a rank's initial training state. Only rank 0 keeps the partial epoch metrics, as they get summed."""
     run = TrainState(state.arrays["params"])
     run.restore(state)
@@ -162,14 +162,16 @@ def _restore_run(state: StateSnapshot, rank: int) -> TrainState:
     return run
 
 
-def _close(steps: WorkerSteps, kind: type[BaseException] | None, error: BaseException | None, tb: object) -> None:
+def _close_worker_steps(
+    steps: WorkerSteps, kind: type[BaseException] | None, error: BaseException | None, tb: object
+) -> None:
     steps.close(error)
 
 
 class _Reporter(Callback):
     """Report training progress to the driver. It runs on every rank, because gathering a state is collective."""
 
-    def __init__(self, context: WorkerContext, steps: WorkerSteps, link: Link, job: WorkerJob) -> None:
+    def __init__(self, context: WorkerContext, steps: WorkerSteps, link: DriverConnection, job: WorkerJob) -> None:
         self._context, self._steps, self._link, self._every = context, steps, link, job.every_steps
         self._is_root = context.comm.rank == 0
         self._partitioned, self._reports_part = bool(job.parts), job.reports_partition(context.comm.rank)
@@ -180,13 +182,13 @@ class _Reporter(Callback):
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
         if self._is_root:
-            self._logs.append({"run": run.counters(), "logs": dict(logs)})
+            self._logs.append({"run": run.get_progress_counters(), "logs": dict(logs)})
             if time.monotonic() - self._logged >= LOG_S:
                 self._flush()
-            self._poll()
+            self._poll_driver()
         due = self._every is not None and run.step % self._every == 0 and run.step != self._sent
         if due and run.step_in_epoch < run.steps_per_epoch:
-            self._send_state(MessageKind.STATE, self._steps.totals(run.epoch_metrics), {})
+            self._send_state(MessageKind.STATE, self._steps.reduce_metric_sums(run.epoch_metrics), {})
 
     def epoch_end(self, run: TrainState, record: Logs) -> None:
         self._send_state(MessageKind.EPOCH, run.epoch_metrics, {"record": run.history[-1]})
@@ -194,7 +196,7 @@ class _Reporter(Callback):
     def finish(self, loop: Loop) -> None:
         """Send the final state if the driver does not have it yet, followed by this rank's profile."""
         if loop.run.step_in_epoch:
-            self._send_state(MessageKind.STATE, self._steps.totals(loop.run.epoch_metrics), {})
+            self._send_state(MessageKind.STATE, self._steps.reduce_metric_sums(loop.run.epoch_metrics), {})
         profile = None if loop.profile is None else loop.profile.to_dict()
         self._link.send(MessageKind.KERNELS, kernel_status()._asdict())
         self._link.send(MessageKind.END, {"profile": profile})
@@ -206,7 +208,7 @@ class _Reporter(Callback):
         """
         run, params = self._context.run, self._steps.parameters()
         self._sent = run.step
-        self._sum_skips()
+        self._sum_skipped_updates()
         rows = self._steps.changed_rows()
         optimizer, mode = dict(self._steps.optimizer_state()), dict(self._steps.gather_strategy_state(rows))
         state = replace(run, params=params, opt_state=optimizer, strategy_state=mode, epoch_metrics=metrics).state()
@@ -227,11 +229,11 @@ class _Reporter(Callback):
         self._link.send(kind, {**data, **state.values}, rest)
         self._apply_reply(self._link.receive().data)
 
-    def _sum_skips(self) -> None:
+    def _sum_skipped_updates(self) -> None:
         """Set `run.skipped` to the number of non-finite updates that all ranks together have skipped."""
         run = self._context.run
         if self._context.task.training.on_nonfinite == "skip":
-            skips = np.array([run.skipped - self._skipped if self._steps.counts_own_skips() else 0], np.float64)
+            skips = np.array([run.skipped - self._skipped if self._steps.reports_skipped_updates() else 0], np.float64)
             self._steps.allreduce(skips)
             run.skipped = self._skipped = self._skipped + int(skips[0])
 
@@ -240,7 +242,7 @@ class _Reporter(Callback):
             self._link.send(MessageKind.STEPS, {"steps": self._logs})
         self._logs, self._logged = [], time.monotonic()
 
-    def _poll(self) -> None:
+    def _poll_driver(self) -> None:
         if (message := self._link.poll()) is not None:
             self._apply_reply(message.data)
 
@@ -248,7 +250,7 @@ class _Reporter(Callback):
         self._context.stop_request = data.get("stop") or self._context.stop_request
 
 
-def _report_failure(link: Link, size: int, error: BaseException) -> None:
+def _report_failure(link: DriverConnection, size: int, error: BaseException) -> None:
     """Report this rank's exception to the driver, if the driver is still reachable."""
     try:
         link.send(MessageKind.FAILED, RankFailure.of(error, size).to_dict())

@@ -125,7 +125,7 @@ class AsyncSteps(WorkerSteps):
     def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Run one local update on this worker's rows of minibatch `index` of `epoch`. It may change run.step."""
 
-    def idle(self) -> StepSums:
+    def build_idle_step_stats(self) -> StepSums:
         """Return the statistics of a step in which this rank did not train."""
         return StepSums(0.0, 0.0, 0, learning_rate(self.context.task, self.context.run), 0.0)
 
@@ -141,7 +141,7 @@ class AsyncSteps(WorkerSteps):
             self._local_step += 1
             reached = min(reached, boundary - 1)
         else:
-            part, sums = PartialResult(np.empty(0), np.zeros_like(run.epoch_metrics)), self.idle()
+            part, sums = PartialResult(np.empty(0), np.zeros_like(run.epoch_metrics)), self.build_idle_step_stats()
             if assignment is Assignment.STOP:
                 run.stop(context.stop_request or "the driver asked for it")
         run.step = reached

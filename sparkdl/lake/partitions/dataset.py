@@ -25,18 +25,18 @@ from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.partitions.window import Window
 from sparkdl.lake.sources import open_source
-from sparkdl.lake.sources.expressions import content_hash, in_partitions, unit_hash
+from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
 from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.validation.checks import CheckReport, check_rows
 from sparkdl.lake.validation.statistics import group_columns, profile_rows
 
-__all__ = ["LakeTable", "WindowRows"]
+__all__ = ["LakeTable", "TrainingWindowData"]
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class WindowRows:
+class TrainingWindowData:
     """Lazy DataFrames for one training window. Each includes the partition column.
 
     Attributes:
@@ -86,8 +86,8 @@ class LakeTable:
         }
         missing = {*trained.values} & current.keys() - before.keys()  # manifest format 1 had no fingerprints
         if trained.version is not None:  # time travel, which works until the old files are vacuumed
-            before |= self._try_fingerprints(trained, missing & rewritten)
-        after = self._try_fingerprints(seen, rewritten & before.keys()) | self._try_fingerprints(
+            before |= self._try_compute_fingerprints(trained, missing & rewritten)
+        after = self._try_compute_fingerprints(seen, rewritten & before.keys()) | self._try_compute_fingerprints(
             seen, missing - rewritten
         )
         unchanged = {value for value in after if value not in rewritten or after[value] == before[value]}
@@ -97,7 +97,7 @@ class LakeTable:
         )
         return replace(trained, partitions=tuple(partitions))
 
-    def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> WindowRows:
+    def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> TrainingWindowData:
         """Split the selected partitions into training and holdout rows by hashing `data.key`, or all model columns.
 
         The held-out rows are the same in every run, while the replayed rows differ from run to run.
@@ -109,16 +109,21 @@ class LakeTable:
         check_columns(self._columns, train.columns)
         holdout = _add_missing_columns(read(window.holdout), train)
         older = _add_missing_columns(read(window.older), train) if window.older else None
-        return WindowRows(
+        return TrainingWindowData(
             _add_missing_columns(fresh, train),
-            train.where((self._is_in(window.train) | self._is_replayed(train, seen)) & ~self._is_held_out(train)),
-            holdout.where(~self._is_in(window.known) | self._is_held_out(holdout)) if window.known else holdout,
+            train.where(
+                (self._build_partition_filter(window.train) | self._is_replayed(train, seen))
+                & ~self._is_held_out(train)
+            ),
+            holdout.where(~self._build_partition_filter(window.known) | self._is_held_out(holdout))
+            if window.known
+            else holdout,
             None if older is None else older.where(self._is_held_out(older)),
             read(sorted({*window.train, *window.holdout})),
         )
 
-    def verify(self, seen: Manifest, window: Window, rows: WindowRows) -> Manifest:
-        counts, fingerprints = self._measure(rows.unsampled)
+    def verify(self, seen: Manifest, window: Window, rows: TrainingWindowData) -> Manifest:
+        counts, fingerprints = self._count_and_fingerprint_partitions(rows.unsampled)
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in seen.partitions if p.value in values}
         if isinstance(self._source, FileSource):
@@ -132,7 +137,7 @@ class LakeTable:
         partitions = (p._replace(fingerprint=fingerprints.get(p.value, "")) for p in seen.partitions)
         return replace(seen, partitions=tuple(partitions))
 
-    def check(self, rows: WindowRows, window: Window, before: Mapping[str, Any] | None) -> CheckReport:
+    def check(self, rows: TrainingWindowData, window: Window, before: Mapping[str, Any] | None) -> CheckReport:
         spec = self._config.data.spec
         kinds = group_columns(rows.fresh, spec, self._config.loss.target)
         profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
@@ -153,26 +158,29 @@ class LakeTable:
         """Return the new partitions' rows and a function that reads given partitions. Slow sources are cached."""
         is_text = isinstance(self._source, FileSource) and self._source.is_text
         if seen.kind in ("files", "sql") and not is_text:  # query results are cached already
-            return self._source.read(seen, window.fresh), partial(self._read, seen)
+            return self._source.read(seen, window.fresh), partial(self._read_partitions, seen)
         complete = (*window.train, *window.holdout)
         others = sorted({*complete, *window.replay, *window.older} - {*window.fresh})
         if is_text:  # one read, so that all partitions get the same inferred types
             df = self._source.read(seen, [*window.fresh, *others])
-            fresh, rest = df.where(self._is_in(window.fresh)), df.where(self._is_in(others))
+            fresh, rest = (
+                df.where(self._build_partition_filter(window.fresh)),
+                df.where(self._build_partition_filter(others)),
+            )
         else:
-            fresh, rest = self._source.read(seen, window.fresh), self._read(seen, others)
+            fresh, rest = self._source.read(seen, window.fresh), self._read_partitions(seen, others)
         check_columns(self._columns, fresh.columns)
-        sampled = self._is_replayed(rest, seen) | (self._is_in(window.older) & self._is_held_out(rest))
-        rest = rest.where(self._is_in(complete) | sampled).select(*map(quote_column, self._columns))
+        sampled = self._is_replayed(rest, seen) | (self._build_partition_filter(window.older) & self._is_held_out(rest))
+        rest = rest.where(self._build_partition_filter(complete) | sampled).select(*map(quote_column, self._columns))
         self._cached += [df.persist(StorageLevel.DISK_ONLY) for df in (fresh, rest)]
         rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
-        return fresh, lambda values: rows.where(self._is_in(values))
+        return fresh, lambda values: rows.where(self._build_partition_filter(values))
 
-    def _read(self, seen: Manifest, values: Collection[str]) -> DataFrame:
+    def _read_partitions(self, seen: Manifest, values: Collection[str]) -> DataFrame:
         df = self._source.read(seen, values, columns=self._columns)
         return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
 
-    def _measure(self, df: DataFrame) -> tuple[Counter[str], dict[str, str]]:
+    def _count_and_fingerprint_partitions(self, df: DataFrame) -> tuple[Counter[str], dict[str, str]]:
         """Return each partition's row count and a fingerprint that is independent of row order and file layout."""
         hashes = content_hash(df, self._hashed_columns).cast("decimal(38,0)")
         groups = df.groupBy(F.trim(quote_column(self._lake.partition).cast("string"))).agg(F.count("*"), F.sum(hashes))
@@ -185,15 +193,19 @@ class LakeTable:
         fingerprints = {value: f"{self._fingerprint_prefix}{count}:{total}" for value, (count, total) in sums.items()}
         return Counter({value: count for value, (count, _) in sums.items()}), fingerprints
 
-    def _try_fingerprints(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:
+    def _try_compute_fingerprints(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:
         try:
-            return self._measure(self._read(manifest, sorted(values)))[1] if values else {}
+            return (
+                self._count_and_fingerprint_partitions(self._read_partitions(manifest, sorted(values)))[1]
+                if values
+                else {}
+            )
         except DataError as e:
             log.warning("Comparing %d partitions by their files, because their rows cannot be read: %s", len(values), e)
             return {}
 
-    def _is_in(self, values: Collection[str]) -> Column:
-        return in_partitions(self._lake.partition, values, self._lake.type)
+    def _build_partition_filter(self, values: Collection[str]) -> Column:
+        return build_partition_filter(self._lake.partition, values, self._lake.type)
 
     def _is_held_out(self, df: DataFrame) -> Column:
         return self._hash_rows(df) < self._config.evaluation.holdout_fraction
@@ -203,7 +215,7 @@ class LakeTable:
 
     def _hash_rows(self, df: DataFrame, salt: str = "") -> Column:
         spec = self._config.data.spec
-        return unit_hash(df, spec.key or spec.read_columns, salt)
+        return hash_to_unit_interval(df, spec.key or spec.read_columns, salt)
 
 
 def _add_missing_columns(df: DataFrame, like: DataFrame) -> DataFrame:

@@ -12,7 +12,7 @@ from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.values import normalize_value, parse_value
 
-__all__ = ["Changes", "Manifest", "Partition"]
+__all__ = ["Manifest", "Partition", "PartitionChanges"]
 
 FORMAT_VERSION = 2  # 2 added fingerprints
 MAX_LISTED = 5  # longer lists of partitions are abbreviated in messages
@@ -42,7 +42,7 @@ class Partition(NamedTuple):
     fingerprint: str = ""
 
 
-class Changes(NamedTuple):
+class PartitionChanges(NamedTuple):
     """Sorted values of the partitions that were added, changed and removed between two manifests."""
 
     new: tuple[str, ...] = ()
@@ -95,7 +95,7 @@ class Manifest:
         """Return the sort key of a partition value: a date, datetime, integer or string."""
         return parse_value(value, self.type)
 
-    def diff(self, older: Manifest | None) -> Changes:
+    def diff(self, older: Manifest | None) -> PartitionChanges:
         """Find the partitions that were added, changed or removed since an older manifest.
 
         A partition does not count as removed if it is outside this manifest's range or was already marked `gone`.
@@ -107,17 +107,17 @@ class Manifest:
         known_gone = {p.value for p in older.partitions if p.gone} if older else set()
         fingerprints = {(p.value, p.fingerprint) for p in older.partitions if p.fingerprint} if older else set()
         before |= {p.value: p.digest for p in self.partitions if (p.value, p.fingerprint) in fingerprints}
-        return Changes(
+        return PartitionChanges(
             tuple(value for value in now if value not in before),
             tuple(value for value, digest in now.items() if comparable and before.get(value, digest) != digest),
-            tuple(v for v in before if v not in now and v not in known_gone and self._covers(v)),
+            tuple(v for v in before if v not in now and v not in known_gone and self._is_in_range(v)),
         )
 
     def with_row_counts(self, rows: Mapping[str, int]) -> Manifest:
         """Return a copy with the given row counts, keyed by partition value."""
         return replace(self, partitions=tuple(p._replace(rows=rows.get(p.value, p.rows)) for p in self.partitions))
 
-    def plus(self, newer: Manifest, values: Collection[str]) -> Manifest:
+    def with_partitions(self, newer: Manifest, values: Collection[str]) -> Manifest:
         """Return a copy of this manifest with partitions added from a newer one. `values` selects the partitions.
 
         Partitions that were deleted from the lake stay listed and are marked `gone`, since the weights still reflect
@@ -130,7 +130,7 @@ class Manifest:
             raise DataError(f"These partitions are not in the manifest: {_format_values(sorted(missing))}.")
         present = {*newer.values}
         kept = (
-            p._replace(gone=p.value not in present and (p.gone or newer._covers(p.value)))
+            p._replace(gone=p.value not in present and (p.gone or newer._is_in_range(p.value)))
             for p in self.partitions
             if p.value not in added
         )
@@ -154,7 +154,7 @@ class Manifest:
         partitions = tuple(Partition(*fields) for fields in data["partitions"])
         return cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
 
-    def _covers(self, value: str) -> bool:
+    def _is_in_range(self, value: str) -> bool:
         """Return whether a partition value is between `since` and `until`."""
         key = self.order(value)
         after = self.since is None or key >= self.order(self.since)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from sparkdl.config.retraining import EvaluationConfig, WindowConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.manifest import Changes, Manifest
+from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 
 __all__ = ["Window", "plan_window"]
 
@@ -34,7 +34,7 @@ class Window:
     replay: tuple[str, ...]
     holdout: tuple[str, ...]
     older: tuple[str, ...]
-    changes: Changes
+    changes: PartitionChanges
     late: tuple[str, ...] = ()
     known: tuple[str, ...] = ()
 
@@ -43,7 +43,7 @@ class Window:
         return f"train on {_format_range(self.train)}{replay}, evaluate on {_format_range(self.holdout)}"
 
     @property
-    def notices(self) -> tuple[str, ...]:
+    def partition_warnings(self) -> tuple[str, ...]:
         """Warnings about late, changed and deleted partitions."""
         _, changed, removed = self.changes
         templates = (
@@ -51,7 +51,7 @@ class Window:
             ("{} changed after it was trained on, and will be trained on again.", changed),
             ("{} was deleted from the lake, but the production version was already trained on it.", removed),
         )
-        return tuple(text.format(_format_subject(values)) for text, values in templates if values)
+        return tuple(text.format(_describe_partitions(values)) for text, values in templates if values)
 
 
 def plan_window(
@@ -120,7 +120,7 @@ def _explain_no_data(seen: Manifest, champion: Manifest | None, held_out: tuple[
     return f"No {'' if champion is None else 'new '}data to train on{until}{reserved}. Wait for more partitions."
 
 
-def _format_subject(values: tuple[str, ...]) -> str:
+def _describe_partitions(values: tuple[str, ...]) -> str:
     """Describe one or more partitions for the start of a warning message."""
     return f"partition {values[0]}" if len(values) == 1 else f"each of {_format_range(values)}"
 

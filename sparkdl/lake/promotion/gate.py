@@ -143,7 +143,9 @@ def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: Evaluat
     below = [
         f"{name} ({part.challenger:.4g} on {part.rows:,} rows)"
         for name, part in verdict.slices.items()
-        if config.floor is not None and part.rows >= config.min_slice_rows and _violates_floor(part, config.floor, sign)
+        if config.floor is not None
+        and part.rows >= config.min_slice_rows
+        and _misses_slice_threshold(part, config.floor, sign)
     ]
     if below:
         more = f" and {len(below) - MAX_LISTED} more" if len(below) > MAX_LISTED else ""
@@ -157,7 +159,7 @@ def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: Evaluat
     return replace(verdict, reasons=tuple(reasons))
 
 
-def _violates_floor(part: Score, floor: float, sign: int) -> bool:
+def _misses_slice_threshold(part: Score, floor: float, sign: int) -> bool:
     """Return whether, on a data slice, the candidate is worse than both the required score and production."""
     regressed = part.champion is None or sign * (part.challenger - part.champion) < 0
     return sign * (part.challenger - floor) < 0 and regressed

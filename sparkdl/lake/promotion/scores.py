@@ -26,9 +26,9 @@ from sparkdl.data import DataSpec, LabelMap
 from sparkdl.data.schema import check_columns
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import LabelledRows
-from sparkdl.data.spark.columns import Groups, quote_column, select_bundles, unbundle_columns
+from sparkdl.data.spark.columns import Groups, quote_column, select_bundled_columns, unbundle_columns
 from sparkdl.data.spark.materialize import resolve_packing
-from sparkdl.data.spark.session import parallelism
+from sparkdl.data.spark.session import get_default_parallelism
 from sparkdl.errors import ConfigError
 from sparkdl.storage.tensors import pack, unpack
 from sparkdl.train import Metric, MetricSet
@@ -190,7 +190,7 @@ class _Evaluator:
             if spec in self.specs[:i]:
                 encoded.append(encoded[self.specs.index(spec)])
                 continue
-            rows = scorer.pack_labelled(chunk, spec, start)
+            rows = scorer.pack_labelled_rows(chunk, spec, start)
             if rows is None:
                 return []
             encoded.append(rows)
@@ -227,10 +227,10 @@ def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> li
     wanted = [quote_column(name) for name in evaluator.columns]
     numbered = (df.select(*wanted, F.lit(i).alias(TABLE)) for i, df in enumerate(tables))
     union = functools.reduce(lambda one, other: one.unionByName(other), numbered)
-    columns, groups = select_bundles(union, (*evaluator.columns, TABLE))
+    columns, groups = select_bundled_columns(union, (*evaluator.columns, TABLE))
     with translate_spark_errors(), create_backend(union).share(evaluator) as shared:
         # Every task returns a full set of sums, so use no more tasks than there are slots.
-        coalesced = columns.coalesce(parallelism(union.sparkSession))
+        coalesced = columns.coalesce(get_default_parallelism(union.sparkSession))
         task_results = coalesced.mapInArrow(
             functools.partial(_evaluate_partition, shared, groups), RESULT_SCHEMA
         ).collect()

@@ -17,7 +17,7 @@ from urllib.parse import quote
 from sparkdl._compat import check_format_version
 from sparkdl.credentials import redact_text
 from sparkdl.lake.registry.store import Registry
-from sparkdl.storage.files import NoFileError, list_folder
+from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, jsonable, read_checksummed_json
 
 __all__ = ["RunRecord", "add_record", "all_records", "find_records"]
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 FORMAT_VERSION = 1
 READERS = 8  # concurrent reads, to hide an object store's latency
 FOLDER, CACHE = "nights", "nights.json"
-DAMAGED = (FileNotFoundError, NoFileError, ValueError)
+DAMAGED = (FileNotFoundError, NotARegularFileError, ValueError)
 
 RunRecord = dict[str, Any]
 
@@ -35,15 +35,17 @@ RunRecord = dict[str, Any]
 def find_records(registry: Registry, as_of: str) -> list[RunRecord]:
     """Return the records of all runs for one `as_of` value, oldest first."""
     pattern = re.compile(rf"{re.escape(quote(as_of, safe=''))}-(\d+)\.json")
-    names = [name for name in _list_names(registry) if pattern.fullmatch(name)]
-    return [*_read(registry, sorted(names, key=lambda name: int(pattern.fullmatch(name)[1]))).values()]  # type: ignore[index]
+    names = [name for name in _list_record_files(registry) if pattern.fullmatch(name)]
+    return [*_read_records(registry, sorted(names, key=lambda name: int(pattern.fullmatch(name)[1]))).values()]  # type: ignore[index]
 
 
 def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
     """Store the record of a finished run and return its path."""
     number = len(find_records(registry, record["as_of"])) + 1
     text = encode_checksummed_json(jsonable({**record, "format_version": FORMAT_VERSION}))
-    while not registry.files.create(path := _path(registry, f"{quote(record['as_of'], safe='')}-{number}.json"), text):
+    while not registry.files.create(
+        path := _build_record_path(registry, f"{quote(record['as_of'], safe='')}-{number}.json"), text
+    ):
         number += 1
     return path
 
@@ -55,30 +57,32 @@ def all_records(registry: Registry, write: bool = False) -> list[RunRecord]:
         records: dict[str, RunRecord] = read_checksummed_json(registry.files, cache_path)
     except DAMAGED:
         records = {}
-    names = _list_names(registry)
+    names = _list_record_files(registry)
     missing = [name for name in names if name not in records]
-    records = {name: _validate(records[name], name) for name in names if name in records} | _read(registry, missing)
+    records = {name: _validate_record(records[name], name) for name in names if name in records} | _read_records(
+        registry, missing
+    )
     if write and missing:
         registry.files.write_bytes(cache_path, encode_checksummed_json(records))
     return sorted(records.values(), key=lambda record: str(record.get("began")))
 
 
-def _list_names(registry: Registry) -> list[str]:
-    return list_folder(registry.files, _path(registry))
+def _list_record_files(registry: Registry) -> list[str]:
+    return list_folder(registry.files, _build_record_path(registry))
 
 
-def _validate(record: RunRecord, name: str) -> RunRecord:
+def _validate_record(record: RunRecord, name: str) -> RunRecord:
     """Check a record's format version, and mask credentials that an older release left in its error message."""
     check_format_version(record, FORMAT_VERSION, f"The run record {name}")
     return record | {"reason": redact_text(str(record.get("reason", "")))}
 
 
-def _read(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
+def _read_records(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
     """Read the named record files, skipping corrupt ones with a warning."""
 
     def read(name: str) -> RunRecord | None:
         try:
-            return _validate(read_checksummed_json(registry.files, _path(registry, name)), name)
+            return _validate_record(read_checksummed_json(registry.files, _build_record_path(registry, name)), name)
         except DAMAGED as e:
             log.warning("Skipping the corrupt run record %s: %s", name, e)
             return None
@@ -87,5 +91,5 @@ def _read(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
         return {name: record for name, record in zip(names, pool.map(read, names), strict=True) if record is not None}
 
 
-def _path(registry: Registry, *names: str) -> str:
+def _build_record_path(registry: Registry, *names: str) -> str:
     return posixpath.join(registry.root, FOLDER, *names)

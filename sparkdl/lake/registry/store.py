@@ -21,7 +21,7 @@ from sparkdl._compat import check_format_version
 from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
-from sparkdl.storage.files import Files, NoFileError, list_folder
+from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.object_store import ObjectFiles
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 FORMAT_VERSION = 1
 PATIENCE_S = 60.0  # how long to wait for a concurrent promotion
 VERSION = "version.json"
-DAMAGED = (NoFileError, ValueError, KeyError, TypeError)
+DAMAGED = (NotARegularFileError, ValueError, KeyError, TypeError)
 
 
 @dataclass(frozen=True)
@@ -120,7 +120,7 @@ class Registry:
 
     def versions(self) -> list[Version]:
         """Return all versions, oldest first. Corrupt versions are skipped with a warning."""
-        return [version for name in self._list_numbers("versions") if (version := self._read_version(name))]
+        return [version for name in self._list_numbered_entries("versions") if (version := self._read_version(name))]
 
     def version(self, name: str | int) -> Version:
         """Look up a version by its number.
@@ -136,10 +136,10 @@ class Registry:
         """
         if re.fullmatch(r"\d+", str(name)) and (version := self._read_version(f"{int(name):06d}")):
             return version
-        known = ", ".join(self._list_numbers("versions")) or "none"
+        known = ", ".join(self._list_numbered_entries("versions")) or "none"
         raise ConfigError(f"{self.root} has no version {name!r}. Available versions: {known}.")
 
-    def note(self, version: Version, name: str) -> dict[str, Any]:
+    def read_version_json(self, version: Version, name: str) -> dict[str, Any]:
         """Read a JSON file from a version's folder.
 
         Args:
@@ -163,7 +163,7 @@ class Registry:
 
     def latest(self) -> Version | None:
         """Return the most recently published version, promoted or not, or None if there is none."""
-        versions = (self._read_version(name) for name in reversed(self._list_numbers("versions")))
+        versions = (self._read_version(name) for name in reversed(self._list_numbered_entries("versions")))
         return next((version for version in versions if version), None)
 
     def current(self) -> Version | None:
@@ -195,7 +195,7 @@ class Registry:
             index = {}
         entries = {
             name: entry
-            for name in self._list_numbers("serving")
+            for name in self._list_numbered_entries("serving")
             if (entry := index.get(name) or self._read_promotion(name))
         }
         if update_index and entries != index:
@@ -214,7 +214,7 @@ class Registry:
         Returns:
             The new version.
         """
-        number = int(max(self._list_numbers("versions"), default="0")) + 1
+        number = int(max(self._list_numbered_entries("versions"), default="0")) + 1
         while not self.files.create(self._path("versions", f"{number:06d}", "begun"), _now().encode()):
             number += 1
         name = f"{number:06d}"
@@ -225,7 +225,7 @@ class Registry:
             self.files.write_bytes(posixpath.join(folder, VERSION), encode_checksummed_json(about))
         except BaseException:
             with suppress(Exception):  # keep the original error; the next run removes any leftovers
-                self._remove(name)
+                self._delete_version(name)
             raise
         return Version(name, folder, about)
 
@@ -248,7 +248,9 @@ class Registry:
             current = self.current()
             if (current and current.name) != expected:
                 return False
-            number = int(max(self._list_numbers("serving"), default="0")) + 1  # counts partly written entries too
+            number = (
+                int(max(self._list_numbered_entries("serving"), default="0")) + 1
+            )  # counts partly written entries too
             by = f"{lock.owner['user']} on {lock.owner['host'].partition(' ')[0]}"
             promotion = Promotion(version, _now(), by, reason)
             record = encode_checksummed_json(
@@ -257,7 +259,9 @@ class Registry:
             path = self._path("serving", f"{number:06d}.json")
             self.files.create(path, record)
             # Read it back: a response may have been lost, or the lock may have expired while this process was paused.
-            return max(self._list_numbers("serving")) == f"{number:06d}" and self.files.read_bytes(path) == record
+            return (
+                max(self._list_numbered_entries("serving")) == f"{number:06d}" and self.files.read_bytes(path) == record
+            )
 
     def rollback(self, to: str | int | None = None, reason: str = "rolled back") -> Version:
         """Promote an earlier model version back to production.
@@ -282,7 +286,7 @@ class Registry:
             raise ConfigError(f"Another job has just replaced version {current.name} of {self.root}. Check and retry.")
         return target
 
-    def retire(self, keep: int) -> list[str]:
+    def prune_versions(self, keep: int) -> list[str]:
         """Prune old and incomplete versions. The caller must hold `lock()`.
 
         Args:
@@ -304,7 +308,7 @@ class Registry:
             current = self.current()
             deleted = [name for name in obsolete if current is None or name not in (current.name, current.parent)]
             for name in deleted:
-                self._remove(name)
+                self._delete_version(name)
         return deleted
 
     def _list_version_folders(self) -> dict[str, bool]:
@@ -312,7 +316,7 @@ class Registry:
         if not isinstance(self.files, ObjectFiles):
             return {
                 name: self.files.exists(self._path("versions", name, VERSION))
-                for name in self._list_numbers("versions")
+                for name in self._list_numbered_entries("versions")
             }
         paths = {file.name for file in self.files.walk(self._path("versions"))}
         names = sorted({path[:6] for path in paths if re.match(r"\d{6}/", path)})
@@ -323,7 +327,7 @@ class Registry:
 
     def _iter_promotions(self) -> Iterator[Promotion]:
         """Read the promotions lazily, newest first."""
-        return filter(None, map(self._read_promotion, reversed(self._list_numbers("serving"))))
+        return filter(None, map(self._read_promotion, reversed(self._list_numbered_entries("serving"))))
 
     def _read_promotion(self, name: str) -> Promotion | None:
         try:
@@ -347,12 +351,12 @@ class Registry:
             log.warning("Skipping the corrupt version %s of %s: %s", name, self.root, e)
             return None
 
-    def _remove(self, name: str) -> None:
+    def _delete_version(self, name: str) -> None:
         """Delete a version, starting with `version.json` so that a partly deleted one is never loaded."""
         self.files.delete(self._path("versions", name, VERSION))
         self.files.delete(self._path("versions", name))
 
-    def _list_numbers(self, kind: str) -> list[str]:
+    def _list_numbered_entries(self, kind: str) -> list[str]:
         """List the six-digit numbers in the "versions" or "serving" folder, in ascending order."""
         entries = list_folder(self.files, self._path(kind))
         return sorted(match[1] for name in entries if (match := re.fullmatch(r"(\d{6})(\.json)?", name)))

@@ -37,19 +37,19 @@ def draw_line_chart(runs: Sequence[str], series: Sequence[Sequence[ChartPoint]],
     values = [v for mark in every for v in (mark.value, *(mark.interval or ()))]
     if not values:
         return ""
-    return _render_chart(runs, _Scale.from_values(values), title, series, ())
+    return _render_chart(runs, _YAxisScale.from_values(values), title, series, ())
 
 
 def draw_bar_chart(runs: Sequence[str], points: Sequence[ChartPoint], title: str) -> str:
     """Draw an SVG bar chart with one x position per run. Return "" if there are no bars."""
     if not points:
         return ""
-    scale = _Scale.from_values([0.0, *(bar.value for bar in points)])
+    scale = _YAxisScale.from_values([0.0, *(bar.value for bar in points)])
     return _render_chart(runs, scale, title, (), points)
 
 
 @dataclass(frozen=True)
-class _Scale:
+class _YAxisScale:
     """A linear y-axis with grid lines at round values."""
 
     low: float
@@ -57,7 +57,7 @@ class _Scale:
     lines: int
 
     @classmethod
-    def from_values(cls, values: Sequence[float]) -> _Scale:
+    def from_values(cls, values: Sequence[float]) -> _YAxisScale:
         low, high = min(values), max(values)
         spread = (high - low) or abs(high) or 1.0
         power = 10.0 ** math.floor(math.log10(spread / LINES))
@@ -77,7 +77,11 @@ class _Scale:
 
 
 def _render_chart(
-    runs: Sequence[str], scale: _Scale, title: str, lines: Sequence[Sequence[ChartPoint]], bars: Sequence[ChartPoint]
+    runs: Sequence[str],
+    scale: _YAxisScale,
+    title: str,
+    lines: Sequence[Sequence[ChartPoint]],
+    bars: Sequence[ChartPoint],
 ) -> str:
     return render_template(
         "chart.svg.jinja",
@@ -85,16 +89,16 @@ def _render_chart(
         runs=runs,
         labeled_runs=range(len(runs) - 1, -1, -math.ceil(DATE_SPACING / STEP)),
         ticks=[(scale.low + line * scale.step, scale.text(line)) for line in range(scale.lines + 1)],
-        width=_to_x(len(runs)) + AXIS_WIDTH,
+        width=_run_index_to_pixel(len(runs)) + AXIS_WIDTH,
         height=HEIGHT,
-        x=_to_x,
+        x=_run_index_to_pixel,
         y=scale.y,
         lines=lines,
         bars=bars,
     )
 
 
-def _to_x(run: int) -> int:
+def _run_index_to_pixel(run: int) -> int:
     return LEFT + STEP * run + STEP // 2
 
 

@@ -12,7 +12,7 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
-from sparkdl.storage.tensors import pack, read_metadata, select_prefix, unpack
+from sparkdl.storage.tensors import pack, read_metadata, select_by_prefix, unpack
 from sparkdl.train import Callback, FitSpec, TrainState
 
 __all__ = ["OptimizerState", "read_optimizer_state"]
@@ -54,7 +54,7 @@ class OptimizerState(Callback):
             if name in self._before:
                 slot[...] = self._before[name]
             else:
-                _copy_state(self._layout, slot, select_prefix(f"{name}/", self._before))
+                _copy_state(self._layout, slot, select_by_prefix(f"{name}/", self._before))
 
     def end(self, run: TrainState) -> None:
         """Capture the final optimizer state."""

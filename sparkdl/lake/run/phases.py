@@ -9,10 +9,10 @@ from typing_extensions import Self
 
 from sparkdl.train import Progress
 
-__all__ = ["Phases"]
+__all__ = ["PhaseTimer"]
 
 
-class Phases:
+class PhaseTimer:
     """Context manager that times consecutive phases and announces them on the progress display."""
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Phases:
         self.end()
         self._name, self._start_time = name, time.monotonic()
         if text:
-            self.progress.phase(text)
+            self.progress.start_phase(text)
 
     def end(self) -> None:
         """Stop timing the current phase."""

@@ -28,13 +28,13 @@ from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import RunRecord, add_record, find_records
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_page
-from sparkdl.lake.run.phases import Phases
+from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.warm_start import delete_checkpoints, train_candidate
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json, jsonable
 
-__all__ = ["CheckResults", "Lake", "RetrainResult", "RetrainRun"]
+__all__ = ["DataCheckResults", "Lake", "RetrainResult", "RetrainRun"]
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ FINAL = ("promoted", "kept")
 NOT_RECORDED = ("config", "published")  # version metadata that the run record omits
 
 
-class CheckResults(Protocol):
+class DataCheckResults(Protocol):
     """The part of `CheckReport` that a retraining run uses."""
 
     @property
@@ -83,7 +83,7 @@ class Lake(Protocol):
         `info` describes the columns of the model that training starts from.
         """
 
-    def check(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> CheckResults:
+    def check(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> DataCheckResults:
         """Validate the new rows against the configured limits and the previous model's training statistics."""
 
 
@@ -127,7 +127,7 @@ class RetrainRun:
         self.config, self.registry, self.lake, self.as_of = config, registry, lake, as_of
         self.force, self.from_scratch = force, from_scratch
         self.record: RunRecord = {"as_of": as_of, "began": _now()}
-        self.phases = Phases()
+        self.phases = PhaseTimer()
         self._settings = redact(to_dict(config))  # also registers the secrets, so that error messages mask them
         self._models: dict[str, TrainedModel] = {}
 
@@ -139,11 +139,11 @@ class RetrainRun:
                 if previous := self._find_previous_result():
                     return previous
                 try:
-                    version = self._train_and_publish(champion, self._choose_parent(champion), lock)
+                    version = self._train_and_publish(champion, self._choose_warm_start_version(champion), lock)
                 except BaseException as e:
                     self._record_failure(e)
                     raise
-                return self._finish(version)
+                return self._promote_and_record(version)
             finally:
                 self._run_maintenance()
 
@@ -151,7 +151,7 @@ class RetrainRun:
         """Perform a dry run: choose the window and check the data, but write nothing."""
         with self.phases:
             champion = self.registry.current()
-            self._prepare(champion, self._choose_parent(champion))
+            self._select_and_check_data(champion, self._choose_warm_start_version(champion))
         return RetrainResult(
             self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
         )
@@ -173,9 +173,9 @@ class RetrainRun:
         log.warning(
             "Finishing an earlier run for %s, which stopped after publishing version %s", self.as_of, latest.name
         )
-        return self._finish(latest)
+        return self._promote_and_record(latest)
 
-    def _choose_parent(self, champion: Version | None) -> Version | None:
+    def _choose_warm_start_version(self, champion: Version | None) -> Version | None:
         """Choose the version to warm-start from. Raise DataError if production is newer than `as_of`."""
         now, start = self._sort_key(self.as_of), champion
         if champion is not None and self._sort_key(champion.about["as_of"]) > now:
@@ -192,7 +192,9 @@ class RetrainRun:
         assert self.config.lake is not None
         return parse_value(value, self.config.lake.type)
 
-    def _prepare(self, champion: Version | None, start: Version | None) -> tuple[Manifest, Window, Any, CheckResults]:
+    def _select_and_check_data(
+        self, champion: Version | None, start: Version | None
+    ) -> tuple[Manifest, Window, Any, DataCheckResults]:
         """Select the partitions to train on and validate their data.
 
         Return the new model's manifest, the selected partitions, their rows and the check results.
@@ -209,7 +211,7 @@ class RetrainRun:
         self.phases.begin("check", "checking the new rows")
         seen = self.lake.verify(seen, window, rows)
         report = self.lake.check(rows, window, self._read_json(start, STATISTICS))
-        warnings = [*window.notices, *report.warnings]
+        warnings = [*window.partition_warnings, *report.warnings]
         if known is not None and known.kind != seen.kind:
             change = f"Earlier versions read the lake as {known.kind}, this one as {seen.kind}"
             warnings.insert(0, f"{change}: partitions that were already trained on are assumed to be unchanged.")
@@ -226,11 +228,11 @@ class RetrainRun:
         if report.stops:
             raise DataError(f"Data checks stopped the run for {self.as_of}: {' '.join(report.stops)}")
         trained = known or Manifest(seen.kind, seen.type)
-        return trained.plus(seen.with_row_counts(report.rows), window.train), window, rows, report
+        return trained.with_partitions(seen.with_row_counts(report.rows), window.train), window, rows, report
 
     def _train_and_publish(self, champion: Version | None, start: Version | None, lock: Lock) -> Version:
         """Train and evaluate a candidate, and publish it as a new version."""
-        manifest, _, rows, report = self._prepare(champion, start)
+        manifest, _, rows, report = self._select_and_check_data(champion, start)
         production = None if champion is None else self._load_model(champion)
         if production is not None:  # fail before training instead of after it
             check_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
@@ -264,7 +266,7 @@ class RetrainRun:
             "config": self._settings,
         }
 
-    def _finish(self, version: Version) -> RetrainResult:
+    def _promote_and_record(self, version: Version) -> RetrainResult:
         """Promote the version if it passed evaluation, then write the run record."""
         about, current = version.about, self.registry.current()
         current_name = None if current is None else current.name
@@ -308,7 +310,7 @@ class RetrainRun:
         settings = self.config.registry
         assert settings is not None
         for what, action in (
-            ("prune old versions", lambda: self.registry.retire(settings.keep)),
+            ("prune old versions", lambda: self.registry.prune_versions(settings.keep)),
             ("write the HTML report", lambda: write_page(self.registry)),
             ("update MLflow", lambda: settings.mlflow and sync_champion_alias(self.registry, settings.mlflow)),
         ):
@@ -324,7 +326,7 @@ class RetrainRun:
 
     def _read_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
         """Read a JSON file from a version's folder, or return None if there is no version."""
-        return None if version is None else self.registry.note(version, name)
+        return None if version is None else self.registry.read_version_json(version, name)
 
 
 def _iter_partition_groups(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:

@@ -16,7 +16,7 @@ from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
-from sparkdl.lake.run.phases import Phases
+from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
 from sparkdl.storage.records import jsonable
 from sparkdl.train import INTERRUPTED, FitSpec
@@ -43,7 +43,7 @@ class Candidate(NamedTuple):
 
 
 def train_candidate(
-    config: Config, registry: Registry, rows: Any, start: Version | None, manifest: Manifest, phases: Phases
+    config: Config, registry: Registry, rows: Any, start: Version | None, manifest: Manifest, phases: PhaseTimer
 ) -> Candidate:
     """Train on `rows`, starting from the weights of version `start` or, if it is None, as configured.
 

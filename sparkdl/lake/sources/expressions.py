@@ -21,7 +21,14 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.versions import is_variant, try_cast
 
-__all__ = ["cast_partition_column", "content_hash", "in_partitions", "literal", "row_hash", "unit_hash"]
+__all__ = [
+    "build_partition_filter",
+    "cast_partition_column",
+    "content_hash",
+    "hash_to_unit_interval",
+    "row_hash",
+    "to_partition_literal",
+]
 
 SPARK_TYPES = {"date": "date", "timestamp": "timestamp", "int": "bigint", "string": "string"}
 
@@ -37,12 +44,12 @@ def cast_partition_column(values: Column, given: DataType, kind: PartitionType) 
     return try_cast(F.coalesce(compact, text), "date")
 
 
-def literal(value: str, kind: PartitionType) -> Column:
+def to_partition_literal(value: str, kind: PartitionType) -> Column:
     """Convert a partition value to a Spark literal. Strings bypass the SQL parser, which would expand `${name}`."""
     return F.lit(value) if kind == "string" else F.expr(_to_sql(value, kind))
 
 
-def in_partitions(name: str, values: Collection[str], kind: PartitionType) -> Column:
+def build_partition_filter(name: str, values: Collection[str], kind: PartitionType) -> Column:
     """Build the condition that the partition column `name` has one of the canonical `values`."""
     if not values:
         return F.lit(False)
@@ -90,16 +97,16 @@ def row_hash(df: DataFrame, rounded: bool = False) -> Column:
         if _is_hashable(field.dataType):
             name = quote_column(field.name)
             parts.append(name.cast("float") if rounded and isinstance(field.dataType, DoubleType) else name)
-    return _hash(parts)
+    return _hash_with_null_flags(parts)
 
 
-def unit_hash(df: DataFrame, names: Iterable[str], salt: str = "") -> Column:
+def hash_to_unit_interval(df: DataFrame, names: Iterable[str], salt: str = "") -> Column:
     """Hash the named columns to a uniform number in [0, 1) that does not depend on their numeric types."""
     kinds = {field.name: field.dataType for field in df.schema}
     parts = [quote_column(n).cast("double") if isinstance(kinds[n], NumericType) else quote_column(n) for n in names]
-    return F.pmod(_hash([*parts, F.lit(salt)]), F.lit(1 << 30)) / F.lit(float(1 << 30))
+    return F.pmod(_hash_with_null_flags([*parts, F.lit(salt)]), F.lit(1 << 30)) / F.lit(float(1 << 30))
 
 
-def _hash(parts: Sequence[Column]) -> Column:
+def _hash_with_null_flags(parts: Sequence[Column]) -> Column:
     """Hash columns together with their null flags, because xxhash64 alone skips nulls."""
     return F.xxhash64(*(column for part in parts for column in (part, part.isNull())))

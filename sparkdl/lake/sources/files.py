@@ -10,14 +10,14 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles, spark_path
+from sparkdl.backends.spark.hadoop_fs import HadoopFiles, to_spark_url
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
-from sparkdl.data.io.hive_partitions import partition_types, partition_values
+from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partition_values
 from sparkdl.data.io.options import FORMAT_NAMES
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.session import is_connect
+from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeFile, group_by_partition, summarize_partition
@@ -51,7 +51,7 @@ class FileSource:
         self._spark, self._lake, self._root, self._wanted = (
             spark,
             lake,
-            spark_path(lake.path, spark).rstrip("/"),
+            to_spark_url(lake.path, spark).rstrip("/"),
             wanted,
         )
         self._spec, self.info = spec, info
@@ -91,7 +91,7 @@ class FileSource:
         footer would cost the driver a request.
         """
         spark, lake = self._spark, self._lake
-        if lake.format != "parquet" or lake.options or is_connect(spark):
+        if lake.format != "parquet" or lake.options or is_connect_session(spark):
             return {}
         if HadoopFiles(spark).scheme(self._root) != "file":
             return {}
@@ -109,7 +109,7 @@ class FileSource:
         """Return each data file with the partition values in its path. The folder is listed only once."""
         if self._listed is None:
             listed = list_files(self._spark, self._root, format=self._lake.format)
-            self._listed = [(partition_values(file.name, Path()), file) for file in listed]
+            self._listed = [(parse_partition_values(file.name, Path()), file) for file in listed]
         return self._listed
 
     def _group_by_partition(self, until: str) -> dict[str, list[LakeFile]]:
@@ -150,7 +150,7 @@ class FileSource:
     def _read_binary(self, paths: Sequence[str]) -> DataFrame:
         options, name = {"mergeSchema": True, **STRICT, **self._lake.options}, self._lake.partition
         reader = self._spark.read.format(self._lake.format).options(**options)
-        kinds = partition_types([folders for folders, _ in self._list_files()], (name,))
+        kinds = infer_partition_types([folders for folders, _ in self._list_files()], (name,))
         folders = [StructField(n, from_arrow_type(k)) for n, k in kinds.items()]
 
         def infer(paths: Sequence[str]) -> StructType:

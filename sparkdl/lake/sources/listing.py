@@ -14,7 +14,7 @@ from pyspark.sql import functions as F
 from sparkdl.backends.spark.hadoop_fs import HadoopFiles
 from sparkdl.data.io.options import DELTA_LOG, NEVER_DATA
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
-from sparkdl.data.spark.session import is_connect
+from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
 from sparkdl.lake.sources.base import LakeFile
 from sparkdl.storage.files import to_local_path
@@ -39,7 +39,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
         DataError: If the folder does not exist, cannot be listed, or is a Delta table.
     """
     try:
-        if is_connect(spark):
+        if is_connect_session(spark):
             files = _list_with_spark(spark, path)
         elif (hadoop := HadoopFiles(spark)).scheme(path) == "file":
             files = list(_walk_local(to_local_path(path), ""))
@@ -55,7 +55,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
         raise DataError(f"Cannot list {path}: {summarize_error(e)}") from e
     if DELTA_LOG in folders:
         raise DataError(f'{path} is a Delta table, whose files include deleted rows. Set lake.format = "delta".')
-    return sorted(file for file in files if _is_data(file.name, format))
+    return sorted(file for file in files if _is_data_file(file.name, format))
 
 
 def escape_glob(path: str) -> str:
@@ -88,7 +88,7 @@ def _list_with_spark(spark: SparkSession, path: str) -> list[LakeFile]:
     return [LakeFile(url.partition(f"{root}/")[2], size, modified) for url, size, modified in rows]
 
 
-def _is_data(path: str, format: str) -> bool:
+def _is_data_file(path: str, format: str) -> bool:
     if any(map(_is_hidden, path.split("/"))) or re.fullmatch(NEVER_DATA, posixpath.basename(path)):
         return False
     if format in BINARY_FORMATS and path.lower().endswith(DOCUMENT_SUFFIXES):

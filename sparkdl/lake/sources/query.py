@@ -20,7 +20,12 @@ from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.sources.base import LakeSource
-from sparkdl.lake.sources.expressions import cast_partition_column, in_partitions, literal, row_hash
+from sparkdl.lake.sources.expressions import (
+    build_partition_filter,
+    cast_partition_column,
+    row_hash,
+    to_partition_literal,
+)
 from sparkdl.lake.sources.snapshots import SnapshotSource
 from sparkdl.lake.sources.spark_conf import coalesce_cached_partitions
 
@@ -94,11 +99,11 @@ class QuerySource:
     def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         df = self._select_cached(seen)
         return df.withColumn(self._lake.partition, self._partition_value(df)).where(
-            in_partitions(self._lake.partition, values, seen.type)
+            build_partition_filter(self._lake.partition, values, seen.type)
         )
 
     def read_all(self, seen: Manifest) -> DataFrame:
-        return self._select(seen)
+        return self._select_rows_in_range(seen)
 
     def close(self) -> None:
         if self._cache is not None and self._lake.sql is not None:
@@ -110,14 +115,14 @@ class QuerySource:
         limits = replace(seen, partitions=())
         if self._cache is None or self._cache[0] != limits:
             self.close()
-            df = self._select(limits)
+            df = self._select_rows_in_range(limits)
             if self._lake.sql is not None:
                 with coalesce_cached_partitions(self._spark):
                     df.persist()
             self._cache = limits, df
         return self._cache[1]
 
-    def _select(self, seen: Manifest) -> DataFrame:
+    def _select_rows_in_range(self, seen: Manifest) -> DataFrame:
         """Select the rows in the manifest's range, plus those with a null or invalid partition value."""
         lake, sql = self._lake, self._lake.sql
         assert seen.until is not None
@@ -127,7 +132,9 @@ class QuerySource:
                 df = self._spark.table(lake.table or "")
             else:
                 rows = {} if "{lake}" not in sql else {"lake": self._read_input(seen)}
-                parameters = {name: literal(v, lake.type) for name, v in bounds.items() if f":{name}" in sql}
+                parameters = {
+                    name: to_partition_literal(v, lake.type) for name, v in bounds.items() if f":{name}" in sql
+                }
                 df = self._spark.sql(escape_sql(self._spark, sql, bool(rows)), parameters or None, **rows)
         except PySparkException as e:
             raise DataError(f"lake.{'table' if sql is None else 'sql'}: {summarize_error(e)}") from e
@@ -141,9 +148,9 @@ class QuerySource:
 
     def _is_in_range(self, df: DataFrame, seen: Manifest) -> Column:
         value = self._partition_value(df)
-        inside = value <= literal(seen.until or "", seen.type)
+        inside = value <= to_partition_literal(seen.until or "", seen.type)
         if seen.since is not None:
-            inside &= value >= literal(seen.since, seen.type)
+            inside &= value >= to_partition_literal(seen.since, seen.type)
         return value.isNull() | inside
 
     def _partition_value(self, df: DataFrame) -> Column:

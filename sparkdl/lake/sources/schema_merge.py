@@ -74,14 +74,14 @@ def union_by_name(
             raise DataError(_describe_conflict(name, groups))
         log.warning("Skipping column %r: %s", name, _describe_conflict(name, groups))
         del types[name]
-    frames = [_conform(load(group), group.schema, types) for group in groups]
+    frames = [_cast_to_common_schema(load(group), group.schema, types) for group in groups]
     first, *others = frames
     for frame in others:
         first = first.unionByName(frame)
     return first
 
 
-def _conform(df: DataFrame, schema: StructType, types: dict[str, DataType | None]) -> DataFrame:
+def _cast_to_common_schema(df: DataFrame, schema: StructType, types: dict[str, DataType | None]) -> DataFrame:
     """Cast columns to their common types and fill missing ones with nulls. Keep the partition columns."""
     file_types = {field.name: field.dataType for field in schema}
     columns = []

@@ -18,7 +18,7 @@ from pyspark.sql.types import StructField, StructType, TimestampNTZType, Timesta
 from sparkdl.config.retraining import LakeConfig, PartitionType
 from sparkdl.credentials import redact, redact_text
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.session import parallelism, use_driver_python
+from sparkdl.data.spark.session import get_default_parallelism, use_driver_python
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources.base import LakeFile, group_by_partition, sum_rows, summarize_partition
@@ -125,7 +125,9 @@ class SnapshotSource:
         return self._snapshots[version]
 
     def _scan(self, snapshot: Snapshot, files: Sequence[LakeFile], schema: StructType) -> DataFrame:
-        scans = [(scan, sum_rows(part)) for scan, part in snapshot.plan_scans(files, parallelism(self._spark))]
+        scans = [
+            (scan, sum_rows(part)) for scan, part in snapshot.plan_scans(files, get_default_parallelism(self._spark))
+        ]
         run = partial(_run_scans, self._name, scans, to_arrow_schema(schema))
         df = self._spark.range(0, len(scans), 1, max(1, len(scans))).mapInArrow(run, schema)
         name = self._lake.partition

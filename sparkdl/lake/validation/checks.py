@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from sparkdl._text import format_table
 from sparkdl.config.retraining import ChecksConfig, Limits
 from sparkdl.lake.report.charts import draw_drift
-from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumberBuckets
+from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, Statistics
 from sparkdl.storage.files import Files
 
@@ -68,7 +68,7 @@ class CheckReport:
         lines = [*(messages or ["All checks passed."]), "", f"{total:,} new rows in {len(self.rows)} partitions", ""]
         table: list[tuple[str, ...]] = [("column", "missing", "min", "max", "drift")]
         for name, d in self.now.items():
-            ends = (d.low, d.high) if isinstance(d, NumberBuckets) else (None, None)
+            ends = (d.low, d.high) if isinstance(d, NumericHistogram) else (None, None)
             drift = f"{self.drift[name]:.3f}" if name in self.drift else ""
             share = f"{100 * d.missing / max(1, d.rows):.1f} %"
             table.append((name, share, *("" if end is None else f"{end:.6g}" for end in ends), drift))
@@ -104,7 +104,7 @@ def check_rows(
         before: Stored statistics of the parent version, or None.
     """
     old = Statistics() if before is None else Statistics.from_json(before)
-    now = seen.distributions(old.columns)
+    now = seen.build_histograms(old.columns)
     rows = {value: seen.rows.get(value, 0) for value in fresh}
     compared = {name: _compare_histograms(old.columns[name], d) for name, d in now.items() if name in old.columns}
     drift = {name: c.stability for name, c in compared.items() if c is not None}
@@ -122,7 +122,7 @@ def check_rows(
         stops.insert(0, f"the new partitions hold {total:,} rows, fewer than checks.min_rows = {config.min_rows:,}.")
     moved = tuple(name for name, check in drift_checks.items() if check.exceeds("warn") or check.exceeds("stop"))
     return CheckReport(
-        rows, tuple(warnings), tuple(stops), drift, old.plus(now, rows, drift).to_json(), now,
+        rows, tuple(warnings), tuple(stops), drift, old.with_new_run(now, rows, drift).to_json(), now,
         {name: c for name, c in compared.items() if c is not None}, moved,
     )  # fmt: skip
 
@@ -148,11 +148,11 @@ def _measure_column(
         yield _Measurement(
             share - then, config.nulls, f"{name} is missing in {share:.1%} of the rows, up from {then:.1%}."
         )
-    if isinstance(now, NumberBuckets) and now.low is not None:
-        known = (before.low, before.high) if isinstance(before, NumberBuckets) else (None, None)
+    if isinstance(now, NumericHistogram) and now.low is not None:
+        known = (before.low, before.high) if isinstance(before, NumericHistogram) else (None, None)
         low, high = config.ranges.get(name, known)
         if low is not None and high is not None:
-            share = seen.outside(name, low, high)
+            share = seen.estimate_out_of_range_fraction(name, low, high)
             where = f"{name} is outside {low:g} to {high:g} in {share:.2%} of the rows"
             yield _Measurement(share, config.outside, f"{where}: it ranges from {now.low:g} to {now.high:g}.")
     elif isinstance(now, CategoryCounts) and isinstance(before, CategoryCounts):
@@ -174,7 +174,7 @@ def _measure_drift(
 
 def _compare_histograms(before: ColumnHistogram, now: ColumnHistogram) -> HistogramComparison | None:
     """Compare two histograms of a column. Return None if their types or bucket edges differ."""
-    if isinstance(before, NumberBuckets) and isinstance(now, NumberBuckets):
+    if isinstance(before, NumericHistogram) and isinstance(now, NumericHistogram):
         return before.compared(now) if before.edges == now.edges else None
     both = isinstance(before, CategoryCounts) and isinstance(now, CategoryCounts)
     return before.compared(now) if both else None  # type: ignore[arg-type]

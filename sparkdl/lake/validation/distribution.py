@@ -16,8 +16,8 @@ __all__ = [
     "CategoryCounts",
     "ColumnHistogram",
     "HistogramComparison",
-    "NumberBuckets",
-    "choose_edges",
+    "NumericHistogram",
+    "choose_bucket_edges",
     "population_stability",
 ]
 
@@ -36,7 +36,7 @@ class HistogramComparison(NamedTuple):
 
 
 @dataclass(frozen=True)
-class NumberBuckets:
+class NumericHistogram:
     """Histogram of a numeric column. Bucket i counts edges[i-1] < x <= edges[i]; the outer two are unbounded.
 
     `low` and `high` are the minimum and maximum, or None if all values are missing.
@@ -53,15 +53,15 @@ class NumberBuckets:
         """Total number of rows, including those with a missing value."""
         return sum(self.counts) + self.missing
 
-    def plus(self, later: NumberBuckets) -> NumberBuckets:
+    def plus(self, later: NumericHistogram) -> NumericHistogram:
         """Add a histogram that has the same bucket edges."""
         counts = tuple(a + b for a, b in zip(self.counts, later.counts, strict=True))
         ends = [end for end in (self.low, self.high, later.low, later.high) if end is not None]
-        return NumberBuckets(
+        return NumericHistogram(
             self.edges, counts, self.missing + later.missing, min(ends, default=None), max(ends, default=None)
         )
 
-    def compared(self, later: NumberBuckets) -> HistogramComparison:
+    def compared(self, later: NumericHistogram) -> HistogramComparison:
         """Compare this reference histogram with a later one that has the same bucket edges."""
         inner = [f"{a:.4g} to {b:.4g}" for a, b in pairwise(self.edges)]
         names = [f"to {self.edges[0]:.4g}", *inner, f"above {self.edges[-1]:.4g}"] if self.edges else ["present"]
@@ -102,10 +102,10 @@ class CategoryCounts:
         )
 
 
-ColumnHistogram = NumberBuckets | CategoryCounts
+ColumnHistogram = NumericHistogram | CategoryCounts
 
 
-def choose_edges(x: Array) -> tuple[float, ...]:
+def choose_bucket_edges(x: Array) -> tuple[float, ...]:
     """Choose the edges of at most BUCKETS buckets with roughly equal counts for x (N,).
 
     Few distinct values get one bucket each, and so does a value that would fill a bucket by itself.

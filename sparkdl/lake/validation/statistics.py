@@ -20,13 +20,13 @@ from sparkdl._compat import check_format_version
 from sparkdl.data import Category, DataSpec, Text
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
-from sparkdl.data.spark.materialize import freeze_modules
-from sparkdl.data.spark.sampling import detect_kinds
-from sparkdl.data.spark.session import parallelism
-from sparkdl.data.stats.quantiles import Sample
-from sparkdl.data.tabular.vocabulary import Counts
+from sparkdl.data.spark.materialize import exclude_modules_from_gc
+from sparkdl.data.spark.sampling import detect_column_kinds
+from sparkdl.data.spark.session import get_default_parallelism
+from sparkdl.data.stats.quantiles import RowSample
+from sparkdl.data.tabular.vocabulary import ValueCounts
 from sparkdl.lake.sources.expressions import row_hash
-from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumberBuckets, choose_edges
+from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
 from sparkdl.versions import try_cast
 
 __all__ = ["ColumnGroups", "DataProfile", "Statistics", "group_columns", "merge_profiles", "profile_rows"]
@@ -55,9 +55,9 @@ class DataProfile:
     def __init__(self, kinds: ColumnGroups) -> None:
         self.kinds = kinds
         self.rows, self.missing = Counter[str](), Counter[str]()
-        self.sample = Sample(len(kinds.numbers))
+        self.sample = RowSample(len(kinds.numbers))
         self.low, self.high = (np.full(len(kinds.numbers), np.nan) for _ in range(2))
-        self.counts = {name: Counts() for name in kinds.categories}
+        self.counts = {name: ValueCounts() for name in kinds.categories}
 
     def add(self, batch: pa.RecordBatch) -> None:
         """Add a record batch to the profile.
@@ -113,17 +113,17 @@ class DataProfile:
         """Restore a profile from `to_json` output."""
         data, new = json.loads(text), cls(kinds)
         new.rows, new.missing = Counter(data["rows"]), Counter(data["missing"])
-        new.sample = Sample.from_json(data["sample"])
+        new.sample = RowSample.from_json(data["sample"])
         new.low, new.high = (np.array(values, np.float64) for values in data["extremes"])
-        new.counts = {name: Counts.from_json(counts) for name, counts in data["counts"].items()}
+        new.counts = {name: ValueCounts.from_json(counts) for name, counts in data["counts"].items()}
         return new
 
     @property
     def duplicate_fraction(self) -> float:
         """Estimated fraction of rows that duplicate another row."""
-        return 1.0 - len(np.unique(self.sample.h)) / max(1, len(self.sample.h))
+        return 1.0 - len(np.unique(self.sample.row_hashes)) / max(1, len(self.sample.row_hashes))
 
-    def outside(self, name: str, low: float, high: float) -> float:
+    def estimate_out_of_range_fraction(self, name: str, low: float, high: float) -> float:
         """Estimate from the sample the fraction of a column's values outside [low, high].
 
         At least one row is counted if the column's minimum or maximum is out of range.
@@ -133,22 +133,24 @@ class DataProfile:
         share = float(np.mean((x < low) | (x > high))) if len(x) else 0.0
         return max(share, 1 / total) if self.low[j] < low or self.high[j] > high else 0.0
 
-    def distributions(self, before: Mapping[str, ColumnHistogram]) -> dict[str, ColumnHistogram]:
+    def build_histograms(self, before: Mapping[str, ColumnHistogram]) -> dict[str, ColumnHistogram]:
         """Build a histogram for each column, reusing the bucket edges of `before` where it has them."""
         total, histograms = self.rows.total(), dict[str, ColumnHistogram]()
         for j, name in enumerate(self.kinds.numbers):
             x = self.sample.x[:, j]
             x, old, present = x[np.isfinite(x)], before.get(name), total - self.missing[name]
-            edges = old.edges if isinstance(old, NumberBuckets) else choose_edges(x)
+            edges = old.edges if isinstance(old, NumericHistogram) else choose_bucket_edges(x)
             counts = np.bincount(np.searchsorted(edges, x), minlength=len(edges) + 1) * (present / max(1, len(x)))
             low, high = (None if np.isnan(v[j]) else float(v[j]) for v in (self.low, self.high))
-            histograms[name] = NumberBuckets(edges, tuple(counts.round(1).tolist()), self.missing[name], low, high)
+            histograms[name] = NumericHistogram(edges, tuple(counts.round(1).tolist()), self.missing[name], low, high)
         for name, counter in self.counts.items():
             table = counter.table()
             values = dict(zip(table["value"].to_pylist(), table["count"].to_pylist(), strict=True))
             histograms[name] = CategoryCounts({}, self.missing[name], counter.forgotten).plus(CategoryCounts(values, 0))
         for name in self.kinds.others:
-            histograms[name] = NumberBuckets((), (float(total - self.missing[name]),), self.missing[name], None, None)
+            histograms[name] = NumericHistogram(
+                (), (float(total - self.missing[name]),), self.missing[name], None, None
+            )
         return histograms
 
 
@@ -166,7 +168,7 @@ class Statistics:
     partitions: Mapping[str, int] = field(default_factory=dict)
     drift: Mapping[str, Sequence[float]] = field(default_factory=dict)
 
-    def plus(
+    def with_new_run(
         self, columns: Mapping[str, ColumnHistogram], partitions: Mapping[str, int], drift: Mapping[str, float]
     ) -> Statistics:
         """Return these statistics updated with a new run's histograms, row counts and drift."""
@@ -192,7 +194,7 @@ class Statistics:
         columns: dict[str, ColumnHistogram] = {}
         for name, d in data["columns"].items():
             if "edges" in d:
-                columns[name] = NumberBuckets(**{**d, "edges": tuple(d["edges"]), "counts": tuple(d["counts"])})
+                columns[name] = NumericHistogram(**{**d, "edges": tuple(d["edges"]), "counts": tuple(d["counts"])})
             else:
                 columns[name] = CategoryCounts(**d)
         return cls(columns, data["partitions"], data["drift"])
@@ -204,7 +206,7 @@ def group_columns(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
     `target` is "classes" for classification or "values" for regression.
     """
     types = dict(df.dtypes)
-    detected = detect_kinds(df, [name for name in spec.features if name not in spec.columns], spec.missing)
+    detected = detect_column_kinds(df, [name for name in spec.features if name not in spec.columns], spec.missing)
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind, declared = types[name].partition("(")[0], spec.columns.get(name) or detected.get(name)
@@ -233,7 +235,7 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
         *(clean(name).isNull() for name in kinds.others),
     ]
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
-    slots = parallelism(df.sparkSession)
+    slots = get_default_parallelism(df.sparkSession)
     profiles = selected.coalesce(slots).mapInArrow(partial(_profile_partition, kinds), "profile string")
     if slots > MAX_DIRECT_TASKS:
         profiles = profiles.repartition(math.isqrt(slots)).mapInArrow(
@@ -259,7 +261,7 @@ def _profile_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -
     for batch in batches:
         profile.add(batch)
     yield pa.RecordBatch.from_arrays([pa.array([profile.to_json()])], ["profile"])
-    freeze_modules()
+    exclude_modules_from_gc()
 
 
 def _merge_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -269,6 +271,6 @@ def _merge_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> 
 
 def _add_histograms(before: ColumnHistogram | None, now: ColumnHistogram) -> ColumnHistogram:
     """Add two histograms of a column, or return the new one if they are incompatible."""
-    if isinstance(before, NumberBuckets) and isinstance(now, NumberBuckets) and before.edges == now.edges:
+    if isinstance(before, NumericHistogram) and isinstance(now, NumericHistogram) and before.edges == now.edges:
         return before.plus(now)
     return before.plus(now) if isinstance(before, CategoryCounts) and isinstance(now, CategoryCounts) else now

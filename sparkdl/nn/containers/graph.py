@@ -15,11 +15,20 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
 from sparkdl.inputs import Input
 from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
-from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
+from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
 from sparkdl.nn.gradients import needs_gradient
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 
-__all__ = ["MERGES", "Graph", "Merge", "Node", "merge", "merge_cost", "merge_grad", "merged_shape"]
+__all__ = [
+    "MERGES",
+    "Graph",
+    "Merge",
+    "Node",
+    "estimate_merge_cost",
+    "infer_merged_shape",
+    "merge",
+    "merge_inputs_grad",
+]
 
 
 Merge = Literal["concat", "append", "add", "subtract", "multiply", "divide", "matmul", "select"]
@@ -27,7 +36,7 @@ CONCAT_AXES = {"concat": -1, "append": 1}  # along this axis of x (N, ...)
 MERGES: tuple[str, ...] = get_args(Merge)
 
 
-def merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
+def infer_merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
     """Return the sample shape after a merge. Raise ValueError if the input shapes are incompatible."""
     if len(shapes) == 1:
         return shapes[0]
@@ -54,15 +63,17 @@ def merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
     return shapes[0]
 
 
-def merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
+def estimate_merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
     """Estimate the per-sample cost of combining a node's inputs, for example by addition or concatenation."""
-    n, k = math.prod(merged_shape(how, shapes)), len(shapes)
+    n, k = math.prod(infer_merged_shape(how, shapes)), len(shapes)
     if k == 1:
         return Cost()
     if how == "matmul":
-        return dot_product_cost(n, shapes[0][-1], bias=False).then(Cost(moved=sum(map(math.prod, shapes)) + n))
+        return estimate_dot_product_cost(n, shapes[0][-1], bias=False).then(Cost(moved=sum(map(math.prod, shapes)) + n))
     return (
-        Cost(moved=2 * n) if how in CONCAT_AXES else Cost(work=(k - 1) * n, depth=reduction_depth(k), moved=(k + 1) * n)
+        Cost(moved=2 * n)
+        if how in CONCAT_AXES
+        else Cost(work=(k - 1) * n, depth=compute_reduction_depth(k), moved=(k + 1) * n)
     )
 
 
@@ -86,7 +97,7 @@ def merge(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
     return y, list(xs) if how in ("multiply", "divide") else len(xs)
 
 
-def merge_grad(how: str, cache: Any, dy: Array) -> list[Array]:
+def merge_inputs_grad(how: str, cache: Any, dy: Array) -> list[Array]:
     """Backpropagate through the operation that combined a node's inputs. Return one gradient per input."""
     if isinstance(cache, int) and cache == 1:
         return [dy]
@@ -108,7 +119,7 @@ DEFAULT_INPUT = "input"  # the input's name in a graph that declares no inputs
 Values = dict[str, Array]
 
 
-class _Cache(NamedTuple):
+class _GraphCache(NamedTuple):
     shapes: dict[str, Shape]  # of every value, the batch axis included
     merges: dict[str, Any]  # by node
     layers: dict[str, Any]
@@ -176,7 +187,7 @@ class Graph(Container):
         object.__setattr__(self, "nodes", tuple(self.nodes))
         object.__setattr__(self, "inputs", tuple(self.inputs))
         object.__setattr__(self, "outputs", (self.outputs,) if isinstance(self.outputs, str) else tuple(self.outputs))
-        names = self._input_names() + [node.name for node in self.nodes]
+        names = self._list_input_names() + [node.name for node in self.nodes]
         duplicates = [name for name, n in Counter(names).items() if n > 1]
         if duplicates or not self.nodes or not self.outputs:
             fault = (
@@ -185,15 +196,15 @@ class Graph(Container):
                 else "needs nodes and outputs"
             )
             raise InvalidValueError(f"Graph: {fault}.")
-        known, layers = dict.fromkeys(self._input_names()), dict[str, None]()  # sets that keep their order
+        known, layers = dict.fromkeys(self._list_input_names()), dict[str, None]()  # sets that keep their order
         for node in self.nodes:
-            _check_defined(node.inputs, known, f"Node {node.name!r} reads")
+            _check_names_defined(node.inputs, known, f"Node {node.name!r} reads")
             if node.shares is not None:
-                _check_defined([node.shares], layers, f"Node {node.name!r} shares the layer of")
+                _check_names_defined([node.shares], layers, f"Node {node.name!r} shares the layer of")
             if node.layer is not None:
                 layers[node.name] = None
             known[node.name] = None
-        _check_defined(self.outputs, known, "Graph outputs")
+        _check_names_defined(self.outputs, known, "Graph outputs")
         used = {name for node in self.nodes for name in node.inputs} | set(self.outputs)
         unused = [node.name for node in self.nodes if node.name not in used]
         if unused:
@@ -202,10 +213,12 @@ class Graph(Container):
     def children(self, in_shape: Shape) -> Iterator[Child]:
         """Yield one child per use of a layer. All uses of a shared layer have the same name."""
         shapes = self._infer_shapes(in_shape)
-        layers = self._layers()
+        layers = self._map_node_layers()
         for node in self.nodes:
-            if owner := _find_owner(node):
-                yield Child(owner, layers[owner], merged_shape(node.merge, [shapes[name] for name in node.inputs]))
+            if owner := _find_layer_owner(node):
+                yield Child(
+                    owner, layers[owner], infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
+                )
 
     def out_shape(self, in_shape: Shape) -> Shape:
         shapes = self._infer_shapes(in_shape)
@@ -219,31 +232,33 @@ class Graph(Container):
         """
         shapes, total = self._infer_shapes(in_shape), Cost()
         for node in self.nodes:
-            total = total.in_parallel_with(merge_cost(node.merge, [shapes[name] for name in node.inputs]))
+            total = total.in_parallel_with(estimate_merge_cost(node.merge, [shapes[name] for name in node.inputs]))
         if len(self.outputs) > 1:
             total = total.in_parallel_with(Cost(moved=2 * math.prod(self.out_shape(in_shape))))
         return replace(total, depth=0)
 
     def cost(self, in_shape: Shape) -> Cost:
         """Return the total cost, with the depth of the longest path. Shared parameters count once."""
-        shapes, layers, total = self._infer_shapes(in_shape), self._layers(), self.own_cost(in_shape)
-        depths = dict.fromkeys(self._input_names(), 0)
+        shapes, layers, total = self._infer_shapes(in_shape), self._map_node_layers(), self.own_cost(in_shape)
+        depths = dict.fromkeys(self._list_input_names(), 0)
         for node in self.nodes:
             inputs = [shapes[name] for name in node.inputs]
-            depths[node.name] = max(depths[name] for name in node.inputs) + merge_cost(node.merge, inputs).depth
-            if owner := _find_owner(node):
-                cost = layers[owner].cost(merged_shape(node.merge, inputs))
+            depths[node.name] = (
+                max(depths[name] for name in node.inputs) + estimate_merge_cost(node.merge, inputs).depth
+            )
+            if owner := _find_layer_owner(node):
+                cost = layers[owner].cost(infer_merged_shape(node.merge, inputs))
                 depths[node.name] += cost.depth
                 total = total.in_parallel_with(replace(cost, parameters=cost.parameters * (owner == node.name)))
         return replace(total, depth=max(depths[name] for name in self.outputs))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
-        values, cache, layers = self.split(x), _Cache({}, {}, {}), self._layers()
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _GraphCache]:
+        values, cache, layers = self.split(x), _GraphCache({}, {}, {}), self._map_node_layers()
         cache.shapes.update((name, v.shape) for name, v in values.items())
         remaining_uses = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
         for node in self.nodes:
             y, cache.merges[node.name] = merge(node.merge, [values[name] for name in node.inputs])
-            if owner := _find_owner(node):
+            if owner := _find_layer_owner(node):
                 y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, ctx.child(owner))
             values[node.name], cache.shapes[node.name] = y, y.shape
             remaining_uses.subtract(node.inputs)
@@ -251,18 +266,18 @@ class Graph(Container):
                 if not remaining_uses[name]:
                     values.pop(name, None)  # free it after its last use
         outs = [values[name] for name in self.outputs]
-        return outs[0] if len(outs) == 1 else np.concatenate([_flatten(y) for y in outs], axis=1), cache
+        return outs[0] if len(outs) == 1 else np.concatenate([_flatten_samples(y) for y in outs], axis=1), cache
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        d, layers = self._split_outputs(cache.shapes, dy), self._layers()
+    def backward(self, p: Params, cache: _GraphCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        d, layers = self._split_outputs(cache.shapes, dy), self._map_node_layers()
         grads = _SharedBuffers(self, cache.shapes, g)
         needs_grad = self._find_needed_grads(g, ctx.dx)
-        uses = Counter(_find_owner(node) for node in self.nodes)
+        uses = Counter(_find_layer_owner(node) for node in self.nodes)
         for node in reversed(self.nodes):
             if not needs_grad[node.name]:
                 continue
             dnode, needs_dx = d.pop(node.name), any(needs_grad[name] for name in node.inputs)
-            if owner := _find_owner(node):
+            if owner := _find_layer_owner(node):
                 inner, params = ctx.child(owner, needs_dx), p.get(owner, {})
                 uses[owner] -= 1
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
@@ -271,31 +286,31 @@ class Graph(Container):
                     layers[owner], params, cache.layers[node.name], dnode, grads.get_grads(owner), inner
                 )
             if needs_dx:
-                parts = merge_grad(node.merge, cache.merges[node.name], dnode)
+                parts = merge_inputs_grad(node.merge, cache.merges[node.name], dnode)
                 for name, part in zip(node.inputs, parts, strict=True):
-                    _add(d, name, part)
+                    _accumulate_node_grad(d, name, part)
         grads.flush()
         if not ctx.dx:
             return dy
-        dxs = [d[name] if name in d else np.zeros(cache.shapes[name], dy.dtype) for name in self._input_names()]
-        return np.concatenate([_flatten(dx) for dx in dxs], axis=1) if self.inputs else dxs[0]
+        dxs = [d[name] if name in d else np.zeros(cache.shapes[name], dy.dtype) for name in self._list_input_names()]
+        return np.concatenate([_flatten_samples(dx) for dx in dxs], axis=1) if self.inputs else dxs[0]
 
     def _find_needed_grads(self, g: Grads, dx: bool) -> dict[str, bool]:
         """Determine which node outputs need a gradient in the backward pass.
 
         An output needs a gradient if it depends on a trainable layer, or on a graph input whose gradient is requested.
         """
-        needs_grad = dict.fromkeys(self._input_names(), dx)
+        needs_grad = dict.fromkeys(self._list_input_names(), dx)
         for node in self.nodes:
-            needs_grad[node.name] = needs_gradient(g.get(_find_owner(node) or "", {})) or any(
+            needs_grad[node.name] = needs_gradient(g.get(_find_layer_owner(node) or "", {})) or any(
                 needs_grad[name] for name in node.inputs
             )
         return needs_grad
 
-    def _input_names(self) -> list[str]:
+    def _list_input_names(self) -> list[str]:
         return [i.name for i in self.inputs] or [DEFAULT_INPUT]
 
-    def _layers(self) -> dict[str, Layer]:
+    def _map_node_layers(self) -> dict[str, Layer]:
         return {node.name: node.layer for node in self.nodes if node.layer is not None}
 
     def _infer_shapes(self, in_shape: Shape) -> dict[str, Shape]:
@@ -306,11 +321,11 @@ class Graph(Container):
                 f"Graph: its inputs take samples of shape ({size},); got {tuple(in_shape)}. Flatten them?"
             )
         shapes: dict[str, Shape] = {i.name: i.shape for i in self.inputs} or {DEFAULT_INPUT: in_shape}
-        layers, specs = self._layers(), dict[str, Any]()
+        layers, specs = self._map_node_layers(), dict[str, Any]()
         for node in self.nodes:
             try:
-                shape = merged_shape(node.merge, [shapes[name] for name in node.inputs])
-                if owner := _find_owner(node):
+                shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
+                if owner := _find_layer_owner(node):
                     own = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
                     if specs.setdefault(owner, own) != own:
                         raise InvalidValueError(
@@ -341,7 +356,7 @@ class Graph(Container):
         widths = [math.prod(shapes[name][1:]) for name in self.outputs]
         parts = [dy] if len(widths) == 1 else np.split(dy, np.cumsum(widths[:-1]), axis=1)
         for name, part in zip(self.outputs, parts, strict=True):
-            _add(d, name, part.reshape(shapes[name]))
+            _accumulate_node_grad(d, name, part.reshape(shapes[name]))
         return d
 
 
@@ -349,13 +364,13 @@ class _SharedBuffers:
     """Averages the buffer updates (such as BatchNorm statistics) of layers that several nodes share."""
 
     def __init__(self, graph: Graph, shapes: Mapping[str, Shape], g: Grads) -> None:
-        uses = Counter(owner for node in graph.nodes if (owner := _find_owner(node)))
-        layers, first = graph._layers(), {node.name: node for node in graph.nodes}
+        uses = Counter(owner for node in graph.nodes if (owner := _find_layer_owner(node)))
+        layers, first = graph._map_node_layers(), {node.name: node for node in graph.nodes}
         self.g, self.redirected = g, dict[str, Grads]()
         self.moved: list[tuple[Array, Array, int]] = []
         for owner in (name for name, n in uses.items() if n > 1):
             node = first[owner]
-            shape = merged_shape(node.merge, [shapes[name][1:] for name in node.inputs])
+            shape = infer_merged_shape(node.merge, [shapes[name][1:] for name in node.inputs])
             buffers = {name for name, spec in layers[owner].specs(shape).items() if not spec.trainable}
             if buffers:
                 self.redirected[owner] = self._redirect_buffers(g[owner], buffers, uses[owner], "")
@@ -382,12 +397,12 @@ class _SharedBuffers:
         return reduction_depth
 
 
-def _find_owner(node: Node) -> str | None:
+def _find_layer_owner(node: Node) -> str | None:
     """Return the name of the node whose parameters this node uses, or None if this node has no layer."""
     return node.name if node.layer is not None else node.shares
 
 
-def _check_defined(names: Sequence[str], known: Collection[str], what: str) -> None:
+def _check_names_defined(names: Sequence[str], known: Collection[str], what: str) -> None:
     for name in names:
         if name not in known:
             raise InvalidValueError(
@@ -395,9 +410,9 @@ def _check_defined(names: Sequence[str], known: Collection[str], what: str) -> N
             )
 
 
-def _add(d: Values, name: str, part: Array) -> None:
+def _accumulate_node_grad(d: Values, name: str, part: Array) -> None:
     d[name] = d[name] + part if name in d else part  # not in place: part may be a view of another gradient
 
 
-def _flatten(y: Array) -> Array:
+def _flatten_samples(y: Array) -> Array:
     return y.reshape(len(y), math.prod(y.shape[1:]))

@@ -19,18 +19,18 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
 from sparkdl.nn.containers._fusion import NEW_OUTPUT_LAYERS, fuse_layers
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.gradients import needs_gradient, zero_untouched
+from sparkdl.nn.gradients import needs_gradient, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, config_name_of
 from sparkdl.nn.layers.normalization import BatchNorm
 
 __all__ = [
-    "Chain",
     "Child",
     "Concat",
     "Container",
+    "FusedLayerChain",
     "Residual",
     "Sequential",
-    "named_layers",
+    "assign_layer_names",
     "run_backward",
     "run_forward",
 ]
@@ -84,13 +84,13 @@ def run_backward(layer: Layer, p: Params, cache: Any, dy: Array, g: Grads, ctx: 
         return layer.backward(p, cache, dy, g, ctx)
     with ctx.span("backward"):
         dx = layer.backward(p, cache, dy, g, ctx)
-    zero_untouched(g)
+    zero_untouched_gradients(g)
     if ctx.exchange.ready is not None:
         ctx.exchange.ready(ctx.path)
     return dx
 
 
-class Chain:
+class FusedLayerChain:
     """The executable form of a sequence of (name, layer) pairs, with adjacent layers fused where possible."""
 
     def __init__(self, named: Sequence[tuple[str, Layer]]) -> None:
@@ -155,7 +155,7 @@ class Sequential(Container):
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
         shape = in_shape
-        for name, layer in named_layers(self.layers):
+        for name, layer in assign_layer_names(self.layers):
             yield Child(name, layer, shape)
             shape = layer.out_shape(shape)
 
@@ -172,9 +172,9 @@ class Sequential(Container):
         return self.chain.backward(p, cache, dy, g, ctx)
 
     @cached_property
-    def chain(self) -> Chain:
+    def chain(self) -> FusedLayerChain:
         """The layers in executable form, after fusion."""
-        return Chain(named_layers(self.layers))
+        return FusedLayerChain(assign_layer_names(self.layers))
 
 
 @dataclass(frozen=True)
@@ -212,7 +212,7 @@ class Residual(Container):
             *(run_forward(f, p.get(k, {}), x, ctx.child(k)) for k, f in self._list_branches()), strict=True
         )
         other = x if self.shortcut is None else ys[1]
-        return np.add(ys[0], other, out=ys[0] if _owns_output(self.body) else None), list(caches)
+        return np.add(ys[0], other, out=ys[0] if _can_overwrite_output(self.body) else None), list(caches)
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         dxs = [
@@ -228,7 +228,7 @@ class Residual(Container):
         return Cost(work=n, depth=1, moved=3 * n)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _parallel_cost(self, in_shape)
+        return _estimate_parallel_cost(self, in_shape)
 
     def _list_branches(self) -> list[tuple[str, Layer]]:
         return [("body", self.body)] + ([] if self.shortcut is None else [("shortcut", self.shortcut)])
@@ -250,7 +250,7 @@ class Concat(Container):
             raise InvalidValueError("Concat needs at least one branch.")
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        for name, layer in named_layers(self.branches):
+        for name, layer in assign_layer_names(self.branches):
             yield Child(name, layer, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -264,7 +264,7 @@ class Concat(Container):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[list[Any], list[int]]]:
         ys, caches = [], []
-        for name, layer in named_layers(self.branches):
+        for name, layer in assign_layer_names(self.branches):
             y, cache = run_forward(layer, p.get(name, {}), x, ctx.child(name))
             ys.append(y)
             caches.append(cache)
@@ -275,7 +275,7 @@ class Concat(Container):
         parts = np.split(dy, np.cumsum(widths[:-1]), axis=-1)
         dxs = [
             run_backward(f, p.get(k, {}), c, part, g.get(k, {}), ctx.child(k, ctx.dx))
-            for (k, f), c, part in zip(named_layers(self.branches), caches, parts, strict=True)
+            for (k, f), c, part in zip(assign_layer_names(self.branches), caches, parts, strict=True)
         ]
         if not ctx.dx:
             return dy
@@ -288,10 +288,10 @@ class Concat(Container):
         return Cost(moved=2 * math.prod(self.out_shape(in_shape)))
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _parallel_cost(self, in_shape)
+        return _estimate_parallel_cost(self, in_shape)
 
 
-def _parallel_cost(container: Container, in_shape: Shape) -> Cost:
+def _estimate_parallel_cost(container: Container, in_shape: Shape) -> Cost:
     """Return the cost of running the sublayers in parallel, plus the container's own cost."""
     total = Cost()
     for _, layer, shape in container.children(in_shape):
@@ -299,7 +299,7 @@ def _parallel_cost(container: Container, in_shape: Shape) -> Cost:
     return total.then(container.own_cost(in_shape))
 
 
-def _owns_output(body: Layer) -> bool:
+def _can_overwrite_output(body: Layer) -> bool:
     """Return whether a layer's output is safe to overwrite: a new array that the backward pass does not need."""
     while isinstance(body, Sequential) and body.layers:
         body = body.layers[-1]
@@ -319,6 +319,6 @@ def _validate_layers(owner: Layer, layers: Any) -> tuple[Layer, ...]:
     return parts
 
 
-def named_layers(layers: Sequence[Layer]) -> list[tuple[str, Layer]]:
+def assign_layer_names(layers: Sequence[Layer]) -> list[tuple[str, Layer]]:
     """Pair each layer with its name in a container, such as `conv2d_0` or `relu_1`."""
     return [(f"{config_name_of(type(layer))}_{i}", layer) for i, layer in enumerate(layers)]

@@ -9,29 +9,29 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.ops.pad import padding_indices
-from sparkdl.ops.window import Padding, Pads, Pair, Window, pair, resolve_padding
+from sparkdl.ops.pad import compute_padding_indices
+from sparkdl.ops.window import Padding, Pads, Pair, Window, resolve_padding, to_height_width
 
 PairLike = int | Pair
 SidePadding = str | int | Pair
 NO_PADDING: Pads = ((0, 0), (0, 0))
 
 
-def check_image(layer: str, in_shape: Shape) -> None:
+def check_image_shape(layer: str, in_shape: Shape) -> None:
     """Raise ValueError unless a sample is an image (H, W, C)."""
     if len(in_shape) != 3:
         raise InvalidValueError(f"{layer} expects samples of shape (H, W, C); got {tuple(in_shape)}. Reshape first?")
 
 
-def check_sequence(layer: str, in_shape: Shape) -> None:
+def check_sequence_shape(layer: str, in_shape: Shape) -> None:
     """Raise ValueError unless a sample is a sequence (T, C)."""
     if len(in_shape) != 2:
         raise InvalidValueError(f"{layer} expects samples of shape (T, C); got {tuple(in_shape)}. Reshape first?")
 
 
-def as_image(layer: str, in_shape: Shape) -> Shape:
+def sequence_to_image_shape(layer: str, in_shape: Shape) -> Shape:
     """Convert a sequence shape (T, C) to the image shape (1, T, C), so that 1D layers can reuse 2D layers."""
-    check_sequence(layer, in_shape)
+    check_sequence_shape(layer, in_shape)
     return (1, *in_shape)
 
 
@@ -47,16 +47,16 @@ def check_padding_fits(layer: str, in_shape: Shape, pads: Pads, mode: str) -> No
     """Raise ValueError if images (H, W, C) are too small for reflect, replicate or circular padding."""
     try:
         for size, sides in zip(in_shape, pads, strict=False):
-            padding_indices(size, sides, mode)
+            compute_padding_indices(size, sides, mode)
     except ValueError as e:
         raise InvalidValueError(f"{layer}: {e}.") from None
 
 
-def image_window(
+def build_image_window(
     layer: str, in_shape: Shape, kernel: PairLike, stride: PairLike, padding: Padding, dilation: PairLike = 1
 ) -> Window:
     """Validate a layer's kernel, stride, padding and dilation, and build its Window for images (H, W, C)."""
-    return _image_window(layer, *map(_make_hashable, (in_shape, kernel, stride, padding, dilation)))
+    return _build_cached_window(layer, *map(_make_hashable, (in_shape, kernel, stride, padding, dilation)))
 
 
 def _make_hashable(option: Any) -> Any:
@@ -65,10 +65,10 @@ def _make_hashable(option: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=1024)  # called in every pass
-def _image_window(layer: str, in_shape: Shape, kernel: Any, stride: Any, padding: Any, dilation: Any) -> Window:
-    check_image(layer, in_shape)
+def _build_cached_window(layer: str, in_shape: Shape, kernel: Any, stride: Any, padding: Any, dilation: Any) -> Window:
+    check_image_shape(layer, in_shape)
     options = {"kernel": kernel, "stride": stride, "dilation": dilation}
-    k, s, d = (pair(f"{layer}: {name}", value) for name, value in options.items())
+    k, s, d = (to_height_width(f"{layer}: {name}", value) for name, value in options.items())
     try:
         pads = resolve_padding(padding, (in_shape[0], in_shape[1]), k, s, d)
     except ValueError as e:
@@ -76,7 +76,7 @@ def _image_window(layer: str, in_shape: Shape, kernel: Any, stride: Any, padding
     return Window(k, s, d, pads)
 
 
-def out_size(layer: str, in_shape: Shape, win: Window) -> Pair:
+def compute_output_size(layer: str, in_shape: Shape, win: Window) -> Pair:
     """Return the output height and width. Raise ValueError if the window is larger than the padded image."""
     size = win.out_size((in_shape[0], in_shape[1]))
     if min(size) < 1:
@@ -87,7 +87,7 @@ def out_size(layer: str, in_shape: Shape, win: Window) -> Pair:
     return size
 
 
-def find_unmasked(x: Array, mask_value: float | None) -> Array | None:
+def find_unmasked_steps(x: Array, mask_value: float | None) -> Array | None:
     """Return a mask (N, T) that is False at the padding steps of x (N, T, D).
 
     A time step is padding if all its features equal `mask_value`. Without a `mask_value`, nothing is masked.
@@ -96,6 +96,6 @@ def find_unmasked(x: Array, mask_value: float | None) -> Array | None:
     return keep
 
 
-def fill_masked(y: Array, keep: Array | None, mask_value: Any) -> Array:
+def fill_masked_steps(y: Array, keep: Array | None, mask_value: Any) -> Array:
     """Return y (N, T, D) with `mask_value` at the steps where `keep` is False."""
     return y if keep is None else np.where(keep[:, :, None], y, y.dtype.type(mask_value))

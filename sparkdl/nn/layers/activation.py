@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.cost import Cost, reduction_depth
+from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
 from sparkdl.ops import activation as act
 from sparkdl.ops import softmax as soft
@@ -101,7 +101,7 @@ class Softmax(Layer):
         """Estimate the forward cost per sample: a maximum, subtraction, exponential, sum and division."""
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(
-            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * reduction_depth(k) + 3)
+            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * compute_reduction_depth(k) + 3)
         )
 
 
@@ -123,7 +123,7 @@ class LogSoftmax(Layer):
         """Estimate the forward cost per sample: a maximum, exponential, sum, logarithm and two subtractions."""
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(
-            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * reduction_depth(k) + 4)
+            self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * compute_reduction_depth(k) + 4)
         )
 
 

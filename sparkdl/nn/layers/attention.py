@@ -11,19 +11,25 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
-from sparkdl.nn.gradients import add_product, get_accumulator
+from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator
 from sparkdl.nn.initializers import GlorotUniform, PerBlock, RandomNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import check_sequence, fill_masked, find_unmasked
+from sparkdl.nn.layers._window import check_sequence_shape, fill_masked_steps, find_unmasked_steps
 from sparkdl.ops.attention import attention, attention_grad
-from sparkdl.ops.int8 import product
+from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import matmul
 
-__all__ = ["MultiHeadAttention", "PositionalEncoding", "attention_cost", "sinusoids", "split_heads"]
+__all__ = [
+    "MultiHeadAttention",
+    "PositionalEncoding",
+    "build_sinusoidal_encodings",
+    "estimate_attention_cost",
+    "split_heads",
+]
 
 
-class _Cache(NamedTuple):
+class _AttentionCache(NamedTuple):
     x: Array  # (N T, D)
     qkv: Array  # (3, N, h, T, d), a view of (N, T, 3, h, d)
     P: Array  # (N, h, T, T)
@@ -59,7 +65,7 @@ class MultiHeadAttention(Layer):
         check_positive("MultiHeadAttention", "heads", self.heads)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_sequence("MultiHeadAttention", in_shape)
+        check_sequence_shape("MultiHeadAttention", in_shape)
         if in_shape[1] % self.heads or in_shape[1] < 1:
             raise InvalidValueError(
                 f"MultiHeadAttention(heads={self.heads}): the width D must be a multiple of heads; got input shape "
@@ -77,17 +83,21 @@ class MultiHeadAttention(Layer):
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample of the projections and attention, including padding steps."""
         t, d = self.out_shape(in_shape)
-        inner = attention_cost(self.heads, t, t, d)
-        outer = dot_product_cost(3 * t * d, d, self.bias).then(inner).then(dot_product_cost(t * d, d, self.bias))
+        inner = estimate_attention_cost(self.heads, t, t, d)
+        outer = (
+            estimate_dot_product_cost(3 * t * d, d, self.bias)
+            .then(inner)
+            .then(estimate_dot_product_cost(t * d, d, self.bias))
+        )
         between = 2 * 4 * t * d + 4 * self.heads * t * t  # q, k, v and y, scores and weights, written and read
         return add_memory_cost(self, in_shape, outer.then(Cost(moved=between)))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
-        keep = find_unmasked(x, self.mask_value)
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _AttentionCache]:
+        keep = find_unmasked_steps(x, self.mask_value)
         y, cache = self.attend(p, x, keep, ctx)
-        return fill_masked(y, keep, self.mask_value), cache
+        return fill_masked_steps(y, keep, self.mask_value), cache
 
-    def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None) -> tuple[Array, _Cache]:
+    def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None) -> tuple[Array, _AttentionCache]:
         """Run the forward pass with an explicit mask `keep` (N, T), which is False at padding.
 
         Under tensor parallelism a worker holds only some heads, so W may be (D, 3 k) and Wo (k, D) with k < D.
@@ -97,22 +107,22 @@ class MultiHeadAttention(Layer):
         n, t, d = x.shape
         inner = (n, t, len(p["Wo"]))
         rows = np.ascontiguousarray(x, p["W"].dtype).reshape(n * t, d)
-        qkv = self._heads(product(rows, p["W"], p.get("b")), inner)
+        qkv = self._split_heads(apply_linear(rows, p["W"], p.get("b")), inner)
         joined = np.empty((n * t, inner[2]), rows.dtype)
-        P = attention(qkv[0], qkv[1], qkv[2], keep, self.causal, self._heads(joined, inner)[0])
-        y = product(joined, p["Wo"], p.get("bo"))
-        return y.reshape(x.shape), _Cache(rows, qkv, P, joined, keep)
+        P = attention(qkv[0], qkv[1], qkv[2], keep, self.causal, self._split_heads(joined, inner)[0])
+        y = apply_linear(joined, p["Wo"], p.get("bo"))
+        return y.reshape(x.shape), _AttentionCache(rows, qkv, P, joined, keep)
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: _AttentionCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, qkv, P, joined, keep = cache
         n, t, d = dy.shape
         inner = (n, t, joined.shape[1])
-        drows = fill_masked(dy, keep, 0).reshape(n * t, d)
-        add_product(get_accumulator(g, "Wo"), joined.T, drows)
+        drows = fill_masked_steps(dy, keep, 0).reshape(n * t, d)
+        add_product_to_gradient(get_accumulator(g, "Wo"), joined.T, drows)
         dqkv = np.empty((n * t, 3 * inner[2]), x.dtype)
-        dheads, (dq, dk, dv) = self._heads(matmul(drows, p["Wo"].T), inner)[0], self._heads(dqkv, inner)
+        dheads, (dq, dk, dv) = self._split_heads(matmul(drows, p["Wo"].T), inner)[0], self._split_heads(dqkv, inner)
         attention_grad(qkv[0], qkv[1], qkv[2], P, dheads, dq, dk, dv)
-        add_product(get_accumulator(g, "W"), x.T, dqkv)
+        add_product_to_gradient(get_accumulator(g, "W"), x.T, dqkv)
         for name, rows in (("bo", drows), ("b", dqkv)):
             if name in p:
                 g[name] += rows.sum(axis=0)
@@ -120,7 +130,7 @@ class MultiHeadAttention(Layer):
             return dy
         return matmul(dqkv, p["W"].T).reshape(dy.shape)
 
-    def _heads(self, rows: Array, shape: Shape) -> Array:
+    def _split_heads(self, rows: Array, shape: Shape) -> Array:
         """Split K stacked projections (N * T, K * D) into this layer's heads; see `split_heads`."""
         return split_heads(rows, shape, self.heads)
 
@@ -131,12 +141,12 @@ def split_heads(rows: Array, shape: Shape, heads: int) -> Array:
     return rows.reshape(n, t, rows.shape[1] // d, heads, d // heads).transpose(2, 0, 3, 1, 4)
 
 
-def attention_cost(heads: int, queries: int, keys: int, width: int) -> Cost:
+def estimate_attention_cost(heads: int, queries: int, keys: int, width: int) -> Cost:
     """Return the cost of attention without projections: scaled scores, softmax and weighted sums."""
     rows = heads * queries
-    scores = dot_product_cost(rows * keys, width // heads, bias=False).then(Cost(work=rows * keys, depth=1))
-    softmax = Cost(work=rows * (5 * keys - 2), depth=2 * reduction_depth(keys) + 3)
-    return scores.then(softmax).then(dot_product_cost(queries * width, keys, bias=False))
+    scores = estimate_dot_product_cost(rows * keys, width // heads, bias=False).then(Cost(work=rows * keys, depth=1))
+    softmax = Cost(work=rows * (5 * keys - 2), depth=2 * compute_reduction_depth(keys) + 3)
+    return scores.then(softmax).then(estimate_dot_product_cost(queries * width, keys, bias=False))
 
 
 @dataclass(frozen=True)
@@ -159,32 +169,32 @@ class PositionalEncoding(Layer):
     init: Initializer = RandomNormal(0.02)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_sequence("PositionalEncoding", in_shape)
+        check_sequence_shape("PositionalEncoding", in_shape)
         return in_shape
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"P": ParamSpec(self.out_shape(in_shape), self.init)} if self.learned else {}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array | None]:
-        check_sequence("PositionalEncoding", x.shape[1:])
-        P = p["P"] if self.learned else sinusoids(x.shape[1], x.shape[2]).astype(x.dtype)
+        check_sequence_shape("PositionalEncoding", x.shape[1:])
+        P = p["P"] if self.learned else build_sinusoidal_encodings(x.shape[1], x.shape[2]).astype(x.dtype)
         if P.shape != x.shape[1:]:
             raise InvalidValueError(
                 f"PositionalEncoding learned positions for {P.shape}; got x of shape {x.shape}. "
                 "The input must have the same sequence length and width."
             )
-        keep = find_unmasked(x, self.mask_value)
-        return fill_masked(x + P, keep, self.mask_value), keep
+        keep = find_unmasked_steps(x, self.mask_value)
+        return fill_masked_steps(x + P, keep, self.mask_value), keep
 
     def backward(self, p: Params, cache: Array | None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        dx = fill_masked(dy, cache, 0)
+        dx = fill_masked_steps(dy, cache, 0)
         if self.learned:
             g["P"] += dx.sum(axis=0)
         return dx
 
 
 @functools.lru_cache(maxsize=8)
-def sinusoids(steps: int, width: int) -> Array:
+def build_sinusoidal_encodings(steps: int, width: int) -> Array:
     """Return the read-only sinusoidal position encodings, of shape (steps, width)."""
     angle = np.arange(steps)[:, None] / 10_000 ** (np.arange(0, width, 2) / width)
     P = np.empty((steps, width))

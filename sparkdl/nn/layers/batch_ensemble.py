@@ -14,11 +14,11 @@ import numpy as np
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add, get_accumulator
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_gradient, get_accumulator
 from sparkdl.nn.initializers import MemberUniform, Signs, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.losses.basic import Loss, row_weights
+from sparkdl.nn.losses.basic import Loss, resolve_sample_weights
 
 __all__ = ["MemberDense", "MemberMean", "Members"]
 
@@ -52,7 +52,7 @@ class Members(Layer):
         return x[:, None] * p["r"], x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        add(get_accumulator(g, "r"), np.einsum("nd,nkd->kd", cache, dy))
+        add_gradient(get_accumulator(g, "r"), np.einsum("nd,nkd->kd", cache, dy))
         return np.einsum("nkd,kd->nd", dy, p["r"]) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -92,12 +92,14 @@ class MemberDense(Layer):
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, d = cache.transpose(1, 2, 0), dy.transpose(1, 0, 2)
-        add(get_accumulator(g, "W"), np.matmul(x, d))
-        add(get_accumulator(g, "b"), dy.sum(axis=0))
+        add_gradient(get_accumulator(g, "W"), np.matmul(x, d))
+        add_gradient(get_accumulator(g, "b"), dy.sum(axis=0))
         return np.matmul(d, p["W"].transpose(0, 2, 1)).transpose(1, 0, 2) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), in_shape[1], True))
+        return add_memory_cost(
+            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), in_shape[1], True)
+        )
 
 
 @dataclass(frozen=True)
@@ -123,7 +125,7 @@ class MemberMean(Loss):
         rows, members = z.shape[:2]
         if len(y) != rows:
             raise InvalidValueError(f"MemberMean takes a target for each of the {rows} rows; got {len(y)}.")
-        weights = np.repeat(row_weights(w, rows), members)
+        weights = np.repeat(resolve_sample_weights(w, rows), members)
         loss, weight, dz = self.loss(z.reshape(rows * members, *z.shape[2:]), np.repeat(y, members, axis=0), weights)
         dz /= members
         return loss / members, weight / members, dz.reshape(z.shape)

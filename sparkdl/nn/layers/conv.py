@@ -10,16 +10,29 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice, check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost, reduction_depth
-from sparkdl.nn.gradients import add, add_product, get_accumulator, needs_gradient
+from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import HeNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import NO_PADDING, PairLike, check_image, check_padding_fits, image_window, out_size
-from sparkdl.ops.algorithms import ALGORITHM_CHOICES, Algorithm, ConvProblem, choose, choose_name
+from sparkdl.nn.layers._window import (
+    NO_PADDING,
+    PairLike,
+    build_image_window,
+    check_image_shape,
+    check_padding_fits,
+    compute_output_size,
+)
+from sparkdl.ops.algorithms import (
+    ALGORITHM_CHOICES,
+    ConvAlgorithm,
+    ConvProblem,
+    choose_algorithm_name,
+    choose_conv_algorithm,
+)
 from sparkdl.ops.conv_transpose import conv2d_transpose, conv2d_transpose_grad_data, conv2d_transpose_grad_weights
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.pad import MODES, PaddingMode, pad2d, pad2d_grad
-from sparkdl.ops.window import Padding, Pair, Window, pair
+from sparkdl.ops.window import Padding, Pair, Window, to_height_width
 
 __all__ = ["Conv2D", "Conv2DTranspose"]
 
@@ -72,23 +85,23 @@ class Conv2D(Layer):
             )
         check_choice("Conv2D", "padding_mode", self.padding_mode, MODES)
         check_choice("Conv2D", "algorithm", self.algorithm, ALGORITHM_CHOICES)
-        self._window((1, 1, self.groups))
+        self._build_window((1, 1, self.groups))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        win = self._window(in_shape)
+        win = self._build_window(in_shape)
         if self.padding_mode != "zeros":
             check_padding_fits("Conv2D", in_shape, win.pads, self.padding_mode)
-        return (*out_size("Conv2D", in_shape, win), self.filters)
+        return (*compute_output_size("Conv2D", in_shape, win), self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        kernel, c = self._window(in_shape).kernel, in_shape[2]
+        kernel, c = self._build_window(in_shape).kernel, in_shape[2]
         specs = {"W": ParamSpec((*kernel, c // self.groups, self.filters), self.init)}
         if self.bias:
             specs["b"] = ParamSpec((self.filters,), Zeros())
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
-        W, win = p["W"], self._window(x.shape[1:])
+        W, win = p["W"], self._build_window(x.shape[1:])
         if x.shape[3] != W.shape[2] * self.groups:
             raise InvalidValueError(
                 f"Conv2D(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
@@ -98,40 +111,42 @@ class Conv2D(Layer):
         x, size = np.ascontiguousarray(x, W.dtype), (x.shape[1], x.shape[2])
         if self.padding_mode != "zeros":
             x, win = pad2d(x, win.pads, self.padding_mode), win._replace(pads=NO_PADDING)
-        algorithm = self._algorithm(x, win)
+        algorithm = self._choose_algorithm(x, win)
         return algorithm.forward(x, W, win, self.groups, p["b"] if self.bias else None), (x, size)
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         (x, size), dy = cache, np.ascontiguousarray(dy)
-        win = image = self._window((*size, x.shape[3]))
+        win = image = self._build_window((*size, x.shape[3]))
         if self.padding_mode != "zeros":
             win = win._replace(pads=NO_PADDING)
-        algorithm = self._algorithm(x, win)
+        algorithm = self._choose_algorithm(x, win)
         if _is_pointwise(win) and self.groups == 1:
-            add_product(get_accumulator(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
+            add_product_to_gradient(get_accumulator(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
         elif needs_gradient(g, "W"):
-            add(get_accumulator(g, "W"), algorithm.grad_weights(x, dy, win, self.groups))
+            add_gradient(get_accumulator(g, "W"), algorithm.grad_weights(x, dy, win, self.groups))
         if self.bias:
-            add(get_accumulator(g, "b"), channel_sum(dy))
+            add_gradient(get_accumulator(g, "b"), channel_sum(dy))
         if not ctx.dx:
             return dy
         dx = algorithm.grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win, self.groups)
         return dx if win is image else pad2d_grad(dx, size, image.pads, self.padding_mode)
 
     def cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(self._window(in_shape).kernel) * in_shape[2] // self.groups
-        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias))
+        taps = math.prod(self._build_window(in_shape).kernel) * in_shape[2] // self.groups
+        return add_memory_cost(
+            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
+        )
 
-    def settled(self, shape: Shape, dtype: str) -> Conv2D:
+    def with_fixed_algorithm(self, shape: Shape, dtype: str) -> Conv2D:
         """Return a copy that always uses the algorithm chosen for `shape` (N, H, W, C), at any batch size."""
-        problem = ConvProblem(tuple(shape), self.filters, self._window(shape[1:]), self.groups, dtype)
-        return replace(self, algorithm=choose_name(self.algorithm, problem))
+        problem = ConvProblem(tuple(shape), self.filters, self._build_window(shape[1:]), self.groups, dtype)
+        return replace(self, algorithm=choose_algorithm_name(self.algorithm, problem))
 
-    def _algorithm(self, x: Array, win: Window) -> Algorithm:
-        return choose(self.algorithm, ConvProblem(x.shape, self.filters, win, self.groups, x.dtype.str))
+    def _choose_algorithm(self, x: Array, win: Window) -> ConvAlgorithm:
+        return choose_conv_algorithm(self.algorithm, ConvProblem(x.shape, self.filters, win, self.groups, x.dtype.str))
 
-    def _window(self, in_shape: Shape) -> Window:
-        win = image_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
+    def _build_window(self, in_shape: Shape) -> Window:
+        win = build_image_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
         if in_shape[2] % self.groups:
             raise InvalidValueError(
                 f"Conv2D(groups={self.groups}): the channels must be a multiple of groups; got input shape {in_shape}."
@@ -184,7 +199,7 @@ class Conv2DTranspose(Layer):
             raise InvalidValueError(
                 f"Conv2DTranspose(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
-        win, extra = self._window((1, 1)), self._output_padding()
+        win, extra = self._build_adjoint_window((1, 1)), self._resolve_output_padding()
         if any(e >= s for e, s in zip(extra, win.stride, strict=True)):
             raise InvalidValueError(
                 f"Conv2DTranspose(output_padding={self.output_padding}) must be less than the stride {win.stride}."
@@ -194,7 +209,7 @@ class Conv2DTranspose(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         self._check_input(in_shape)
-        size = self._output_size((in_shape[0], in_shape[1]))
+        size = self._compute_output_size((in_shape[0], in_shape[1]))
         if min(size) < 1:
             raise InvalidValueError(
                 f"Conv2DTranspose: padding {self.padding} crops all of the output of samples {in_shape}. "
@@ -204,7 +219,7 @@ class Conv2DTranspose(Layer):
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self._check_input(in_shape)
-        kernel = self._window((1, 1)).kernel
+        kernel = self._build_adjoint_window((1, 1)).kernel
         specs = {"W": ParamSpec((*kernel, in_shape[2] // self.groups, self.filters), self.init)}
         if self.bias:
             specs["b"] = ParamSpec((self.filters,), Zeros())
@@ -219,11 +234,11 @@ class Conv2DTranspose(Layer):
             )
         x = np.ascontiguousarray(x, W.dtype)
         bias = p["b"] if self.bias else None
-        return conv2d_transpose(x, W, (oh, ow), self._window((oh, ow)), self.groups, bias), x
+        return conv2d_transpose(x, W, (oh, ow), self._build_adjoint_window((oh, ow)), self.groups, bias), x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         dy = np.ascontiguousarray(dy)
-        win = self._window((dy.shape[1], dy.shape[2]))
+        win = self._build_adjoint_window((dy.shape[1], dy.shape[2]))
         g["W"] += conv2d_transpose_grad_weights(cache, dy, win, self.groups)
         if self.bias:
             g["b"] += channel_sum(dy)
@@ -231,32 +246,34 @@ class Conv2DTranspose(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: one multiply-add for each pair of input value and weight."""
-        win = self._window((1, 1))
+        win = self._build_adjoint_window((1, 1))
         madds = math.prod(in_shape) * math.prod(win.kernel) * self.filters // self.groups
         # The elements of a window that meet in one output lie stride / gcd(stride, dilation) apart.
         axes = zip(in_shape, win.kernel, win.stride, win.dilation, strict=False)
         overlapping = math.prod(min(n, -(-k * math.gcd(s, d) // s)) for n, k, s, d in axes) * in_shape[2] // self.groups
-        return add_memory_cost(self, in_shape, Cost(madds, 2 * madds, 1 + reduction_depth(overlapping + 1)))
+        return add_memory_cost(self, in_shape, Cost(madds, 2 * madds, 1 + compute_reduction_depth(overlapping + 1)))
 
     def _check_input(self, in_shape: Shape) -> None:
-        check_image("Conv2DTranspose", in_shape)
+        check_image_shape("Conv2DTranspose", in_shape)
         if in_shape[2] % self.groups:
             raise InvalidValueError(
                 f"Conv2DTranspose(groups={self.groups}): the channels must be a multiple of groups; "
                 f"got input shape {in_shape}."
             )
 
-    def _output_padding(self) -> Pair:
-        return pair("Conv2DTranspose: output_padding", self.output_padding, 0)
+    def _resolve_output_padding(self) -> Pair:
+        return to_height_width("Conv2DTranspose: output_padding", self.output_padding, 0)
 
-    def _window(self, out_size: Pair) -> Window:
+    def _build_adjoint_window(self, out_size: Pair) -> Window:
         """Return the window of the forward convolution that maps this layer's output to its input."""
-        return image_window("Conv2DTranspose", (*out_size, 1), self.kernel, self.stride, self.padding, self.dilation)
+        return build_image_window(
+            "Conv2DTranspose", (*out_size, 1), self.kernel, self.stride, self.padding, self.dilation
+        )
 
-    def _output_size(self, size: Pair) -> Pair:
-        win = self._window((1, 1))
+    def _compute_output_size(self, size: Pair) -> Pair:
+        win = self._build_adjoint_window((1, 1))
         if self.padding == "same":
             return size[0] * win.stride[0], size[1] * win.stride[1]
-        axes = zip(size, win.stride, win.pads, win.extent, self._output_padding(), strict=True)
+        axes = zip(size, win.stride, win.pads, win.extent, self._resolve_output_padding(), strict=True)
         oh, ow = ((n - 1) * s - sum(pads) + e + extra for n, s, pads, e, extra in axes)
         return oh, ow

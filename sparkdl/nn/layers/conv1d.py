@@ -11,7 +11,7 @@ from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import HeNormal
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec
-from sparkdl.nn.layers._window import SidePadding, as_image, to_2d_padding
+from sparkdl.nn.layers._window import SidePadding, sequence_to_image_shape, to_2d_padding
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.pad import PaddingMode
@@ -56,30 +56,32 @@ class Conv1D(Layer):
         for name in ("kernel", "stride", "dilation"):
             check_positive("Conv1D", name, getattr(self, name))
         try:
-            _ = self._layer2d
+            _ = self._equivalent_2d_layer
         except ValueError as e:
             raise InvalidValueError(str(e).replace("Conv2D", "Conv1D")) from None
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(as_image("Conv1D", in_shape))[1:]
+        return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("Conv1D", in_shape))[1:]
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._layer2d.specs(as_image("Conv1D", in_shape))
+        specs = self._equivalent_2d_layer.specs(sequence_to_image_shape("Conv1D", in_shape))
         return specs | {"W": specs["W"]._replace(shape=specs["W"].shape[1:])}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
-        as_image("Conv1D", x.shape[1:])
-        y, cache = self._layer2d.forward(_add_height_axis(p), x[:, None], ctx)
+        sequence_to_image_shape("Conv1D", x.shape[1:])
+        y, cache = self._equivalent_2d_layer.forward(_add_height_axis(p), x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._layer2d.backward(_add_height_axis(p), cache, dy[:, None], _add_height_axis(g), ctx)[:, 0]
+        return self._equivalent_2d_layer.backward(_add_height_axis(p), cache, dy[:, None], _add_height_axis(g), ctx)[
+            :, 0
+        ]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(as_image("Conv1D", in_shape))
+        return self._equivalent_2d_layer.cost(sequence_to_image_shape("Conv1D", in_shape))
 
     @property
-    def _layer2d(self) -> Conv2D:
+    def _equivalent_2d_layer(self) -> Conv2D:
         padding: Padding = (0, 0), (self.dilation * (self.kernel - 1), 0)
         if self.padding != "causal":
             padding = to_2d_padding(self.padding)
@@ -132,30 +134,32 @@ class Conv1DTranspose(Layer):
         for name in ("kernel", "stride", "dilation"):
             check_positive("Conv1DTranspose", name, getattr(self, name))
         try:
-            _ = self._layer2d
+            _ = self._equivalent_2d_layer
         except ValueError as e:
             raise InvalidValueError(str(e).replace("Conv2D", "Conv1D")) from None
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(as_image("Conv1DTranspose", in_shape))[1:]
+        return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("Conv1DTranspose", in_shape))[1:]
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._layer2d.specs(as_image("Conv1DTranspose", in_shape))
+        specs = self._equivalent_2d_layer.specs(sequence_to_image_shape("Conv1DTranspose", in_shape))
         return specs | {"W": specs["W"]._replace(shape=specs["W"].shape[1:])}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
-        as_image("Conv1DTranspose", x.shape[1:])
-        y, cache = self._layer2d.forward(_add_height_axis(p), x[:, None], ctx)
+        sequence_to_image_shape("Conv1DTranspose", x.shape[1:])
+        y, cache = self._equivalent_2d_layer.forward(_add_height_axis(p), x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._layer2d.backward(_add_height_axis(p), cache, dy[:, None], _add_height_axis(g), ctx)[:, 0]
+        return self._equivalent_2d_layer.backward(_add_height_axis(p), cache, dy[:, None], _add_height_axis(g), ctx)[
+            :, 0
+        ]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(as_image("Conv1DTranspose", in_shape))
+        return self._equivalent_2d_layer.cost(sequence_to_image_shape("Conv1DTranspose", in_shape))
 
     @property
-    def _layer2d(self) -> Conv2DTranspose:
+    def _equivalent_2d_layer(self) -> Conv2DTranspose:
         return Conv2DTranspose(
             self.filters,
             (1, self.kernel),
@@ -191,13 +195,13 @@ class MaxPool1D(Layer):
 
     def __post_init__(self) -> None:
         check_positive("MaxPool1D", "dilation", self.dilation)
-        _check_pool(self)
+        _check_pool_options(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(as_image("MaxPool1D", in_shape))[1:]
+        return self._layer2d.out_shape(sequence_to_image_shape("MaxPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
-        as_image("MaxPool1D", x.shape[1:])
+        sequence_to_image_shape("MaxPool1D", x.shape[1:])
         y, cache = self._layer2d.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
@@ -205,11 +209,11 @@ class MaxPool1D(Layer):
         return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(as_image("MaxPool1D", in_shape))
+        return self._layer2d.cost(sequence_to_image_shape("MaxPool1D", in_shape))
 
     @property
     def _layer2d(self) -> MaxPool2D:
-        return MaxPool2D(*_pool_options(self), self.ceil_mode, (1, self.dilation))
+        return MaxPool2D(*_to_2d_pool_options(self), self.ceil_mode, (1, self.dilation))
 
 
 @dataclass(frozen=True)
@@ -233,13 +237,13 @@ class AvgPool1D(Layer):
     count_include_pad: bool = False
 
     def __post_init__(self) -> None:
-        _check_pool(self)
+        _check_pool_options(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(as_image("AvgPool1D", in_shape))[1:]
+        return self._layer2d.out_shape(sequence_to_image_shape("AvgPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
-        as_image("AvgPool1D", x.shape[1:])
+        sequence_to_image_shape("AvgPool1D", x.shape[1:])
         y, cache = self._layer2d.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
@@ -247,19 +251,19 @@ class AvgPool1D(Layer):
         return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(as_image("AvgPool1D", in_shape))
+        return self._layer2d.cost(sequence_to_image_shape("AvgPool1D", in_shape))
 
     @property
     def _layer2d(self) -> AvgPool2D:
-        return AvgPool2D(*_pool_options(self), self.ceil_mode, self.count_include_pad)
+        return AvgPool2D(*_to_2d_pool_options(self), self.ceil_mode, self.count_include_pad)
 
 
-def _pool_options(layer: MaxPool1D | AvgPool1D) -> tuple[Pair, Pair, Padding]:
+def _to_2d_pool_options(layer: MaxPool1D | AvgPool1D) -> tuple[Pair, Pair, Padding]:
     """Return the size, stride and padding of the equivalent 2D pooling layer."""
     return (1, layer.size), (1, layer.size if layer.stride is None else layer.stride), to_2d_padding(layer.padding)
 
 
-def _check_pool(layer: MaxPool1D | AvgPool1D) -> None:
+def _check_pool_options(layer: MaxPool1D | AvgPool1D) -> None:
     name = type(layer).__name__
     check_positive(name, "size", layer.size)
     check_positive(name, "stride", layer.size if layer.stride is None else layer.stride)

@@ -12,11 +12,11 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add, get_accumulator, needs_gradient
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import HeNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import image_window
+from sparkdl.nn.layers._window import build_image_window
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.volume import conv3d, conv3d_grad_data, conv3d_grad_weights
@@ -30,7 +30,7 @@ _Options = tuple[Pair, Pair, Padding, bool]  # size, stride, padding and ceil_mo
 VolumePadding = str | int | Triple | tuple[Pair, Pair, Pair]
 
 
-class _Windows(NamedTuple):
+class _Window3D(NamedTuple):
     """A 3D window, factored into a window along the depth axis and one over each (H, W) slice."""
 
     depth: Window
@@ -87,13 +87,13 @@ class Conv3D(Layer):
             raise InvalidValueError(
                 f"Conv3D(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
-        self._windows((1, 1, 1, self.groups))
+        self._build_windows((1, 1, 1, self.groups))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return (*self._windows(in_shape).out_size("Conv3D", in_shape), self.filters)
+        return (*self._build_windows(in_shape).out_size("Conv3D", in_shape), self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        depth, image = self._windows(in_shape)
+        depth, image = self._build_windows(in_shape)
         kernel = (depth.kernel[0], *image.kernel, in_shape[3] // self.groups, self.filters)
         return {"W": ParamSpec(kernel, self.init)} | ({"b": ParamSpec((self.filters,), Zeros())} if self.bias else {})
 
@@ -106,22 +106,24 @@ class Conv3D(Layer):
             )
         self.out_shape(x.shape[1:])
         x = np.ascontiguousarray(x, W.dtype)
-        return conv3d(x, W, *self._windows(x.shape[1:]), self.groups, p["b"] if self.bias else None), x
+        return conv3d(x, W, *self._build_windows(x.shape[1:]), self.groups, p["b"] if self.bias else None), x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        x, dy, windows = cache, np.ascontiguousarray(dy), self._windows(cache.shape[1:])
+        x, dy, windows = cache, np.ascontiguousarray(dy), self._build_windows(cache.shape[1:])
         if needs_gradient(g, "W"):
-            add(get_accumulator(g, "W"), conv3d_grad_weights(x, dy, *windows, self.groups))
+            add_gradient(get_accumulator(g, "W"), conv3d_grad_weights(x, dy, *windows, self.groups))
         if self.bias:
-            add(get_accumulator(g, "b"), channel_sum(dy))
+            add_gradient(get_accumulator(g, "b"), channel_sum(dy))
         return conv3d_grad_data(dy, p["W"], x.shape[1:], *windows, self.groups) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self.specs(in_shape)["W"].shape[:-1])
-        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias))
+        return add_memory_cost(
+            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
+        )
 
-    def _windows(self, in_shape: Shape) -> _Windows:
-        _check_volume("Conv3D", in_shape)
+    def _build_windows(self, in_shape: Shape) -> _Window3D:
+        _check_volume_shape("Conv3D", in_shape)
         if in_shape[3] % self.groups:
             raise InvalidValueError(
                 f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; got input shape {in_shape}."
@@ -129,8 +131,8 @@ class Conv3D(Layer):
         options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
         k, s, d = (_to_triple("Conv3D", name, value) for name, value in options.items())
         over_depth, over_plane = _split_padding("Conv3D", self.padding)
-        depth = image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), over_depth, (d[0], 1))
-        return _Windows(depth, image_window("Conv3D", in_shape[1:], k[1:], s[1:], over_plane, d[1:]))
+        depth = build_image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), over_depth, (d[0], 1))
+        return _Window3D(depth, build_image_window("Conv3D", in_shape[1:], k[1:], s[1:], over_plane, d[1:]))
 
 
 @dataclass(frozen=True)
@@ -144,23 +146,23 @@ class _Pool3D(Layer):
 
     def __post_init__(self) -> None:
         try:
-            _ = self._stages
+            _ = self._pooling_stages
         except ValueError as e:
             raise InvalidValueError(str(e).replace("Pool2D", "Pool3D")) from None
 
     @property
     @abstractmethod
-    def _stages(self) -> tuple[Layer, Layer]:
+    def _pooling_stages(self) -> tuple[Layer, Layer]:
         """The two 2D pooling layers: one over slices (H, W, C), and one along the depth (D, OH * OW, C)."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        _check_volume(type(self).__name__, in_shape)
-        (d, *image), (over_plane, over_depth) = in_shape, self._stages
+        _check_volume_shape(type(self).__name__, in_shape)
+        (d, *image), (over_plane, over_depth) = in_shape, self._pooling_stages
         oh, ow, c = over_plane.out_shape(tuple(image))
         return over_depth.out_shape((d, oh * ow, c))[0], oh, ow, c
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, Any, Any]]:
-        shape, (over_plane, over_depth) = self.out_shape(x.shape[1:]), self._stages
+        shape, (over_plane, over_depth) = self.out_shape(x.shape[1:]), self._pooling_stages
         n, d, *image = x.shape
         slices, first = over_plane.forward({}, x.reshape(n * d, *image), ctx)
         y, second = over_depth.forward({}, slices.reshape(n, d, shape[1] * shape[2], shape[3]), ctx)
@@ -168,16 +170,20 @@ class _Pool3D(Layer):
 
     def backward(self, p: Params, cache: tuple[Shape, Any, Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         shape, first, second = cache
-        (n, od, oh, ow, c), (over_plane, over_depth) = dy.shape, self._stages
+        (n, od, oh, ow, c), (over_plane, over_depth) = dy.shape, self._pooling_stages
         slices = over_depth.backward({}, second, dy.reshape(n, od, oh * ow, c), g, ctx)
         return over_plane.backward({}, first, slices.reshape(n * shape[1], oh, ow, c), g, ctx).reshape(shape)
 
     def cost(self, in_shape: Shape) -> Cost:
-        (over_plane, over_depth), (_, oh, ow, c) = self._stages, self.out_shape(in_shape)
-        both = over_plane.cost(in_shape[1:]).times(in_shape[0]).then(over_depth.cost((in_shape[0], oh * ow, c)))
+        (over_plane, over_depth), (_, oh, ow, c) = self._pooling_stages, self.out_shape(in_shape)
+        both = (
+            over_plane.cost(in_shape[1:])
+            .repeat_in_parallel(in_shape[0])
+            .then(over_depth.cost((in_shape[0], oh * ow, c)))
+        )
         return add_memory_cost(self, in_shape, replace(both, moved=0))
 
-    def _options(self) -> tuple[_Options, _Options]:
+    def _split_pooling_options(self) -> tuple[_Options, _Options]:
         """Return the size, stride, padding and ceil_mode of each of the two 2D pooling stages."""
         name = type(self).__name__
         k = _to_triple(name, "size", self.size)
@@ -203,8 +209,8 @@ class MaxPool3D(_Pool3D):
     dilation: TripleLike = 1
 
     @property
-    def _stages(self) -> tuple[Layer, Layer]:
-        d, (over_plane, over_depth) = _to_triple("MaxPool3D", "dilation", self.dilation), self._options()
+    def _pooling_stages(self) -> tuple[Layer, Layer]:
+        d, (over_plane, over_depth) = _to_triple("MaxPool3D", "dilation", self.dilation), self._split_pooling_options()
         return MaxPool2D(*over_plane, d[1:]), MaxPool2D(*over_depth, (d[0], 1))
 
 
@@ -225,12 +231,12 @@ class AvgPool3D(_Pool3D):
     count_include_pad: bool = False
 
     @property
-    def _stages(self) -> tuple[Layer, Layer]:
-        over_plane, over_depth = self._options()
+    def _pooling_stages(self) -> tuple[Layer, Layer]:
+        over_plane, over_depth = self._split_pooling_options()
         return AvgPool2D(*over_plane, self.count_include_pad), AvgPool2D(*over_depth, self.count_include_pad)
 
 
-def _check_volume(layer: str, in_shape: Shape) -> None:
+def _check_volume_shape(layer: str, in_shape: Shape) -> None:
     if len(in_shape) != 4:
         raise InvalidValueError(f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Reshape first?")
 

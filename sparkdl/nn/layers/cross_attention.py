@@ -10,20 +10,20 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add_product, get_accumulator
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator
 from sparkdl.nn.initializers import GlorotUniform, PerBlock, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import check_sequence, fill_masked, find_unmasked
-from sparkdl.nn.layers.attention import attention_cost, split_heads
+from sparkdl.nn.layers._window import check_sequence_shape, fill_masked_steps, find_unmasked_steps
+from sparkdl.nn.layers.attention import estimate_attention_cost, split_heads
 from sparkdl.ops.attention import attention, attention_grad
-from sparkdl.ops.int8 import product
+from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import matmul
 
 __all__ = ["CrossAttention"]
 
 
-class _Cache(NamedTuple):
+class _CrossAttentionCache(NamedTuple):
     query_input: Array  # (N, Tq, D)
     context: Array  # (N, Tk, D)
     q: Array  # (N Tq, D)
@@ -63,7 +63,7 @@ class CrossAttention(Layer):
         check_positive("CrossAttention", "queries", self.queries)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_sequence("CrossAttention", in_shape)
+        check_sequence_shape("CrossAttention", in_shape)
         if in_shape[0] <= self.queries:
             raise InvalidValueError(
                 f"CrossAttention(queries={self.queries}) needs more steps than queries, because the context sequence "
@@ -85,43 +85,45 @@ class CrossAttention(Layer):
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample of the projections and attention, including padding steps."""
         (t, d), keys = self.out_shape(in_shape), in_shape[0] - self.queries
-        projections = dot_product_cost(t * d, d, self.bias).in_parallel_with(
-            dot_product_cost(2 * keys * d, d, self.bias)
+        projections = estimate_dot_product_cost(t * d, d, self.bias).in_parallel_with(
+            estimate_dot_product_cost(2 * keys * d, d, self.bias)
         )
-        inner = attention_cost(self.heads, t, keys, d).then(dot_product_cost(t * d, d, self.bias))
+        inner = estimate_attention_cost(self.heads, t, keys, d).then(estimate_dot_product_cost(t * d, d, self.bias))
         between = 2 * (2 * t + 2 * keys) * d + 4 * self.heads * t * keys
         return add_memory_cost(self, in_shape, projections.then(inner).then(Cost(moved=between)))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _CrossAttentionCache]:
         if x.ndim != 3 or x.shape[2] != len(p["Wo"]):
             raise InvalidValueError(f"CrossAttention expects x of shape (N, T, {len(p['Wo'])}); got {x.shape}.")
         t, _ = self.out_shape(x.shape[1:])
-        mask = find_unmasked(x, self.mask_value)
+        mask = find_unmasked_steps(x, self.mask_value)
         query_mask, key_mask = (None, None) if mask is None else (mask[:, :t], mask[:, t:])
         query_input, context = (np.ascontiguousarray(part, p["W"].dtype) for part in (x[:, :t], x[:, t:]))
         q, kv = (
-            product(_flatten_steps(query_input), p["Wq"], p.get("bq")),
-            product(_flatten_steps(context), p["W"], p.get("b")),
+            apply_linear(_merge_batch_and_time(query_input), p["Wq"], p.get("bq")),
+            apply_linear(_merge_batch_and_time(context), p["W"], p.get("b")),
         )
         joined = np.empty_like(q)
-        (query_heads, out), (k, v) = self._heads(query_input, q, joined), self._heads(context, kv)
+        (query_heads, out), (k, v) = self._split_heads(query_input, q, joined), self._split_heads(context, kv)
         P = attention(query_heads, k, v, key_mask, False, out)
-        y = product(joined, p["Wo"], p.get("bo")).reshape(query_input.shape)
-        return fill_masked(y, query_mask, self.mask_value), _Cache(query_input, context, q, kv, P, joined, query_mask)
+        y = apply_linear(joined, p["Wo"], p.get("bo")).reshape(query_input.shape)
+        return fill_masked_steps(y, query_mask, self.mask_value), _CrossAttentionCache(
+            query_input, context, q, kv, P, joined, query_mask
+        )
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: _CrossAttentionCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         query_input, context, q, kv, P, joined, query_mask = cache
-        drows = _flatten_steps(fill_masked(dy, query_mask, 0))
+        drows = _merge_batch_and_time(fill_masked_steps(dy, query_mask, 0))
         dq, dkv = np.empty_like(q), np.empty_like(kv)
-        query_heads, dout, d_query = self._heads(query_input, q, matmul(drows, p["Wo"].T), dq)
-        k, v, dk, dv = self._heads(context, kv, dkv)
+        query_heads, dout, d_query = self._split_heads(query_input, q, matmul(drows, p["Wo"].T), dq)
+        k, v, dk, dv = self._split_heads(context, kv, dkv)
         attention_grad(query_heads, k, v, P, dout, d_query, dk, dv)
         for name, rows, d in (
-            ("q", _flatten_steps(query_input), dq),
-            ("", _flatten_steps(context), dkv),
+            ("q", _merge_batch_and_time(query_input), dq),
+            ("", _merge_batch_and_time(context), dkv),
             ("o", joined, drows),
         ):
-            add_product(get_accumulator(g, f"W{name}"), rows.T, d)
+            add_product_to_gradient(get_accumulator(g, f"W{name}"), rows.T, d)
             if self.bias:
                 g[f"b{name}"] += d.sum(axis=0)
         if not ctx.dx:
@@ -129,7 +131,7 @@ class CrossAttention(Layer):
         parts = matmul(dq, p["Wq"].T).reshape(query_input.shape), matmul(dkv, p["W"].T).reshape(context.shape)
         return np.concatenate(parts, axis=1)
 
-    def _heads(self, like: Array, *arrays: Array) -> list[Array]:
+    def _split_heads(self, like: Array, *arrays: Array) -> list[Array]:
         """Split projections (N * T, K * D) into attention heads: K views of shape (N, heads, T, D / heads).
 
         `like` supplies the sizes (N, T, D).
@@ -137,6 +139,6 @@ class CrossAttention(Layer):
         return [part for rows in arrays for part in split_heads(rows, like.shape, self.heads)]
 
 
-def _flatten_steps(x: Array) -> Array:
+def _merge_batch_and_time(x: Array) -> Array:
     """Merge the batch and time axes: (N, T, D) -> (N * T, D)."""
     return x.reshape(x.shape[0] * x.shape[1], x.shape[2])

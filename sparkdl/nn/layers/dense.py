@@ -10,11 +10,11 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add, add_product, get_accumulator, needs_gradient
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import GlorotUniform, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.ops.int8 import product
+from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import matmul
 
 __all__ = ["Dense"]
@@ -69,26 +69,26 @@ class Dense(Layer):
                 f"Dense(units={self.units}) expects x of shape (N, {len(W)}) or (N, T, {len(W)}); got {x.shape}. "
                 f"Flatten first?"
             )
-        y = product(_rows(x), W, p["b"] if self.bias else None)
+        y = apply_linear(_flatten_leading_axes(x), W, p["b"] if self.bias else None)
         return y.reshape(*x.shape[:-1], self.units), x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        x, dy = cache, _rows(dy)
+        x, dy = cache, _flatten_leading_axes(dy)
         if needs_gradient(g, "W") and not (
-            (outer := ctx.exchange.outer) and outer(get_accumulator(g, "W"), _rows(x), dy)
+            (outer := ctx.exchange.outer) and outer(get_accumulator(g, "W"), _flatten_leading_axes(x), dy)
         ):
-            add_product(get_accumulator(g, "W"), _rows(x).T, dy)
+            add_product_to_gradient(get_accumulator(g, "W"), _flatten_leading_axes(x).T, dy)
         if self.bias:
-            add(get_accumulator(g, "b"), dy.sum(axis=0))
+            add_gradient(get_accumulator(g, "b"), dy.sum(axis=0))
         if not ctx.dx:
             return dy
         return matmul(dy, p["W"].T).reshape(x.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
         outputs = math.prod(self.out_shape(in_shape))
-        return add_memory_cost(self, in_shape, dot_product_cost(outputs, in_shape[-1], self.bias))
+        return add_memory_cost(self, in_shape, estimate_dot_product_cost(outputs, in_shape[-1], self.bias))
 
 
-def _rows(x: Array) -> Array:
+def _flatten_leading_axes(x: Array) -> Array:
     """Merge all leading axes: (N, ..., D) -> (R, D)."""
     return x.reshape(math.prod(x.shape[:-1]), x.shape[-1])

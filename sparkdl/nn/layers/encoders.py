@@ -13,7 +13,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
-from sparkdl.nn.gradients import add, get_accumulator, needs_gradient
+from sparkdl.nn.gradients import add_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
 from sparkdl.nn.layers.dense import Dense
@@ -68,14 +68,14 @@ class TextEncoder(PackedTransformer):
         sizes = {TOKEN_TABLE: self.vocabulary + 1, "positions": self.positions, "types": self.token_types}
         return {name: ParamSpec((size, self.width), EMBEDDING_INIT) for name, size in sizes.items() if size}
 
-    def _embed(self, p: Params, x: Array) -> Array:
+    def _embed_tokens(self, p: Params, x: Array) -> Array:
         h, _ = Embedding(len(p["tokens"]["E"]), self.width).forward(p["tokens"], x[x != 0], Ctx())
         h += p["positions"][self._list_positions(x)]
         if self.token_types:
             h += p["types"][0]
         return h
 
-    def _embed_grad(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
+    def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> None:
         if needs_gradient(g["tokens"], "E"):
             embed_grad(g["tokens"]["E"], x[x != 0].astype(np.intp), dh)
         if needs_gradient(g, "positions"):
@@ -122,17 +122,17 @@ class VisionTransformer(PackedTransformer):
         projection = Dense(self.width).specs((self.patch**2 * in_shape[2],))
         return specs | {f"patches/{name}": spec for name, spec in projection.items()}
 
-    def _embed(self, p: Params, x: Array) -> Array:
+    def _embed_tokens(self, p: Params, x: Array) -> Array:
         patches = self._view_patches(x).reshape(len(x), -1, len(p["patches"]["W"]))
         h = np.tile(p["positions"], (len(x), 1, 1))
         h[:, 0] += p["class_token"]
         h[:, 1:] += Dense(self.width).forward(p["patches"], patches, Ctx())[0]
         return h.reshape(-1, self.width)
 
-    def _embed_grad(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
+    def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
         dh, grid = dh.reshape(len(x), -1, self.width), self._view_patches(x)
-        add(get_accumulator(g, "positions"), dh.sum(axis=0))
-        add(get_accumulator(g, "class_token"), dh[:, 0].sum(axis=0))
+        add_gradient(get_accumulator(g, "positions"), dh.sum(axis=0))
+        add_gradient(get_accumulator(g, "class_token"), dh[:, 0].sum(axis=0))
         patches = grid.reshape(len(x), -1, len(p["patches"]["W"]))
         dpatches = Dense(self.width).backward(p["patches"], patches, dh[:, 1:], g["patches"], Ctx(dx=ctx.dx))
         return dpatches.reshape(grid.shape).swapaxes(2, 3).reshape(x.shape) if ctx.dx else None

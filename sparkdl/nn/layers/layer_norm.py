@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, reduction_depth
+from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.initializers import Ones, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.layer_norm import group_norm, group_norm_grad, layer_norm, layer_norm_grad, rms_norm, rms_norm_grad
@@ -19,7 +19,7 @@ from sparkdl.ops.layer_norm import group_norm, group_norm_grad, layer_norm, laye
 __all__ = ["GroupNorm", "LayerNorm", "RMSNorm"]
 
 
-class _Cache(NamedTuple):
+class _NormCache(NamedTuple):
     x: Array  # (R, D) or (N, P, C)
     mean: Array
     inv: Array  # 1 / sqrt(var + eps)
@@ -49,23 +49,23 @@ class LayerNorm(Layer):
         return _require_channels(self, in_shape)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        return _affine_specs(self, in_shape)
+        return _declare_affine_params(self, in_shape)
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
-        gamma, beta = _get_affine(self, p, x)
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _NormCache]:
+        gamma, beta = _get_affine_params(self, p, x)
         rows = np.ascontiguousarray(x, gamma.dtype).reshape(math.prod(x.shape[:-1]), x.shape[-1])
         y, mean, inv = layer_norm(rows, gamma, beta, self.eps)
-        return y.reshape(x.shape), _Cache(rows, mean, inv)
+        return y.reshape(x.shape), _NormCache(rows, mean, inv)
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: _NormCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, mean, inv = cache
-        dx, dgamma, dbeta = layer_norm_grad(x, dy.reshape(x.shape), _get_affine(self, p, x)[0], mean, inv)
+        dx, dgamma, dbeta = layer_norm_grad(x, dy.reshape(x.shape), _get_affine_params(self, p, x)[0], mean, inv)
         _add_affine_grads(self, g, dgamma, dbeta)
         return dx.reshape(dy.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[-1]
-        return _cost(self, in_shape, math.prod(in_shape[:-1]), width)
+        return _estimate_normalization_cost(self, in_shape, math.prod(in_shape[:-1]), width)
 
 
 @dataclass(frozen=True)
@@ -100,24 +100,26 @@ class GroupNorm(Layer):
         return in_shape
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        return _affine_specs(self, self.out_shape(in_shape))
+        return _declare_affine_params(self, self.out_shape(in_shape))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _NormCache]:
         self.out_shape(x.shape[1:])
-        gamma, beta = _get_affine(self, p, x)
+        gamma, beta = _get_affine_params(self, p, x)
         pixels = np.ascontiguousarray(x, gamma.dtype).reshape(len(x), math.prod(x.shape[1:-1]), x.shape[-1])
         y, mean, inv = group_norm(pixels, self.groups, gamma, beta, self.eps)
-        return y.reshape(x.shape), _Cache(pixels, mean, inv)
+        return y.reshape(x.shape), _NormCache(pixels, mean, inv)
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: _NormCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, mean, inv = cache
-        gamma, _ = _get_affine(self, p, x)
+        gamma, _ = _get_affine_params(self, p, x)
         dx, dgamma, dbeta = group_norm_grad(x, dy.reshape(x.shape), self.groups, gamma, mean, inv)
         _add_affine_grads(self, g, dgamma, dbeta)
         return dx.reshape(dy.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _cost(self, in_shape, self.groups, math.prod(self.out_shape(in_shape)) // self.groups)
+        return _estimate_normalization_cost(
+            self, in_shape, self.groups, math.prod(self.out_shape(in_shape)) // self.groups
+        )
 
 
 @dataclass(frozen=True)
@@ -162,13 +164,13 @@ class RMSNorm(Layer):
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: a mean square, square root, division and scaling."""
         rows, n = math.prod(in_shape[:-1]), self.out_shape(in_shape)[-1]
-        work, depth = rows * (3 * n + 2), reduction_depth(n) + 5
+        work, depth = rows * (3 * n + 2), compute_reduction_depth(n) + 5
         return add_memory_cost(self, in_shape, Cost(work=work + rows * n * self.affine, depth=depth + self.affine))
 
 
-def _cost(layer: LayerNorm | GroupNorm, in_shape: Shape, rows: int, n: int) -> Cost:
+def _estimate_normalization_cost(layer: LayerNorm | GroupNorm, in_shape: Shape, rows: int, n: int) -> Cost:
     """Estimate the forward cost of a normalization layer. `rows` is the number of groups and `n` their size."""
-    work, depth = rows * (5 * n + 2), 2 * reduction_depth(n) + 7
+    work, depth = rows * (5 * n + 2), 2 * compute_reduction_depth(n) + 7
     return add_memory_cost(
         layer, in_shape, Cost(work=work + 2 * rows * n * layer.affine, depth=depth + 2 * layer.affine)
     )
@@ -187,12 +189,12 @@ def _require_channels(layer: Layer, in_shape: Shape) -> Shape:
     return in_shape
 
 
-def _affine_specs(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dict[str, ParamSpec]:
+def _declare_affine_params(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dict[str, ParamSpec]:
     c = _require_channels(layer, in_shape)[-1:]
     return {"gamma": ParamSpec(c, Ones()), "beta": ParamSpec(c, Zeros())} if layer.affine else {}
 
 
-def _get_affine(layer: LayerNorm | GroupNorm, p: Params, x: Array) -> tuple[Array, Array]:
+def _get_affine_params(layer: LayerNorm | GroupNorm, p: Params, x: Array) -> tuple[Array, Array]:
     """Return gamma and beta, or ones and zeros if the layer is not affine."""
     gamma = _get_gamma(layer, p, x)
     return gamma, p["beta"] if layer.affine else np.zeros_like(gamma)

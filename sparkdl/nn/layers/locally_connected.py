@@ -10,10 +10,10 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.initializers import HeNormal, PerPosition, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import PairLike, image_window, out_size
+from sparkdl.nn.layers._window import PairLike, build_image_window, compute_output_size
 from sparkdl.ops.local import local2d, local2d_grad_data, local2d_grad_weights
 from sparkdl.ops.window import Padding, Window
 
@@ -49,21 +49,21 @@ class LocallyConnected2D(Layer):
 
     def __post_init__(self) -> None:
         check_positive("LocallyConnected2D", "filters", self.filters)
-        self._window((1, 1, 1))
+        self._build_window((1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return (*out_size("LocallyConnected2D", in_shape, self._window(in_shape)), self.filters)
+        return (*compute_output_size("LocallyConnected2D", in_shape, self._build_window(in_shape)), self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        y, window = self.out_shape(in_shape), (*self._window(in_shape).kernel, in_shape[2])
+        y, window = self.out_shape(in_shape), (*self._build_window(in_shape).kernel, in_shape[2])
         specs = {"W": ParamSpec((*y[:2], *window, self.filters), PerPosition(self.init))}
         if self.bias:
             specs["b"] = ParamSpec(y, Zeros())
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
-        W, win = p["W"], self._window(x.shape[1:])
-        if (*out_size("LocallyConnected2D", x.shape[1:], win), x.shape[3]) != (*W.shape[:2], W.shape[4]):
+        W, win = p["W"], self._build_window(x.shape[1:])
+        if (*compute_output_size("LocallyConnected2D", x.shape[1:], win), x.shape[3]) != (*W.shape[:2], W.shape[4]):
             raise InvalidValueError(
                 f"LocallyConnected2D: weights {W.shape} do not match x {x.shape}; the size of the images is fixed "
                 f"when the parameters are initialized."
@@ -74,15 +74,17 @@ class LocallyConnected2D(Layer):
         return y, x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        x, win = cache, self._window(cache.shape[1:])
+        x, win = cache, self._build_window(cache.shape[1:])
         g["W"] += local2d_grad_weights(x, dy, win)
         if self.bias:
             g["b"] += dy.sum(axis=0)
         return local2d_grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(self._window(in_shape).kernel) * in_shape[2]
-        return add_memory_cost(self, in_shape, dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias))
+        taps = math.prod(self._build_window(in_shape).kernel) * in_shape[2]
+        return add_memory_cost(
+            self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
+        )
 
-    def _window(self, in_shape: Shape) -> Window:
-        return image_window("LocallyConnected2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
+    def _build_window(self, in_shape: Shape) -> Window:
+        return build_image_window("LocallyConnected2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)

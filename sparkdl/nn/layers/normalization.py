@@ -14,14 +14,14 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import Ones, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layout import is_constant
+from sparkdl.nn.layout import has_frozen_parameter
 from sparkdl.ops.activation import relu_grad
-from sparkdl.ops.norm import batch_norm, batch_norm_grad, batch_norm_grad_sums, mean_var, moment_sums
+from sparkdl.ops.norm import batch_norm, batch_norm_grad, batch_norm_grad_sums, compute_mean_var, moment_sums
 
 __all__ = ["BatchNorm"]
 
 
-class _Cache(NamedTuple):
+class _BatchNormCache(NamedTuple):
     x: Array
     mean: Array
     inv: Array  # 1 / sqrt(var + eps)
@@ -69,10 +69,10 @@ class BatchNorm(Layer):
         affine = {"gamma": ParamSpec(c, self.init), "beta": ParamSpec(c, Zeros())} if self.affine else {}
         return affine | {"mean": ParamSpec(c, Zeros(), trainable=False), "var": ParamSpec(c, Ones(), trainable=False)}
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _BatchNormCache]:
         return self.fused_forward(p, x, ctx)
 
-    def fused_forward(self, p: Params, x: Array, ctx: Ctx, relu: bool = False) -> tuple[Array, _Cache]:
+    def fused_forward(self, p: Params, x: Array, ctx: Ctx, relu: bool = False) -> tuple[Array, _BatchNormCache]:
         """Run the forward pass, fused with a following ReLU if `relu` is set."""
         running = p["mean"], p["var"]
         if x.ndim < 2 or x.shape[-1:] != running[0].shape:
@@ -84,16 +84,18 @@ class BatchNorm(Layer):
             sums = moment_sums(x)
             if ctx.exchange.allreduce is not None:
                 sums, n = _allreduce_moments(sums, n, ctx.exchange.allreduce)
-            mean, var = mean_var(sums, n)
+            mean, var = compute_mean_var(sums, n)
             running = self._update_running_stats(running, mean, var, n)
         inv = 1 / np.sqrt(var + self.eps)
         gamma, beta = (p["gamma"], p["beta"]) if self.affine else (1, np.zeros_like(mean))
-        return batch_norm(x, mean, gamma * inv, beta, relu), _Cache(x, mean, inv, running, n)
+        return batch_norm(x, mean, gamma * inv, beta, relu), _BatchNormCache(x, mean, inv, running, n)
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: _BatchNormCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return self.fused_backward(p, cache, dy, g, ctx)
 
-    def fused_backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx, relu: bool = False) -> Array:
+    def fused_backward(
+        self, p: Params, cache: _BatchNormCache, dy: Array, g: Grads, ctx: Ctx, relu: bool = False
+    ) -> Array:
         """Run the backward pass, including that of a fused ReLU if `relu` is set."""
         x, mean, inv, running, n = cache
         for name, value in zip(("mean", "var"), running, strict=True):
@@ -120,7 +122,7 @@ class BatchNorm(Layer):
 
     def _uses_batch_stats(self, p: Params, ctx: Ctx) -> bool:
         """Return whether this pass uses batch statistics and updates the running statistics."""
-        return ctx.train and not is_constant(p, "mean", "var")
+        return ctx.train and not has_frozen_parameter(p, "mean", "var")
 
     def _update_running_stats(
         self, running: tuple[Array, Array], mean: Array, var: Array, n: int

@@ -16,12 +16,12 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice, check_positive
-from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add_product, get_accumulator, needs_gradient
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import LecunUniform, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.activation import GELU, ReLU
-from sparkdl.nn.layers.attention import attention_cost, split_heads
+from sparkdl.nn.layers.attention import estimate_attention_cost, split_heads
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.layer_norm import LayerNorm
@@ -38,7 +38,7 @@ ACTIVATION_BYTES = 384 << 20  # kept for the backward pass; the chunks beyond th
 MIN_NORM = 1e-12
 
 
-class _Chunk(NamedTuple):
+class _SequenceChunk(NamedTuple):
     rows: Array  # positions in the batch, by increasing length
     seed: int  # of the dropout masks, so that a recomputation draws the same ones
     tape: list[Any] | None  # None if the activations were not kept
@@ -97,14 +97,14 @@ class PackedTransformer(Layer):
 
     @abstractmethod
     def _embedding_specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        """Declare the parameters that `_embed` uses."""
+        """Declare the parameters that `_embed_tokens` uses."""
 
     @abstractmethod
-    def _embed(self, p: Params, x: Array) -> Array:
+    def _embed_tokens(self, p: Params, x: Array) -> Array:
         """Return the packed token embeddings (R, width) of the samples `x`."""
 
     @abstractmethod
-    def _embed_grad(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
+    def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
         """Accumulate the embedding gradients, and return the input gradient if there is one."""
 
     @property
@@ -133,41 +133,45 @@ class PackedTransformer(Layer):
         """Estimate the forward cost of the transformer blocks for a sequence of the maximum length."""
         tokens, total = self._max_tokens(in_shape), Cost()
         for inputs, outputs in self.projections.values():
-            total = total.then(dot_product_cost(tokens * outputs, inputs, bias=True))
+            total = total.then(estimate_dot_product_cost(tokens * outputs, inputs, bias=True))
         for _ in range(self.depth):
-            total = total.then(attention_cost(self.heads, tokens, tokens, self.width))
+            total = total.then(estimate_attention_cost(self.heads, tokens, tokens, self.width))
         return add_memory_cost(self, in_shape, total)
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_Chunk]]]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_SequenceChunk]]]:
         self._max_tokens(x.shape[1:])
         y = np.zeros((len(x), self.width), p["norm"]["gamma"].dtype)
-        lengths, chunks, budget = self._count_tokens(x), list[_Chunk](), ACTIVATION_BYTES // y.itemsize
+        lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
         for rows in _split_by_length(lengths):
             per_token = 8 * self.width + 3 * self.hidden + self.heads * lengths[rows]
             budget -= self.depth * int(per_token @ lengths[rows])
             seed = int(ctx.rng.integers(2**63)) if ctx.train and self.dropout and ctx.rng is not None else 0
-            run = _Pass(self, lengths[rows], _reseed(ctx, seed, keep=ctx.keep and (budget >= 0 or not chunks)))
-            y[rows] = run.forward(p, self._embed(p, x[rows]))
-            chunks.append(_Chunk(rows, seed, run.tape or None))
+            run = _TransformerPass(
+                self, lengths[rows], _create_chunk_context(ctx, seed, keep=ctx.keep and (budget >= 0 or not chunks))
+            )
+            y[rows] = run.forward(p, self._embed_tokens(p, x[rows]))
+            chunks.append(_SequenceChunk(rows, seed, run.tape or None))
         return y, (x, lengths, chunks)
 
-    def backward(self, p: Params, cache: tuple[Array, Array, list[_Chunk]], dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(
+        self, p: Params, cache: tuple[Array, Array, list[_SequenceChunk]], dy: Array, g: Grads, ctx: Ctx
+    ) -> Array:
         x, lengths, chunks = cache
         dy = dy.astype(p["norm"]["gamma"].dtype, copy=False)
         dx = np.zeros(x.shape, dy.dtype) if ctx.dx else dy
         for rows, seed, tape in chunks:
-            run = _Pass(self, lengths[rows], _reseed(ctx, seed, keep=True))
+            run = _TransformerPass(self, lengths[rows], _create_chunk_context(ctx, seed, keep=True))
             if tape is None:
-                run.forward(p, self._embed(p, x[rows]))
+                run.forward(p, self._embed_tokens(p, x[rows]))
             else:
                 run.tape = list(tape)
-            drows = self._embed_grad(p, x[rows], run.backward(p, dy[rows], g), g, ctx)
+            drows = self._backprop_embedding(p, x[rows], run.backward(p, dy[rows], g), g, ctx)
             if drows is not None:
                 dx[rows] = drows
         return dx
 
 
-def _reseed(ctx: Ctx, seed: int, keep: bool) -> Ctx:
+def _create_chunk_context(ctx: Ctx, seed: int, keep: bool) -> Ctx:
     """Create the pass context for one chunk of a batch, with its own random seed.
 
     The context has no communication hooks, because workers differ in their number of chunks.
@@ -183,7 +187,7 @@ def _split_by_length(lengths: Array) -> list[Array]:
     return np.split(order, np.flatnonzero(np.diff(chunk_of)) + 1) if len(order) else []
 
 
-class _Pass:
+class _TransformerPass:
     """The forward and backward pass over one chunk of sequences, whose `lengths` are positive and sorted.
 
     Each forward step pushes what its gradient needs onto `tape`, and the backward steps pop in reverse order.
@@ -198,84 +202,84 @@ class _Pass:
     def forward(self, p: Params, h: Array) -> Array:
         """Map token embeddings (R, D) to pooled vectors (n, D)."""
         pre_norm = self.net.pre_norm
-        h = self._apply(self.dropout, {}, h if pre_norm else self._apply(self.norm, p["norm"], h))
+        h = self._apply_layer(self.dropout, {}, h if pre_norm else self._apply_layer(self.norm, p["norm"], h))
         for i in range(self.net.depth):
             block = p[f"block_{i}"]
-            for norm, sublayer in (("norm1", self._attend), ("norm2", self._mlp)):
-                y = sublayer(block, self._apply(self.norm, block[norm], h) if pre_norm else h)
-                y = self._apply(self.dropout, {}, y)
+            for norm, sublayer in (("norm1", self._apply_attention), ("norm2", self._apply_mlp)):
+                y = sublayer(block, self._apply_layer(self.norm, block[norm], h) if pre_norm else h)
+                y = self._apply_layer(self.dropout, {}, y)
                 y += h
-                h = y if pre_norm else self._apply(self.norm, block[norm], y)
-        return self._pool(self._apply(self.norm, p["norm"], h) if pre_norm else h)
+                h = y if pre_norm else self._apply_layer(self.norm, block[norm], y)
+        return self._pool_tokens(self._apply_layer(self.norm, p["norm"], h) if pre_norm else h)
 
     def backward(self, p: Params, dy: Array, g: Grads) -> Array:
         """Accumulate the parameter gradients, and return the gradient (R, D) of the token embeddings."""
-        pre_norm, d = self.net.pre_norm, self._pool_grad(dy)
-        d = self._apply_grad(self.norm, p["norm"], d, g["norm"]) if pre_norm else d
+        pre_norm, d = self.net.pre_norm, self._backprop_pooling(dy)
+        d = self._backprop_layer(self.norm, p["norm"], d, g["norm"]) if pre_norm else d
         for i in reversed(range(self.net.depth)):
             block, grads = p[f"block_{i}"], g[f"block_{i}"]
-            for norm, sublayer_grad in (("norm2", self._mlp_grad), ("norm1", self._attend_grad)):
-                skip = d if pre_norm else self._apply_grad(self.norm, block[norm], d, grads[norm])
-                d = sublayer_grad(block, self._apply_grad(self.dropout, {}, skip, {}), grads)
-                d = self._apply_grad(self.norm, block[norm], d, grads[norm]) if pre_norm else d
+            for norm, sublayer_grad in (("norm2", self._backprop_mlp), ("norm1", self._backprop_attention)):
+                skip = d if pre_norm else self._backprop_layer(self.norm, block[norm], d, grads[norm])
+                d = sublayer_grad(block, self._backprop_layer(self.dropout, {}, skip, {}), grads)
+                d = self._backprop_layer(self.norm, block[norm], d, grads[norm]) if pre_norm else d
                 d += skip
-        d = self._apply_grad(self.dropout, {}, d, {})
-        return d if pre_norm else self._apply_grad(self.norm, p["norm"], d, g["norm"])
+        d = self._backprop_layer(self.dropout, {}, d, {})
+        return d if pre_norm else self._backprop_layer(self.norm, p["norm"], d, g["norm"])
 
-    def _push(self, cache: Any) -> None:
+    def _push_cache(self, cache: Any) -> None:
         if self.ctx.keep:
             self.tape.append(cache)
 
-    def _apply(self, layer: Layer, p: Params, x: Array) -> Array:
+    def _apply_layer(self, layer: Layer, p: Params, x: Array) -> Array:
         y, cache = layer.forward(p, x, self.ctx)
-        self._push(cache)
+        self._push_cache(cache)
         return y
 
-    def _apply_grad(self, layer: Layer, p: Params, dy: Array, g: Grads) -> Array:
+    def _backprop_layer(self, layer: Layer, p: Params, dy: Array, g: Grads) -> Array:
         return layer.backward(p, self.tape.pop(), dy, g, self.ctx)
 
-    def _project(self, p: Params, x: Array) -> Array:
+    def _apply_dense(self, p: Params, x: Array) -> Array:
         """Apply a dense layer and its LoRA adapter, if it has one."""
-        y = self._apply(Dense(len(p["b"])), p, x)
+        y = self._apply_layer(Dense(len(p["b"])), p, x)
         if self.net.lora_rank:
             low = LORA_SCALE * matmul(x, p["lora_A"])
             add_matmul(low, p["lora_B"], y)
-            self._push((x, low))
+            self._push_cache((x, low))
         return y
 
-    def _project_grad(self, p: Params, dy: Array, g: Grads) -> Array:
+    def _backprop_dense(self, p: Params, dy: Array, g: Grads) -> Array:
         adapter = self.tape.pop() if self.net.lora_rank else None
-        dx = self._apply_grad(Dense(len(p["b"]), bias=needs_gradient(g, "b")), p, dy, g)
+        dx = self._backprop_layer(Dense(len(p["b"]), bias=needs_gradient(g, "b")), p, dy, g)
         if adapter is not None:
             x, low = adapter
             dlow = LORA_SCALE * matmul(dy, p["lora_B"].T)
-            add_product(get_accumulator(g, "lora_B"), low.T, dy)
-            add_product(get_accumulator(g, "lora_A"), x.T, dlow)
+            add_product_to_gradient(get_accumulator(g, "lora_B"), low.T, dy)
+            add_product_to_gradient(get_accumulator(g, "lora_A"), x.T, dlow)
             add_matmul(dlow, p["lora_A"].T, dx)
         return dx
 
-    def _mlp(self, p: Params, x: Array) -> Array:
-        return self._project(p["down"], self._apply(self.activation, {}, self._project(p["up"], x)))
+    def _apply_mlp(self, p: Params, x: Array) -> Array:
+        return self._apply_dense(p["down"], self._apply_layer(self.activation, {}, self._apply_dense(p["up"], x)))
 
-    def _mlp_grad(self, p: Params, dy: Array, g: Grads) -> Array:
-        d = self._apply_grad(self.activation, {}, self._project_grad(p["down"], dy, g["down"]), {})
-        return self._project_grad(p["up"], d, g["up"])
+    def _backprop_mlp(self, p: Params, dy: Array, g: Grads) -> Array:
+        d = self._backprop_layer(self.activation, {}, self._backprop_dense(p["down"], dy, g["down"]), {})
+        return self._backprop_dense(p["up"], d, g["up"])
 
-    def _attend(self, p: Params, x: Array) -> Array:
-        qkv, joined = self._project(p["qkv"], x), np.empty(x.shape, x.dtype)
-        weights = [attention(q, k, v, None, False, out) for q, k, v, out in self._iter_groups(qkv, joined)]
-        self._push((qkv, weights))
-        return self._project(p["out"], joined)
+    def _apply_attention(self, p: Params, x: Array) -> Array:
+        qkv, joined = self._apply_dense(p["qkv"], x), np.empty(x.shape, x.dtype)
+        weights = [attention(q, k, v, None, False, out) for q, k, v, out in self._iter_length_groups(qkv, joined)]
+        self._push_cache((qkv, weights))
+        return self._apply_dense(p["out"], joined)
 
-    def _attend_grad(self, p: Params, dy: Array, g: Grads) -> Array:
-        djoined = self._project_grad(p["out"], dy, g["out"])
+    def _backprop_attention(self, p: Params, dy: Array, g: Grads) -> Array:
+        djoined = self._backprop_dense(p["out"], dy, g["out"])
         qkv, weights = self.tape.pop()
         dqkv = np.empty_like(qkv)
-        for P, (q, k, v, *grads) in zip(weights, self._iter_groups(qkv, djoined, dqkv), strict=True):
+        for P, (q, k, v, *grads) in zip(weights, self._iter_length_groups(qkv, djoined, dqkv), strict=True):
             attention_grad(q, k, v, P, *grads)
-        return self._project_grad(p["qkv"], dqkv, g["qkv"])
+        return self._backprop_dense(p["qkv"], dqkv, g["qkv"])
 
-    def _iter_groups(self, *packed: Array) -> Iterator[list[Array]]:
+    def _iter_length_groups(self, *packed: Array) -> Iterator[list[Array]]:
         """Yield per-head views (n, heads, T, d) of the packed arrays, for each group of n sequences of length T."""
         start = 0
         for length, count in zip(*np.unique(self.lengths, return_counts=True), strict=True):
@@ -283,7 +287,7 @@ class _Pass:
             yield [view for array in packed for view in split_heads(array[rows], shape, self.net.heads)]
             start = rows.stop
 
-    def _pool(self, h: Array) -> Array:
+    def _pool_tokens(self, h: Array) -> Array:
         sequences, chosen = np.split(h, self.starts[1:]), self.starts[:, None]
         if self.net.pooling == "max":
             chosen = chosen + np.stack([tokens.argmax(axis=0) for tokens in sequences])
@@ -294,10 +298,10 @@ class _Pass:
         norms = np.maximum(np.linalg.norm(y, axis=1, keepdims=True), MIN_NORM)
         if self.net.normalize:
             y /= norms
-        self._push((y, norms, chosen))
+        self._push_cache((y, norms, chosen))
         return y
 
-    def _pool_grad(self, dy: Array) -> Array:
+    def _backprop_pooling(self, dy: Array) -> Array:
         y, norms, chosen = self.tape.pop()
         if self.net.normalize:
             dy = (dy - y * (dy * y).sum(axis=1, keepdims=True)) / norms

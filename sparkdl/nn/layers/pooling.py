@@ -10,12 +10,25 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.cost import Cost, reduction_depth
+from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
-from sparkdl.nn.layers._window import PairLike, as_image, check_image, find_unmasked, image_window, out_size
-from sparkdl.ops.adaptive import adaptive_avg, adaptive_avg_grad, adaptive_max, adaptive_max_grad, bounds
-from sparkdl.ops.pool import avg_pool, avg_pool_grad, coverage, largest, max_pool, max_pool_grad
-from sparkdl.ops.window import Padding, Pads, Pair, Window, pair
+from sparkdl.nn.layers._window import (
+    PairLike,
+    build_image_window,
+    check_image_shape,
+    compute_output_size,
+    find_unmasked_steps,
+    sequence_to_image_shape,
+)
+from sparkdl.ops.adaptive import (
+    adaptive_avg_pool,
+    adaptive_avg_pool_grad,
+    adaptive_max_pool,
+    adaptive_max_pool_grad,
+    compute_window_bounds,
+)
+from sparkdl.ops.pool import avg_pool, avg_pool_grad, count_window_elements, largest, max_pool, max_pool_grad
+from sparkdl.ops.window import Padding, Pads, Pair, Window, to_height_width
 
 __all__ = [
     "AdaptiveAvgPool1D",
@@ -52,12 +65,12 @@ class MaxPool2D(Layer):
     dilation: PairLike = 1
 
     def __post_init__(self) -> None:
-        _window(self, (1, 1, 1))
+        _build_pooling_window(self, (1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        win, _ = _window(self, in_shape)
-        size = out_size("MaxPool2D", in_shape, win)
-        if win.dilation != (1, 1) and not coverage((in_shape[0], in_shape[1]), win).all():
+        win, _ = _build_pooling_window(self, in_shape)
+        size = compute_output_size("MaxPool2D", in_shape, win)
+        if win.dilation != (1, 1) and not count_window_elements((in_shape[0], in_shape[1]), win).all():
             raise InvalidValueError(
                 f"MaxPool2D: with dilation {win.dilation} and padding {win.pads} some windows miss samples of shape "
                 f"{tuple(in_shape)}. Reduce the dilation or the padding."
@@ -66,7 +79,7 @@ class MaxPool2D(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         self.out_shape(x.shape[1:])
-        win, size = _window(self, x.shape[1:])[0], (x.shape[1], x.shape[2])
+        win, size = _build_pooling_window(self, x.shape[1:])[0], (x.shape[1], x.shape[2])
         if not ctx.keep:
             y = largest(x, win)
             return y, (y, size)
@@ -75,12 +88,14 @@ class MaxPool2D(Layer):
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         argmax, size = cache
-        return max_pool_grad(dy, argmax, size, _window(self, (*size, 1))[0])
+        return max_pool_grad(dy, argmax, size, _build_pooling_window(self, (*size, 1))[0])
 
     def cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(_window(self, in_shape)[0].kernel)
+        taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
         return add_memory_cost(
-            self, in_shape, Cost(work=(taps - 1) * math.prod(self.out_shape(in_shape)), depth=reduction_depth(taps))
+            self,
+            in_shape,
+            Cost(work=(taps - 1) * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps)),
         )
 
 
@@ -105,28 +120,30 @@ class AvgPool2D(Layer):
     count_include_pad: bool = False
 
     def __post_init__(self) -> None:
-        _window(self, (1, 1, 1))
+        _build_pooling_window(self, (1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return (*out_size("AvgPool2D", in_shape, _window(self, in_shape)[0]), in_shape[2])
+        return (*compute_output_size("AvgPool2D", in_shape, _build_pooling_window(self, in_shape)[0]), in_shape[2])
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
-        out_size("AvgPool2D", x.shape[1:], _window(self, x.shape[1:])[0])
+        compute_output_size("AvgPool2D", x.shape[1:], _build_pooling_window(self, x.shape[1:])[0])
         size = x.shape[1], x.shape[2]
-        return avg_pool(x, *self._window_and_counts(size)), size
+        return avg_pool(x, *self._build_window_and_divisors(size)), size
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return avg_pool_grad(dy, cache, *self._window_and_counts(cache))
+        return avg_pool_grad(dy, cache, *self._build_window_and_divisors(cache))
 
     def cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(_window(self, in_shape)[0].kernel)
+        taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
         return add_memory_cost(
-            self, in_shape, Cost(work=taps * math.prod(self.out_shape(in_shape)), depth=reduction_depth(taps) + 1)
+            self,
+            in_shape,
+            Cost(work=taps * math.prod(self.out_shape(in_shape)), depth=compute_reduction_depth(taps) + 1),
         )
 
-    def _window_and_counts(self, size: Pair) -> tuple[Window, Array]:
-        win, pads = _window(self, (*size, 1))
-        return win, coverage(size, win, pads if self.count_include_pad else ((0, 0), (0, 0)))
+    def _build_window_and_divisors(self, size: Pair) -> tuple[Window, Array]:
+        win, pads = _build_pooling_window(self, (*size, 1))
+        return win, count_window_elements(size, win, pads if self.count_include_pad else ((0, 0), (0, 0)))
 
 
 @dataclass(frozen=True)
@@ -144,7 +161,7 @@ class GlobalAvgPool(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) not in (2, 4):
-            check_image("GlobalAvgPool", in_shape)
+            check_image_shape("GlobalAvgPool", in_shape)
         if len(in_shape) != 2 and self.mask_value is not None:
             raise InvalidValueError(
                 f"GlobalAvgPool(mask_value={self.mask_value}) takes sequences (T, C); got {in_shape}."
@@ -153,7 +170,7 @@ class GlobalAvgPool(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, Array | None]]:
         self.out_shape(x.shape[1:])
-        keep = find_unmasked(x, self.mask_value)
+        keep = find_unmasked_steps(x, self.mask_value)
         if keep is None:
             return x.mean(axis=tuple(range(1, x.ndim - 1))), (x.shape, None)
         weights = keep / np.maximum(keep.sum(axis=1, keepdims=True), 1).astype(x.dtype)
@@ -169,20 +186,20 @@ class GlobalAvgPool(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         self.out_shape(in_shape)
-        depth = reduction_depth(math.prod(in_shape[:-1])) + 1
+        depth = compute_reduction_depth(math.prod(in_shape[:-1])) + 1
         return add_memory_cost(self, in_shape, Cost(work=math.prod(in_shape), depth=depth))
 
 
-def _window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads]:
+def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads]:
     """Return the pooling window and the padding that the user requested.
 
     The window's own padding also includes the extra end padding that `ceil_mode` needs.
     """
     name = type(layer).__name__
-    size = pair(f"{name}: size", layer.size)
+    size = to_height_width(f"{name}: size", layer.size)
     stride = size if layer.stride is None else layer.stride
     dilation = layer.dilation if isinstance(layer, MaxPool2D) else 1
-    win = image_window(name, in_shape, size, stride, layer.padding, dilation)
+    win = build_image_window(name, in_shape, size, stride, layer.padding, dilation)
     if any(2 * max(pads) > k for pads, k in zip(win.pads, win.extent, strict=True)):
         raise InvalidValueError(
             f"{name}: padding must be at most half the size, or a window could miss the image; "
@@ -191,11 +208,11 @@ def _window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads
     if not layer.ceil_mode:
         return win, win.pads
     axes = zip(in_shape, win.extent, win.stride, win.pads, strict=False)
-    rows, cols = ((lo, hi + _overhang(n + lo, hi, k, s)) for n, k, s, (lo, hi) in axes)
+    rows, cols = ((lo, hi + _compute_ceil_mode_padding(n + lo, hi, k, s)) for n, k, s, (lo, hi) in axes)
     return win._replace(pads=(rows, cols)), win.pads
 
 
-def _overhang(start: int, end: int, kernel: int, stride: int) -> int:
+def _compute_ceil_mode_padding(start: int, end: int, kernel: int, stride: int) -> int:
     """Return the extra end padding that `ceil_mode` needs for a partial last window, or 0 if there is none."""
     rest = (start + end - kernel) % stride
     last = start + end - kernel - rest + stride  # start of the partial window
@@ -217,21 +234,21 @@ class AdaptiveAvgPool2D(Layer):
     size: PairLike
 
     def __post_init__(self) -> None:
-        _output_size(self)
+        _resolve_output_size(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_image("AdaptiveAvgPool2D", in_shape)
-        return (*_output_size(self), in_shape[2])
+        check_image_shape("AdaptiveAvgPool2D", in_shape)
+        return (*_resolve_output_size(self), in_shape[2])
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
         self.out_shape(x.shape[1:])
-        return adaptive_avg(np.ascontiguousarray(x), _output_size(self)), (x.shape[1], x.shape[2])
+        return adaptive_avg_pool(np.ascontiguousarray(x), _resolve_output_size(self)), (x.shape[1], x.shape[2])
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return adaptive_avg_grad(np.ascontiguousarray(dy), cache)
+        return adaptive_avg_pool_grad(np.ascontiguousarray(dy), cache)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _adaptive_cost(self, in_shape, division=True)
+        return _estimate_adaptive_pooling_cost(self, in_shape, division=True)
 
 
 @dataclass(frozen=True)
@@ -247,22 +264,22 @@ class AdaptiveMaxPool2D(Layer):
     size: PairLike
 
     def __post_init__(self) -> None:
-        _output_size(self)
+        _resolve_output_size(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_image("AdaptiveMaxPool2D", in_shape)
-        return (*_output_size(self), in_shape[2])
+        check_image_shape("AdaptiveMaxPool2D", in_shape)
+        return (*_resolve_output_size(self), in_shape[2])
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         self.out_shape(x.shape[1:])
-        y, argmax = adaptive_max(x, _output_size(self))
+        y, argmax = adaptive_max_pool(x, _resolve_output_size(self))
         return y, (argmax, (x.shape[1], x.shape[2]))
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return adaptive_max_grad(dy, *cache)
+        return adaptive_max_pool_grad(dy, *cache)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _adaptive_cost(self, in_shape, division=False)
+        return _estimate_adaptive_pooling_cost(self, in_shape, division=False)
 
 
 @dataclass(frozen=True)
@@ -281,21 +298,21 @@ class AdaptiveAvgPool1D(Layer):
         check_positive("AdaptiveAvgPool1D", "size", self.size)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(as_image("AdaptiveAvgPool1D", in_shape))[1:]
+        return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("AdaptiveAvgPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
-        as_image("AdaptiveAvgPool1D", x.shape[1:])
-        y, cache = self._layer2d.forward(p, x[:, None], ctx)
+        sequence_to_image_shape("AdaptiveAvgPool1D", x.shape[1:])
+        y, cache = self._equivalent_2d_layer.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(as_image("AdaptiveAvgPool1D", in_shape))
+        return self._equivalent_2d_layer.cost(sequence_to_image_shape("AdaptiveAvgPool1D", in_shape))
 
     @property
-    def _layer2d(self) -> AdaptiveAvgPool2D:
+    def _equivalent_2d_layer(self) -> AdaptiveAvgPool2D:
         return AdaptiveAvgPool2D((1, self.size))
 
 
@@ -315,33 +332,40 @@ class AdaptiveMaxPool1D(Layer):
         check_positive("AdaptiveMaxPool1D", "size", self.size)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(as_image("AdaptiveMaxPool1D", in_shape))[1:]
+        return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("AdaptiveMaxPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
-        as_image("AdaptiveMaxPool1D", x.shape[1:])
-        y, cache = self._layer2d.forward(p, x[:, None], ctx)
+        sequence_to_image_shape("AdaptiveMaxPool1D", x.shape[1:])
+        y, cache = self._equivalent_2d_layer.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(as_image("AdaptiveMaxPool1D", in_shape))
+        return self._equivalent_2d_layer.cost(sequence_to_image_shape("AdaptiveMaxPool1D", in_shape))
 
     @property
-    def _layer2d(self) -> AdaptiveMaxPool2D:
+    def _equivalent_2d_layer(self) -> AdaptiveMaxPool2D:
         return AdaptiveMaxPool2D((1, self.size))
 
 
-def _output_size(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D) -> Pair:
-    return pair(f"{type(layer).__name__}: size", layer.size)
+def _resolve_output_size(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D) -> Pair:
+    return to_height_width(f"{type(layer).__name__}: size", layer.size)
 
 
-def _adaptive_cost(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D, in_shape: Shape, division: bool) -> Cost:
+def _estimate_adaptive_pooling_cost(
+    layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D, in_shape: Shape, division: bool
+) -> Cost:
     """Return the cost of adaptive pooling: k - 1 operations for a window of k values, plus any division."""
     out = layer.out_shape(in_shape)
-    lengths = [stop - start for start, stop in (bounds(n, m) for n, m in zip(in_shape[:2], out[:2], strict=True))]
+    lengths = [
+        stop - start
+        for start, stop in (compute_window_bounds(n, m) for n, m in zip(in_shape[:2], out[:2], strict=True))
+    ]
     work = math.prod(int(each.sum()) for each in lengths) * out[2] - (not division) * math.prod(out)
     return add_memory_cost(
-        layer, in_shape, Cost(work=work, depth=reduction_depth(math.prod(int(n.max()) for n in lengths)) + division)
+        layer,
+        in_shape,
+        Cost(work=work, depth=compute_reduction_depth(math.prod(int(n.max()) for n in lengths)) + division),
     )

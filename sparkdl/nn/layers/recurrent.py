@@ -19,11 +19,11 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.limits import MAX_BLOCKS, check_limit
-from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add_product, get_accumulator, needs_gradient
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import GlorotUniform, Orthogonal, PerBlock, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import check_sequence, find_unmasked
+from sparkdl.nn.layers._window import check_sequence_shape, find_unmasked_steps
 from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
 from sparkdl.ops.dropout import drop
 from sparkdl.ops.matmul import add_matmul, matmul
@@ -58,9 +58,9 @@ class Cell(ABC):
             "W": ParamSpec((width, k * h), PerBlock(self.init, k)),
             "U": ParamSpec((h, k * h), PerBlock(self.recurrent_init, k)),
         }
-        return specs | (self.biases() if self.bias else {})
+        return specs | (self.declare_biases() if self.bias else {})
 
-    def biases(self) -> dict[str, ParamSpec]:
+    def declare_biases(self) -> dict[str, ParamSpec]:
         """Declare the cell's bias parameters."""
         return {"b": ParamSpec((self.gates * self.units,), Zeros())}
 
@@ -92,10 +92,10 @@ class ElmanCell(Cell):
     """The plain RNN cell: `h_t = tanh(x_t W + h_{t-1} U + b)`."""
 
     def cost(self, width: int) -> Cost:
-        return dot_product_cost(self.units, width + self.units, self.bias).then(Cost(work=self.units, depth=1))
+        return estimate_dot_product_cost(self.units, width + self.units, self.bias).then(Cost(work=self.units, depth=1))
 
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
-        h = rnn(_project(x, p), p["U"], state[0], keep)
+        h = rnn(_project_inputs(x, p), p["U"], state[0], keep)
         return h[1:], _copy_final_state(h), (x, h)
 
     def backward(
@@ -103,8 +103,8 @@ class ElmanCell(Cell):
     ) -> tuple[Array, CellState]:
         x, h = cache
         dG, dh = rnn_grad(h, p["U"], dy, dstate[0], keep)
-        add_product(get_accumulator(g, "U"), _flatten_steps(h[:-1]).T, _flatten_steps(dG))
-        return _project_grad(x, dG, p, g, dx), (dh,)
+        add_product_to_gradient(get_accumulator(g, "U"), _merge_time_and_batch(h[:-1]).T, _merge_time_and_batch(dG))
+        return _backprop_input_projection(x, dG, p, g, dx), (dh,)
 
 
 @dataclass(frozen=True)
@@ -115,14 +115,14 @@ class LSTMCell(Cell):
     states = 2
 
     def cost(self, width: int) -> Cost:
-        gates = dot_product_cost(4 * self.units, width + self.units, self.bias)
+        gates = estimate_dot_product_cost(4 * self.units, width + self.units, self.bias)
         return gates.then(Cost(work=9 * self.units, depth=5))  # 4 gates; f c + i g, o tanh c
 
-    def biases(self) -> dict[str, ParamSpec]:
+    def declare_biases(self) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((4 * self.units,), _init_lstm_bias)}
 
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
-        G = _project(x, p)
+        G = _project_inputs(x, p)
         h, c, tanh_c = lstm(G, p["U"], state[0], state[1], keep)
         return h[1:], _copy_final_state(h, c), (x, G, h, c, tanh_c)
 
@@ -131,8 +131,8 @@ class LSTMCell(Cell):
     ) -> tuple[Array, CellState]:
         x, gates, h, c, tanh_c = cache
         dG, dh, dc = lstm_grad(gates, p["U"], c, tanh_c, dy, dstate[0], dstate[1], keep)
-        add_product(get_accumulator(g, "U"), _flatten_steps(h[:-1]).T, _flatten_steps(dG))
-        return _project_grad(x, dG, p, g, dx), (dh, dc)
+        add_product_to_gradient(get_accumulator(g, "U"), _merge_time_and_batch(h[:-1]).T, _merge_time_and_batch(dG))
+        return _backprop_input_projection(x, dG, p, g, dx), (dh, dc)
 
 
 @dataclass(frozen=True)
@@ -143,15 +143,17 @@ class GRUCell(Cell):
 
     def cost(self, width: int) -> Cost:
         h = self.units
-        of_input, of_state = (dot_product_cost(h, n, self.bias) for n in (width, h))
-        gates = dot_product_cost(2 * h, width + h, self.bias).in_parallel_with(of_input).in_parallel_with(of_state)
+        of_input, of_state = (estimate_dot_product_cost(h, n, self.bias) for n in (width, h))
+        gates = (
+            estimate_dot_product_cost(2 * h, width + h, self.bias).in_parallel_with(of_input).in_parallel_with(of_state)
+        )
         return gates.then(Cost(work=8 * h, depth=7))  # r, z, n; r q and a sum; n + z (h - n)
 
-    def biases(self) -> dict[str, ParamSpec]:
+    def declare_biases(self) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((3 * self.units,), Zeros()), "bU": ParamSpec((self.units,), Zeros())}
 
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
-        G = _project(x, p)
+        G = _project_inputs(x, p)
         h, q = gru(G, p["U"], p.get("bU"), state[0], keep)
         return h[1:], _copy_final_state(h), (x, G, h, q)
 
@@ -160,13 +162,13 @@ class GRUCell(Cell):
     ) -> tuple[Array, CellState]:
         x, gates, h, q = cache
         dG, dq, dh = gru_grad(gates, p["U"], h, q, dy, dstate[0], keep)
-        before, after = _flatten_steps(h[:-1]).T, 2 * self.units
+        before, after = _merge_time_and_batch(h[:-1]).T, 2 * self.units
         if needs_gradient(g, "U"):
-            add_matmul(before, _flatten_steps(dG)[:, :after], g["U"][:, :after])
-            add_matmul(before, _flatten_steps(dq), g["U"][:, after:])
+            add_matmul(before, _merge_time_and_batch(dG)[:, :after], g["U"][:, :after])
+            add_matmul(before, _merge_time_and_batch(dq), g["U"][:, after:])
         if self.bias:
-            g["bU"] += _flatten_steps(dq).sum(axis=0)
-        return _project_grad(x, dG, p, g, dx), (dh,)
+            g["bU"] += _merge_time_and_batch(dq).sum(axis=0)
+        return _backprop_input_projection(x, dG, p, g, dx), (dh,)
 
 
 def _init_lstm_bias(rng: np.random.Generator, shape: Shape) -> Array:
@@ -176,7 +178,7 @@ def _init_lstm_bias(rng: np.random.Generator, shape: Shape) -> Array:
     return b.reshape(shape)
 
 
-def _flatten_steps(a: Array) -> Array:
+def _merge_time_and_batch(a: Array) -> Array:
     return a.reshape(a.shape[0] * a.shape[1], a.shape[2])
 
 
@@ -185,19 +187,19 @@ def _copy_final_state(*states: Array) -> CellState:
     return tuple(a[-1].copy() for a in states)
 
 
-def _project(x: Array, p: Params) -> Array:
+def _project_inputs(x: Array, p: Params) -> Array:
     """Compute `x W + b` for all time steps in one matrix product."""
-    G = matmul(_flatten_steps(x), p["W"], bias=p.get("b"))
+    G = matmul(_merge_time_and_batch(x), p["W"], bias=p.get("b"))
     return G.reshape(*x.shape[:2], G.shape[1])
 
 
-def _project_grad(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Array:
+def _backprop_input_projection(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Array:
     """Backpropagate through the input projection `x W + b`, accumulating the parameter gradients in `g`.
 
     The input gradient is computed only if `wanted` is true.
     """
-    rows = _flatten_steps(dG)
-    add_product(get_accumulator(g, "W"), _flatten_steps(x).T, rows)
+    rows = _merge_time_and_batch(dG)
+    add_product_to_gradient(get_accumulator(g, "W"), _merge_time_and_batch(x).T, rows)
     if "b" in p:
         g["b"] += rows.sum(axis=0)
     if not wanted:
@@ -205,20 +207,20 @@ def _project_grad(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Arr
     return matmul(rows, p["W"].T).reshape(x.shape)
 
 
-class _Steps(NamedTuple):
+class _SequenceInput(NamedTuple):
     """Input of stacked RNN cells: x (T, N, D), the padding mask `keep` (T, N, 1) and each cell's dropout mask."""
 
     x: Array
     keep: Array | None
     kept: list[Array | None]
 
-    def at(self, which: slice) -> _Steps:
+    def at(self, which: slice) -> _SequenceInput:
         """Select a range of time steps."""
         keep, *kept = (None if a is None else a[which] for a in (self.keep, *self.kept))
-        return _Steps(self.x[which], keep, kept)
+        return _SequenceInput(self.x[which], keep, kept)
 
 
-class _Segment(NamedTuple):
+class _TimeSegment(NamedTuple):
     """Values saved for backpropagation through the time steps [start, stop) of stacked RNN cells.
 
     The initial states are always saved. Activations are saved unless the backward pass recomputes them.
@@ -230,11 +232,11 @@ class _Segment(NamedTuple):
     caches: list[Any] | None
 
 
-class _Pass(NamedTuple):
+class _CellStackCache(NamedTuple):
     """Values saved for the backward pass after running stacked RNN cells in one direction."""
 
-    steps: _Steps
-    segments: list[_Segment]
+    steps: _SequenceInput
+    segments: list[_TimeSegment]
 
 
 @dataclass(frozen=True)
@@ -273,20 +275,20 @@ class _Recurrent(Layer):
         """The cell that implements the recurrence."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_sequence(type(self).__name__, in_shape)
+        check_sequence_shape(type(self).__name__, in_shape)
         if in_shape[0] < 1:
             raise InvalidValueError(
                 f"{type(self).__name__} needs sequences of at least one step; got input shape {in_shape}."
             )
-        width = self._width
+        width = self._output_width
         return (in_shape[0], width) if self.return_sequences else (width,)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = {}
         for layer in range(self.layers):
-            for name in self._names(layer):
-                own = self._cell.specs(in_shape[1] if layer == 0 else self._width)
+            for name in self._list_cell_names(layer):
+                own = self._cell.specs(in_shape[1] if layer == 0 else self._output_width)
                 specs.update({f"{name}/{key}": spec for key, spec in own.items()})
         return specs
 
@@ -298,28 +300,28 @@ class _Recurrent(Layer):
         self.out_shape(in_shape)
         steps, total, depths = in_shape[0], Cost(), list[int]()
         for layer in range(self.layers):
-            step = self._cell.cost(self._width if layer else in_shape[1])
-            total = total.in_parallel_with(step.times(steps * (1 + self.bidirectional)))
+            step = self._cell.cost(self._output_width if layer else in_shape[1])
+            total = total.in_parallel_with(step.repeat_in_parallel(steps * (1 + self.bidirectional)))
             depths.append(step.depth)
         depth = steps * sum(depths) if self.bidirectional else sum(depths) + (steps - 1) * max(depths)
-        between = 2 * (self.layers - 1) * steps * self._width
+        between = 2 * (self.layers - 1) * steps * self._output_width
         return add_memory_cost(self, in_shape, replace(total, depth=depth, moved=between))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_Pass]]]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_CellStackCache]]]:
         W = p["l0"]["W"]
         if x.ndim != 3 or x.shape[2] != len(W):
             raise InvalidValueError(f"{type(self).__name__} expects x of shape (N, T, {len(W)}); got {x.shape}.")
         self.out_shape(x.shape[1:])
         seq = np.ascontiguousarray(x.transpose(1, 0, 2), W.dtype)
-        mask = find_unmasked(seq, self.mask_value)
+        mask = find_unmasked_steps(seq, self.mask_value)
         keep = None if mask is None else mask[:, :, None]
         caches, last = [], []
-        groups, between = self._groups(), (*seq.shape[:2], self._width)
+        groups, between = self._group_cell_names(), (*seq.shape[:2], self._output_width)
         for i, group in enumerate(groups, 1):
             keep_outputs = self.return_sequences or i < len(groups)
             firsts = [name == "l0" for name in group[0]]
             kept = [None if first else draw_dropout_mask(self.dropout, between, ctx) for first in firsts]
-            runs = [self._run_stack(p, names, _Steps(seq, keep, kept), keep_outputs) for names in group]
+            runs = [self._run_cell_stack(p, names, _SequenceInput(seq, keep, kept), keep_outputs) for names in group]
             if keep_outputs:
                 seq = runs[0][0] if len(runs) == 1 else np.concatenate([runs[0][0], runs[1][0][::-1]], axis=2)
             last = [state for _, state, _ in runs]
@@ -330,15 +332,15 @@ class _Recurrent(Layer):
             seq = np.where(keep, seq, seq.dtype.type(self.mask_value))
         return seq.transpose(1, 0, 2), caches
 
-    def backward(self, p: Params, cache: list[list[_Pass]], dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: list[list[_CellStackCache]], dy: Array, g: Grads, ctx: Ctx) -> Array:
         d = dy.transpose(1, 0, 2) if self.return_sequences else None
-        for i, (group, runs) in reversed(list(enumerate(zip(self._groups(), cache, strict=True)))):
+        for i, (group, runs) in reversed(list(enumerate(zip(self._group_cell_names(), cache, strict=True)))):
             dxs, dx = [], ctx.dx or i > 0
             for k, (names, run) in enumerate(zip(group, runs, strict=True)):
                 part = slice(k * self.units, (k + 1) * self.units)
                 dlast = dy[:, part] if d is None and i == len(cache) - 1 else None
                 dseq = None if d is None else d[:: -1 if k else 1, :, part]
-                dxs.append(self._backprop_stack(p, names, run, dseq, dlast, g, dx))
+                dxs.append(self._backprop_cell_stack(p, names, run, dseq, dlast, g, dx))
             if not dx:
                 return dy
             d = dxs[0] if len(dxs) == 1 else dxs[0] + dxs[1]
@@ -346,13 +348,13 @@ class _Recurrent(Layer):
         return d.transpose(1, 0, 2)
 
     @property
-    def _width(self) -> int:
+    def _output_width(self) -> int:
         return (2 if self.bidirectional else 1) * self.units
 
-    def _names(self, layer: int) -> list[str]:
+    def _list_cell_names(self, layer: int) -> list[str]:
         return [f"l{layer}", f"l{layer}_reverse"] if self.bidirectional else [f"l{layer}"]
 
-    def _groups(self) -> list[list[list[str]]]:
+    def _group_cell_names(self) -> list[list[list[str]]]:
         """Group the RNN cells into stacks that run together. Return their names as `names[group][direction][layer]`.
 
         Unidirectional layers form one stack, so a segment can be recomputed from its initial states alone. A
@@ -360,11 +362,11 @@ class _Recurrent(Layer):
         """
         if not self.bidirectional:
             return [[[f"l{i}" for i in range(self.layers)]]]
-        return [[[name] for name in self._names(i)] for i in range(self.layers)]
+        return [[[name] for name in self._list_cell_names(i)] for i in range(self.layers)]
 
-    def _run_stack(
-        self, p: Params, names: Sequence[str], steps: _Steps, keep_outputs: bool
-    ) -> tuple[Array, Array, _Pass]:
+    def _run_cell_stack(
+        self, p: Params, names: Sequence[str], steps: _SequenceInput, keep_outputs: bool
+    ) -> tuple[Array, Array, _CellStackCache]:
         """Run stacked RNN cells in one direction. Return the outputs, the final hidden state and the cache.
 
         The outputs (T, N, H) are in processing order, which is reversed for the backward direction.
@@ -376,15 +378,22 @@ class _Recurrent(Layer):
             steps = steps._replace(x=steps.x.copy())
         states = [self._cell.zero_state(steps.x.shape[1], steps.x.dtype) for _ in names]
         ys, segments = list[Array](), []
-        for start, stop in self._bounds(len(steps.x)):
+        for start, stop in self._split_time_segments(len(steps.x)):
             initial_states = states
-            y, states, caches = self._forward(p, names, steps.at(slice(start, stop)), states)
+            y, states, caches = self._forward_time_segment(p, names, steps.at(slice(start, stop)), states)
             ys = [*ys, y] if keep_outputs else [y]
-            segments.append(_Segment(start, stop, initial_states, None if self.recompute else caches))
-        return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _Pass(steps, segments)
+            segments.append(_TimeSegment(start, stop, initial_states, None if self.recompute else caches))
+        return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _CellStackCache(steps, segments)
 
-    def _backprop_stack(
-        self, p: Params, names: Sequence[str], run: _Pass, dy: Array | None, dlast: Array | None, g: Grads, dx: bool
+    def _backprop_cell_stack(
+        self,
+        p: Params,
+        names: Sequence[str],
+        run: _CellStackCache,
+        dy: Array | None,
+        dlast: Array | None,
+        g: Grads,
+        dx: bool,
     ) -> Array:
         """Backpropagate through stacked RNN cells. If `dx` is true, return the input gradient in input order.
 
@@ -399,7 +408,7 @@ class _Recurrent(Layer):
         for start, stop, states, caches in reversed(run.segments):
             steps, d = run.steps.at(slice(start, stop)), dy[start:stop]
             if caches is None:
-                caches = self._forward(p, names, steps, states)[2]
+                caches = self._forward_time_segment(p, names, steps, states)[2]
             for i in reversed(range(len(names))):
                 masked_grad, name = d if steps.keep is None else d * steps.keep, names[i]
                 d, dstates[i] = cell.backward(
@@ -415,8 +424,8 @@ class _Recurrent(Layer):
         input_grad = dxs[0] if len(dxs) == 1 else np.concatenate(dxs[::-1])
         return input_grad[::-1] if names[0].endswith("_reverse") else input_grad
 
-    def _forward(
-        self, p: Params, names: Sequence[str], steps: _Steps, states: list[CellState]
+    def _forward_time_segment(
+        self, p: Params, names: Sequence[str], steps: _SequenceInput, states: list[CellState]
     ) -> tuple[Array, list[CellState], list[Any]]:
         """Run a cell stack over one time segment. Return the outputs, the final states and the caches."""
         (x, keep, masks), caches, after = steps, list[Any](), list[CellState]()
@@ -427,7 +436,7 @@ class _Recurrent(Layer):
             caches.append(cache)
         return x, after, caches
 
-    def _bounds(self, steps: int) -> list[tuple[int, int]]:
+    def _split_time_segments(self, steps: int) -> list[tuple[int, int]]:
         """Split the time axis into segments for the backward pass.
 
         A segment ends wherever truncated BPTT cuts the gradient and, with `recompute`, every sqrt(T) steps.

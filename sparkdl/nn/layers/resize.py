@@ -13,10 +13,10 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
-from sparkdl.nn.layers._window import PairLike, check_image
+from sparkdl.nn.layers._window import PairLike, check_image_shape
 from sparkdl.ops.pad import crop2d, pad2d
-from sparkdl.ops.resample import bilinear, bilinear_grad, nearest, nearest_grad
-from sparkdl.ops.window import Padding, Pads, Pair, pair, resolve_padding
+from sparkdl.ops.resample import nearest_grad, upsample_bilinear, upsample_bilinear_grad, upsample_nearest
+from sparkdl.ops.window import Padding, Pads, Pair, resolve_padding, to_height_width
 
 __all__ = ["Crop2D", "PadChannels", "UpSample2D", "ZeroPad2D"]
 
@@ -39,7 +39,7 @@ class ZeroPad2D(Layer):
         _parse_borders("ZeroPad2D", self.padding)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_image("ZeroPad2D", in_shape)
+        check_image_shape("ZeroPad2D", in_shape)
         rows, cols = _parse_borders("ZeroPad2D", self.padding)
         return in_shape[0] + sum(rows), in_shape[1] + sum(cols), in_shape[2]
 
@@ -70,7 +70,7 @@ class Crop2D(Layer):
         _parse_borders("Crop2D", self.crop)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_image("Crop2D", in_shape)
+        check_image_shape("Crop2D", in_shape)
         rows, cols = _parse_borders("Crop2D", self.crop)
         h, w = in_shape[0] - sum(rows), in_shape[1] - sum(cols)
         if min(h, w) < 1:
@@ -141,19 +141,21 @@ class UpSample2D(Layer):
 
     def __post_init__(self) -> None:
         check_choice("UpSample2D", "mode", self.mode, get_args(Interpolation))
-        self._factors()
+        self._resolve_scale_factors()
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        check_image("UpSample2D", in_shape)
-        sh, sw = self._factors()
+        check_image_shape("UpSample2D", in_shape)
+        sh, sw = self._resolve_scale_factors()
         return sh * in_shape[0], sw * in_shape[1], in_shape[2]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
-        check_image("UpSample2D", x.shape[1:])
-        return (nearest if self.mode == "nearest" else bilinear)(x, self._factors()), None
+        check_image_shape("UpSample2D", x.shape[1:])
+        return (upsample_nearest if self.mode == "nearest" else upsample_bilinear)(
+            x, self._resolve_scale_factors()
+        ), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return (nearest_grad if self.mode == "nearest" else bilinear_grad)(dy, self._factors())
+        return (nearest_grad if self.mode == "nearest" else upsample_bilinear_grad)(dy, self._resolve_scale_factors())
 
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: one interpolation per axis if bilinear, otherwise only a copy."""
@@ -162,8 +164,8 @@ class UpSample2D(Layer):
             return add_memory_cost(self, in_shape, Cost())
         return add_memory_cost(self, in_shape, Cost(work=3 * (y[0] * in_shape[1] * y[2] + math.prod(y)), depth=4))
 
-    def _factors(self) -> Pair:
-        return pair("UpSample2D: scale", self.scale)
+    def _resolve_scale_factors(self) -> Pair:
+        return to_height_width("UpSample2D: scale", self.scale)
 
 
 def _parse_borders(layer: str, sides: Padding) -> Pads:

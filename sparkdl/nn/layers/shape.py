@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
-from sparkdl.nn.cost import Cost, reduction_depth
+from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
 
 __all__ = ["Flatten", "Pad", "Permute", "Reduce", "Reshape", "Slice", "Take"]
@@ -131,28 +131,28 @@ class Slice(Layer):
             raise InvalidValueError(f"{self}: the step must not be 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        n = len(range(_get_axis_length(self, self.axis, in_shape))[self._range])
+        n = len(range(_get_axis_length(self, self.axis, in_shape))[self._python_slice])
         if n == 0:
             raise InvalidValueError(
                 f"{self} leaves nothing of samples of shape {tuple(in_shape)}. "
                 "The slice must select at least one element."
             )
-        return _replace_size(in_shape, self.axis, n)
+        return _replace_axis_length(in_shape, self.axis, n)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
         self.out_shape(x.shape[1:])
-        return x[_build_index(self.axis, self._range)], x.shape
+        return x[_build_axis_index(self.axis, self._python_slice)], x.shape
 
     def backward(self, p: Params, cache: Shape, dy: Array, g: Params, ctx: Ctx) -> Array:
         dx = np.zeros(cache, dy.dtype)
-        dx[_build_index(self.axis, self._range)] = dy
+        dx[_build_axis_index(self.axis, self._python_slice)] = dy
         return dx
 
     def cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
     @property
-    def _range(self) -> slice:
+    def _python_slice(self) -> slice:
         return slice(self.start, self.stop, self.step)
 
 
@@ -179,7 +179,7 @@ class Take(Layer):
             raise InvalidValueError(
                 f"{self}: index out of range; axis {self.axis} of samples {tuple(in_shape)} has {n} entries."
             )
-        return _replace_size(in_shape, self.axis, len(self.indices))
+        return _replace_axis_length(in_shape, self.axis, len(self.indices))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
         self.out_shape(x.shape[1:])
@@ -215,7 +215,7 @@ class Pad(Layer):
             raise InvalidValueError(f"{self}: the padding sizes (before and after) must be at least 0.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _replace_size(
+        return _replace_axis_length(
             in_shape, self.axis, self.before + _get_axis_length(self, self.axis, in_shape) + self.after
         )
 
@@ -225,7 +225,7 @@ class Pad(Layer):
         return np.pad(x, sides, constant_values=self.value), x.shape[self.axis + 1]
 
     def backward(self, p: Params, cache: int, dy: Array, g: Params, ctx: Ctx) -> Array:
-        dx: Array = dy[_build_index(self.axis, slice(self.before, self.before + cache))]
+        dx: Array = dy[_build_axis_index(self.axis, slice(self.before, self.before + cache))]
         return dx
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -238,11 +238,11 @@ def _get_axis_length(layer: Layer, axis: int, in_shape: Shape) -> int:
     return in_shape[axis]
 
 
-def _replace_size(in_shape: Shape, axis: int, n: int) -> Shape:
+def _replace_axis_length(in_shape: Shape, axis: int, n: int) -> Shape:
     return (*in_shape[:axis], n, *in_shape[axis + 1 :])
 
 
-def _build_index(axis: int, which: slice) -> tuple[slice, ...]:
+def _build_axis_index(axis: int, which: slice) -> tuple[slice, ...]:
     """Build the index tuple that applies the slice `which` to one sample axis of a batch."""
     return (slice(None),) * (axis + 1) + (which,)
 
@@ -274,26 +274,28 @@ class Reduce(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         self.out_shape(x.shape[1:])
         if self.how in ("max", "min"):
-            return getattr(x, self.how)(axis=self._array_axes), x
-        return getattr(x, self.how)(axis=self._array_axes), np.broadcast_to(np.zeros((), x.dtype), x.shape)  # the shape
+            return getattr(x, self.how)(axis=self._axes_in_batch), x
+        return getattr(x, self.how)(axis=self._axes_in_batch), np.broadcast_to(
+            np.zeros((), x.dtype), x.shape
+        )  # the shape
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Params, ctx: Ctx) -> Array:
-        expanded = np.expand_dims(dy, self._array_axes)
+        expanded = np.expand_dims(dy, self._axes_in_batch)
         if self.how in ("max", "min"):
-            chosen = cache == getattr(cache, self.how)(axis=self._array_axes, keepdims=True)
-            dx: Array = chosen * (expanded / chosen.sum(axis=self._array_axes, keepdims=True).astype(dy.dtype))
+            chosen = cache == getattr(cache, self.how)(axis=self._axes_in_batch, keepdims=True)
+            dx: Array = chosen * (expanded / chosen.sum(axis=self._axes_in_batch, keepdims=True).astype(dy.dtype))
             return dx
         if self.how == "mean":
-            expanded = expanded / math.prod(cache.shape[axis] for axis in self._array_axes)
+            expanded = expanded / math.prod(cache.shape[axis] for axis in self._axes_in_batch)
         return np.broadcast_to(expanded, cache.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
         terms = math.prod(in_shape[axis] for axis in self.axes)
         mean = self.how == "mean"
         work = (terms - 1 + mean) * math.prod(self.out_shape(in_shape))
-        return add_memory_cost(self, in_shape, Cost(work=work, depth=reduction_depth(terms) + mean))
+        return add_memory_cost(self, in_shape, Cost(work=work, depth=compute_reduction_depth(terms) + mean))
 
     @property
-    def _array_axes(self) -> tuple[int, ...]:
+    def _axes_in_batch(self) -> tuple[int, ...]:
         """The reduced axes, shifted by one for the batch axis."""
         return tuple(axis + 1 for axis in self.axes)

@@ -14,13 +14,13 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.cost import Cost
-from sparkdl.nn.gradients import add, get_accumulator
+from sparkdl.nn.gradients import add_gradient, get_accumulator
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.embedding import embed, embed_grad
 from sparkdl.ops.piecewise import piecewise, piecewise_grad
 
-__all__ = ["NUMBERS", "TableEmbedding", "part_key"]
+__all__ = ["NUMBERS", "TableEmbedding", "escape_column_name"]
 
 NUMBERS = "numbers"  # parameter prefix for the binned numeric columns
 
@@ -39,7 +39,7 @@ class _CategoryInit:
         return table
 
 
-class _Cache(NamedTuple):
+class _EmbeddingCache(NamedTuple):
     position: Array  # (N, J)
     z: Array  # (N, J)
     indices: dict[str, Array]  # (N, entries)
@@ -78,46 +78,48 @@ class TableEmbedding(Layer):
                 f"TableEmbedding takes samples of shape {tuple(Inputs(self.inputs))} for the columns "
                 f"{', '.join(part.name for part in self.inputs)}; got {tuple(in_shape)}."
             )
-        return (sum(self._width(part) for part in self.inputs),)
+        return (sum(self._get_output_width(part) for part in self.inputs),)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = dict[str, ParamSpec]()
-        if numbers := len(self._binned):
-            shape = (numbers, self._bins + 1, self.dim)
-            specs[f"{NUMBERS}/w"] = ParamSpec(shape, RandomNormal(0.3 / self._bins**0.5))
+        if numbers := len(self._binned_columns):
+            shape = (numbers, self._bin_count + 1, self.dim)
+            specs[f"{NUMBERS}/w"] = ParamSpec(shape, RandomNormal(0.3 / self._bin_count**0.5))
             specs[f"{NUMBERS}/v"] = ParamSpec((numbers, self.dim), RandomNormal(0.1))
             specs[f"{NUMBERS}/l"] = ParamSpec((numbers, self.dim), RandomNormal(0.3))
         for part in self.inputs:
             if part.size:
-                specs[f"{part_key(part)}/E"] = ParamSpec((part.size, self._width(part)), _CategoryInit())
+                specs[f"{escape_column_name(part)}/E"] = ParamSpec(
+                    (part.size, self._get_output_width(part)), _CategoryInit()
+                )
         return specs
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
-        dtype = next(iter(_leaves(p)), x).dtype
-        position, z = (x[:, [at.start + i for _, at in self._binned]] for i in (0, 1))
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _EmbeddingCache]:
+        dtype = next(iter(_iter_param_arrays(p)), x).dtype
+        position, z = (x[:, [at.start + i for _, at in self._binned_columns]] for i in (0, 1))
         z = z.astype(dtype)
         numeric_vectors = None
-        if self._binned:
+        if self._binned_columns:
             numeric_params = p[NUMBERS]
             numeric_vectors = piecewise(position, z, numeric_params["w"], numeric_params["v"], numeric_params["l"])
         pieces, indices, number = list[Array](), dict[str, Array](), 0
-        for part, at in self._slices:
+        for part, at in self._column_slices:
             if part.bins and numeric_vectors is not None:
                 pieces.append(numeric_vectors[:, number])
                 number += 1
             elif part.size:
                 indices[part.name] = index = x[:, at].astype(np.intp)
-                pieces.append(_embed_categories(p[part_key(part)]["E"], index))
+                pieces.append(_embed_categories(p[escape_column_name(part)]["E"], index))
             else:
                 pieces.append(x[:, at].astype(dtype))
-        return np.concatenate(pieces, axis=1), _Cache(position, z, indices)
+        return np.concatenate(pieces, axis=1), _EmbeddingCache(position, z, indices)
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Params, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: _EmbeddingCache, dy: Array, g: Params, ctx: Ctx) -> Array:
         at, numeric_vectors = 0, list[Array]()
         for part in self.inputs:
-            piece = dy[:, at : at + self._width(part)]
-            at += self._width(part)
+            piece = dy[:, at : at + self._get_output_width(part)]
+            at += self._get_output_width(part)
             if part.bins:
                 numeric_vectors.append(piece)
             elif part.size:
@@ -125,33 +127,35 @@ class TableEmbedding(Layer):
                 rows = np.repeat(piece, index.shape[1], axis=0) if index.shape[1] > 1 else np.ascontiguousarray(piece)
                 flat = index.reshape(-1)
                 kept = np.flatnonzero(flat) if index.shape[1] > 1 else slice(None)
-                embed_grad(g[part_key(part)]["E"][...], flat[kept], rows[kept])
+                embed_grad(g[escape_column_name(part)]["E"][...], flat[kept], rows[kept])
         if numeric_vectors:
-            grads = piecewise_grad(cache.position, cache.z, np.stack(numeric_vectors, axis=1), self._bins)
+            grads = piecewise_grad(cache.position, cache.z, np.stack(numeric_vectors, axis=1), self._bin_count)
             for name, grad in zip(("w", "v", "l"), grads, strict=True):
-                add(get_accumulator(g[NUMBERS], name), grad)
+                add_gradient(get_accumulator(g[NUMBERS], name), grad)
         return np.zeros((len(dy), Inputs(self.inputs)[0]), dy.dtype) if ctx.dx else dy
 
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        return {f"{part_key(part)}/E": range(at.start, at.stop) for part, at in self._slices if part.size}
+        return {
+            f"{escape_column_name(part)}/E": range(at.start, at.stop) for part, at in self._column_slices if part.size
+        }
 
     def cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[0]
         return add_memory_cost(self, in_shape, Cost(work=2 * width, depth=1))
 
     @cached_property
-    def _slices(self) -> list[tuple[Input, slice]]:
-        return list(Inputs(self.inputs).slices())
+    def _column_slices(self) -> list[tuple[Input, slice]]:
+        return list(Inputs(self.inputs).iter_column_slices())
 
     @cached_property
-    def _binned(self) -> list[tuple[Input, slice]]:
-        return [(part, at) for part, at in self._slices if part.bins]
+    def _binned_columns(self) -> list[tuple[Input, slice]]:
+        return [(part, at) for part, at in self._column_slices if part.bins]
 
     @property
-    def _bins(self) -> int:
-        return max(part.bins for part, _ in self._binned)
+    def _bin_count(self) -> int:
+        return max(part.bins for part, _ in self._binned_columns)
 
-    def _width(self, part: Input) -> int:
+    def _get_output_width(self, part: Input) -> int:
         if part.size:
             return part.dim or self.dim
         return self.dim if part.bins else part.width
@@ -166,14 +170,14 @@ def _embed_categories(table: Array, index: Array) -> Array:
     return np.asarray(rows.sum(axis=1))
 
 
-def part_key(part: Input) -> str:
+def escape_column_name(part: Input) -> str:
     """Return a column's name for use in parameter paths, with "/" escaped."""
     return part.name.replace("/", "%2F")
 
 
-def _leaves(p: Params) -> Iterator[Array]:
+def _iter_param_arrays(p: Params) -> Iterator[Array]:
     for value in p.values():
         if isinstance(value, np.ndarray):
             yield value
         else:
-            yield from _leaves(value)
+            yield from _iter_param_arrays(value)

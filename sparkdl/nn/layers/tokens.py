@@ -14,8 +14,8 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.inputs import Input, Inputs
-from sparkdl.nn.cost import Cost, dot_product_cost
-from sparkdl.nn.gradients import add
+from sparkdl.nn.cost import Cost, estimate_dot_product_cost
+from sparkdl.nn.gradients import add_gradient
 from sparkdl.nn.initializers import RandomNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers.tabular import TableEmbedding
@@ -24,7 +24,7 @@ from sparkdl.ops.embedding import embed, embed_grad
 __all__ = ["FeatureTokens", "ListTokens"]
 
 
-class _Cache(NamedTuple):
+class _TokenCache(NamedTuple):
     embedded: Any  # of the inner TableEmbedding
     values: Array | None  # (N, S')
 
@@ -63,49 +63,52 @@ class FeatureTokens(Layer):
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = dict[str, ParamSpec]()
-        if self._embedding is not None:
-            specs |= self._embedding.specs(Inputs(self._embedding.inputs))
-        if others := len(self._starts):
-            specs["values/W"] = ParamSpec((len(self._columns[1]), self.dim), RandomNormal(0.3))
+        if self._embedding_layer is not None:
+            specs |= self._embedding_layer.specs(Inputs(self._embedding_layer.inputs))
+        if others := len(self._weight_row_offsets):
+            specs["values/W"] = ParamSpec((len(self._column_positions[1]), self.dim), RandomNormal(0.3))
             specs["values/b"] = ParamSpec((others, self.dim), Zeros())
         return specs if self.init is None else {k: spec._replace(init=self.init) for k, spec in specs.items()}
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _Cache]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _TokenCache]:
         self.out_shape(x.shape[1:])
-        inner, others = self._columns
+        inner, others = self._column_positions
         tokens, embedded, values = list[Array](), None, None
-        if self._embedding is not None:
-            y, embedded = self._embedding.forward(p, x[:, inner], ctx)
+        if self._embedding_layer is not None:
+            y, embedded = self._embedding_layer.forward(p, x[:, inner], ctx)
             tokens.append(y.reshape(len(x), int(self._is_embedded.sum()), self.dim))
         if len(others):
             W, b = p["values"]["W"], p["values"]["b"]
             values = x[:, others].astype(W.dtype)
-            tokens.append(np.add.reduceat(values[:, :, None] * W, self._starts, axis=1) + b)
+            tokens.append(np.add.reduceat(values[:, :, None] * W, self._weight_row_offsets, axis=1) + b)
         if len(tokens) == 1:
-            return tokens[0], _Cache(embedded, values)
+            return tokens[0], _TokenCache(embedded, values)
         y = np.empty((len(x), *self.out_shape(x.shape[1:])), tokens[0].dtype)
         y[:, self._is_embedded], y[:, ~self._is_embedded] = tokens
-        return y, _Cache(embedded, values)
+        return y, _TokenCache(embedded, values)
 
-    def backward(self, p: Params, cache: _Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        if self._embedding is not None:
+    def backward(self, p: Params, cache: _TokenCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        if self._embedding_layer is not None:
             rows = dy[:, self._is_embedded].reshape(len(dy), int(self._is_embedded.sum()) * self.dim)
-            self._embedding.backward(p, cache.embedded, rows, g, replace(ctx, dx=False))
+            self._embedding_layer.backward(p, cache.embedded, rows, g, replace(ctx, dx=False))
         if cache.values is not None:
-            dtokens, columns = dy[:, ~self._is_embedded], len(self._columns[1])
-            owners = np.searchsorted(self._starts, np.arange(columns), side="right") - 1
-            add(g["values"]["W"], np.einsum("ns,nsd->sd", cache.values, dtokens[:, owners]))
-            add(g["values"]["b"], dtokens.sum(axis=0))
+            dtokens, columns = dy[:, ~self._is_embedded], len(self._column_positions[1])
+            owners = np.searchsorted(self._weight_row_offsets, np.arange(columns), side="right") - 1
+            add_gradient(g["values"]["W"], np.einsum("ns,nsd->sd", cache.values, dtokens[:, owners]))
+            add_gradient(g["values"]["b"], dtokens.sum(axis=0))
         return np.zeros((len(dy), *Inputs(self.inputs)), dy.dtype) if ctx.dx else dy
 
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        inner, known = self._columns[0], {} if self._embedding is None else self._embedding.lookups(in_shape)
+        inner, known = (
+            self._column_positions[0],
+            {} if self._embedding_layer is None else self._embedding_layer.lookups(in_shape),
+        )
         return {name: inner[list(at)].tolist() for name, at in known.items()}
 
     def cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
-        others = len(self._columns[1])
-        work = dot_product_cost(self.dim, others, bias=True) if others else Cost()
+        others = len(self._column_positions[1])
+        work = estimate_dot_product_cost(self.dim, others, bias=True) if others else Cost()
         return add_memory_cost(self, in_shape, work.in_parallel_with(Cost(work=2 * tokens, depth=1)))
 
     @cached_property
@@ -114,18 +117,18 @@ class FeatureTokens(Layer):
         return np.array([bool(part.size or part.bins) for part in self.inputs])
 
     @cached_property
-    def _embedding(self) -> TableEmbedding | None:
+    def _embedding_layer(self) -> TableEmbedding | None:
         parts = [replace(part, dim=0) for part, inner in zip(self.inputs, self._is_embedded, strict=True) if inner]
         return TableEmbedding(parts, self.dim) if parts else None
 
     @cached_property
-    def _columns(self) -> tuple[Array, Array]:
+    def _column_positions(self) -> tuple[Array, Array]:
         """Two sets of positions in an input row: the embedded features and the linearly projected features."""
         inner = np.repeat(self._is_embedded, [part.width for part in self.inputs])
         return np.flatnonzero(inner), np.flatnonzero(~inner)
 
     @cached_property
-    def _starts(self) -> Array:
+    def _weight_row_offsets(self) -> Array:
         """For each linearly projected feature, the index of its first row in the projection matrix `values/W`."""
         widths = [part.width for part, inner in zip(self.inputs, self._is_embedded, strict=True) if not inner]
         return np.cumsum([0, *widths], dtype=np.intp)[:-1]
@@ -182,7 +185,7 @@ class ListTokens(Layer):
             present = np.flatnonzero(cache)
             embed_grad(g["E"][...], cache[present], rows[present])
         else:
-            add(g["W"], cache.T @ rows)
+            add_gradient(g["W"], cache.T @ rows)
         return np.zeros((len(dy), self.part.width), dy.dtype) if ctx.dx else dy
 
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
@@ -190,5 +193,5 @@ class ListTokens(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
-        work = Cost() if self.part.size else dot_product_cost(tokens, self.part.shape[1], bias=False)
+        work = Cost() if self.part.size else estimate_dot_product_cost(tokens, self.part.shape[1], bias=False)
         return add_memory_cost(self, in_shape, work)

@@ -13,7 +13,7 @@ from sparkdl.fields import check_positive
 from sparkdl.nn.containers.sequential import Child, Container, Sequential, run_backward, run_forward
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
-from sparkdl.nn.layers._window import check_sequence, fill_masked, find_unmasked
+from sparkdl.nn.layers._window import check_sequence_shape, fill_masked_steps, find_unmasked_steps
 from sparkdl.nn.layers.activation import GELU
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.layers.dense import Dense
@@ -64,7 +64,7 @@ class TransformerBlock(Container):
             )
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        check_sequence("TransformerBlock", in_shape)
+        check_sequence_shape("TransformerBlock", in_shape)
         for name, layer in self.parts(in_shape[1]).items():
             if layer != Dropout(0):  # keeps no-op layers out of summaries
                 yield Child(name, layer, in_shape)
@@ -75,17 +75,17 @@ class TransformerBlock(Container):
         return in_shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array | None, dict[str, Any]]]:
-        check_sequence("TransformerBlock", x.shape[1:])
-        return self.forward_parts(self.parts(x.shape[2]), p, x, ctx)
+        check_sequence_shape("TransformerBlock", x.shape[1:])
+        return self.forward_with_sublayers(self.parts(x.shape[2]), p, x, ctx)
 
     def backward(self, p: Params, cache: tuple[Array | None, dict[str, Any]], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.backward_parts(self.parts(dy.shape[2]), p, cache, dy, g, ctx)
+        return self.backward_with_sublayers(self.parts(dy.shape[2]), p, cache, dy, g, ctx)
 
-    def forward_parts(
+    def forward_with_sublayers(
         self, parts: Mapping[str, Any], p: Params, x: Array, ctx: Ctx
     ) -> tuple[Array, tuple[Array | None, dict[str, Any]]]:
         """Run the forward pass with the given sublayers, which may be tensor-parallel shards."""
-        caches, keep = dict[str, Any](), find_unmasked(x, self.mask_value)
+        caches, keep = dict[str, Any](), find_unmasked_steps(x, self.mask_value)
 
         def run(name: str, x: Array) -> Array:
             y: Array
@@ -101,9 +101,9 @@ class TransformerBlock(Container):
                 x = x + run(drop, run(body, run(norm, x)))
             else:
                 x = run(norm, x + run(drop, run(body, x)))
-        return fill_masked(x, keep, self.mask_value), (keep, caches)
+        return fill_masked_steps(x, keep, self.mask_value), (keep, caches)
 
-    def backward_parts(
+    def backward_with_sublayers(
         self,
         parts: Mapping[str, Any],
         p: Params,
@@ -112,13 +112,13 @@ class TransformerBlock(Container):
         g: Grads,
         ctx: Ctx,
     ) -> Array:
-        """Run the backward pass with the sublayers that were passed to `forward_parts`."""
+        """Run the backward pass with the sublayers that were passed to `forward_with_sublayers`."""
         keep, caches = cache
 
         def back(name: str, dy: Array) -> Array:
             return run_backward(parts[name], p.get(name, {}), caches[name], dy, g.get(name, {}), ctx.child(name))
 
-        d = fill_masked(dy, keep, 0)
+        d = fill_masked_steps(dy, keep, 0)
         for norm, body, drop in reversed(STAGES):
             if self.pre_norm:
                 d = d + back(norm, back(body, back(drop, d)))

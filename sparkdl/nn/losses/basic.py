@@ -13,8 +13,8 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.layer import check_complete
-from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, check_weights, resolve_class_weights
+from sparkdl.nn.layer import check_interface_implemented
+from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, resolve_class_weights, validate_class_weights
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import cross_entropy, softmax
 
@@ -26,10 +26,10 @@ __all__ = [
     "Huber",
     "Loss",
     "SoftmaxCrossEntropy",
-    "check_classes",
-    "row_weights",
+    "apply_sample_weights",
+    "check_classification_shapes",
+    "resolve_sample_weights",
     "valid_label_mask",
-    "weighted_sums",
 ]
 
 
@@ -56,7 +56,7 @@ class Loss(ABC):
 
         def __new__(cls, *_: Any, **__: Any) -> Self:
             """Raise TypeError listing any required methods or attributes that the subclass has not defined."""
-            check_complete(cls, Loss, ("target",))
+            check_interface_implemented(cls, Loss, ("target",))
             return super().__new__(cls)
 
     @abstractmethod
@@ -134,23 +134,23 @@ class SoftmaxCrossEntropy(Loss):
             raise InvalidValueError(
                 f"SoftmaxCrossEntropy(label_smoothing={self.label_smoothing}): label_smoothing must lie in [0, 1]."
             )
-        object.__setattr__(self, "class_weights", check_weights("SoftmaxCrossEntropy", self.class_weights))
+        object.__setattr__(self, "class_weights", validate_class_weights("SoftmaxCrossEntropy", self.class_weights))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         kept = valid_label_mask("SoftmaxCrossEntropy", y, len(z), z.shape[1], self.ignore_index)
-        w = row_weights(w, len(z))
+        w = resolve_sample_weights(w, len(z))
         if kept.all():
-            return self._sums(z, y, w)
+            return self._compute_loss_and_grad(z, y, w)
         dz = np.zeros_like(z)
-        loss, weight, dz[kept] = self._sums(z[kept], y[kept], w[kept])
+        loss, weight, dz[kept] = self._compute_loss_and_grad(z[kept], y[kept], w[kept])
         return loss, weight, dz
 
     def link(self, z: Array) -> Array:
         return softmax(z)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        check_classes("SoftmaxCrossEntropy", out_shape, classes, target_shape)
+        check_classification_shapes("SoftmaxCrossEntropy", out_shape, classes, target_shape)
         if self.class_weights not in (None, BALANCED) and len(self.class_weights) != out_shape[0]:
             raise InvalidValueError(
                 f"SoftmaxCrossEntropy has {len(self.class_weights)} class_weights for {out_shape[0]} outputs; "
@@ -164,15 +164,15 @@ class SoftmaxCrossEntropy(Loss):
         weights = resolve_class_weights("SoftmaxCrossEntropy", self.class_weights, classes, counts)
         return replace(loss, class_weights=weights)
 
-    def costs(self, classes: int) -> Array:
+    def build_class_weights(self, classes: int) -> Array:
         """Return the class weights as an array of length `classes`."""
         if self.class_weights is None:
             return np.ones(classes)
         return np.array(resolve_class_weights("SoftmaxCrossEntropy", self.class_weights, range(classes), None))
 
-    def _sums(self, z: Array, y: Array, w: Array) -> tuple[float, float, Array]:
+    def _compute_loss_and_grad(self, z: Array, y: Array, w: Array) -> tuple[float, float, Array]:
         # Both parts are one cross-entropy against q_nk = w_n [(1 - e) c_y 1(k = y) + e / K c_k].
-        classes, smooth, c = z.shape[1], self.label_smoothing, self.costs(z.shape[1])
+        classes, smooth, c = z.shape[1], self.label_smoothing, self.build_class_weights(z.shape[1])
         weight = w * c[y]
         uniform = c * (smooth / classes) if smooth else None
         loss, dz = cross_entropy(z, y, (1 - smooth) * weight, w, uniform)
@@ -197,7 +197,7 @@ class ElementwiseLoss(Loss):
             raise InvalidValueError(
                 f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows."
             )
-        return weighted_sums(*self.terms(z, y.astype(z.dtype, copy=False).reshape(z.shape)), w)
+        return apply_sample_weights(*self.terms(z, y.astype(z.dtype, copy=False).reshape(z.shape)), w)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if target_shape is None or tuple(target_shape) == tuple(out_shape):
@@ -299,17 +299,17 @@ class Huber(ElementwiseLoss):
         return z
 
 
-def weighted_sums(loss: Array, dz: Array, w: Array | None) -> tuple[float, float, Array]:
+def apply_sample_weights(loss: Array, dz: Array, w: Array | None) -> tuple[float, float, Array]:
     """Apply sample weights to element-wise losses and gradients. Return (loss_sum, weight_sum, dz)."""
     entries = math.prod(loss.shape[1:])
     if w is None:
         return float(loss.sum(dtype=np.float64)), float(loss.size), dz
-    w = row_weights(w, len(loss))
+    w = resolve_sample_weights(w, len(loss))
     rows = loss.reshape(len(loss), entries).sum(axis=1, dtype=np.float64)
     return float(w @ rows), float(w.sum()) * entries, dz * w.astype(dz.dtype).reshape(-1, *[1] * (dz.ndim - 1))
 
 
-def row_weights(w: Array | None, rows: int) -> Array:
+def resolve_sample_weights(w: Array | None, rows: int) -> Array:
     """Return the sample weights as a float64 array of length `rows`, or ones if `w` is None."""
     if w is None:
         return np.ones(rows)
@@ -318,7 +318,9 @@ def row_weights(w: Array | None, rows: int) -> Array:
     return w.astype(np.float64, copy=False)
 
 
-def check_classes(loss: str, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+def check_classification_shapes(
+    loss: str, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None
+) -> None:
     """Raise ValueError unless the output has one score per class and each target is a single class index."""
     expected = "K >= 2" if classes is None else f"K = {classes}, the number of classes"
     if len(out_shape) != 1 or out_shape[0] < 2 or (classes is not None and out_shape[0] != classes):

@@ -9,14 +9,14 @@ from typing import Any, Literal
 from sparkdl._typing import Label
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["BALANCED", "ClassWeights", "Label", "check_weights", "resolve_class_weights"]
+__all__ = ["BALANCED", "ClassWeights", "Label", "resolve_class_weights", "validate_class_weights"]
 
 ClassWeights = Sequence[float] | Mapping[Any, float] | Sequence[tuple[Label, float]] | Literal["balanced"]
 
 BALANCED = "balanced"
 
 
-def check_weights(loss: str, given: Any) -> Any:
+def validate_class_weights(loss: str, given: Any) -> Any:
     """Normalize class weights to "balanced", a tuple of numbers, or a tuple of (label, weight) pairs.
 
     Raises:

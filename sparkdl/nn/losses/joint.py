@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import MSE, ElementwiseLoss, Loss, row_weights
+from sparkdl.nn.losses.basic import MSE, ElementwiseLoss, Loss, resolve_sample_weights
 from sparkdl.nn.losses.margin import check_placeholder_target
 
 __all__ = ["Joint", "Reconstruction"]
@@ -105,7 +105,7 @@ class Joint(Loss):
             raise InvalidValueError(f"Joint needs one row of targets for each row; got {len(y)} for {len(z)}.")
         total, dz = 0.0, np.empty_like(z)
         for (loss, shape, weight), columns, target_columns in zip(
-            self._parts(), self._output_slices(), self._target_slices(), strict=True
+            self._iter_loss_terms(), self._build_output_slices(), self._build_target_slices(), strict=True
         ):
             target = y[:, target_columns]
             if loss.target == "classes":
@@ -118,15 +118,15 @@ class Joint(Loss):
             scale = weight / (math.prod(shape) if isinstance(loss, ElementwiseLoss) else 1)
             total += scale * value
             dz[:, columns] = scale * d.reshape(len(z), math.prod(shape))
-        return total, float(row_weights(w, len(z)).sum()), dz
+        return total, float(resolve_sample_weights(w, len(z)).sum()), dz
 
     def link(self, z: Array) -> Array:
-        parts = zip(self._parts(), self._output_slices(), strict=True)
+        parts = zip(self._iter_loss_terms(), self._build_output_slices(), strict=True)
         linked = [loss.link(z[:, columns].reshape(len(z), *shape)) for (loss, shape, _), columns in parts]
         return np.concatenate([p.reshape(len(z), math.prod(p.shape[1:])) for p in linked], axis=1)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        size, width = self._output_slices()[-1].stop, self._target_slices()[-1].stop
+        size, width = self._build_output_slices()[-1].stop, self._build_target_slices()[-1].stop
         if tuple(out_shape) != (size,):
             raise InvalidValueError(
                 f"Joint needs outputs of shape ({size},) to hold {self.shapes}; got {tuple(out_shape)}."
@@ -136,19 +136,19 @@ class Joint(Loss):
                 f"Joint needs targets of shape ({width},), concatenated for all losses; got {tuple(target_shape)}."
             )
 
-    def _parts(self) -> Iterator[tuple[Loss, Shape, float]]:
+    def _iter_loss_terms(self) -> Iterator[tuple[Loss, Shape, float]]:
         return zip(self.losses, self.shapes, self.weights or (1.0,) * len(self.losses), strict=True)
 
-    def _output_slices(self) -> list[slice]:
-        return _slices([math.prod(shape) for shape in self.shapes])
+    def _build_output_slices(self) -> list[slice]:
+        return _build_consecutive_slices([math.prod(shape) for shape in self.shapes])
 
-    def _target_slices(self) -> list[slice]:
+    def _build_target_slices(self) -> list[slice]:
         compared = (loss.target == "values" and loss.comparable for loss in self.losses)
-        return _slices(
+        return _build_consecutive_slices(
             [math.prod(s) if per_element else 1 for s, per_element in zip(self.shapes, compared, strict=True)]
         )
 
 
-def _slices(widths: Sequence[int]) -> list[slice]:
+def _build_consecutive_slices(widths: Sequence[int]) -> list[slice]:
     """Return consecutive slices with the given widths."""
     return [slice(a, b) for a, b in itertools.pairwise(itertools.accumulate(widths, initial=0))]

@@ -10,7 +10,13 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, check_classes, row_weights, valid_label_mask
+from sparkdl.nn.losses.basic import (
+    ElementwiseLoss,
+    Loss,
+    check_classification_shapes,
+    resolve_sample_weights,
+    valid_label_mask,
+)
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import softmax
 
@@ -30,7 +36,7 @@ class Rowwise(Loss):
             raise InvalidValueError(
                 f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows."
             )
-        w = row_weights(w, len(z))
+        w = resolve_sample_weights(w, len(z))
         loss, dz = self.rows(z, y)
         dz *= w.astype(z.dtype).reshape(-1, *[1] * (z.ndim - 1))
         return float(w @ loss), float(w.sum()), dz
@@ -75,7 +81,7 @@ class Hinge(Rowwise):
         return softmax(z)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        check_classes("Hinge", out_shape, classes, target_shape)
+        check_classification_shapes("Hinge", out_shape, classes, target_shape)
 
 
 @dataclass(frozen=True)
@@ -140,8 +146,8 @@ class Triplet(Rowwise):
 
     def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
         a, p, n = z.reshape(len(z), 3, math.prod(z.shape[1:]) // 3).transpose(1, 0, 2)
-        near, d_near = self._distance(a - p)
-        far, d_far = self._distance(a - n)
+        near, d_near = self._compute_distance_and_grad(a - p)
+        far, d_far = self._compute_distance_and_grad(a - n)
         violation = near - far + self.margin
         dz = np.stack([d_near - d_far, -d_near, d_far], axis=1) * (violation > 0)[:, None, None]
         return np.maximum(violation, 0), dz.reshape(z.shape)
@@ -156,7 +162,7 @@ class Triplet(Rowwise):
             )
         check_placeholder_target("Triplet", target_shape)
 
-    def _distance(self, d: Array) -> tuple[Array, Array]:
+    def _compute_distance_and_grad(self, d: Array) -> tuple[Array, Array]:
         """Return the norms, or squared norms, of the differences d (N, D), and their gradients."""
         square = np.einsum("nd,nd->n", d, d)
         if self.squared:

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, weighted_sums
+from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, apply_sample_weights
 
 __all__ = ["LogLinkLoss", "Poisson", "Quantile", "ScaledLoss", "Tweedie", "compute_deviance", "parse_quantiles"]
 
@@ -77,7 +77,7 @@ class Quantile(ScaledLoss):
             raise InvalidValueError(f"Quantile needs one target for each row; got {len(y)} for {len(z)} rows.")
         errors = z - (y.reshape(-1, 1).astype(np.float64) - self.mean) / self.std
         slope = (errors > 0) - np.array(self.levels)
-        return weighted_sums(errors * slope, slope.astype(z.dtype), w)
+        return apply_sample_weights(errors * slope, slope.astype(z.dtype), w)
 
     def link(self, z: Array) -> Array:
         y = self.std * np.sort(z).astype(np.float64) + self.mean

@@ -20,10 +20,17 @@ from sparkdl.nn.layers.conv1d import Conv1D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
-from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, weighted_sums
+from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, apply_sample_weights
 from sparkdl.nn.losses.regression import Quantile, ScaledLoss
 
-__all__ = ["Standardized", "can_standardize", "count_outputs", "has_affine_output", "standardized", "unwrap_loss"]
+__all__ = [
+    "Standardized",
+    "adapt_to_target_scale",
+    "can_standardize",
+    "count_outputs",
+    "has_affine_output",
+    "unwrap_loss",
+]
 
 
 @dataclass(frozen=True)
@@ -59,7 +66,7 @@ class Standardized(Loss):
             )
         object.__setattr__(self, "mean", mean)
         object.__setattr__(self, "std", std)
-        object.__setattr__(self, "unit", float(self._units.mean()))
+        object.__setattr__(self, "unit", float(self._target_loss_scales.mean()))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
@@ -67,9 +74,9 @@ class Standardized(Loss):
             raise InvalidValueError(f"Standardized takes a target for each of the {len(z)} rows; got {len(y)}.")
         mean, std = self._reshape_stats(z.shape[1:])
         errors = std * z + (mean - y.reshape(z.shape))  # in float64, to avoid cancellation for large targets
-        loss, d = self._terms(errors)
-        units = self._units.reshape(z.shape[1:])
-        return weighted_sums(loss / units, (d * (std / units)).astype(z.dtype), w)
+        loss, d = self._compute_residual_losses(errors)
+        units = self._target_loss_scales.reshape(z.shape[1:])
+        return apply_sample_weights(loss / units, (d * (std / units)).astype(z.dtype), w)
 
     def link(self, z: Array) -> Array:
         mean, std = self._reshape_stats(z.shape[1:])
@@ -87,15 +94,15 @@ class Standardized(Loss):
             raise InvalidValueError(f"Standardized: {e}") from e
 
     @cached_property
-    def _units(self) -> Array:
+    def _target_loss_scales(self) -> Array:
         """Per-target factors that convert the loss from standardized units to the original units.
 
         Each factor is the loss at an error of one standard deviation, divided by the loss at an error of 1.
         """
-        deviation, one = self._terms(np.array([self.std, np.ones(len(self.std))]))[0]
+        deviation, one = self._compute_residual_losses(np.array([self.std, np.ones(len(self.std))]))[0]
         return np.where((deviation > 0) & (one > 0), deviation / np.where(one > 0, one, 1.0), 1.0)
 
-    def _terms(self, errors: Array) -> tuple[Array, Array]:
+    def _compute_residual_losses(self, errors: Array) -> tuple[Array, Array]:
         """Return the inner loss of each residual, and its derivative."""
         assert isinstance(self.loss, ElementwiseLoss)
         return self.loss.terms(errors, np.zeros_like(errors))
@@ -105,10 +112,10 @@ class Standardized(Loss):
         return np.array(self.mean).reshape(shape), np.array(self.std).reshape(shape)
 
 
-def standardized(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Loss:
+def adapt_to_target_scale(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Loss:
     """Adapt a loss to the scale of its targets, usually by wrapping it in `Standardized`."""
     if isinstance(loss, MemberMean):
-        return replace(loss, loss=standardized(loss.loss, mean, std))
+        return replace(loss, loss=adapt_to_target_scale(loss.loss, mean, std))
     return loss.rescale(mean, std) if isinstance(loss, ScaledLoss) else Standardized(loss, mean, std)
 
 

@@ -19,14 +19,14 @@ __all__ = [
     "FUNCTIONS",
     "LAYOUTS",
     "OPSET",
+    "ExportedTensor",
     "GateLayout",
     "Order",
-    "Value",
-    "channels_first",
-    "identity_order",
+    "channels_first_order",
+    "identity_axis_order",
     "import_onnx",
     "shorten_float32",
-    "time_major",
+    "time_major_order",
 ]
 
 OPSET = 21
@@ -84,7 +84,7 @@ LAYOUTS: dict[type[Layer], GateLayout] = {
 }
 
 
-class Value(NamedTuple):
+class ExportedTensor(NamedTuple):
     """A tensor in the exported graph. Its ONNX axis i is axis `order[i]` of the sparkdl array (N, *shape).
 
     Tracking the axis order lets the exporter emit a Transpose only when an operator requires another layout.
@@ -99,24 +99,24 @@ class Value(NamedTuple):
         return self.order.index(ours % len(self.order))
 
     @property
-    def in_order(self) -> bool:
+    def has_native_order(self) -> bool:
         """Whether the tensor has sparkdl's memory order, ignoring axes of length 1."""
         shape = (0, *self.shape)
         moving = [axis for axis in self.order if shape[axis] != 1]
         return moving == sorted(moving)
 
 
-def identity_order(shape: Shape) -> Order:
+def identity_axis_order(shape: Shape) -> Order:
     """Return the axis order of an ONNX tensor that has sparkdl's layout."""
     return tuple(range(len(shape) + 1))
 
 
-def channels_first(shape: Shape) -> Order:
+def channels_first_order(shape: Shape) -> Order:
     """Return the axis order (N, C, ...), which ONNX convolution and pooling require, for samples (..., C)."""
     return (0, len(shape), *range(1, len(shape)))
 
 
-def time_major(shape: Shape) -> Order:
+def time_major_order(shape: Shape) -> Order:
     """Return the time-major axis order (T, N, ...), which ONNX recurrent operators require."""
     return (1, 0, *range(2, len(shape) + 1))
 

@@ -10,34 +10,34 @@ from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise
 from sparkdl.nn.onnx.common import shorten_float32
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
 from sparkdl.nn.onnx.tensors import Tensor
 
 __all__ = ["COMPARISON_CONVERTERS"]
 
 
-def _greater(r: Reader, a: Operand, b: Operand) -> Tensor:
+def _add_greater_than(r: GraphReader, a: Operand, b: Operand) -> Tensor:
     """Compute a > b as 0 or 1."""
     sign = r.tensors.layer(Elementwise("sign"), add_arithmetic(r, "subtract", a, b))
     return r.tensors.layer(Clip(0.0, 1.0), sign)
 
 
-def _not(r: Reader, x: Tensor) -> Tensor:
+def _add_logical_not(r: GraphReader, x: Tensor) -> Tensor:
     return r.tensors.layer(Affine(-1.0, 1.0), x)
 
 
-def _select(r: Reader, condition: Operand, a: Operand, b: Operand) -> Tensor:
+def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> Tensor:
     """Compute `where(condition, a, b)` with broadcasting."""
     lead = next(x for x in (condition, a, b) if isinstance(x, Tensor))
     condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
-    return r.tensors.merge("select", r.tensors.broadcast([r.tensors.tensor(x, lead) for x in (condition, a, b)]))
+    return r.tensors.merge("select", r.tensors.broadcast([r.tensors.as_tensor(x, lead) for x in (condition, a, b)]))
 
 
 def _make_comparison_converter(swapped: bool, negated: bool) -> Converter:
-    def convert(r: Reader, op: Operator) -> None:
-        a, b = r.operand(op, 0), r.operand(op, 1)
-        y = _greater(r, b, a) if swapped else _greater(r, a, b)
-        r.set_output(op, _not(r, y) if negated else y)
+    def convert(r: GraphReader, op: Operator) -> None:
+        a, b = r.get_operand(op, 0), r.get_operand(op, 1)
+        y = _add_greater_than(r, b, a) if swapped else _add_greater_than(r, a, b)
+        r.set_output(op, _add_logical_not(r, y) if negated else y)
 
     return convert
 
@@ -45,25 +45,25 @@ def _make_comparison_converter(swapped: bool, negated: bool) -> Converter:
 def _make_min_max_converter(largest: bool) -> Converter:
     """Create the converter for elementwise Max or Min."""
 
-    def either(r: Reader, a: Operand, b: Operand) -> Operand:
+    def either(r: GraphReader, a: Operand, b: Operand) -> Operand:
         if isinstance(a, np.ndarray) and isinstance(b, np.ndarray):
             return np.asarray(np.maximum(a, b) if largest else np.minimum(a, b))
         for x, c in ((a, b), (b, a)):
             if isinstance(x, Tensor) and isinstance(c, np.ndarray) and c.size == 1 and c.ndim <= len(x.axes):
                 limit = shorten_float32(c.item())
                 return r.tensors.layer(Clip(low=limit) if largest else Clip(high=limit), x)
-        return _select(r, _greater(r, a, b) if largest else _greater(r, b, a), a, b)
+        return _add_where(r, _add_greater_than(r, a, b) if largest else _add_greater_than(r, b, a), a, b)
 
-    def convert(r: Reader, op: Operator) -> None:
-        y = functools.reduce(functools.partial(either, r), [r.operand(op, i) for i in range(len(op.inputs))])
+    def convert(r: GraphReader, op: Operator) -> None:
+        y = functools.reduce(functools.partial(either, r), [r.get_operand(op, i) for i in range(len(op.inputs))])
         assert isinstance(y, Tensor)
         r.set_output(op, y)
 
     return convert
 
 
-def _convert_where(r: Reader, op: Operator) -> None:
-    r.set_output(op, _select(r, r.operand(op, 0), r.operand(op, 1), r.operand(op, 2)))
+def _convert_where(r: GraphReader, op: Operator) -> None:
+    r.set_output(op, _add_where(r, r.get_operand(op, 0), r.get_operand(op, 1), r.get_operand(op, 2)))
 
 
 COMPARISON_CONVERTERS: dict[str, Converter] = {
@@ -73,6 +73,6 @@ COMPARISON_CONVERTERS: dict[str, Converter] = {
     "LessOrEqual": _make_comparison_converter(swapped=False, negated=True),
     "Max": _make_min_max_converter(largest=True),
     "Min": _make_min_max_converter(largest=False),
-    "Not": lambda r, op: r.set_output(op, _not(r, r.value(op))),
+    "Not": lambda r, op: r.set_output(op, _add_logical_not(r, r.value(op))),
     "Where": _convert_where,
 }

@@ -9,13 +9,13 @@ import numpy as np
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.convert_linear import add_matmul
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
 from sparkdl.nn.onnx.tensors import Tensor
 
 __all__ = ["EINSUM"]
 
 
-def _convert_einsum(r: Reader, op: Operator) -> None:
+def _convert_einsum(r: GraphReader, op: Operator) -> None:
     """Convert a two-operand equation such as "bhqd,bhkd->bhqk". Summed indices must occur in both operands."""
     text = op.get_attribute("equation").replace(" ", "")
     inputs, _, out = text.partition("->")
@@ -28,7 +28,7 @@ def _convert_einsum(r: Reader, op: Operator) -> None:
         )
     if (letters[0] ^ letters[1]) != (letters[0] ^ letters[1]) & letters[2]:
         raise InvalidValueError(f"each summed index must occur in both operands; got {text!r}")
-    a, b = r.operand(op, 0), r.operand(op, 1)
+    a, b = r.get_operand(op, 0), r.get_operand(op, 1)
     sizes = dict(zip("".join(names), (*_get_shape(r, a), *_get_shape(r, b)), strict=True))
     rows = {name for x, part in ((a, names[0]), (b, names[1])) for name in part if _is_batch_axis(x, part.index(name))}
     both = letters[0] & letters[1]
@@ -41,7 +41,7 @@ def _convert_einsum(r: Reader, op: Operator) -> None:
     r.set_output(op, y._replace(axes=tuple(y.axes[(batch + left + right).index(name)] for name in out)))
 
 
-def _to_matrix_stack(r: Reader, x: Operand, names: str, parts: list[str], sizes: dict[str, int]) -> Operand:
+def _to_matrix_stack(r: GraphReader, x: Operand, names: str, parts: list[str], sizes: dict[str, int]) -> Operand:
     """Transpose and reshape an operand to (*batch, rows, columns). Missing batch axes get length 1."""
     batch, *matrix = parts
     order = [names.index(name) for name in "".join(parts) if name in names]
@@ -52,7 +52,7 @@ def _to_matrix_stack(r: Reader, x: Operand, names: str, parts: list[str], sizes:
     return r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape)
 
 
-def _get_shape(r: Reader, x: Operand) -> tuple[int, ...]:
+def _get_shape(r: GraphReader, x: Operand) -> tuple[int, ...]:
     return r.tensors.sizes(x) if isinstance(x, Tensor) else x.shape
 
 

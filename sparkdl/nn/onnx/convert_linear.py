@@ -20,14 +20,14 @@ from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.shape import Reduce
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
 from sparkdl.nn.onnx.tensors import Tensor
 from sparkdl.ops.window import Pair
 
-__all__ = ["LINEAR", "WindowGeometry", "add_matmul", "channels_last", "read_padding", "read_window", "to_pair"]
+__all__ = ["LINEAR", "WindowGeometry", "add_matmul", "read_padding", "read_window", "to_channels_last", "to_pair"]
 
 
-def channels_last(r: Reader, x: Tensor) -> Tensor:
+def to_channels_last(r: GraphReader, x: Tensor) -> Tensor:
     """Store an ONNX tensor (N, C, ...) as channels-last samples (..., C)."""
     return r.tensors.move_axes_last(x, [*range(2, len(x.axes)), 1], alone=True)
 
@@ -69,17 +69,17 @@ def read_padding(op: Operator, size: Shape, win: WindowGeometry) -> Any:
     return tuple((pads[i], pads[len(size) + i]) for i in range(len(size)))
 
 
-def _convert_conv(r: Reader, op: Operator) -> None:
+def _convert_conv(r: GraphReader, op: Operator) -> None:
     W, pad_node, mode = r.constant(op, 1), r.paddings.get(op.inputs[0]), "zeros"
-    x = channels_last(r, r.value(op))
+    x = to_channels_last(r, r.value(op))
     kernel, strides, dilations = win = read_window(op, x.shape[:-1], W.shape[2:])
     sides = read_padding(op, x.shape[:-1], win)
     if pad_node and sides != "same" and not np.any(sides):  # absorb the preceding Pad node
-        source = channels_last(r, pad_node.of)
+        source = to_channels_last(r, pad_node.of)
         if source.shape[-1] == x.shape[-1]:
             sides = tuple(pad_node.sides.get(axis, (0, 0)) for axis in range(2, len(x.axes)))
             x, mode = source, pad_node.mode
-    options: Any = {"groups": op.get_attribute("group"), "bias": op.has(2), "padding_mode": mode}
+    options: Any = {"groups": op.get_attribute("group"), "bias": op.has_input(2), "padding_mode": mode}
     if len(kernel) == 1:
         one = sides if sides == "same" else sides[0]
         layer: Layer = Conv1D(len(W), kernel[0], strides[0], one, dilations[0], **options)
@@ -90,12 +90,12 @@ def _convert_conv(r: Reader, op: Operator) -> None:
         layer = Conv3D(len(W), *geometry, **options)
     else:
         layer = Conv2D(len(W), to_pair(kernel), to_pair(strides), sides, to_pair(dilations), **options)
-    params = {"W": W.transpose(*range(2, W.ndim), 1, 0)} | ({"b": r.constant(op, 2)} if op.has(2) else {})
+    params = {"W": W.transpose(*range(2, W.ndim), 1, 0)} | ({"b": r.constant(op, 2)} if op.has_input(2) else {})
     r.set_output(op, r.tensors.layer(layer, x, params))
 
 
-def _convert_conv_transpose(r: Reader, op: Operator) -> None:
-    x, W, groups = channels_last(r, r.value(op)), r.constant(op, 1), op.get_attribute("group")
+def _convert_conv_transpose(r: GraphReader, op: Operator) -> None:
+    x, W, groups = to_channels_last(r, r.value(op)), r.constant(op, 1), op.get_attribute("group")
     if W.ndim > 4:
         raise InvalidValueError(f"the input must have 1 or 2 spatial axes; got {W.ndim - 2}")
     win = read_window(op, x.shape[:-1], W.shape[2:])
@@ -106,8 +106,10 @@ def _convert_conv_transpose(r: Reader, op: Operator) -> None:
     c, f, kh, kw = W.shape
     W = W.reshape(groups, c // groups, f, kh, kw).transpose(3, 4, 1, 0, 2).reshape(kh, kw, c // groups, groups * f)
     shapes = to_pair(win.strides), sides, to_pair(extra), to_pair(win.dilations)
-    params = {"W": W} | ({"b": r.constant(op, 2)} if op.has(2) else {})
-    r.set_output(op, r.tensors.layer(Conv2DTranspose(groups * f, (kh, kw), *shapes, groups, op.has(2)), x, params))
+    params = {"W": W} | ({"b": r.constant(op, 2)} if op.has_input(2) else {})
+    r.set_output(
+        op, r.tensors.layer(Conv2DTranspose(groups * f, (kh, kw), *shapes, groups, op.has_input(2)), x, params)
+    )
 
 
 def _read_transpose_padding(op: Operator, size: Shape, win: WindowGeometry) -> tuple[Any, Shape]:
@@ -126,7 +128,7 @@ def _read_transpose_padding(op: Operator, size: Shape, win: WindowGeometry) -> t
     return sides, tuple(e + max(-n, 0) for e, n in zip(extra, total, strict=True))
 
 
-def add_matmul(r: Reader, a: Operand, b: Operand, learned: bool = True) -> Tensor:
+def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> Tensor:
     """Compute `a @ b` with NumPy semantics. One operand may be a constant, trainable if `learned` is true."""
     if learned and isinstance(a, Tensor) and not isinstance(b, Tensor) and b.ndim == 2:
         return _add_dense(r, a, b)
@@ -142,7 +144,7 @@ def add_matmul(r: Reader, a: Operand, b: Operand, learned: bool = True) -> Tenso
     return y._replace(axes=tuple(y.axes[i] for i in kept))
 
 
-def _add_dense(r: Reader, x: Tensor, W: Array, b: Array | None = None) -> Tensor:
+def _add_dense(r: GraphReader, x: Tensor, W: Array, b: Array | None = None) -> Tensor:
     """Compute x W + b over the last axis. Extra leading axes are merged, because Dense accepts at most one."""
     x = r.tensors.move_axes_last(x, [-1])
     last = len(x.shape)
@@ -150,28 +152,28 @@ def _add_dense(r: Reader, x: Tensor, W: Array, b: Array | None = None) -> Tensor
         x = r.tensors.rearrange(x, [(axis,) for axis in range(1, last + 1) if x.shape[axis - 1] != 1 or axis == last])
     outer, (d, units) = x.shape[:-1], W.shape
     wide = len(outer) > 1
-    rows = r.net.reshape(x.samples, (math.prod(outer), d)) if wide else x.samples
+    rows = r.net.reshape(x.node_output, (math.prod(outer), d)) if wide else x.node_output
     y = r.net.layer(Dense(units, bias=b is not None), rows, {"W": W} | ({} if b is None else {"b": b}))
     return Tensor(*(r.net.reshape(y, (*outer, units)) if wide else y), x.axes)
 
 
-def _convert_matmul(r: Reader, op: Operator) -> None:
-    r.set_output(op, add_matmul(r, r.operand(op, 0), r.operand(op, 1)))
+def _convert_matmul(r: GraphReader, op: Operator) -> None:
+    r.set_output(op, add_matmul(r, r.get_operand(op, 0), r.get_operand(op, 1)))
 
 
-def _convert_gemm(r: Reader, op: Operator) -> None:
+def _convert_gemm(r: GraphReader, op: Operator) -> None:
     """Convert alpha A' B' + beta C, folding the factors into constant operands."""
     op.seen.add("broadcast")  # early opsets need this flag to broadcast C
     alpha, beta = op.get_attribute("alpha"), op.get_attribute("beta")
-    a, b = r.operand(op, 0), r.operand(op, 1)
+    a, b = r.get_operand(op, 0), r.get_operand(op, 1)
     a, b = (_transpose_matrix(m) if op.get_attribute(name) else m for m, name in ((a, "transA"), (b, "transB")))
     if isinstance(b, np.ndarray):
         b = alpha * b
     elif isinstance(a, np.ndarray):
         a = alpha * a
     c: Operand | None = None
-    if op.has(2):
-        c = r.value(op, 2) if r.is_computed(op, 2) else np.asarray(r.constant(op, 2) * beta)
+    if op.has_input(2):
+        c = r.value(op, 2) if r.is_input_dynamic(op, 2) else np.asarray(r.constant(op, 2) * beta)
     bias = c.ravel() if isinstance(c, np.ndarray) and c.size == math.prod(c.shape[-1:]) else None
     if bias is not None and isinstance(a, Tensor) and isinstance(b, np.ndarray):
         if bias.size not in (1, b.shape[1]):
@@ -190,7 +192,7 @@ def _transpose_matrix(m: Operand) -> Operand:
     return m._replace(axes=m.axes[::-1]) if isinstance(m, Tensor) else m.T
 
 
-def _convert_batch_norm(r: Reader, op: Operator) -> None:
+def _convert_batch_norm(r: GraphReader, op: Operator) -> None:
     x = r.tensors.move_axes_last(r.value(op), [1])
     params = {name: r.constant(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
     if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
@@ -198,34 +200,34 @@ def _convert_batch_norm(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params))
 
 
-def _convert_layer_norm(r: Reader, op: Operator) -> None:
+def _convert_layer_norm(r: GraphReader, op: Operator) -> None:
     """Convert LayerNormalization by flattening the axes from `axis` on."""
     x, eps = r.value(op), op.get_attribute("epsilon")
     op.seen.add("stash_type")  # statistics use the parameters' dtype
     sizes, axis = r.tensors.sizes(x), op.get_attribute("axis") % len(x.axes)
     outer, inner = sizes[:axis], sizes[axis:]
     x = r.tensors.move_axes_last(r.tensors.reshape(x, (*outer, math.prod(inner))), [-1])
-    scale = [r.constant(op, i) if op.has(i) else np.zeros(1, np.float32) for i in (1, 2)]
+    scale = [r.constant(op, i) if op.has_input(i) else np.zeros(1, np.float32) for i in (1, 2)]
     params = {name: np.broadcast_to(a, inner).ravel() for name, a in zip(("gamma", "beta"), scale, strict=True)}
     r.set_output(op, r.tensors.reshape(r.tensors.layer(LayerNorm(eps), x, params), sizes))
-    if not r.is_used(op, 1) and not r.is_used(op, 2):
+    if not r.is_output_used(op, 1) and not r.is_output_used(op, 2):
         return
     mean = _compute_mean(r, x)
     centred = add_arithmetic(r, "subtract", x, mean)
     variance = _compute_mean(r, r.tensors.layer(Power(2), centred))
     inverse_std = r.tensors.layer(Power(-0.5), r.tensors.layer(Affine(1.0, eps), variance))
     for i, y in ((1, mean), (2, inverse_std)):
-        if r.is_used(op, i):
+        if r.is_output_used(op, i):
             r.set_output(op, r.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
 
 
-def _compute_mean(r: Reader, x: Tensor) -> Tensor:
+def _compute_mean(r: GraphReader, x: Tensor) -> Tensor:
     """Compute the mean over the last axis, keeping that axis with length 1."""
-    y = r.net.layer(Reduce("mean", (len(x.shape) - 1,)), x.samples)
+    y = r.net.layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
     return Tensor(*y, (*x.axes[:-1], ()))
 
 
-def _convert_rms_norm(r: Reader, op: Operator) -> None:
+def _convert_rms_norm(r: GraphReader, op: Operator) -> None:
     """Convert RMSNormalization by flattening the axes from `axis` on."""
     x, sizes = r.value(op), r.tensors.sizes(r.value(op))
     op.seen.add("stash_type")
@@ -235,8 +237,8 @@ def _convert_rms_norm(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(r.tensors.layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes))
 
 
-def _convert_group_norm(r: Reader, op: Operator) -> None:
-    x, groups = channels_last(r, r.value(op)), op.get_attribute("num_groups")
+def _convert_group_norm(r: GraphReader, op: Operator) -> None:
+    x, groups = to_channels_last(r, r.value(op)), op.get_attribute("num_groups")
     op.seen.add("stash_type")
     if op.kind == "InstanceNormalization":
         groups = x.shape[-1]

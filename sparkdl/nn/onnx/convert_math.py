@@ -21,7 +21,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
 from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, import_onnx, shorten_float32
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Operand, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
 from sparkdl.nn.onnx.tensors import Tensor
 
 __all__ = ["MATH", "add_arithmetic"]
@@ -30,7 +30,7 @@ LOWEST = float(np.finfo(np.float32).min)  # what PyTorch and early versions writ
 LINEAR = (Conv1D, Conv2D, Conv2DTranspose, Dense)
 
 
-def add_arithmetic(r: Reader, how: Merge, a: Operand, b: Operand, learned: bool = False) -> Tensor:
+def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: bool = False) -> Tensor:
     """Add, subtract, multiply or divide with NumPy broadcasting. One operand may be a constant."""
     if isinstance(a, Tensor) and isinstance(b, Tensor):
         return r.tensors.merge(how, r.tensors.broadcast([a, b]))
@@ -45,10 +45,10 @@ def add_arithmetic(r: Reader, how: Merge, a: Operand, b: Operand, learned: bool 
     wide = np.broadcast_shapes(c.shape, r.tensors.sizes(x))
     if wide != r.tensors.sizes(x):
         x = r.tensors.expand(x, wide)
-    c = r.tensors.array_like(c, x)
+    c = r.tensors.align_constant(c, x)
     if how == "add" and learned and len(x.shape) == 2 and c.shape == x.shape:
         return r.tensors.layer(PositionalEncoding(learned=True), x, {"P": c})
-    y = r.tensors.constant_like(c, x, learned)
+    y = r.tensors.add_aligned_constant(c, x, learned)
     return r.tensors.merge(how, [x, y] if isinstance(a, Tensor) else [y, x])
 
 
@@ -64,12 +64,12 @@ def _build_scalar_layers(how: Merge, c: float, first: bool) -> list[Layer]:
 
 
 def _make_arithmetic_converter(how: Merge) -> Converter:
-    def convert(r: Reader, op: Operator) -> None:
-        if how == "divide" and r.is_integer(op, 0 if r.is_computed(op, 0) else 1):
+    def convert(r: GraphReader, op: Operator) -> None:
+        if how == "divide" and r.is_integer(op, 0 if r.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
-        y, *others = _align_legacy_broadcast(op, [r.operand(op, i) for i in range(len(op.inputs))])
+        y, *others = _align_legacy_broadcast(op, [r.get_operand(op, i) for i in range(len(op.inputs))])
         for i, x in enumerate(others, 1):
-            learned = any(op.inputs[k] in r.learned for k in range(i + 1) if not r.is_computed(op, k))
+            learned = any(op.inputs[k] in r.learned for k in range(i + 1) if not r.is_input_dynamic(op, k))
             if how == "add" and i == 1 and (biased := _fold_bias(r, op)) is not None:
                 y = biased
             elif isinstance(y, Tensor) or isinstance(x, Tensor):
@@ -91,10 +91,10 @@ def _align_legacy_broadcast(op: Operator, inputs: list[Operand]) -> list[Operand
     return [x, y._replace(axes=y.axes + ((),) * after) if isinstance(y, Tensor) else y.reshape(*y.shape, *(1,) * after)]
 
 
-def _fold_bias(r: Reader, op: Operator) -> Tensor | None:
+def _fold_bias(r: GraphReader, op: Operator) -> Tensor | None:
     """Fold an added constant into the preceding linear layer as its bias. Return None if that is not possible."""
     for i in (0, 1):
-        if not r.is_computed(op, i) or r.is_computed(op, 1 - i) or not r.is_sole_consumer(op, i):
+        if not r.is_input_dynamic(op, i) or r.is_input_dynamic(op, 1 - i) or not r.is_sole_consumer(op, i):
             continue
         x, b = r.value(op, i), r.constant(op, 1 - i)
         node = r.net.nodes.get(x.name)
@@ -102,26 +102,26 @@ def _fold_bias(r: Reader, op: Operator) -> Tensor | None:
             continue
         if np.broadcast_shapes(b.shape, r.tensors.sizes(x)) != r.tensors.sizes(x):
             continue
-        aligned = r.tensors.array_like(b, x)
+        aligned = r.tensors.align_constant(b, x)
         if aligned.size == x.shape[-1] == aligned.shape[-1]:
             r.net.update_layer(x.name, lambda layer: replace(layer, bias=True), {"b": aligned.ravel()})  # type: ignore[type-var]
             return x
     return None
 
 
-def _make_layer_converter(layer: Callable[[Reader, Operator], Layer]) -> Converter:
-    def convert(r: Reader, op: Operator) -> None:
+def _make_layer_converter(layer: Callable[[GraphReader, Operator], Layer]) -> Converter:
+    def convert(r: GraphReader, op: Operator) -> None:
         r.set_output(op, r.tensors.layer(layer(r, op), r.value(op)))
 
     return convert
 
 
-def _convert_clip(r: Reader, op: Operator) -> Layer:
+def _convert_clip(r: GraphReader, op: Operator) -> Layer:
     low, high = r.number(op, "min", -math.inf), r.number(op, "max", math.inf)
     return Clip(low if low > LOWEST else None, high if high < -LOWEST else None)
 
 
-def _convert_power(r: Reader, op: Operator) -> None:
+def _convert_power(r: GraphReader, op: Operator) -> None:
     exponent = r.constant(op, 1)
     if exponent.size != 1:
         raise InvalidValueError(f"the exponent must be a scalar; got shape {exponent.shape}")
@@ -131,7 +131,7 @@ def _convert_power(r: Reader, op: Operator) -> None:
 def _make_chain_converter(*layers: Callable[[Operator], Layer]) -> Converter:
     """Create a converter that applies several layers in sequence."""
 
-    def convert(r: Reader, op: Operator) -> None:
+    def convert(r: GraphReader, op: Operator) -> None:
         x = r.value(op)
         for layer in layers:
             x = r.tensors.layer(layer(op), x)
@@ -140,7 +140,7 @@ def _make_chain_converter(*layers: Callable[[Operator], Layer]) -> Converter:
     return convert
 
 
-def _convert_softsign(r: Reader, op: Operator) -> None:
+def _convert_softsign(r: GraphReader, op: Operator) -> None:
     """Convert Softsign to x / (1 + |x|)."""
     x = r.value(op)
     r.set_output(
@@ -148,17 +148,17 @@ def _convert_softsign(r: Reader, op: Operator) -> None:
     )
 
 
-def _convert_mish(r: Reader, op: Operator) -> None:
+def _convert_mish(r: GraphReader, op: Operator) -> None:
     """Convert Mish to x tanh(softplus(x))."""
     x = r.value(op)
     r.set_output(op, add_arithmetic(r, "multiply", x, r.tensors.layer(Tanh(), r.tensors.layer(Softplus(), x))))
 
 
-def _convert_prelu(r: Reader, op: Operator) -> None:
+def _convert_prelu(r: GraphReader, op: Operator) -> None:
     x, slope = r.value(op), r.constant(op, 1)
     if op.version < 7 and slope.size > 1:  # slopes were per channel
         slope = slope.reshape(-1, *(1,) * (len(x.axes) - 2))
-    aligned = r.tensors.array_like(slope, x)
+    aligned = r.tensors.align_constant(slope, x)
     if aligned.size == 1 or aligned.size == aligned.shape[-1]:
         r.set_output(op, r.tensors.layer(PReLU(shared=aligned.size == 1), x, {"slope": aligned.ravel()}))
         return
@@ -167,7 +167,7 @@ def _convert_prelu(r: Reader, op: Operator) -> None:
     r.set_output(op, add_arithmetic(r, "add", above, below))
 
 
-def _convert_softmax(r: Reader, op: Operator) -> None:
+def _convert_softmax(r: GraphReader, op: Operator) -> None:
     """Convert Softmax or LogSoftmax. Before opset 13 they normalize over all axes from `axis` on."""
     x, axis = r.value(op), op.get_attribute("axis")
     sizes, axis = r.tensors.sizes(x), axis % len(x.axes)
@@ -177,7 +177,7 @@ def _convert_softmax(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(y, sizes))
 
 
-def _convert_cast(r: Reader, op: Operator) -> None:
+def _convert_cast(r: GraphReader, op: Operator) -> None:
     """Convert Cast. All values are stored as floats, so only a cast that rounds needs a layer."""
     x, names = r.value(op), import_onnx().TensorProto.DataType
     to, source = names.Name(op.get_attribute("to")), names.Name(r.types[op.inputs[0]].tensor_type.elem_type)
@@ -207,7 +207,7 @@ def _is_widening_cast(to: str, source: str) -> bool:
     return more >= 0 if new[1] == old[1] else new[1] == "INT" and more > 0
 
 
-def _convert_dropout(r: Reader, op: Operator) -> None:
+def _convert_dropout(r: GraphReader, op: Operator) -> None:
     ratio = r.number(op, "ratio", 0.5)
     training = not op.get_attribute("is_test") if "is_test" in op.defaults else bool(r.number(op, "training_mode", 0))
     op.seen.add("seed")
@@ -216,17 +216,17 @@ def _convert_dropout(r: Reader, op: Operator) -> None:
     r.set_output(op, r.value(op))
 
 
-def _convert_identity(r: Reader, op: Operator) -> None:
+def _convert_identity(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.value(op))
 
 
-def _make_fixed_converter(layer: Any) -> Converter:
+def _make_fixed_layer_converter(layer: Any) -> Converter:
     return _make_layer_converter(lambda r, op: layer)
 
 
 MATH: dict[str, Converter] = {
-    **{name: _make_fixed_converter(cls()) for cls, name in ELEMENTWISE.items()},
-    **{name: _make_fixed_converter(Elementwise(function)) for function, name in FUNCTIONS.items()},
+    **{name: _make_fixed_layer_converter(cls()) for cls, name in ELEMENTWISE.items()},
+    **{name: _make_fixed_layer_converter(Elementwise(function)) for function, name in FUNCTIONS.items()},
     "Add": _make_arithmetic_converter("add"),
     "Cast": _convert_cast,
     "Celu": _make_chain_converter(
@@ -240,16 +240,16 @@ MATH: dict[str, Converter] = {
     "HardSigmoid": _make_chain_converter(
         lambda op: Affine(op.get_attribute("alpha"), op.get_attribute("beta")), lambda op: Clip(0.0, 1.0)
     ),
-    "HardSwish": _make_fixed_converter(HardSwish()),
+    "HardSwish": _make_fixed_layer_converter(HardSwish()),
     "Identity": _convert_identity,
     "LeakyRelu": _make_layer_converter(lambda r, op: LeakyReLU(op.get_attribute("alpha"))),
     "LogSoftmax": _convert_softmax,
     "Mish": _convert_mish,
     "Mul": _make_arithmetic_converter("multiply"),
-    "Neg": _make_fixed_converter(Affine(-1.0)),
+    "Neg": _make_fixed_layer_converter(Affine(-1.0)),
     "PRelu": _convert_prelu,
     "Pow": _convert_power,
-    "Reciprocal": _make_fixed_converter(Power(-1.0)),
+    "Reciprocal": _make_fixed_layer_converter(Power(-1.0)),
     "Selu": _make_chain_converter(
         lambda op: ELU(op.get_attribute("alpha")), lambda op: Affine(op.get_attribute("gamma"))
     ),

@@ -12,9 +12,9 @@ from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D
 from sparkdl.nn.layers.elementwise import Elementwise, Power
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.shape import Pad, Reduce
-from sparkdl.nn.onnx.convert_linear import channels_last, read_padding, read_window
+from sparkdl.nn.onnx.convert_linear import read_padding, read_window, to_channels_last
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader
 from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
 
 __all__ = ["POOLING_CONVERTERS"]
@@ -30,8 +30,8 @@ POOLS: dict[tuple[str, int], type[Layer]] = {
 }
 
 
-def _convert_pool(r: Reader, op: Operator) -> None:
-    x = channels_last(r, r.value(op))
+def _convert_pool(r: GraphReader, op: Operator) -> None:
+    x = to_channels_last(r, r.value(op))
     size, stride, dilations = win = read_window(op, x.shape[:-1])
     extent = [(k - 1) * d + 1 for k, d in zip(size, dilations, strict=True)]
     op.seen.add("storage_order")  # only affects the unsupported Indices output
@@ -58,7 +58,7 @@ def _convert_pool(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.layer(layer, x))
 
 
-def _pad_explicitly(r: Reader, op: Operator, x: Tensor, sides: Any, include_pad: bool) -> Tensor:
+def _pad_explicitly(r: GraphReader, op: Operator, x: Tensor, sides: Any, include_pad: bool) -> Tensor:
     """Add explicit Pad layers, because pooling layers only pad up to half the window size."""
     if any(max(side) >= k for side, k in zip(sides, op.get_attribute("kernel_shape"), strict=True)):
         raise InvalidValueError(f"padding must be smaller than the pooling window; got {sides}")
@@ -69,14 +69,14 @@ def _pad_explicitly(r: Reader, op: Operator, x: Tensor, sides: Any, include_pad:
     return x
 
 
-def _reduce_axes(r: Reader, x: Tensor, how: str, axes: list[int], keep: bool) -> Tensor:
+def _reduce_axes(r: GraphReader, x: Tensor, how: str, axes: list[int], keep: bool) -> Tensor:
     """Reduce a tensor over `axes`, keeping them with length 1 if `keep` is true."""
     sample_axes = sorted(axis for i in axes for axis in x.axes[i])
     if 0 in sample_axes:
         raise InvalidValueError(
             f"{INDEPENDENCE_RULE}, but this node reduces the batch axis {next(i for i in axes if 0 in x.axes[i])}."
         )
-    y = x.samples
+    y = x.node_output
     if sample_axes:
         images = how == "mean" and len(x.shape) in (2, 3) and sample_axes == list(range(1, len(x.shape)))
         y = r.net.layer(GlobalAvgPool() if images else Reduce(how, [axis - 1 for axis in sample_axes]), y)
@@ -86,7 +86,7 @@ def _reduce_axes(r: Reader, x: Tensor, how: str, axes: list[int], keep: bool) ->
 
 
 def _make_reduce_converter(how: str, before: Layer | None = None, after: Layer | None = None) -> Converter:
-    def convert(r: Reader, op: Operator) -> None:
+    def convert(r: GraphReader, op: Operator) -> None:
         x, axes = r.value(op), r.integers(op, "axes")
         x = x if before is None else r.tensors.layer(before, x)
         if not axes and op.get_attribute("noop_with_empty_axes"):

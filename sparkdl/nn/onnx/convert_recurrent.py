@@ -13,7 +13,7 @@ from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.onnx.common import LAYOUTS, GateLayout
 from sparkdl.nn.onnx.convert_shape import select_indices
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader
 from sparkdl.nn.onnx.tensors import Tensor
 
 __all__ = ["RECURRENT", "find_function_converter"]
@@ -22,17 +22,17 @@ ACTIVATIONS = {"RNN": ["Tanh"], "GRU": ["Sigmoid", "Tanh"], "LSTM": ["Sigmoid", 
 LENGTHS, STATES = 4, (5, 6)  # input positions of sequence_lens and of the initial states
 
 
-def _convert_recurrent(r: Reader, op: Operator) -> None:
+def _convert_recurrent(r: GraphReader, op: Operator) -> None:
     cls: Any = {layout.op: cls for cls, layout in LAYOUTS.items()}[op.kind]
     layout, direction = LAYOUTS[cls], op.get_attribute("direction")
     x, batch_first, directions = r.value(op), bool(op.get_attribute("layout")), 2 if direction == "bidirectional" else 1
     x = r.tensors.move_axes_last(x, [1 if batch_first else 0, 2], alone=True)
-    _check_supported(r, op, layout, x.shape[0], directions)
+    _check_recurrent_options(r, op, layout, x.shape[0], directions)
     W, U = r.constant(op, 1), r.constant(op, 2)
     h = U.shape[-1]
     if op.get_attribute("hidden_size") not in (None, h):
         raise InvalidValueError(f"hidden_size must match the weights ({h}); got {op.get_attribute('hidden_size')}")
-    B = r.constant(op, 3) if op.has(3) else None
+    B = r.constant(op, 3) if op.has_input(3) else None
     params: dict[str, Array] = {}
     for k in range(directions):
         weights = _convert_weights(W[k], U[k], None if B is None else B[k], layout, h)
@@ -42,16 +42,16 @@ def _convert_recurrent(r: Reader, op: Operator) -> None:
         x = select_indices(r, x, 1 if batch_first else 0, time_steps[::-1])
     rows = x.axes[0 if batch_first else 1]
     options: dict[str, Any] = {"bidirectional": directions == 2, "bias": B is not None}
-    if r.is_used(op, 0):
-        y = r.net.layer(cls(h, return_sequences=True, **options), x.samples, params)
+    if r.is_output_used(op, 0):
+        y = r.net.layer(cls(h, return_sequences=True, **options), x.node_output, params)
         sequence = r.tensors.reshape(
             Tensor(*y, ((1,), rows, (2,))), (len(time_steps), r.tensors.rows if rows else 1, directions, h)
         )
         if direction == "reverse":
             sequence = select_indices(r, sequence, 0, time_steps[::-1])
         r.set_output(op, _reorder_axes(sequence, (1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
-    if r.is_used(op, 1):
-        y = r.net.layer(cls(h, **options), x.samples, params)
+    if r.is_output_used(op, 1):
+        y = r.net.layer(cls(h, **options), x.node_output, params)
         last = r.tensors.reshape(Tensor(*y, (rows, (1,))), (r.tensors.rows if rows else 1, directions, h))
         r.set_output(op, _reorder_axes(last, (0, 1, 2) if batch_first else (1, 0, 2)), 1)
 
@@ -60,12 +60,14 @@ def _reorder_axes(x: Tensor, order: tuple[int, ...]) -> Tensor:
     return x._replace(axes=tuple(x.axes[i] for i in order))
 
 
-def _check_supported(r: Reader, op: Operator, layout: GateLayout, time_steps: int, directions: int) -> None:
+def _check_recurrent_options(
+    r: GraphReader, op: Operator, layout: GateLayout, time_steps: int, directions: int
+) -> None:
     """Raise ValueError for variable sequence lengths, nonzero initial states or non-default activations."""
-    if op.has(LENGTHS) and (r.constant(op, LENGTHS) != time_steps).any():
+    if op.has_input(LENGTHS) and (r.constant(op, LENGTHS) != time_steps).any():
         raise InvalidValueError(f"variable sequence lengths are not supported; all must be {time_steps}")
     for i in STATES:
-        if op.has(i) and np.any(r.constant(op, i)):
+        if op.has_input(i) and np.any(r.constant(op, i)):
             raise InvalidValueError(f"the initial state (input {i}) must be zero")
     supported = ACTIVATIONS[op.kind] * directions
     activations = [name.decode() for name in op.get_attribute("activations") or []]
@@ -94,14 +96,14 @@ def _convert_weights(W: Array, U: Array, B: Array | None, layout: GateLayout, h:
     return params | {"b": b + recurrent_bias}
 
 
-def _convert_attention(r: Reader, op: Operator) -> None:
+def _convert_attention(r: GraphReader, op: Operator) -> None:
     layer = MultiHeadAttention(
         op.get_attribute("heads"), bool(op.get_attribute("causal")), bias=bool(op.get_attribute("bias"))
     )
     params = {name: r.constant(op, i) for i, name in enumerate(("W", "b", "Wo", "bo"), 1)}
     op.seen.add(5)  # the mask of causal attention, which follows from the option
     used = {name: a for name, a in params.items() if layer.bias or not name.startswith("b")}
-    r.set_output(op, r.tensors.layer(layer, r.tensors.in_order(r.value(op)), used))
+    r.set_output(op, r.tensors.layer(layer, r.tensors.to_onnx_order(r.value(op)), used))
 
 
 def find_function_converter(name: str) -> Converter | None:

@@ -15,12 +15,12 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.resize import UpSample2D
 from sparkdl.nn.onnx.common import import_onnx, shorten_float32
-from sparkdl.nn.onnx.convert_linear import add_matmul, channels_last
+from sparkdl.nn.onnx.convert_linear import add_matmul, to_channels_last
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.convert_shape import select_indices
 from sparkdl.nn.onnx.fold import evaluate_node
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader
 
 __all__ = ["RESIZE_CONVERTERS"]
 
@@ -45,14 +45,14 @@ class _AxisResize(NamedTuple):
     part: tuple[float, float]
 
 
-def _convert_resize(r: Reader, op: Operator) -> None:
+def _convert_resize(r: GraphReader, op: Operator) -> None:
     x, mode = r.value(op), op.get_attribute("mode")
     attributes = {name: op.get_attribute(name) for name in (*RESIZE_ATTRIBUTES, "nearest_mode")}
     if op.version < 11:
         attributes = {"coordinate_transformation_mode": "asymmetric", "nearest_mode": "floor"}
     changes = _read_axis_resizes(r, op, r.tensors.sizes(x))
     if layer := _match_upsample(mode, str(attributes["coordinate_transformation_mode"]), changes, len(x.axes)):
-        x = channels_last(r, x)
+        x = to_channels_last(r, x)
         if mode != "nearest" or _repeats_pixels(mode, attributes, changes):
             r.set_output(op, r.tensors.layer(layer, x))
             return
@@ -68,7 +68,7 @@ def _convert_resize(r: Reader, op: Operator) -> None:
     r.set_output(op, x)
 
 
-def _read_axis_resizes(r: Reader, op: Operator, sizes: Sequence[int]) -> dict[int, _AxisResize]:
+def _read_axis_resizes(r: GraphReader, op: Operator, sizes: Sequence[int]) -> dict[int, _AxisResize]:
     """Return the resizing of each axis that changes."""
     chosen: list[int] | None = op.get_attribute("axes")
     axes = [axis % len(sizes) for axis in chosen or range(len(sizes))]

@@ -15,7 +15,7 @@ from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
 from sparkdl.nn.layers.shape import Pad, Slice, Take
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, PendingPad, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader, PendingPad
 from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
 
 __all__ = ["SHAPE_CONVERTERS", "select_indices"]
@@ -23,7 +23,7 @@ __all__ = ["SHAPE_CONVERTERS", "select_indices"]
 PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
 
 
-def _isolate_axis(r: Reader, x: Tensor, axis: int) -> tuple[Tensor, int]:
+def _isolate_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[Tensor, int]:
     """Rearrange a tensor's storage so that the given ONNX axis is a single array axis.
 
     Return the tensor and the index of that array axis, not counting the batch axis.
@@ -34,7 +34,7 @@ def _isolate_axis(r: Reader, x: Tensor, axis: int) -> tuple[Tensor, int]:
     return x, x.axes[axis][0] - 1
 
 
-def select_indices(r: Reader, x: Tensor, axis: int, which: Sequence[int]) -> Tensor:
+def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -> Tensor:
     """Add a layer that selects the given indices along an axis. Evenly spaced indices use a Slice layer."""
     n = r.tensors.sizes(x)[axis]
     if list(which) == list(range(n)):
@@ -51,11 +51,11 @@ def select_indices(r: Reader, x: Tensor, axis: int, which: Sequence[int]) -> Ten
     return r.tensors.layer(Take(place, which), x)
 
 
-def _convert_concat(r: Reader, op: Operator) -> None:
-    traced = [r.value(op, i) for i in range(len(op.inputs)) if r.is_computed(op, i)]
+def _convert_concat(r: GraphReader, op: Operator) -> None:
+    traced = [r.value(op, i) for i in range(len(op.inputs)) if r.is_input_dynamic(op, i)]
     parts = [
         r.value(op, i)
-        if r.is_computed(op, i)
+        if r.is_input_dynamic(op, i)
         else r.tensors.constant(r.constant(op, i), traced[0], op.inputs[i] in r.learned)
         for i in range(len(op.inputs))
     ]
@@ -63,7 +63,7 @@ def _convert_concat(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.merge("concat", r.tensors.broadcast(parts, own=[axis])) if len(parts) > 1 else parts[0])
 
 
-def _convert_split(r: Reader, op: Operator) -> None:
+def _convert_split(r: GraphReader, op: Operator) -> None:
     x, widths = r.value(op), r.integers(op, "split")
     axis = op.get_attribute("axis") % len(x.axes)
     if widths is None:
@@ -77,23 +77,23 @@ def _convert_split(r: Reader, op: Operator) -> None:
         return
     at = 0
     for i, width in enumerate(widths):
-        if r.is_used(op, i):
+        if r.is_output_used(op, i):
             r.set_output(op, select_indices(r, x, axis, range(at, at + width)), i)
         at += width
 
 
-def _convert_transpose(r: Reader, op: Operator) -> None:
+def _convert_transpose(r: GraphReader, op: Operator) -> None:
     x, perm = r.value(op), op.get_attribute("perm")
     r.set_output(op, x._replace(axes=tuple(x.axes[i] for i in perm) if perm else x.axes[::-1]))
 
 
-def _convert_flatten(r: Reader, op: Operator) -> None:
+def _convert_flatten(r: GraphReader, op: Operator) -> None:
     x, axis = r.value(op), op.get_attribute("axis")
     sizes = r.tensors.sizes(x)
     r.set_output(op, r.tensors.reshape(x, (math.prod(sizes[:axis]), math.prod(sizes[axis:]))))
 
 
-def _convert_reshape(r: Reader, op: Operator) -> None:
+def _convert_reshape(r: GraphReader, op: Operator) -> None:
     x, sizes = r.value(op), r.integers(op, "shape")
     assert sizes is not None
     old = r.tensors.sizes(x)
@@ -105,13 +105,13 @@ def _convert_reshape(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(x, [math.prod(old) // known if n == -1 else n for n in sizes]))
 
 
-def _convert_squeeze(r: Reader, op: Operator) -> None:
+def _convert_squeeze(r: GraphReader, op: Operator) -> None:
     x, axes = r.value(op), r.integers(op, "axes")
     squeezed = {i for i, n in enumerate(r.tensors.sizes(x)) if n == 1} if not axes else {a % len(x.axes) for a in axes}
     r.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
 
 
-def _convert_unsqueeze(r: Reader, op: Operator) -> None:
+def _convert_unsqueeze(r: GraphReader, op: Operator) -> None:
     x, axes = r.value(op), r.integers(op, "axes") or []
     groups = list(x.axes)
     for axis in sorted(axis % (len(x.axes) + len(axes)) for axis in axes):
@@ -119,13 +119,13 @@ def _convert_unsqueeze(r: Reader, op: Operator) -> None:
     r.set_output(op, x._replace(axes=tuple(groups)))
 
 
-def _convert_expand(r: Reader, op: Operator) -> None:
+def _convert_expand(r: GraphReader, op: Operator) -> None:
     x, shape = r.value(op), r.integers(op, "shape")
     wide = np.broadcast_shapes(r.tensors.sizes(x), tuple(shape or ()))
     r.set_output(op, r.tensors.expand(x, wide) if wide != r.tensors.sizes(x) else x)
 
 
-def _convert_pixel_shuffle(r: Reader, op: Operator) -> None:
+def _convert_pixel_shuffle(r: GraphReader, op: Operator) -> None:
     """Convert DepthToSpace (pixel shuffle) or SpaceToDepth."""
     x, n, sizes = r.value(op), op.get_attribute("blocksize"), r.tensors.sizes(r.value(op))
     rows, c, h, w = sizes
@@ -139,15 +139,15 @@ def _convert_pixel_shuffle(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape))
 
 
-def _convert_tile(r: Reader, op: Operator) -> None:
+def _convert_tile(r: GraphReader, op: Operator) -> None:
     x, repeats = r.value(op), r.integers(op, "repeats") or []
     for axis, (n, times) in enumerate(zip(r.tensors.sizes(x), repeats, strict=True)):
         x = select_indices(r, x, axis, [*range(n)] * times)
     r.set_output(op, x)
 
 
-def _convert_gather(r: Reader, op: Operator) -> None:
-    if not r.is_computed(op, 0):
+def _convert_gather(r: GraphReader, op: Operator) -> None:
+    if not r.is_input_dynamic(op, 0):
         _convert_embedding(r, op)
         return
     x, which = r.value(op), r.constant(op, 1)
@@ -163,19 +163,19 @@ def _convert_gather(r: Reader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
 
 
-def _convert_embedding(r: Reader, op: Operator) -> None:
+def _convert_embedding(r: GraphReader, op: Operator) -> None:
     """Convert a Gather from a constant to Embedding, which validates indices and so needs no integer Cast."""
     E, x = r.constant(op, 0), r.value(op, 1)
     x = x._replace(name=r.before_rounding.get(x.name, x.name))
     if op.get_attribute("axis") % E.ndim:
         raise InvalidValueError(f"gathering from a constant requires axis 0; got {op.get_attribute('axis')}")
     width = math.prod(E.shape[1:])
-    y = r.net.layer(Embedding(len(E), width), x.samples, {"E": E.reshape(len(E), width)})
+    y = r.net.layer(Embedding(len(E), width), x.node_output, {"E": E.reshape(len(E), width)})
     wide = Tensor(*y, (*x.axes, (len(y.shape),)))
     r.set_output(op, r.tensors.reshape(wide, (*r.tensors.sizes(x), *E.shape[1:])))
 
 
-def _convert_slice(r: Reader, op: Operator) -> None:
+def _convert_slice(r: GraphReader, op: Operator) -> None:
     x, starts, ends = r.value(op), r.integers(op, "starts") or [], r.integers(op, "ends") or []
     axes = [axis % len(x.axes) for axis in r.integers(op, "axes") or range(len(starts))]
     steps = (r.integers(op, "steps") if "steps" in op.places else None) or [1] * len(starts)
@@ -196,7 +196,7 @@ def _resolve_slice(n: int, start: int, end: int, step: int) -> range:
     return range(n)[slice(start, None if step < 0 and end < -n else end, step)]
 
 
-def _convert_pad(r: Reader, op: Operator) -> None:
+def _convert_pad(r: GraphReader, op: Operator) -> None:
     x, mode, early = r.value(op), op.get_attribute("mode"), op.version < 2
     pads = r.integers(op, "paddings" if early else "pads") or []
     value = r.number(op, "value" if op.version < 11 else "constant_value", 0.0)
@@ -221,7 +221,7 @@ def _convert_pad(r: Reader, op: Operator) -> None:
     )
 
 
-def _add_constant_padding(r: Reader, x: Tensor, sides: dict[int, tuple[int, int]], value: float) -> Tensor:
+def _add_constant_padding(r: GraphReader, x: Tensor, sides: dict[int, tuple[int, int]], value: float) -> Tensor:
     for axis in sides:
         x, _ = _isolate_axis(r, x, axis)
     by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
@@ -235,13 +235,13 @@ def _add_constant_padding(r: Reader, x: Tensor, sides: dict[int, tuple[int, int]
     return x
 
 
-def _convert_shape(r: Reader, op: Operator) -> None:
+def _convert_shape(r: GraphReader, op: Operator) -> None:
     x, start, end = r.value(op), op.get_attribute("start") or 0, op.get_attribute("end")
     r.row_count_used |= any(0 in group for group in x.axes[start:end])
     r.constants[op.outputs[0]] = np.array(r.tensors.sizes(x)[start:end], np.int64)
 
 
-def _convert_size(r: Reader, op: Operator) -> None:
+def _convert_size(r: GraphReader, op: Operator) -> None:
     r.row_count_used = True
     r.constants[op.outputs[0]] = np.array(math.prod(r.tensors.sizes(r.value(op))), np.int64)
 

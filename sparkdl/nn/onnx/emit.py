@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.nn.layer import Layer, Params
-from sparkdl.nn.layers._window import image_window, to_2d_padding
+from sparkdl.nn.layers._window import build_image_window, to_2d_padding
 from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSigmoid, LogSoftmax, SiLU, Softmax
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
@@ -22,18 +22,20 @@ from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, UpSample2D, ZeroPad2D
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
-from sparkdl.nn.onnx.common import ELEMENTWISE, Value, channels_first
-from sparkdl.nn.onnx.functions import log_sigmoid, silu
-from sparkdl.nn.onnx.writer import Writer
-from sparkdl.ops.window import Padding, Pads, pair, resolve_padding
+from sparkdl.nn.onnx.common import ELEMENTWISE, ExportedTensor, channels_first_order
+from sparkdl.nn.onnx.functions import build_log_sigmoid_function, build_silu_function
+from sparkdl.nn.onnx.writer import GraphWriter
+from sparkdl.ops.window import Padding, Pads, resolve_padding, to_height_width
 
 __all__ = ["EMITTERS", "emit_padding"]
 
-Emitter = Callable[[Writer, Any, Params, Value, str], Value]
+Emitter = Callable[[GraphWriter, Any, Params, ExportedTensor, str], ExportedTensor]
 PAD_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 
 
-def emit_padding(w: Writer, x: Value, sides: dict[int, tuple[int, int]], mode: str = "constant") -> Value:
+def emit_padding(
+    w: GraphWriter, x: ExportedTensor, sides: dict[int, tuple[int, int]], mode: str = "constant"
+) -> ExportedTensor:
     """Emit a Pad node. `sides` maps a sparkdl axis (1 is the first after the batch) to (before, after)."""
     pads = [[sides.get(axis, (0, 0))[end] for axis in x.order] for end in (0, 1)]
     shape = tuple(n + sum(sides.get(axis, (0, 0))) for axis, n in enumerate(x.shape, 1))
@@ -44,7 +46,7 @@ def _flatten_pads(pads: Pads) -> list[int]:
     return [side[end] for end in (0, 1) for side in pads]
 
 
-def _emit_dense(w: Writer, layer: Dense, p: Params, x: Value, path: str) -> Value:
+def _emit_dense(w: GraphWriter, layer: Dense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x, shape = w.restore_order(x), layer.out_shape(x.shape)
     W = w.weight(f"{path}/W", p["W"])
     bias = [w.weight(f"{path}/b", p["b"])] if layer.bias else []
@@ -54,10 +56,10 @@ def _emit_dense(w: Writer, layer: Dense, p: Params, x: Value, path: str) -> Valu
     return w.node("Add", [y.name, *bias], shape) if bias else y
 
 
-def _emit_conv(w: Writer, layer: Conv2D, p: Params, x: Value, path: str) -> Value:
-    win = image_window("Conv2D", x.shape, layer.kernel, layer.stride, layer.padding, layer.dilation)
+def _emit_conv(w: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    win = build_image_window("Conv2D", x.shape, layer.kernel, layer.stride, layer.padding, layer.dilation)
     y_shape, pads = layer.out_shape(x.shape), _flatten_pads(win.pads)
-    x = w.transpose(x, channels_first(x.shape))
+    x = w.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(pads):
         x, pads = emit_padding(w, x, {1: win.pads[0], 2: win.pads[1]}, PAD_MODES[layer.padding_mode]), [0] * 4
     inputs = [x.name, w.weight(f"{path}/W", p["W"].transpose(3, 2, 0, 1))]
@@ -66,14 +68,14 @@ def _emit_conv(w: Writer, layer: Conv2D, p: Params, x: Value, path: str) -> Valu
     return w.node("Conv", inputs, y_shape, x.order, kernel_shape=win.kernel, **options)
 
 
-def _emit_conv1d(w: Writer, layer: Conv1D, p: Params, x: Value, path: str) -> Value:
+def _emit_conv1d(w: GraphWriter, layer: Conv1D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     padding: Padding = (0, 0), (layer.dilation * (layer.kernel - 1), 0)
     if layer.padding != "causal":
         padding = to_2d_padding(layer.padding)
     image = (1, *x.shape)
-    win = image_window("Conv1D", image, (1, layer.kernel), (1, layer.stride), padding, (1, layer.dilation))
+    win = build_image_window("Conv1D", image, (1, layer.kernel), (1, layer.stride), padding, (1, layer.dilation))
     sides, y_shape = win.pads[1], layer.out_shape(x.shape)
-    x = w.transpose(x, channels_first(x.shape))
+    x = w.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(sides):
         x, sides = emit_padding(w, x, {1: sides}, PAD_MODES[layer.padding_mode]), (0, 0)
     inputs = [x.name, w.weight(f"{path}/W", p["W"].transpose(2, 1, 0))]
@@ -82,22 +84,26 @@ def _emit_conv1d(w: Writer, layer: Conv1D, p: Params, x: Value, path: str) -> Va
     return w.node("Conv", inputs, y_shape, x.order, kernel_shape=[layer.kernel], **options)
 
 
-def _emit_conv_transpose(w: Writer, layer: Conv2DTranspose, p: Params, x: Value, path: str) -> Value:
+def _emit_conv_transpose(
+    w: GraphWriter, layer: Conv2DTranspose, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     y_shape = layer.out_shape(x.shape)
-    win = image_window("Conv2DTranspose", (*y_shape[:2], 1), layer.kernel, layer.stride, layer.padding, layer.dilation)
+    win = build_image_window(
+        "Conv2DTranspose", (*y_shape[:2], 1), layer.kernel, layer.stride, layer.padding, layer.dilation
+    )
     axes = zip(x.shape, y_shape, win.stride, win.extent, win.pads, strict=False)
     extra = [out - ((n - 1) * s + e - sum(side)) for n, out, s, e, side in axes]
     kh, kw, c, f = p["W"].shape
     W = p["W"].reshape(kh, kw, c, layer.groups, f // layer.groups).transpose(3, 2, 4, 0, 1)
-    x = w.transpose(x, channels_first(x.shape))
+    x = w.transpose(x, channels_first_order(x.shape))
     inputs = [x.name, w.weight(f"{path}/W", W.reshape(c * layer.groups, f // layer.groups, kh, kw))]
     inputs += [w.weight(f"{path}/b", p["b"])] if layer.bias else []
     options = {"strides": win.stride, "dilations": win.dilation, "pads": _flatten_pads(win.pads), "group": layer.groups}
     return w.node("ConvTranspose", inputs, y_shape, x.order, kernel_shape=win.kernel, output_padding=extra, **options)
 
 
-def _emit_batch_norm(w: Writer, layer: BatchNorm, p: Params, x: Value, path: str) -> Value:
-    x = w.transpose(x, channels_first(x.shape))
+def _emit_batch_norm(w: GraphWriter, layer: BatchNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    x = w.transpose(x, channels_first_order(x.shape))
     gamma = p["gamma"] if layer.affine else np.ones_like(p["mean"])
     beta = p["beta"] if layer.affine else np.zeros_like(p["mean"])
     values = {"gamma": gamma, "beta": beta, "mean": p["mean"], "var": p["var"]}
@@ -106,89 +112,91 @@ def _emit_batch_norm(w: Writer, layer: BatchNorm, p: Params, x: Value, path: str
     return w.node("BatchNormalization", [x.name, *names], x.shape, x.order, **options)
 
 
-def _add_affine_weights(w: Writer, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str) -> list[str]:
+def _add_affine_weights(w: GraphWriter, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str) -> list[str]:
     values = (p["gamma"], p["beta"]) if layer.affine else (np.ones(width), np.zeros(width))
     return [w.weight(f"{path}/{name}", value) for name, value in zip(("gamma", "beta"), values, strict=True)]
 
 
-def _emit_layer_norm(w: Writer, layer: LayerNorm, p: Params, x: Value, path: str) -> Value:
+def _emit_layer_norm(w: GraphWriter, layer: LayerNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x = w.restore_order(x)
     inputs = [x.name, *_add_affine_weights(w, layer, p, x.shape[-1], path)]
     return w.node("LayerNormalization", inputs, x.shape, axis=-1, epsilon=layer.eps)
 
 
-def _emit_group_norm(w: Writer, layer: GroupNorm, p: Params, x: Value, path: str) -> Value:
+def _emit_group_norm(w: GraphWriter, layer: GroupNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     shape = x.shape
     if len(shape) == 1:
         x = w.reshape(x, (1, *shape))  # GroupNormalization requires a spatial axis
-    x = w.transpose(x, channels_first(x.shape))
+    x = w.transpose(x, channels_first_order(x.shape))
     inputs = [x.name, *_add_affine_weights(w, layer, p, shape[-1], path)]
     y = w.node("GroupNormalization", inputs, x.shape, x.order, num_groups=layer.groups, epsilon=layer.eps)
     return w.reshape(y, shape) if len(shape) == 1 else y
 
 
-def _emit_elementwise(w: Writer, layer: Layer, p: Params, x: Value, path: str) -> Value:
+def _emit_elementwise(w: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return w.node(ELEMENTWISE[type(layer)], [x.name], x.shape, x.order)
 
 
-def _emit_leaky_relu(w: Writer, layer: LeakyReLU, p: Params, x: Value, path: str) -> Value:
+def _emit_leaky_relu(w: GraphWriter, layer: LeakyReLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return w.node("LeakyRelu", [x.name], x.shape, x.order, alpha=float(layer.slope))
 
 
-def _emit_elu(w: Writer, layer: ELU, p: Params, x: Value, path: str) -> Value:
+def _emit_elu(w: GraphWriter, layer: ELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return w.node("Elu", [x.name], x.shape, x.order, alpha=float(layer.alpha))
 
 
-def _emit_gelu(w: Writer, layer: GELU, p: Params, x: Value, path: str) -> Value:
+def _emit_gelu(w: GraphWriter, layer: GELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return w.node("Gelu", [x.name], x.shape, x.order, approximate="tanh" if layer.tanh else "none")
 
 
-def _emit_silu(w: Writer, layer: SiLU, p: Params, x: Value, path: str) -> Value:
-    return w.call("SiLU", [x.name], x, silu())
+def _emit_silu(w: GraphWriter, layer: SiLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    return w.call("SiLU", [x.name], x, build_silu_function())
 
 
-def _emit_log_sigmoid(w: Writer, layer: LogSigmoid, p: Params, x: Value, path: str) -> Value:
-    return w.call("LogSigmoid", [x.name], x, log_sigmoid())
+def _emit_log_sigmoid(w: GraphWriter, layer: LogSigmoid, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    return w.call("LogSigmoid", [x.name], x, build_log_sigmoid_function())
 
 
-def _emit_softmax(w: Writer, layer: Softmax | LogSoftmax, p: Params, x: Value, path: str) -> Value:
+def _emit_softmax(
+    w: GraphWriter, layer: Softmax | LogSoftmax, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     return w.node(type(layer).__name__, [x.name], x.shape, x.order, axis=x.axis(-1))
 
 
-def _emit_reshape(w: Writer, layer: Flatten | Reshape, p: Params, x: Value, path: str) -> Value:
+def _emit_reshape(w: GraphWriter, layer: Flatten | Reshape, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return w.reshape(x, layer.out_shape(x.shape))
 
 
-def _emit_permute(w: Writer, layer: Permute, p: Params, x: Value, path: str) -> Value:
+def _emit_permute(w: GraphWriter, layer: Permute, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Update the tracked axis order without emitting a node."""
     places = [0, *(axis + 1 for axis in layer.order)]
-    return Value(x.name, layer.out_shape(x.shape), tuple(places.index(axis) for axis in x.order))
+    return ExportedTensor(x.name, layer.out_shape(x.shape), tuple(places.index(axis) for axis in x.order))
 
 
-def _emit_dropout(w: Writer, layer: Dropout, p: Params, x: Value, path: str) -> Value:
+def _emit_dropout(w: GraphWriter, layer: Dropout, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return x
 
 
-def _emit_zero_pad(w: Writer, layer: ZeroPad2D, p: Params, x: Value, path: str) -> Value:
-    rows, cols = _resolve_sides(layer.padding)
+def _emit_zero_pad(w: GraphWriter, layer: ZeroPad2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    rows, cols = _resolve_padding_sides(layer.padding)
     return emit_padding(w, x, {1: rows, 2: cols})
 
 
-def _emit_pad_channels(w: Writer, layer: PadChannels, p: Params, x: Value, path: str) -> Value:
+def _emit_pad_channels(w: GraphWriter, layer: PadChannels, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return emit_padding(w, x, {len(x.shape): (layer.before, layer.after)})
 
 
-def _emit_crop(w: Writer, layer: Crop2D, p: Params, x: Value, path: str) -> Value:
+def _emit_crop(w: GraphWriter, layer: Crop2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     shape: Shape = layer.out_shape(x.shape)
-    starts = [lo for lo, _ in _resolve_sides(layer.crop)]
+    starts = [lo for lo, _ in _resolve_padding_sides(layer.crop)]
     ends = [lo + n for lo, n in zip(starts, shape, strict=False)]
     inputs = [x.name, *(w.integers(*v) for v in (starts, ends, (x.axis(1), x.axis(2))))]
     return w.node("Slice", inputs, shape, x.order)
 
 
-def _emit_up_sample(w: Writer, layer: UpSample2D, p: Params, x: Value, path: str) -> Value:
-    x, shape = w.transpose(x, channels_first(x.shape)), layer.out_shape(x.shape)
-    factors = pair("UpSample2D: scale", layer.scale)
+def _emit_up_sample(w: GraphWriter, layer: UpSample2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    x, shape = w.transpose(x, channels_first_order(x.shape)), layer.out_shape(x.shape)
+    factors = to_height_width("UpSample2D: scale", layer.scale)
     scales = w.weight(f"scales_{factors[0]}_{factors[1]}", np.array([1, 1, *factors], np.float32))
     options = {"mode": "linear", "coordinate_transformation_mode": "half_pixel"}
     if layer.mode == "nearest":
@@ -196,7 +204,7 @@ def _emit_up_sample(w: Writer, layer: UpSample2D, p: Params, x: Value, path: str
     return w.node("Resize", [x.name, "", scales], shape, x.order, **options)
 
 
-def _resolve_sides(padding: Any) -> Pads:
+def _resolve_padding_sides(padding: Any) -> Pads:
     return resolve_padding(padding, (1, 1), (1, 1), (1, 1))
 
 

@@ -8,9 +8,9 @@ from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
 from sparkdl.nn.layers.parameter import Expand, Parameter
 from sparkdl.nn.layers.shape import Pad, Reduce, Slice, Take
-from sparkdl.nn.onnx.common import FUNCTIONS, Value
+from sparkdl.nn.onnx.common import FUNCTIONS, ExportedTensor
 from sparkdl.nn.onnx.emit import Emitter
-from sparkdl.nn.onnx.writer import Writer
+from sparkdl.nn.onnx.writer import GraphWriter
 
 __all__ = ["FORMULA_EMITTERS"]
 
@@ -19,19 +19,19 @@ ROUNDING_CASTS = {"trunc": INT64, "float16": FLOAT16, "bfloat16": BFLOAT16}
 UNBOUNDED = 2**62  # a slice bound beyond the end of any axis
 
 
-def _add_scalar(w: Writer, value: float) -> str:
+def _add_scalar(w: GraphWriter, value: float) -> str:
     """Add a float32 scalar constant and return its name."""
     return w.weight(f"number_{value!r}", np.array(value, np.float32))
 
 
-def _emit_elementwise(w: Writer, layer: Elementwise, p: Params, x: Value, path: str) -> Value:
+def _emit_elementwise(w: GraphWriter, layer: Elementwise, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     if layer.function in FUNCTIONS:
         return w.node(FUNCTIONS[layer.function], [x.name], x.shape, x.order)
     rounded = w.node("Cast", [x.name], x.shape, x.order, to=ROUNDING_CASTS[layer.function])
     return w.node("Cast", [rounded.name], x.shape, x.order, to=FLOAT)
 
 
-def _emit_affine(w: Writer, layer: Affine, p: Params, x: Value, path: str) -> Value:
+def _emit_affine(w: GraphWriter, layer: Affine, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     if layer.scale != 1:
         x = w.node("Mul", [x.name, _add_scalar(w, layer.scale)], x.shape, x.order)
     if layer.shift != 0:
@@ -39,27 +39,27 @@ def _emit_affine(w: Writer, layer: Affine, p: Params, x: Value, path: str) -> Va
     return x
 
 
-def _emit_power(w: Writer, layer: Power, p: Params, x: Value, path: str) -> Value:
+def _emit_power(w: GraphWriter, layer: Power, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return w.node("Pow", [x.name, _add_scalar(w, layer.exponent)], x.shape, x.order)
 
 
-def _emit_clip(w: Writer, layer: Clip, p: Params, x: Value, path: str) -> Value:
+def _emit_clip(w: GraphWriter, layer: Clip, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     limits = ["" if limit is None else _add_scalar(w, limit) for limit in (layer.low, layer.high)]
     return w.node("Clip", [x.name, *limits], x.shape, x.order)
 
 
-def _emit_hard_swish(w: Writer, layer: HardSwish, p: Params, x: Value, path: str) -> Value:
+def _emit_hard_swish(w: GraphWriter, layer: HardSwish, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return w.node("HardSwish", [x.name], x.shape, x.order)
 
 
-def _emit_prelu(w: Writer, layer: PReLU, p: Params, x: Value, path: str) -> Value:
+def _emit_prelu(w: GraphWriter, layer: PReLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Emit PRelu with the slopes aligned to the tensor's current channel axis."""
     shape = [len(p["slope"]) if axis == x.axis(-1) else 1 for axis in range(1, len(x.order))]
     name = f"{path}/slope_{x.axis(-1)}_{len(x.order)}"
     return w.node("PRelu", [x.name, w.weight(name, p["slope"].reshape(shape))], x.shape, x.order)
 
 
-def _emit_parameter(w: Writer, layer: Parameter, p: Params, x: Value, path: str) -> Value:
+def _emit_parameter(w: GraphWriter, layer: Parameter, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Emit the parameter, broadcast to the batch size of x."""
     at = x.order.index(0)
     rows = w.node("Shape", [x.name], (), start=at, end=at + 1)
@@ -67,13 +67,13 @@ def _emit_parameter(w: Writer, layer: Parameter, p: Params, x: Value, path: str)
     return w.node("Expand", [w.weight(f"{path}/value", p["value"]), sizes.name], tuple(layer.shape))
 
 
-def _emit_expand(w: Writer, layer: Expand, p: Params, x: Value, path: str) -> Value:
+def _emit_expand(w: GraphWriter, layer: Expand, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     shape = tuple(layer.shape)
     x = w.restore_order(w.reshape(x, (1,) * (len(shape) - len(x.shape)) + x.shape))
     return w.node("Expand", [x.name, w.integers(1, *shape)], shape)
 
 
-def _emit_slice(w: Writer, layer: Slice, p: Params, x: Value, path: str) -> Value:
+def _emit_slice(w: GraphWriter, layer: Slice, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     start, stop = layer.start, layer.stop
     if start is None:
         start = 0 if layer.step > 0 else UNBOUNDED
@@ -83,18 +83,18 @@ def _emit_slice(w: Writer, layer: Slice, p: Params, x: Value, path: str) -> Valu
     return w.node("Slice", inputs, layer.out_shape(x.shape), x.order)
 
 
-def _emit_take(w: Writer, layer: Take, p: Params, x: Value, path: str) -> Value:
+def _emit_take(w: GraphWriter, layer: Take, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     indices = w.weight(f"{path}/indices", np.array(layer.indices, np.int64))
     return w.node("Gather", [x.name, indices], layer.out_shape(x.shape), x.order, axis=x.axis(layer.axis + 1))
 
 
-def _emit_pad(w: Writer, layer: Pad, p: Params, x: Value, path: str) -> Value:
+def _emit_pad(w: GraphWriter, layer: Pad, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     at = x.axis(layer.axis + 1)
     pads = [n if axis == at else 0 for n in (layer.before, layer.after) for axis in range(len(x.order))]
     return w.node("Pad", [x.name, w.integers(*pads), _add_scalar(w, layer.value)], layer.out_shape(x.shape), x.order)
 
 
-def _emit_reduce(w: Writer, layer: Reduce, p: Params, x: Value, path: str) -> Value:
+def _emit_reduce(w: GraphWriter, layer: Reduce, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     reduced = [axis + 1 for axis in layer.axes]
     remaining = [axis for axis in range(len(x.order)) if axis not in reduced]
     order = tuple(remaining.index(axis) for axis in x.order if axis in remaining)

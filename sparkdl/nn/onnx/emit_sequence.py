@@ -8,16 +8,16 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.layer import Layer, Params
-from sparkdl.nn.layers._window import image_window, to_2d_padding
-from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding, sinusoids
+from sparkdl.nn.layers._window import build_image_window, to_2d_padding
+from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding, build_sinusoidal_encodings
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
-from sparkdl.nn.onnx.common import LAYOUTS, GateLayout, Value, channels_first, time_major
+from sparkdl.nn.onnx.common import LAYOUTS, ExportedTensor, GateLayout, channels_first_order, time_major_order
 from sparkdl.nn.onnx.emit import Emitter, emit_padding
-from sparkdl.nn.onnx.functions import attention, attention_name
-from sparkdl.nn.onnx.writer import Writer, build_export_error
+from sparkdl.nn.onnx.functions import build_attention_function, name_attention_function
+from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
 from sparkdl.ops.window import Pair
 
 __all__ = ["SEQUENCE_EMITTERS"]
@@ -26,17 +26,17 @@ Pool = MaxPool2D | AvgPool2D | MaxPool1D | AvgPool1D
 MASKING_UNSUPPORTED = "masked time steps are not supported. Train the model without mask_value."
 
 
-def _emit_pool(w: Writer, layer: Pool, p: Params, x: Value, path: str) -> Value:
+def _emit_pool(w: GraphWriter, layer: Pool, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Emit pooling. `ceil_mode` becomes explicit padding, because ONNX runtimes implement it inconsistently."""
     is_1d = isinstance(layer, MaxPool1D | AvgPool1D)
     shape = layer.out_shape(x.shape)
-    size, stride, padding, image = _as_image(layer, x.shape)
+    size, stride, padding, image = _to_2d_pool_options(layer, x.shape)
     dilation: Any = getattr(layer, "dilation", 1)
-    win = image_window(type(layer).__name__, image, size, stride, padding, (1, dilation) if is_1d else dilation)
+    win = build_image_window(type(layer).__name__, image, size, stride, padding, (1, dilation) if is_1d else dilation)
     axes = zip(image, (1, *shape) if is_1d else shape, win.extent, win.stride, win.pads, strict=False)
     sides: list[Pair] = [(lo, max(hi, (out - 1) * s + k - n - lo)) for n, out, k, s, (lo, hi) in axes]
     pads, kernel, strides = sides[is_1d:], win.kernel[is_1d:], win.stride[is_1d:]
-    x = w.transpose(x, channels_first(x.shape))
+    x = w.transpose(x, channels_first_order(x.shape))
     options: dict[str, Any] = {}
     if isinstance(layer, AvgPool2D | AvgPool1D):
         options["count_include_pad"] = int(layer.count_include_pad)
@@ -52,7 +52,7 @@ def _emit_pool(w: Writer, layer: Pool, p: Params, x: Value, path: str) -> Value:
     return w.node(op, [x.name], shape, x.order, **options)
 
 
-def _as_image(layer: Pool, in_shape: Shape) -> tuple[Any, Any, Any, Shape]:
+def _to_2d_pool_options(layer: Pool, in_shape: Shape) -> tuple[Any, Any, Any, Shape]:
     """Return the window size, stride, padding and input shape of the equivalent 2-D pooling."""
     stride: Any = layer.size if layer.stride is None else layer.stride
     if isinstance(layer, MaxPool2D | AvgPool2D):
@@ -60,13 +60,15 @@ def _as_image(layer: Pool, in_shape: Shape) -> tuple[Any, Any, Any, Shape]:
     return (1, layer.size), (1, stride), to_2d_padding(layer.padding), (1, *in_shape)
 
 
-def _emit_mean(w: Writer, layer: GlobalAvgPool, p: Params, x: Value, path: str) -> Value:
+def _emit_global_avg_pool(
+    w: GraphWriter, layer: GlobalAvgPool, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
     axes = [x.axis(axis) for axis in range(1, len(x.shape))]
     return w.node("ReduceMean", [x.name, w.integers(*sorted(axes))], x.shape[-1:], keepdims=0)
 
 
-def _emit_embedding(w: Writer, layer: Embedding, p: Params, x: Value, path: str) -> Value:
+def _emit_embedding(w: GraphWriter, layer: Embedding, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     E = p["E"].copy()
     if layer.padding_idx is not None:
         E[layer.padding_idx] = 0
@@ -75,14 +77,18 @@ def _emit_embedding(w: Writer, layer: Embedding, p: Params, x: Value, path: str)
     return w.node("Gather", [w.weight(f"{path}/E", E), at.name], layer.out_shape(x.shape), axis=0)
 
 
-def _emit_positions(w: Writer, layer: PositionalEncoding, p: Params, x: Value, path: str) -> Value:
+def _emit_positional_encoding(
+    w: GraphWriter, layer: PositionalEncoding, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
-    P = p["P"] if layer.learned else sinusoids(*x.shape)
+    P = p["P"] if layer.learned else build_sinusoidal_encodings(*x.shape)
     x = w.restore_order(x)
     return w.node("Add", [x.name, w.weight(f"{path}/P", P)], x.shape)
 
 
-def _emit_attention(w: Writer, layer: MultiHeadAttention, p: Params, x: Value, path: str) -> Value:
+def _emit_attention(
+    w: GraphWriter, layer: MultiHeadAttention, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
     x = w.restore_order(x)
     t, d = x.shape
@@ -91,17 +97,19 @@ def _emit_attention(w: Writer, layer: MultiHeadAttention, p: Params, x: Value, p
     inputs = [x.name, *(w.weight(f"{path}/{name}", value) for name, value in values.items())]
     if layer.causal:
         inputs.append(w.weight(f"later_{t}", np.triu(np.full((t, t), -np.inf, np.float32), 1)))
-    name = attention_name(layer.heads, d, layer.causal)
+    name = name_attention_function(layer.heads, d, layer.causal)
     options = {"heads": layer.heads, "causal": int(layer.causal), "bias": int(layer.bias)}
-    return w.call(name, inputs, x, attention(layer.heads, d, layer.causal), **options)
+    return w.call(name, inputs, x, build_attention_function(layer.heads, d, layer.causal), **options)
 
 
-def _emit_recurrent(w: Writer, layer: LSTM | GRU | SimpleRNN, p: Params, x: Value, path: str) -> Value:
+def _emit_recurrent(
+    w: GraphWriter, layer: LSTM | GRU | SimpleRNN, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
     layout, directions, h = LAYOUTS[type(layer)], 1 + layer.bidirectional, layer.units
     direction = "bidirectional" if layer.bidirectional else "forward"
     for i in range(layer.layers):
-        x = w.transpose(x, time_major(x.shape))
+        x = w.transpose(x, time_major_order(x.shape))
         direction_params = [p[name] for name in (f"l{i}", f"l{i}_reverse")[:directions]]
         inputs = [x.name]
         inputs += [
@@ -153,11 +161,11 @@ SEQUENCE_EMITTERS: dict[type[Layer], Emitter] = {
     AvgPool2D: _emit_pool,
     Embedding: _emit_embedding,
     GRU: _emit_recurrent,
-    GlobalAvgPool: _emit_mean,
+    GlobalAvgPool: _emit_global_avg_pool,
     LSTM: _emit_recurrent,
     MaxPool1D: _emit_pool,
     MaxPool2D: _emit_pool,
     MultiHeadAttention: _emit_attention,
-    PositionalEncoding: _emit_positions,
+    PositionalEncoding: _emit_positional_encoding,
     SimpleRNN: _emit_recurrent,
 }

@@ -8,17 +8,17 @@ from sparkdl._typing import Array
 from sparkdl.inputs import Inputs
 from sparkdl.nn.layer import Layer, Params
 from sparkdl.nn.layers.batch_ensemble import MemberDense, Members
-from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, part_key
-from sparkdl.nn.onnx.common import Value, identity_order
+from sparkdl.nn.layers.tabular import NUMBERS, TableEmbedding, escape_column_name
+from sparkdl.nn.onnx.common import ExportedTensor, identity_axis_order
 from sparkdl.nn.onnx.emit import Emitter
-from sparkdl.nn.onnx.writer import Writer
+from sparkdl.nn.onnx.writer import GraphWriter
 
 __all__ = ["TABLE_EMITTERS", "emit_tabular_input"]
 
 FLOAT, INT64 = 1, 7  # ONNX element types
 
 
-def emit_tabular_input(w: Writer, shape: Inputs) -> Value:
+def emit_tabular_input(w: GraphWriter, shape: Inputs) -> ExportedTensor:
     """Emit nodes that concatenate the tabular features into one tensor (N, width).
 
     A graph input is added for each feature that the graph does not compute yet.
@@ -34,18 +34,18 @@ def emit_tabular_input(w: Writer, shape: Inputs) -> Value:
     return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
 
 
-def _emit_embedding(w: Writer, layer: TableEmbedding, p: Params, x: Value, path: str) -> Value:
-    parts, embedded = _split_features(w, layer, x), dict[str, Value]()
+def _emit_embedding(w: GraphWriter, layer: TableEmbedding, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    parts, embedded = _split_features(w, layer, x), dict[str, ExportedTensor]()
     binned = [part.name for part in layer.inputs if part.bins]
     if binned:
         embedded = _emit_piecewise_embeddings(w, binned, p[NUMBERS], parts, path)
     for part in layer.inputs:
         if part.size:
-            table = p[part_key(part)]["E"]
+            table = p[escape_column_name(part)]["E"]
             if part.width > 1:  # index 0 is padding
                 table = np.concatenate([np.zeros_like(table[:1]), table[1:]])
             at = w.node("Cast", [w.reshape(parts[part.name], (part.width,)).name], (part.width,), to=INT64)
-            weight = w.weight(f"{path}/{part_key(part)}", table)
+            weight = w.weight(f"{path}/{escape_column_name(part)}", table)
             y = w.node("Gather", [weight, at.name], (part.width, table.shape[1]), axis=0)
             if part.width > 1:
                 y = w.node("ReduceSum", [y.name, w.integers(1)], (table.shape[1],), keepdims=0)
@@ -56,7 +56,7 @@ def _emit_embedding(w: Writer, layer: TableEmbedding, p: Params, x: Value, path:
     return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
 
 
-def _split_features(w: Writer, layer: TableEmbedding, x: Value) -> dict[str, Value]:
+def _split_features(w: GraphWriter, layer: TableEmbedding, x: ExportedTensor) -> dict[str, ExportedTensor]:
     """Return the ONNX tensor of each tabular feature by name, splitting x by column if necessary."""
     if x.name == w.whole:
         return w.parts
@@ -69,8 +69,8 @@ def _split_features(w: Writer, layer: TableEmbedding, x: Value) -> dict[str, Val
 
 
 def _emit_piecewise_embeddings(
-    w: Writer, names: list[str], p: Params, parts: dict[str, Value], path: str
-) -> dict[str, Value]:
+    w: GraphWriter, names: list[str], p: Params, parts: dict[str, ExportedTensor], path: str
+) -> dict[str, ExportedTensor]:
     """Emit the piecewise-linear embeddings of all binned numeric features, as in `ops.piecewise`.
 
     For each feature, row 0 of the lookup table is for missing values and row 1 + b for the start of bin b. With the
@@ -83,7 +83,7 @@ def _emit_piecewise_embeddings(
     slopes = np.concatenate([np.zeros_like(steps[:, :1]), steps], axis=1)
     both = w.concatenate([w.reshape(parts[name], (1, 2)) for name in names]) if len(names) > 1 else parts[names[0]]
     both = w.reshape(both, (numbers, 2))
-    column = (numbers, 1), identity_order((numbers, 1))
+    column = (numbers, 1), identity_axis_order((numbers, 1))
     position, z = w.outputs("Split", [both.name], [column, column], axis=2, num_outputs=2)
     low = w.node("Floor", [position.name], position.shape)
     f = w.node("Sub", [position.name, low.name], position.shape)
@@ -97,17 +97,17 @@ def _emit_piecewise_embeddings(
     )
     for factor, vector in ((f, slope.name), (z, w.weight(f"{path}/l", p["l"]))):
         y = w.node("Add", [y.name, w.node("Mul", [factor.name, vector], shape).name], shape)
-    layouts = [((1, dim), identity_order((1, dim)))] * numbers
+    layouts = [((1, dim), identity_axis_order((1, dim)))] * numbers
     pieces = w.outputs("Split", [y.name], layouts, axis=1, num_outputs=numbers) if numbers > 1 else [y]
     return {name: w.reshape(piece, (dim,)) for name, piece in zip(names, pieces, strict=True)}
 
 
-def _emit_members(w: Writer, layer: Members, p: Params, x: Value, path: str) -> Value:
+def _emit_ensemble_members(w: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x = w.reshape(x, (1, *x.shape))
     return w.node("Mul", [x.name, w.weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
 
 
-def _emit_member_dense(w: Writer, layer: MemberDense, p: Params, x: Value, path: str) -> Value:
+def _emit_member_dense(w: GraphWriter, layer: MemberDense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x = w.transpose(x, (1, 0, 2))
     y = w.node("MatMul", [x.name, w.weight(f"{path}/W", p["W"])], layer.out_shape(x.shape), x.order)
     return w.node("Add", [y.name, w.weight(f"{path}/b", p["b"][:, None])], y.shape, y.order)
@@ -115,6 +115,6 @@ def _emit_member_dense(w: Writer, layer: MemberDense, p: Params, x: Value, path:
 
 TABLE_EMITTERS: dict[type[Layer], Emitter] = {
     TableEmbedding: _emit_embedding,
-    Members: _emit_members,
+    Members: _emit_ensemble_members,
     MemberDense: _emit_member_dense,
 }

@@ -8,29 +8,29 @@ from typing import Any
 
 from sparkdl.nn.onnx.common import DOMAIN, OPSET, import_onnx
 
-__all__ = ["attention", "attention_name", "log_sigmoid", "silu"]
+__all__ = ["build_attention_function", "build_log_sigmoid_function", "build_silu_function", "name_attention_function"]
 
 Step = tuple[str, list[str], str, dict[str, Any]]  # operator, inputs, output, options
 
 
-def silu() -> Any:
+def build_silu_function() -> Any:
     """Build the ONNX function y = x sigmoid(x)."""
     steps: list[Step] = [("Sigmoid", ["x"], "s", {}), ("Mul", ["x", "s"], "y", {})]
     return _build_function("SiLU", ["x"], steps)
 
 
-def log_sigmoid() -> Any:
+def build_log_sigmoid_function() -> Any:
     """Build the ONNX function y = -softplus(-x)."""
     steps: list[Step] = [("Neg", ["x"], "a", {}), ("Softplus", ["a"], "b", {}), ("Neg", ["b"], "y", {})]
     return _build_function("LogSigmoid", ["x"], steps)
 
 
-def attention_name(heads: int, width: int, causal: bool) -> str:
+def name_attention_function(heads: int, width: int, causal: bool) -> str:
     """Return a unique ONNX function name for this attention configuration."""
     return f"MultiHeadAttention_{heads}x{width // heads}" + ("_causal" if causal else "")
 
 
-def attention(heads: int, width: int, causal: bool) -> Any:
+def build_attention_function(heads: int, width: int, causal: bool) -> Any:
     """Build the ONNX function for `MultiHeadAttention`.
 
     Its inputs are x (N, T, D), W, b, Wo, bo and, if causal, an additive mask (T, T).
@@ -64,7 +64,7 @@ def attention(heads: int, width: int, causal: bool) -> Any:
         ("Add", ["yo", "bo"], "y", {}),
     ]
     inputs = ["x", "W", "b", "Wo", "bo", *(["mask"] if causal else [])]
-    return _build_function(attention_name(heads, width, causal), inputs, steps, ["heads", "causal", "bias"])
+    return _build_function(name_attention_function(heads, width, causal), inputs, steps, ["heads", "causal", "bias"])
 
 
 def _build_function(name: str, inputs: Sequence[str], steps: Sequence[Step], attributes: Sequence[str] = ()) -> Any:

@@ -10,12 +10,12 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.containers.graph import Merge, Node, merged_shape
+from sparkdl.nn.containers.graph import Merge, Node, infer_merged_shape
 from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layers.parameter import Parameter
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 
-__all__ = ["Network", "NodeOutput"]
+__all__ = ["NetworkBuilder", "NodeOutput"]
 
 MAX_CONSTANT = 1e30  # replaces infinity in masks, so that averaging over workers cannot produce NaN
 
@@ -27,7 +27,7 @@ class NodeOutput(NamedTuple):
     shape: Shape
 
 
-class Network:
+class NetworkBuilder:
     """The sparkdl nodes and parameters imported so far, starting from the input `x`."""
 
     def __init__(self, x: NodeOutput) -> None:
@@ -47,18 +47,18 @@ class Network:
                 raise InvalidValueError(
                     f"weight {name} must have shape {spec.shape} for input shape {x.shape}; got {weights[name].shape}"
                 )
-        y = NodeOutput(self._next_name(config_name_of(type(layer))), shape)
+        y = NodeOutput(self._make_node_name(config_name_of(type(layer))), shape)
         self.nodes[y.name], self.params[y.name] = Node(y.name, x.name, layer), weights
         return y
 
-    def parameter(self, array: Array, learned: bool) -> NodeOutput:
+    def add_parameter(self, array: Array, learned: bool) -> NodeOutput:
         """Add a node that outputs `array` for every sample. It is trainable if `learned` is true."""
         array = np.clip(array.astype(np.float32), -MAX_CONSTANT, MAX_CONSTANT)
         return self.layer(Parameter(array.shape, learned), self.input, {"value": array})
 
     def merge(self, how: Merge, xs: Sequence[NodeOutput]) -> NodeOutput:
         """Add a node that combines several inputs, for example by addition or concatenation."""
-        y = NodeOutput(self._next_name(how), merged_shape(how, [x.shape for x in xs]))
+        y = NodeOutput(self._make_node_name(how), infer_merged_shape(how, [x.shape for x in xs]))
         self.nodes[y.name] = Node(y.name, tuple(x.name for x in xs), merge=how)
         return y
 
@@ -79,7 +79,7 @@ class Network:
         if source.shape == shape:
             return source
         if (source.name, ("shape", shape)) not in self._cache:
-            y = self._cache[source.name, ("shape", shape)] = self.layer(_reshape(shape), source)
+            y = self._cache[source.name, ("shape", shape)] = self.layer(_build_reshape_layer(shape), source)
             self._reshaped[y.name] = source
         return self._cache[source.name, ("shape", shape)]
 
@@ -90,10 +90,10 @@ class Network:
         self.nodes[name] = Node(name, node.inputs, change(node.layer))
         self.params[name] |= dict(params)
 
-    def _next_name(self, kind: str) -> str:
+    def _make_node_name(self, kind: str) -> str:
         self._kinds[kind] += 1
         return f"{kind}_{self._kinds[kind]}"
 
 
-def _reshape(shape: Shape) -> Layer:
+def _build_reshape_layer(shape: Shape) -> Layer:
     return Flatten() if len(shape) == 1 else Reshape(shape)

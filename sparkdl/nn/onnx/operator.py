@@ -52,7 +52,7 @@ class Operator:
             return shorten_float32(value)
         return value.decode() if isinstance(value, bytes) else value
 
-    def has(self, i: int) -> bool:
+    def has_input(self, i: int) -> bool:
         """Return whether input i is present."""
         return i < len(self.inputs) and bool(self.inputs[i])
 

@@ -29,15 +29,15 @@ from sparkdl.nn.onnx.convert_resize import RESIZE_CONVERTERS
 from sparkdl.nn.onnx.convert_shape import SHAPE_CONVERTERS
 from sparkdl.nn.onnx.network import NodeOutput
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, Reader
+from sparkdl.nn.onnx.reader import Converter, GraphReader
 from sparkdl.nn.onnx.simplify import fuse_patterns
-from sparkdl.nn.onnx.source import Source, load_source
+from sparkdl.nn.onnx.source import LoadedGraph, load_graph
 from sparkdl.nn.onnx.tensors import Tensor
 
 if TYPE_CHECKING:
     from onnx import ModelProto
 
-__all__ = ["CONVERTERS", "Imported", "from_onnx"]
+__all__ = ["CONVERTERS", "ImportedNetwork", "from_onnx"]
 
 CONVERTERS = {
     **COMPARISON_CONVERTERS,
@@ -52,7 +52,7 @@ CONVERTERS = {
 TRACE_BATCH_SIZES = 7, 11  # batch sizes used to trace a model with a dynamic batch axis
 
 
-class Imported(NamedTuple):
+class ImportedNetwork(NamedTuple):
     """Result of `from_onnx`.
 
     Attributes:
@@ -71,7 +71,7 @@ def from_onnx(
     in_shape: Shape | None = None,
     channels_last: bool = False,
     rows: int | None = 0,
-) -> Imported:
+) -> ImportedNetwork:
     """Import an ONNX model as a trainable network.
 
     A chain of layers becomes a `Sequential`, and anything else a `Graph`. Multiple inputs, and multiple outputs, are
@@ -93,7 +93,7 @@ def from_onnx(
         ValueError: If the model is corrupt or uses an unsupported operator, attribute or input.
         ImportError: If the `onnx` extra is not installed.
     """
-    model = load_source(source, in_shape, rows)
+    model = load_graph(source, in_shape, rows)
     net, uses_batch_size = _trace_graph(model, model.rows or TRACE_BATCH_SIZES[0], rows, channels_last)
     if uses_batch_size and not model.rows:  # check that the result is independent of the batch size
         other, _ = _trace_graph(model, TRACE_BATCH_SIZES[1], rows, channels_last)
@@ -104,14 +104,16 @@ def from_onnx(
     return net
 
 
-def _trace_graph(source: Source, count: int, rows: int | None, channels_last: bool) -> tuple[Imported, bool]:
+def _trace_graph(
+    source: LoadedGraph, count: int, rows: int | None, channels_last: bool
+) -> tuple[ImportedNetwork, bool]:
     """Trace the graph at batch size `count`. Return the network and whether any node read the batch size."""
     tensors = _create_inputs(source, count, rows, channels_last)
     shapes = [x.shape for x in tensors.values()]
     shape = shapes[0] if len(shapes) == 1 else (sum(map(math.prod, shapes)),)
     uses = Counter(name for node in source.graph.node for name in node.input)
     uses += Counter(output.name for output in source.graph.output)
-    reader = Reader(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), count)
+    reader = GraphReader(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), count)
     reader.values |= tensors
     reader.types |= {i.name: i.type for i in source.graph.input}
     if len(tensors) > 1:
@@ -132,11 +134,11 @@ def _find_converter(op: Operator) -> Converter:
     return converter or _reject_operator
 
 
-def _reject_operator(r: Reader, op: Operator) -> None:
+def _reject_operator(r: GraphReader, op: Operator) -> None:
     raise InvalidValueError(f"the operator is not supported. Supported operators: {', '.join(sorted(CONVERTERS))}")
 
 
-def _create_inputs(source: Source, count: int, rows: int | None, channels_last: bool) -> dict[str, Tensor]:
+def _create_inputs(source: LoadedGraph, count: int, rows: int | None, channels_last: bool) -> dict[str, Tensor]:
     """Create a tensor for each graph input. A batch axis of size 1 is treated as an ordinary axis of length 1."""
     tensors = {}
     for i, (name, shape) in enumerate(source.inputs.items()):
@@ -149,7 +151,7 @@ def _create_inputs(source: Source, count: int, rows: int | None, channels_last: 
     return tensors
 
 
-def _resolve_output(reader: Reader, name: str, rows: int | None) -> Tensor:
+def _resolve_output(reader: GraphReader, name: str, rows: int | None) -> Tensor:
     """Return a graph output, rearranged to batch-first with the other axes in ONNX order."""
     try:
         if name in reader.constants:
@@ -163,7 +165,7 @@ def _resolve_output(reader: Reader, name: str, rows: int | None) -> Tensor:
         raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 
 
-def _convert_constant_output(reader: Reader, name: str, rows: int | None) -> Tensor:
+def _convert_constant_output(reader: GraphReader, name: str, rows: int | None) -> Tensor:
     """Convert a constant graph output to a tensor that is the same for every sample."""
     value, count = reader.constants[name], reader.tensors.rows
     if rows is not None and value.shape[rows : rows + 1] != (count,):
@@ -172,10 +174,10 @@ def _convert_constant_output(reader: Reader, name: str, rows: int | None) -> Ten
     if rows is not None and (value != np.expand_dims(first, rows)).any():
         raise InvalidValueError("a constant output must be the same for every sample in the batch")
     axes = tuple((axis,) for axis in range(1, first.ndim + 1))
-    return Tensor(*reader.net.parameter(first, name in reader.learned), axes)
+    return Tensor(*reader.net.add_parameter(first, name in reader.learned), axes)
 
 
-def _assemble_network(reader: Reader, ys: Sequence[Tensor]) -> Imported:
+def _assemble_network(reader: GraphReader, ys: Sequence[Tensor]) -> ImportedNetwork:
     """Assemble the final network from the nodes that the outputs `ys` depend on."""
     net, x = reader.net, reader.net.input
     needed = {y.name for y in ys}
@@ -205,7 +207,7 @@ def _assemble_network(reader: Reader, ys: Sequence[Tensor]) -> Imported:
     weights = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
     for name, view in layout.views(vec).items():
         view[...] = weights[name]
-    return Imported(network, x.shape, vec)
+    return ImportedNetwork(network, x.shape, vec)
 
 
 def _name_nodes(nodes: Sequence[Node], pattern: str) -> dict[str, str]:

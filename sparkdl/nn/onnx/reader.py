@@ -14,12 +14,12 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 from sparkdl.nn.onnx.common import DOMAIN, import_onnx, shorten_float32
 from sparkdl.nn.onnx.fold import FOLDABLE_OPS, ConstantFolder
-from sparkdl.nn.onnx.network import Network, NodeOutput
+from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.source import MAX_SAMPLE_ELEMENTS
-from sparkdl.nn.onnx.tensors import Tensor, Tensors
+from sparkdl.nn.onnx.tensors import Tensor, TensorOps
 
-__all__ = ["Converter", "Operand", "PendingPad", "Reader"]
+__all__ = ["Converter", "GraphReader", "Operand", "PendingPad"]
 
 BOOL = 9  # ONNX element type
 MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size, which covers shapes, axes and bounds
@@ -36,7 +36,7 @@ class PendingPad(NamedTuple):
     mode: str
 
 
-class Reader:
+class GraphReader:
     """Tracks the tensors, constants and types of an ONNX graph while its nodes are converted in order."""
 
     def __init__(
@@ -45,8 +45,8 @@ class Reader:
         self.constants, self.uses = dict(weights), uses
         # Scalars and masks are not trainable.
         self.learned = {n for n, a in weights.items() if a.dtype.kind == "f" and a.size > 1 and np.isfinite(a).all()}
-        self.net = Network(x)
-        self.tensors, self.folder = Tensors(self.net, rows), ConstantFolder(opset)
+        self.net = NetworkBuilder(x)
+        self.tensors, self.folder = TensorOps(self.net, rows), ConstantFolder(opset)
         self.values: dict[str, Tensor] = {}
         self.types: dict[str, Any] = {}  # ONNX types of the non-constant tensors
         self.inputs: list[Input] = []  # empty unless the model has several inputs
@@ -71,7 +71,7 @@ class Reader:
             return
         self.types |= output_types
         for shape in shapes.values():
-            self._check_size(shape)
+            self._check_output_size(shape)
         converter(self, op)
         if rest := op.describe_unread():
             raise InvalidValueError(f"{rest} is not supported")
@@ -79,14 +79,14 @@ class Reader:
             sizes = self.tensors.sizes(self.values[name]) if name in self.values else None
             if sizes and shapes[name] not in (None, sizes):
                 raise InvalidValueError(f"the converted output has shape {sizes}, but ONNX infers {shapes[name]}")
-            self._check_size(sizes)
+            self._check_output_size(sizes)
             if name and self.uses.get(name) and name not in self.values and name not in self.constants:
                 raise InvalidValueError(f"the graph uses this node's output {i}, which is not supported")
 
     def value(self, op: Operator, i: int = 0) -> Tensor:
         """Return the node's input i, which must depend on the model's input."""
         op.seen.add(i)
-        name = op.inputs[i] if op.has(i) else ""
+        name = op.inputs[i] if op.has_input(i) else ""
         if name not in self.values:
             what = f"is a constant {self.constants[name].shape}" if name in self.constants else "is missing"
             raise InvalidValueError(f"input {i} {what}; it must be computed from the model's input")
@@ -95,22 +95,22 @@ class Reader:
     def constant(self, op: Operator, i: int) -> Array:
         """Return the node's input i, which must be a constant."""
         op.seen.add(i)
-        name = op.inputs[i] if op.has(i) else ""
+        name = op.inputs[i] if op.has_input(i) else ""
         if name not in self.constants:
             what = "is computed from the model's input" if name else "is missing"
             raise InvalidValueError(f"input {i} {what}; it must be a constant")
         return self.constants[name]
 
-    def operand(self, op: Operator, i: int) -> Operand:
+    def get_operand(self, op: Operator, i: int) -> Operand:
         """Return the node's input i, as a traced tensor or a constant array."""
-        return self.value(op, i) if self.is_computed(op, i) else self.constant(op, i)
+        return self.value(op, i) if self.is_input_dynamic(op, i) else self.constant(op, i)
 
     def get_setting(self, op: Operator, name: str) -> Any:
         """Return an option that is an attribute in early opsets and a constant input in later ones, or None."""
         if name in op.places:
             i = op.places[name]
             op.seen.add(i)
-            return self.constant(op, i) if op.has(i) else None
+            return self.constant(op, i) if op.has_input(i) else None
         return op.get_attribute(name)
 
     def integers(self, op: Operator, name: str) -> list[int] | None:
@@ -123,11 +123,11 @@ class Reader:
         value = self.get_setting(op, name)
         return default if value is None else shorten_float32(np.ravel(value)[0])
 
-    def is_computed(self, op: Operator, i: int) -> bool:
+    def is_input_dynamic(self, op: Operator, i: int) -> bool:
         """Return whether the node's input i depends on the model's input."""
-        return op.has(i) and op.inputs[i] in self.values
+        return op.has_input(i) and op.inputs[i] in self.values
 
-    def is_used(self, op: Operator, i: int) -> bool:
+    def is_output_used(self, op: Operator, i: int) -> bool:
         """Return whether the node's output i is consumed by another node or is a graph output."""
         return i < len(op.outputs) and self.uses.get(op.outputs[i], 0) > 0
 
@@ -146,7 +146,7 @@ class Reader:
         dtype = onnx.helper.tensor_dtype_to_np_dtype(self.types[op.inputs[i]].tensor_type.elem_type)
         return dtype.kind in "iub" or dtype.name.startswith(("int", "uint"))
 
-    def _check_size(self, sizes: Shape | None) -> None:
+    def _check_output_size(self, sizes: Shape | None) -> None:
         each = math.prod(sizes or ()) // self.tensors.rows
         if each > MAX_SAMPLE_ELEMENTS:
             raise InvalidValueError(f"the output has {each} elements per sample; the limit is {MAX_SAMPLE_ELEMENTS}")
@@ -174,13 +174,13 @@ class Reader:
             shapes = ", ".join(str(_get_static_shape(t)) for t in types.values())
             raise InvalidValueError(f"the input shapes {shapes} or attributes are invalid ({e})") from e
         outputs = {name: i for i, name in enumerate(op.outputs) if name}
-        return {name: output_types.get(name) or _guess_type(op, i, types) for name, i in outputs.items()}
+        return {name: output_types.get(name) or _guess_output_type(op, i, types) for name, i in outputs.items()}
 
 
-Converter = Callable[[Reader, Operator], None]
+Converter = Callable[[GraphReader, Operator], None]
 
 
-def _guess_type(op: Operator, output: int, types: Mapping[str, Any]) -> Any:
+def _guess_output_type(op: Operator, output: int, types: Mapping[str, Any]) -> Any:
     """Return a shapeless fallback type for an output: bool if the schema says so, else the first input's type."""
     make = import_onnx().helper.make_tensor_type_proto
     if op.schema.outputs[min(output, len(op.schema.outputs) - 1)].types == {"tensor(bool)"}:

@@ -20,7 +20,7 @@ __all__ = ["fuse_patterns"]
 Weights = dict[str, Array]
 
 
-class _Nodes:
+class _FusionGraph:
     """The graph being fused: nodes by name, their parameters and their consumer counts."""
 
     def __init__(self, nodes: Sequence[Node], outputs: Collection[str], params: dict[str, Weights]) -> None:
@@ -44,15 +44,15 @@ def fuse_patterns(nodes: Sequence[Node], outputs: Collection[str], params: dict[
 
     A fused layer takes the name of the last node in its pattern.
     """
-    graph = _Nodes(nodes, outputs, params)
+    graph = _FusionGraph(nodes, outputs, params)
     for node in nodes:
-        _fuse_last_step(graph, node)
+        _fuse_rnn_last_step(graph, node)
         _fuse_silu(graph, node)
         _fuse_gelu(graph, node)
     return list(graph.by_name.values())
 
 
-def _fuse_last_step(graph: _Nodes, flat: Node) -> None:
+def _fuse_rnn_last_step(graph: _FusionGraph, flat: Node) -> None:
     """Fuse a recurrent layer followed by `y[:, -1]` into one with `return_sequences=False`."""
     cut = graph.find_producer(flat, Slice) if isinstance(flat.layer, Flatten) else None
     recurrent = graph.find_producer(cut, (GRU, LSTM, SimpleRNN))
@@ -65,7 +65,7 @@ def _fuse_last_step(graph: _Nodes, flat: Node) -> None:
         _replace_pattern(graph, flat, recurrent, replace(layer, return_sequences=False), [cut, recurrent])
 
 
-def _fuse_silu(graph: _Nodes, product: Node) -> None:
+def _fuse_silu(graph: _FusionGraph, product: Node) -> None:
     """Fuse x sigmoid(x) into SiLU."""
     if product.merge != "multiply" or len(product.inputs) != 2:
         return
@@ -76,7 +76,7 @@ def _fuse_silu(graph: _Nodes, product: Node) -> None:
             return
 
 
-def _fuse_gelu(graph: _Nodes, half: Node) -> None:
+def _fuse_gelu(graph: _FusionGraph, half: Node) -> None:
     """Fuse x (1 + erf(x / sqrt(2))) / 2 into GELU."""
     product = graph.by_name.get(half.inputs[0])
     if half.layer != Affine(0.5) or product is None or product.merge != "multiply" or len(product.inputs) != 2:
@@ -94,7 +94,7 @@ def _fuse_gelu(graph: _Nodes, half: Node) -> None:
             return
 
 
-def _replace_pattern(graph: _Nodes, last: Node, first: Node, layer: Layer, removed: Sequence[Node]) -> None:
+def _replace_pattern(graph: _FusionGraph, last: Node, first: Node, layer: Layer, removed: Sequence[Node]) -> None:
     """Replace the nodes from `first` to `last` by `layer`, unless an intermediate result has other consumers."""
     if any(graph.consumers[node.name] != 1 for node in removed):
         return

@@ -11,13 +11,13 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.common import import_onnx
 from sparkdl.nn.onnx.operator import STANDARD
 
-__all__ = ["MAX_SAMPLE_ELEMENTS", "Source", "load_source"]
+__all__ = ["MAX_SAMPLE_ELEMENTS", "LoadedGraph", "load_graph"]
 
 MAX_NODES = 20_000  # about five times the size of large real models
 MAX_SAMPLE_ELEMENTS = 1 << 28  # elements per sample in any tensor: 1 GiB in float32
 
 
-class Source(NamedTuple):
+class LoadedGraph(NamedTuple):
     """A loaded ONNX graph with its weights, per-sample input shapes and batch size (`rows`, 0 if dynamic)."""
 
     graph: Any
@@ -27,9 +27,9 @@ class Source(NamedTuple):
     rows: int
 
 
-def load_source(source: Any, in_shape: Shape | None, rows: int | None) -> Source:
+def load_graph(source: Any, in_shape: Shape | None, rows: int | None) -> LoadedGraph:
     """Load a model from a path, bytes or a ModelProto. Raise ValueError if it is corrupt or too large."""
-    model = _load(source)
+    model = _load_model_proto(source)
     if len(model.graph.node) > MAX_NODES:
         raise InvalidValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; the limit is {MAX_NODES}.")
     opset = next((v.version for v in model.opset_import if v.domain in STANDARD), 1)
@@ -61,7 +61,7 @@ def load_source(source: Any, in_shape: Shape | None, rows: int | None) -> Source
         raise InvalidValueError(
             f"from_onnx: the inputs {names} must have the same batch size; got {sorted(set(counts))}."
         )
-    return Source(model.graph, opset, weights, shapes, max(counts))
+    return LoadedGraph(model.graph, opset, weights, shapes, max(counts))
 
 
 def _pop_batch_size(name: str, sizes: list[int], rows: int | None) -> int:
@@ -75,7 +75,7 @@ def _pop_batch_size(name: str, sizes: list[int], rows: int | None) -> int:
     return sizes.pop(rows)
 
 
-def _load(source: Any) -> Any:
+def _load_model_proto(source: Any) -> Any:
     onnx = import_onnx()
     if not isinstance(source, bytes | str | os.PathLike):
         return source

@@ -19,9 +19,9 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.containers.graph import Merge
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.parameter import Expand
-from sparkdl.nn.onnx.network import Network, NodeOutput
+from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
 
-__all__ = ["Axes", "Tensor", "Tensors"]
+__all__ = ["Axes", "Tensor", "TensorOps"]
 
 Axes = tuple[tuple[int, ...], ...]
 INDEPENDENCE_RULE = "samples must be computed independently"
@@ -41,18 +41,18 @@ class Tensor(NamedTuple):
     axes: Axes
 
     @property
-    def samples(self) -> NodeOutput:
+    def node_output(self) -> NodeOutput:
         """The underlying network node and its per-sample shape."""
         return NodeOutput(self.name, self.shape)
 
 
-class Tensors:
+class TensorOps:
     """ONNX tensor operations, implemented by adding layers to the network being imported.
 
     `rows` is the batch size used for tracing.
     """
 
-    def __init__(self, net: Network, rows: int) -> None:
+    def __init__(self, net: NetworkBuilder, rows: int) -> None:
         self.net, self.rows = net, rows
 
     def length(self, x: Tensor, axis: int) -> int:
@@ -65,7 +65,7 @@ class Tensors:
 
     def layer(self, layer: Layer, x: Tensor, params: Mapping[str, Array] | None = None) -> Tensor:
         """Apply a layer that preserves the number and order of axes."""
-        y = self.net.layer(layer, x.samples, params)
+        y = self.net.layer(layer, x.node_output, params)
         return Tensor(*y, x.axes)
 
     def rearrange(self, x: Tensor, parts: Sequence[tuple[int, ...]]) -> Tensor:
@@ -80,7 +80,7 @@ class Tensors:
             return x
         order = [axis for part in parts for axis in part]
         moving = [axis for axis in order if x.shape[axis - 1] != 1]
-        y = x.samples
+        y = x.node_output
         if moving != sorted(moving):
             rest = [axis for axis in range(1, len(x.shape) + 1) if axis not in order]
             y = self.net.permute(y, [axis - 1 for axis in (*order, *rest)])
@@ -114,7 +114,7 @@ class Tensors:
             groups[axis] = (place,)  # even for length 1, because a layer may change the length
         return y._replace(axes=tuple(groups))
 
-    def in_order(self, x: Tensor) -> Tensor:
+    def to_onnx_order(self, x: Tensor) -> Tensor:
         """Rearrange the array behind a tensor to batch-first, with the remaining axes in ONNX order."""
         if any(0 in group[1:-1] for group in x.axes):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is merged between two other axes.")
@@ -142,12 +142,12 @@ class Tensors:
 
     def expand(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
         """Broadcast axes of length 1 to the ONNX shape `sizes`."""
-        x = self.in_order(x._replace(axes=((),) * (len(sizes) - len(x.axes)) + x.axes))
+        x = self.to_onnx_order(x._replace(axes=((),) * (len(sizes) - len(x.axes)) + x.axes))
         shape = list(x.shape)
         for group, n in zip(x.axes, sizes, strict=True):
             if 0 not in group and shape[group[0] - 1] == 1:
                 shape[group[0] - 1] = n
-        return Tensor(*self._expand_samples(x.samples, tuple(shape)), x.axes)
+        return Tensor(*self._expand_samples(x.node_output, tuple(shape)), x.axes)
 
     def broadcast(self, xs: Sequence[Tensor], own: Sequence[int] = ()) -> list[Tensor]:
         """Broadcast tensors to a common shape and memory layout.
@@ -167,15 +167,15 @@ class Tensors:
         lead = self.move_axes_last(lead, own)
         return [self._match_layout(x, lead, own) for x in xs]
 
-    def tensor(self, x: Tensor | Array, other: Tensor) -> Tensor:
+    def as_tensor(self, x: Tensor | Array, other: Tensor) -> Tensor:
         """Return x as a tensor. An array becomes a non-trainable constant that is compatible with `other`."""
         return x if isinstance(x, Tensor) else self.constant(x, other, learned=False)
 
     def merge(self, how: Merge, xs: Sequence[Tensor]) -> Tensor:
         """Combine tensors with the same storage layout, for example by addition or concatenation."""
-        return Tensor(*self.net.merge(how, [x.samples for x in xs]), xs[0].axes)
+        return Tensor(*self.net.merge(how, [x.node_output for x in xs]), xs[0].axes)
 
-    def array_like(self, array: Array, x: Tensor) -> Array:
+    def align_constant(self, array: Array, x: Tensor) -> Array:
         """Convert a constant from ONNX axis order to the axis order in which x is stored, for broadcasting."""
         sizes, whole = (1,) * (len(x.axes) - array.ndim) + array.shape, self.sizes(x)
         if len(sizes) != len(whole) or any(n not in (1, m) for n, m in zip(sizes, whole, strict=True)):
@@ -193,13 +193,13 @@ class Tensors:
         lengths = dict(zip(sorted(factors), array.shape, strict=True))
         return array.reshape([lengths.get(axis, 1) for axis in range(1, len(x.shape) + 1)])
 
-    def constant_like(self, array: Array, x: Tensor, learned: bool) -> Tensor:
+    def add_aligned_constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
         """Add a constant to the network as a tensor with the shape and memory layout of x.
 
         The constant must already be in the axis order in which x is stored.
         """
         first = next((i for i, n in enumerate(array.shape) if n != 1), max(array.ndim - 1, 0))
-        y = self.net.parameter(array.reshape(array.shape[first:]), learned)
+        y = self.net.add_parameter(array.reshape(array.shape[first:]), learned)
         return Tensor(*self._expand_samples(y, x.shape), x.axes)
 
     def constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
@@ -212,7 +212,7 @@ class Tensors:
         lengths = tuple(n for n in array.shape if n != 1)
         places = iter(range(1, len(lengths) + 1))
         axes = tuple((next(places),) if n != 1 else () for n in array.shape)
-        return Tensor(*self.net.parameter(array.reshape(lengths), learned), axes)
+        return Tensor(*self.net.add_parameter(array.reshape(lengths), learned), axes)
 
     def _expand_samples(self, x: NodeOutput, shape: Shape) -> NodeOutput:
         return x if x.shape == shape else self.net.layer(Expand(shape), x)
@@ -228,7 +228,7 @@ class Tensors:
         shape = (*x.shape[: axis - 1], n, size // n, *x.shape[axis:])
         groups = [[(k, k + 1) if k == axis else (k + (k > axis),) for k in group] for group in x.axes]
         axes = tuple(tuple(k for part in group for k in part) for group in groups)
-        return Tensor(*self.net.reshape(x.samples, shape), axes)
+        return Tensor(*self.net.reshape(x.node_output, shape), axes)
 
     def _match_layout(self, x: Tensor, lead: Tensor, own: Sequence[int]) -> Tensor:
         """Broadcast x to the shape and memory layout of a reference tensor, `lead`.
@@ -248,4 +248,4 @@ class Tensors:
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is broadcast against another axis.")
         y = self.rearrange(fine, [parts.get(axis, ()) for axis in range(1, len(lead.shape) + 1)])
         shape = (*lead.shape[: len(lead.shape) - k], *y.shape[len(y.shape) - k :])
-        return Tensor(*self._expand_samples(y.samples, shape), lead.axes)
+        return Tensor(*self._expand_samples(y.node_output, shape), lead.axes)

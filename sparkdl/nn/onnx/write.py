@@ -15,19 +15,19 @@ from sparkdl.nn.layer import Layer, Params, config_name_of
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.transformer import STAGES, TransformerBlock
 from sparkdl.nn.model import Model
-from sparkdl.nn.onnx.common import Value
+from sparkdl.nn.onnx.common import ExportedTensor
 from sparkdl.nn.onnx.emit import EMITTERS
 from sparkdl.nn.onnx.emit_math import FORMULA_EMITTERS
 from sparkdl.nn.onnx.emit_sequence import MASKING_UNSUPPORTED, SEQUENCE_EMITTERS
 from sparkdl.nn.onnx.emit_tabular import TABLE_EMITTERS, emit_tabular_input
-from sparkdl.nn.onnx.writer import Writer, build_export_error
+from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
 
 if TYPE_CHECKING:
     from onnx import ModelProto
 
 __all__ = ["emit_network", "to_onnx"]
 
-Walker = Callable[[Writer, Any, Params, Value, str], Value]
+Walker = Callable[[GraphWriter, Any, Params, ExportedTensor, str], ExportedTensor]
 BOOL = 9  # ONNX element type
 MERGES = {"add": "Add", "subtract": "Sub", "multiply": "Mul", "divide": "Div"}
 
@@ -58,50 +58,50 @@ def to_onnx(model: Model, params: Array) -> ModelProto:
         >>> from_onnx(to_onnx(model, np.zeros(8, np.float32))).in_shape
         (3,)
     """
-    writer, shape = Writer(), model.in_shape
+    writer, shape = GraphWriter(), model.in_shape
     x = emit_tabular_input(writer, shape) if isinstance(shape, Inputs) else writer.input("input", shape)
     proto: ModelProto = writer.model(emit_network(writer, model, params, x))
     return proto
 
 
-def emit_network(writer: Writer, model: Model, params: Array, x: Value) -> Value:
+def emit_network(writer: GraphWriter, model: Model, params: Array, x: ExportedTensor) -> ExportedTensor:
     """Emit the whole network for the input x and return its output."""
     writer.whole = x.name if writer.parts else ""
     return _emit_layer(writer, model.net, model.layout.tree(params), x, "")
 
 
-def _emit_layer(w: Writer, layer: Layer, p: Params, x: Value, path: str) -> Value:
+def _emit_layer(w: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Emit one layer or container and return its output."""
     walker = WALKERS.get(type(layer))
     if walker is None:
         raise build_export_error(
             layer, f"this layer type is not supported. Supported: {', '.join(sorted(cls.__name__ for cls in WALKERS))}."
         )
-    y: Value = walker(w, layer, p, x, path or config_name_of(type(layer)))
+    y: ExportedTensor = walker(w, layer, p, x, path or config_name_of(type(layer)))
     return y
 
 
-def _emit_sequential(w: Writer, layer: Sequential, p: Params, x: Value, path: str) -> Value:
+def _emit_sequential(w: GraphWriter, layer: Sequential, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     for name, inner, _ in layer.children(x.shape):
         x = _emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}")
     return x
 
 
-def _emit_residual(w: Writer, layer: Residual, p: Params, x: Value, path: str) -> Value:
+def _emit_residual(w: GraphWriter, layer: Residual, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     ys = [_emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
     return w.combine("Add", ys if layer.shortcut is not None else [*ys, x])
 
 
-def _emit_concat(w: Writer, layer: Concat, p: Params, x: Value, path: str) -> Value:
+def _emit_concat(w: GraphWriter, layer: Concat, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     ys = [_emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
     return ys[0] if len(ys) == 1 else w.concatenate(ys)
 
 
-def _emit_checkpointed(w: Writer, layer: Checkpointed, p: Params, x: Value, path: str) -> Value:
+def _emit_checkpointed(w: GraphWriter, layer: Checkpointed, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return _emit_layer(w, layer.block, p.get("block", {}), x, f"{path}/block")
 
 
-def _emit_graph(w: Writer, layer: Graph, p: Params, x: Value, path: str) -> Value:
+def _emit_graph(w: GraphWriter, layer: Graph, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     layers = {node.name: node.layer for node in layer.nodes}
     values = {DEFAULT_INPUT: x}
     if layer.inputs:
@@ -123,7 +123,7 @@ def _emit_graph(w: Writer, layer: Graph, p: Params, x: Value, path: str) -> Valu
     return outs[0] if len(outs) == 1 else w.concatenate([w.reshape(y, (math.prod(y.shape),)) for y in outs])
 
 
-def _emit_merge(w: Writer, how: Merge, ys: list[Value]) -> Value:
+def _emit_merge(w: GraphWriter, how: Merge, ys: list[ExportedTensor]) -> ExportedTensor:
     if how == "concat":
         return w.concatenate(ys)
     if how == "matmul":
@@ -137,12 +137,14 @@ def _emit_merge(w: Writer, how: Merge, ys: list[Value]) -> Value:
     return w.combine(MERGES[how], ys)
 
 
-def _emit_transformer(w: Writer, layer: TransformerBlock, p: Params, x: Value, path: str) -> Value:
+def _emit_transformer(
+    w: GraphWriter, layer: TransformerBlock, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     if layer.mask_value is not None:
         raise build_export_error(layer, MASKING_UNSUPPORTED)
     parts = {name: inner for name, inner, _ in layer.children(x.shape)}
 
-    def run(name: str, x: Value) -> Value:
+    def run(name: str, x: ExportedTensor) -> ExportedTensor:
         inner = parts.get(name, Dropout(0))
         return _emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}")
 

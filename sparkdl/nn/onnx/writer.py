@@ -10,9 +10,9 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import DOMAIN, OPSET, Order, Value, identity_order, import_onnx
+from sparkdl.nn.onnx.common import DOMAIN, OPSET, ExportedTensor, Order, identity_axis_order, import_onnx
 
-__all__ = ["Writer", "build_export_error"]
+__all__ = ["GraphWriter", "build_export_error"]
 
 
 def build_export_error(what: object, why: str) -> ValueError:
@@ -20,7 +20,7 @@ def build_export_error(what: object, why: str) -> ValueError:
     return InvalidValueError(f"to_onnx: {what} cannot be exported: {why}")
 
 
-class Writer:
+class GraphWriter:
     """Collects the inputs, nodes, weights and local functions of an ONNX graph.
 
     Attributes:
@@ -30,7 +30,7 @@ class Writer:
 
     def __init__(self) -> None:
         self.inputs: list[Any] = []
-        self.parts: dict[str, Value] = {}
+        self.parts: dict[str, ExportedTensor] = {}
         self.whole = ""
         self.nodes: list[Any] = []
         self.weights: dict[str, Any] = {}
@@ -38,26 +38,30 @@ class Writer:
         self._transposes: dict[tuple[str, Order], str] = {}  # (tensor, permutation) -> existing Transpose output
         self._names: Counter[str] = Counter()
 
-    def input(self, name: str, shape: Shape, kind: int = 1) -> Value:
+    def input(self, name: str, shape: Shape, kind: int = 1) -> ExportedTensor:
         """Add a graph input of shape (N, *shape). `kind` is its ONNX element type, float32 by default."""
         self.inputs.append(import_onnx().helper.make_tensor_value_info(name, kind, ["N", *shape]))
-        return Value(name, shape, identity_order(shape))
+        return ExportedTensor(name, shape, identity_axis_order(shape))
 
-    def node(self, op: str, inputs: Sequence[str], shape: Shape, order: Order | None = None, **options: Any) -> Value:
+    def node(
+        self, op: str, inputs: Sequence[str], shape: Shape, order: Order | None = None, **options: Any
+    ) -> ExportedTensor:
         """Add a node with one output and return that output."""
-        return self.outputs(op, inputs, [(shape, order or identity_order(shape))], **options)[0]
+        return self.outputs(op, inputs, [(shape, order or identity_axis_order(shape))], **options)[0]
 
     def outputs(
         self, op: str, inputs: Sequence[str], kinds: Sequence[tuple[Shape, Order] | None], **options: Any
-    ) -> list[Value]:
+    ) -> list[ExportedTensor]:
         """Add a node with several outputs. `kinds` gives each output's (shape, order), or None to omit it."""
         self._names[op] += 1
         base = f"{op}_{self._names[op]}"
         names = [(f"{base}_{i}" if i else base) if kind else "" for i, kind in enumerate(kinds)]
         self.nodes.append(import_onnx().helper.make_node(op, list(inputs), names, name=base, **options))
-        return [Value(name, *kind) for name, kind in zip(names, kinds, strict=True) if kind]
+        return [ExportedTensor(name, *kind) for name, kind in zip(names, kinds, strict=True) if kind]
 
-    def call(self, name: str, inputs: Sequence[str], x: Value, function: Any, **attributes: Any) -> Value:
+    def call(
+        self, name: str, inputs: Sequence[str], x: ExportedTensor, function: Any, **attributes: Any
+    ) -> ExportedTensor:
         """Add a call to a local function whose output has the shape and axis order of x."""
         self.functions.setdefault(name, function)
         return self.node(name, inputs, x.shape, x.order, domain=DOMAIN, **attributes)
@@ -77,23 +81,23 @@ class Writer:
         """Add a constant int64 vector and return its name."""
         return self.weight("integers_" + "_".join(map(str, values)).replace("-", "minus"), np.array(values, np.int64))
 
-    def transpose(self, x: Value, order: Order) -> Value:
+    def transpose(self, x: ExportedTensor, order: Order) -> ExportedTensor:
         """Return x in the given axis order, adding a Transpose if necessary."""
         if x.order == order:
             return x
         perm = tuple(x.order.index(axis) for axis in order)
         if (x.name, perm) not in self._transposes:
             self._transposes[x.name, perm] = self.node("Transpose", [x.name], x.shape, order, perm=perm).name
-        return Value(self._transposes[x.name, perm], x.shape, order)
+        return ExportedTensor(self._transposes[x.name, perm], x.shape, order)
 
-    def restore_order(self, x: Value) -> Value:
+    def restore_order(self, x: ExportedTensor) -> ExportedTensor:
         """Return x in sparkdl's batch-first, channels-last axis order."""
-        return self.transpose(x, identity_order(x.shape))
+        return self.transpose(x, identity_axis_order(x.shape))
 
-    def reshape(self, x: Value, shape: Shape) -> Value:
+    def reshape(self, x: ExportedTensor, shape: Shape) -> ExportedTensor:
         """Reshape each sample of x, reading its values in sparkdl's axis order."""
-        x = x if x.in_order else self.restore_order(x)
-        if x.shape == shape and x.order == identity_order(shape):
+        x = x if x.has_native_order else self.restore_order(x)
+        if x.shape == shape and x.order == identity_axis_order(shape):
             return x
         if x.order[0] != 0:  # an axis of length 1 precedes the batch axis
             return self.node("Reshape", [x.name, self.integers(-1, *shape)], shape)
@@ -101,22 +105,22 @@ class Writer:
             return self.node("Flatten", [x.name], shape, axis=1)
         return self.node("Reshape", [x.name, self.integers(0, *shape)], shape)
 
-    def combine(self, op: str, xs: Sequence[Value]) -> Value:
+    def combine(self, op: str, xs: Sequence[ExportedTensor]) -> ExportedTensor:
         """Reduce tensors of equal shape with a binary operator, from left to right."""
-        order = _find_common_order(xs)
+        order = _find_common_axis_order(xs)
         y, *others = (self.transpose(x, order) for x in xs)
         for x in others:
             y = self.node(op, [y.name, x.name], y.shape, order)
         return y
 
-    def concatenate(self, xs: Sequence[Value]) -> Value:
+    def concatenate(self, xs: Sequence[ExportedTensor]) -> ExportedTensor:
         """Concatenate tensors along their last sparkdl axis."""
-        order = _find_common_order(xs)
+        order = _find_common_axis_order(xs)
         names = [self.transpose(x, order).name for x in xs]
         shape = (*xs[0].shape[:-1], sum(x.shape[-1] for x in xs))
         return self.node("Concat", names, shape, order, axis=order.index(len(shape)))
 
-    def model(self, y: Value, kind: int = 1) -> Any:
+    def model(self, y: ExportedTensor, kind: int = 1) -> Any:
         """Build and validate the ModelProto with the output y, whose ONNX element type is `kind`."""
         onnx = import_onnx()
         name = "output_" if any(x.name == "output" for x in self.inputs) else "output"
@@ -148,6 +152,6 @@ class Writer:
         return nodes[::-1], used
 
 
-def _find_common_order(xs: Sequence[Value]) -> Order:
+def _find_common_axis_order(xs: Sequence[ExportedTensor]) -> Order:
     """Return the most frequent axis order among the tensors."""
     return Counter(x.order for x in xs).most_common(1)[0][0]

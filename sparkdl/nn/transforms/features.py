@@ -29,7 +29,7 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
 
     Parallel heads have their inputs concatenated. If the last layer with parameters is not dense, its output is used.
     """
-    body = _cut(model.net, model.in_shape)
+    body = _remove_final_dense(model.net, model.in_shape)
     prefix, kept = f"{config_name_of(type(body))}_0/", body.specs(model.in_shape)
     constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
     extractor = Model(Sequential([body, Flatten()]), MSE(), model.in_shape, Constants(constants) or None)
@@ -50,23 +50,23 @@ def find_linear_head(net: Layer, prefix: str = "") -> str | None:
     return prefix if isinstance(net, Dense) else None
 
 
-def _cut(layer: Layer, in_shape: Shape) -> Layer:
+def _remove_final_dense(layer: Layer, in_shape: Shape) -> Layer:
     """Remove the final dense layer and all that follows it, keeping the names of the other parameters."""
     if isinstance(layer, Dense | MemberDense):
         return Sequential(())
     if isinstance(layer, Sequential):
         for i, (_, child, shape) in reversed(list(enumerate(layer.children(in_shape)))):
             if child.specs(shape):
-                return Sequential([*layer.layers[:i], _cut(child, shape), Flatten()])
+                return Sequential([*layer.layers[:i], _remove_final_dense(child, shape), Flatten()])
     if isinstance(layer, Checkpointed):
-        return Checkpointed(_cut(layer.block, in_shape))
+        return Checkpointed(_remove_final_dense(layer.block, in_shape))
     if isinstance(layer, Concat):
-        branches = [_cut(branch, in_shape) for branch in layer.branches]
+        branches = [_remove_final_dense(branch, in_shape) for branch in layer.branches]
         return Concat(branches) if all(len(branch.out_shape(in_shape)) == 1 for branch in branches) else layer
-    return _cut_graph(layer, in_shape) if isinstance(layer, Graph) else layer
+    return _remove_graph_heads(layer, in_shape) if isinstance(layer, Graph) else layer
 
 
-def _cut_graph(graph: Graph, in_shape: Shape) -> Graph:
+def _remove_graph_heads(graph: Graph, in_shape: Shape) -> Graph:
     """Remove the final dense layer on each path to a graph output.
 
     The last node with parameters on each path becomes an output of the new graph.
@@ -78,7 +78,7 @@ def _cut_graph(graph: Graph, in_shape: Shape) -> Graph:
         if uses[node.name] or node.shares:
             nodes.append(node)
         elif node.layer is not None and node.layer.specs(shapes[node.name]):
-            nodes.append(replace(node, layer=_cut(node.layer, shapes[node.name])))
+            nodes.append(replace(node, layer=_remove_final_dense(node.layer, shapes[node.name])))
         else:
             uses.subtract(node.inputs)
             outputs = [*node.inputs, *(name for name in outputs if name != node.name)]

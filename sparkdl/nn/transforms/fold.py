@@ -48,7 +48,7 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     if model.constants is not None and any(isinstance(value, Int8Matrix) for value in model.constants.values()):
         return model, params
     model, params = thaw(model, params)
-    net, tree = _fold(model.net, model.layout.tree(params))
+    net, tree = _fold_layer(model.net, model.layout.tree(params))
     folded = replace(model, net=net)
     values, vec = dict(_flatten_params(tree)), np.empty(folded.layout.size, params.dtype)
     for name, view in folded.layout.views(vec).items():
@@ -56,32 +56,32 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     return folded, vec
 
 
-def _fold(layer: Layer, p: Params) -> Folded:
+def _fold_layer(layer: Layer, p: Params) -> Folded:
     """Recursively merge adjacent sublayers for inference. Return the new layer and its renamed parameters."""
     if isinstance(layer, Sequential):
-        parts = [_fold(part, p.get(_child_name(part, i), {})) for i, part in enumerate(layer.layers)]
-        parts = list(_merge_neighbors(parts))
-        return Sequential([part for part, _ in parts]), _name_params(parts)
+        parts = [_fold_layer(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.layers)]
+        parts = list(_merge_adjacent_layers(parts))
+        return Sequential([part for part, _ in parts]), _prefix_param_names(parts)
     if isinstance(layer, Concat):
-        parts = [_fold(part, p.get(_child_name(part, i), {})) for i, part in enumerate(layer.branches)]
-        return Concat([part for part, _ in parts]), _name_params(parts)
+        parts = [_fold_layer(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.branches)]
+        return Concat([part for part, _ in parts]), _prefix_param_names(parts)
     if isinstance(layer, Residual):
-        body, body_p = _fold(layer.body, p.get("body", {}))
+        body, body_p = _fold_layer(layer.body, p.get("body", {}))
         if layer.shortcut is None:
             return Residual(body), {"body": body_p}
-        shortcut, shortcut_p = _fold(layer.shortcut, p.get("shortcut", {}))
+        shortcut, shortcut_p = _fold_layer(layer.shortcut, p.get("shortcut", {}))
         return Residual(body, shortcut), {"body": body_p, "shortcut": shortcut_p}
     if isinstance(layer, Graph):
-        inner = {n.name: _fold(n.layer, p.get(n.name, {})) for n in layer.nodes if n.layer is not None}
+        inner = {n.name: _fold_layer(n.layer, p.get(n.name, {})) for n in layer.nodes if n.layer is not None}
         nodes = [replace(n, layer=inner[n.name][0]) if n.name in inner else n for n in layer.nodes]
         return replace(layer, nodes=nodes), {name: own for name, (_, own) in inner.items()}
     if isinstance(layer, Checkpointed):
-        block, block_p = _fold(layer.block, p.get("block", {}))
+        block, block_p = _fold_layer(layer.block, p.get("block", {}))
         return Checkpointed(block), {"block": block_p}
     return layer, p
 
 
-def _merge_neighbors(parts: list[Folded]) -> Iterator[Folded]:
+def _merge_adjacent_layers(parts: list[Folded]) -> Iterator[Folded]:
     """Yield the layers of a Sequential, merging adjacent pairs such as a convolution and its BatchNorm."""
     last: Folded | None = None
     for layer, p in parts:
@@ -89,7 +89,7 @@ def _merge_neighbors(parts: list[Folded]) -> Iterator[Folded]:
             last = replace(last[0], bias=True), _fold_batch_norm(last[1], layer, p)
             continue
         if isinstance(layer, Dense) and last and isinstance(last[0], Members):
-            yield replace(layer, units=last[0].count * layer.units), _fold_members(last[1]["r"], p)
+            yield replace(layer, units=last[0].count * layer.units), _fold_ensemble_scales(last[1]["r"], p)
             last = Reshape((last[0].count, layer.units)), {}
             continue
         if last:
@@ -106,7 +106,7 @@ def _fold_batch_norm(linear: Params, norm: BatchNorm, p: Params) -> Params:
     return {"W": linear["W"] * s, "b": (linear.get("b", 0.0) - mean) * s + beta}
 
 
-def _fold_members(r: Array, p: Params) -> Params:
+def _fold_ensemble_scales(r: Array, p: Params) -> Params:
     """Merge the input scales r (K, D) of K ensemble members into the dense layer that follows them.
 
     W (D, H) and b (H,) become W (D, K * H) and b (K * H,).
@@ -116,12 +116,12 @@ def _fold_members(r: Array, p: Params) -> Params:
     return wide | ({"b": np.tile(p["b"], members)} if "b" in p else {})
 
 
-def _child_name(layer: Layer, index: int) -> str:
+def _make_sublayer_name(layer: Layer, index: int) -> str:
     return f"{config_name_of(type(layer))}_{index}"
 
 
-def _name_params(parts: list[Folded]) -> Params:
-    return {_child_name(layer, i): p for i, (layer, p) in enumerate(parts)}
+def _prefix_param_names(parts: list[Folded]) -> Params:
+    return {_make_sublayer_name(layer, i): p for i, (layer, p) in enumerate(parts)}
 
 
 def _flatten_params(tree: Params, prefix: str = "") -> Iterator[tuple[str, Any]]:

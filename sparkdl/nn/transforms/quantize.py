@@ -16,10 +16,10 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.fold import for_inference
-from sparkdl.nn.transforms.transfer import with_constants
+from sparkdl.nn.transforms.transfer import freeze_at_values
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["int8_tensors", "int8_weights", "quantize_model", "split_int8_tensors"]
+__all__ = ["export_int8_tensors", "quantize_model", "quantize_weights", "split_int8_tensors"]
 
 PRODUCTS = {Dense: ("W",), MultiHeadAttention: ("W", "Wo"), CrossAttention: ("Wq", "W", "Wo")}  # used only in x @ W
 MIN_DIM = 64  # smaller matrices gain nothing from int8
@@ -32,16 +32,18 @@ def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
     Matrices with fewer than 64 rows or columns stay in floating point.
     """
     model, params = for_inference(model, params)
-    chosen = int8_weights(model.net, model.in_shape, model.layout.views(params))
-    return with_constants(model, params, chosen) if chosen else (model, params)
+    chosen = quantize_weights(model.net, model.in_shape, model.layout.views(params))
+    return freeze_at_values(model, params, chosen) if chosen else (model, params)
 
 
-def int8_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
+def quantize_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) -> dict[str, Int8Matrix]:
     """Quantize a network's large dense and attention matrices to int8, and return them by parameter name."""
-    return {name: Int8Matrix.quantize(weights[name]) for name in _find_quantizable(net, in_shape) if name in weights}
+    return {
+        name: Int8Matrix.quantize(weights[name]) for name in _find_quantizable_weights(net, in_shape) if name in weights
+    }
 
 
-def int8_tensors(model: Model) -> dict[str, Array]:
+def export_int8_tensors(model: Model) -> dict[str, Array]:
     """Return a model's int8 weights as arrays to save: the values as NAME and the scales as NAME:scale."""
     matrices = dict(model.layout.constants)
     integers = {name: value.whole for name, value in matrices.items()}
@@ -65,11 +67,11 @@ def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], 
     return floats, matrices
 
 
-def _find_quantizable(layer: Layer, in_shape: Shape, path: str = "") -> Iterator[str]:
+def _find_quantizable_weights(layer: Layer, in_shape: Shape, path: str = "") -> Iterator[str]:
     """Yield the names of the weight matrices large enough to quantize. Shared layers appear once per use."""
     if isinstance(layer, Container):
         for child in layer.children(in_shape):
-            yield from _find_quantizable(child.layer, child.in_shape, f"{path}{child.name}/")
+            yield from _find_quantizable_weights(child.layer, child.in_shape, f"{path}{child.name}/")
         return
     specs = layer.specs(in_shape)
     projections = layer.projections if isinstance(layer, PackedTransformer) else ()

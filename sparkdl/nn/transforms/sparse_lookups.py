@@ -9,21 +9,21 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.containers.graph import Graph
-from sparkdl.nn.containers.sequential import Container, Sequential, named_layers
+from sparkdl.nn.containers.sequential import Container, Sequential, assign_layer_names
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.parameter import Parameter
 from sparkdl.nn.layers.shape import Slice, Take
 
-__all__ = ["table_lookups"]
+__all__ = ["find_embedding_lookups"]
 
 
-def table_lookups(net: Layer, in_shape: Shape) -> Mapping[str, tuple[int, ...]]:
+def find_embedding_lookups(net: Layer, in_shape: Shape) -> Mapping[str, tuple[int, ...]]:
     """Map each embedding table's name to the positions in a flattened sample that index it.
 
     A table is included only if those positions are used for nothing else, so that its rows can be renumbered.
     """
     tracer = _InputTracer()
-    tracer.mark_as_values(tracer.trace(net, np.arange(math.prod(in_shape)).reshape(in_shape), ""))
+    tracer.mark_non_index_inputs(tracer.trace_layer(net, np.arange(math.prod(in_shape)).reshape(in_shape), ""))
     return {
         name: tuple(sorted(positions))
         for name, positions in tracer.tables.items()
@@ -43,7 +43,7 @@ class _InputTracer:
         self.tables = dict[str, set[int]]()
         self.values = set[int]()
 
-    def trace(self, layer: Layer, entries: Array | None, path: str) -> Array | None:
+    def trace_layer(self, layer: Layer, entries: Array | None, path: str) -> Array | None:
         """Record how a layer uses the network's input columns.
 
         Return the positions of the columns that the layer outputs unchanged, or None if it computes new values.
@@ -53,8 +53,8 @@ class _InputTracer:
         if isinstance(layer, Parameter):  # uses only the batch size
             return None
         if isinstance(layer, Sequential):
-            for name, inner in named_layers(layer.layers):
-                entries = self.trace(inner, entries, f"{path}{name}/")
+            for name, inner in assign_layer_names(layer.layers):
+                entries = self.trace_layer(inner, entries, f"{path}{name}/")
             return entries
         if isinstance(layer, Graph):
             return self._trace_graph(layer, entries, path)
@@ -65,10 +65,10 @@ class _InputTracer:
         layer_tables = {} if isinstance(layer, Container) else layer.lookups(entries.shape)
         for name, positions in layer_tables.items():
             self.tables.setdefault(path + name, set()).update(flat[list(positions)].tolist())
-        self.mark_as_values(np.delete(flat, [i for positions in layer_tables.values() for i in positions]))
+        self.mark_non_index_inputs(np.delete(flat, [i for positions in layer_tables.values() for i in positions]))
         return None
 
-    def mark_as_values(self, *entries: Array | None) -> None:
+    def mark_non_index_inputs(self, *entries: Array | None) -> None:
         """Record that the given input columns are used as numbers, not only as embedding indices."""
         for group in entries:
             self.values.update(() if group is None else group.reshape(-1).tolist())
@@ -79,13 +79,13 @@ class _InputTracer:
         for node in graph.nodes:
             x, *others = (known[name] for name in node.inputs)
             if others:
-                self.mark_as_values(x, *others)
+                self.mark_non_index_inputs(x, *others)
                 x = None
             owner = node.shares or node.name
             layer = layers[owner]
-            known[node.name] = x if layer is None else self.trace(layer, x, f"{path}{owner}/")
+            known[node.name] = x if layer is None else self.trace_layer(layer, x, f"{path}{owner}/")
         outputs = [known[name] for name in graph.outputs]
         if len(outputs) == 1:
             return outputs[0]
-        self.mark_as_values(*outputs)
+        self.mark_non_index_inputs(*outputs)
         return None

@@ -9,7 +9,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layout import Layout
 
-__all__ = ["from_torchvision", "is_torchvision", "torchvision_names"]
+__all__ = ["from_torchvision", "is_torchvision_state_dict", "map_torchvision_names"]
 
 # Parameter names in sparkdl and in torchvision.
 LEAVES = {
@@ -24,12 +24,12 @@ COUNTER = "num_batches_tracked"  # a PyTorch BatchNorm buffer with no equivalent
 LAYER_NAME = re.compile(r"(\w+?)_(\d+)")
 
 
-def is_torchvision(state: Mapping[str, Array]) -> bool:
+def is_torchvision_state_dict(state: Mapping[str, Array]) -> bool:
     """Whether a state dict has the names of torchvision's ResNet or VGG."""
     return "features.0.weight" in state or {"conv1.weight", "fc.weight"} <= set(state)
 
 
-def torchvision_names(layout: Layout, strict: bool = True) -> dict[str, str]:
+def map_torchvision_names(layout: Layout, strict: bool = True) -> dict[str, str]:
     """Map the parameter names of a zoo ResNet or VGG to the keys of torchvision's state dict.
 
     A parameter without a counterpart raises ValueError if `strict`, and is skipped otherwise.
@@ -68,8 +68,8 @@ def from_torchvision(
     Raises:
         ValueError: If `strict` and a name or shape does not match.
     """
-    names, shapes = torchvision_names(layout, strict), layout.shapes()
-    dense = [name.rpartition("/")[0] for name in names if _parse_kind(name.rpartition("/")[0]) == "dense"]
+    names, shapes = map_torchvision_names(layout, strict), layout.shapes()
+    dense = [name.rpartition("/")[0] for name in names if _parse_layer_type(name.rpartition("/")[0]) == "dense"]
     known = set(names.values())
     extra = [name for name in state if name not in known and not name.endswith(COUNTER)]
     missing = [name for name in known if name not in state]
@@ -102,33 +102,33 @@ def _map_resnet_names(layers: list[str]) -> Iterator[tuple[str, str]]:
     for layer in layers:
         block, _, inner = layer.partition("/")
         if not inner:
-            if torch_name := {"conv2d": "conv1", "batch_norm": "bn1", "dense": "fc"}.get(_parse_kind(layer)):
+            if torch_name := {"conv2d": "conv1", "batch_norm": "bn1", "dense": "fc"}.get(_parse_layer_type(layer)):
                 yield layer, torch_name
         elif block not in prefix:
             continue
         elif inner.startswith("shortcut/"):
-            yield layer, f"{prefix[block]}.downsample.{_parse_index(inner)}"
+            yield layer, f"{prefix[block]}.downsample.{_parse_layer_index(inner)}"
         else:  # conv, norm, ReLU, conv, ...
-            yield layer, f"{prefix[block]}.{'conv' if 'conv2d' in inner else 'bn'}{_parse_index(inner) // 3 + 1}"
+            yield layer, f"{prefix[block]}.{'conv' if 'conv2d' in inner else 'bn'}{_parse_layer_index(inner) // 3 + 1}"
 
 
 def _map_vgg_names(layers: list[str]) -> Iterator[tuple[str, str]]:
     """Yield (sparkdl, torchvision) VGG layer names. Every third module of torchvision's classifier is linear."""
     dense = 0
     for layer in layers:
-        if _parse_kind(layer) in {"conv2d", "batch_norm"}:
-            yield layer, f"features.{_parse_index(layer)}"
-        elif _parse_kind(layer) == "dense":
+        if _parse_layer_type(layer) in {"conv2d", "batch_norm"}:
+            yield layer, f"features.{_parse_layer_index(layer)}"
+        elif _parse_layer_type(layer) == "dense":
             yield layer, f"classifier.{3 * dense}"
             dense += 1
 
 
-def _parse_kind(layer: str) -> str:
+def _parse_layer_type(layer: str) -> str:
     match = LAYER_NAME.fullmatch(layer)
     return match[1] if match else ""
 
 
-def _parse_index(layer: str) -> int:
+def _parse_layer_index(layer: str) -> int:
     """Return the index at the end of a layer path, such as 3 for "body/conv2d_3"."""
     return int(LAYER_NAME.findall(layer)[-1][1])
 

@@ -18,17 +18,17 @@ from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layout import Constants, Layout
 from sparkdl.nn.model import Model
-from sparkdl.nn.transforms.torchvision import from_torchvision, is_torchvision
+from sparkdl.nn.transforms.torchvision import from_torchvision, is_torchvision_state_dict
 from sparkdl.ops.int8 import Int8Matrix
 
 __all__ = [
     "WeightLoadReport",
     "copy_matching_weights",
     "freeze",
+    "freeze_at_values",
     "match_parameters",
     "replace_head",
     "thaw",
-    "with_constants",
 ]
 
 MAX_NAMED = 5  # names listed per category in a report
@@ -43,9 +43,9 @@ def match_parameters(names: Iterable[str], patterns: Sequence[str]) -> list[str]
     names, chosen = list(names), set[str]()
     for pattern in patterns:
         plain = pattern.removeprefix("!")
-        matches = {name for name in names if _matches(name, plain)}
+        matches = {name for name in names if _matches_pattern(name, plain)}
         if not matches:
-            matches = {name for name in names if _matches(name, f"*/{plain}")}
+            matches = {name for name in names if _matches_pattern(name, f"*/{plain}")}
         if not matches:
             layers = dict.fromkeys(name.rpartition("/")[0] or name for name in names)
             raise InvalidValueError(f"{pattern!r} matches no parameter. Layers with parameters: {', '.join(layers)}.")
@@ -74,13 +74,13 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     model, params = thaw(model, params)
     views = model.layout.views(params)
     chosen = match_parameters(views, patterns)
-    frozen, rest = with_constants(model, params, {name: views[name] for name in chosen})
+    frozen, rest = freeze_at_values(model, params, {name: views[name] for name in chosen})
     if not frozen.layout.num_trainable:
         raise InvalidValueError(f"{list(patterns)} freezes all parameters, and nothing is left to train.")
     return frozen, rest
 
 
-def with_constants(model: Model, params: Array, values: Mapping[str, Array | Int8Matrix]) -> tuple[Model, Array]:
+def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | Int8Matrix]) -> tuple[Model, Array]:
     """Freeze the named parameters at the given values. Return the new model and its remaining parameters."""
     views, frozen_model = model.layout.views(params), replace(model, constants=Constants(values) if values else None)
     vec = np.empty(frozen_model.layout.size, params.dtype)
@@ -146,12 +146,12 @@ class WeightLoadReport(NamedTuple):
     unused: tuple[str, ...]
 
     @property
-    def left(self) -> tuple[str, ...]:
+    def unloaded_names(self) -> tuple[str, ...]:
         """Names of the parameters that were not loaded and keep their initial values."""
         return (*(name for name, _, _ in self.reshaped), *self.missing)
 
     def __repr__(self) -> str:
-        parts = [f"{len(self.taken)} of {len(self.taken) + len(self.left)} parameters taken"]
+        parts = [f"{len(self.taken)} of {len(self.taken) + len(self.unloaded_names)} parameters taken"]
         shapes = [f"{name} {there}, here {here}" for name, here, there in self.reshaped]
         for what, names in (("of another shape", shapes), ("missing", self.missing), ("unused", self.unused)):
             if names:
@@ -180,7 +180,7 @@ def copy_matching_weights(
     Raises:
         ValueError: If nothing matches, or a required parameter does not. `params` is then unchanged.
     """
-    if is_torchvision(tensors):
+    if is_torchvision_state_dict(tensors):
         tensors = from_torchvision(layout, tensors, strict=False)
     skipped = set(match_parameters(layout.shapes(), leave))
     tensor_shapes = {name: tensors[name].shape for name in layout.shapes() if name in tensors and name not in skipped}
@@ -195,7 +195,7 @@ def copy_matching_weights(
         tuple(name for name in tensors if name not in layout.shapes()),
     )
     head = layout.trainable_segments[-1].name.split("/")[0] if layout.trainable_segments else ""
-    lacking = [name for name in report.left if name not in skipped and name.split("/")[0] != head]
+    lacking = [name for name in report.unloaded_names if name not in skipped and name.split("/")[0] != head]
     if not report.taken or (lacking and not partial):
         raise InvalidValueError(f"The weights do not fit the net, not even without its head, {head}: {report}.")
     for name, view in layout.views(params).items():
@@ -204,7 +204,7 @@ def copy_matching_weights(
     return report
 
 
-def _matches(name: str, pattern: str) -> bool:
+def _matches_pattern(name: str, pattern: str) -> bool:
     parts = name.split("/")
     return any(fnmatchcase("/".join(parts[:n]), pattern) for n in range(1, len(parts) + 1))
 

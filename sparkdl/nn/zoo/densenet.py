@@ -29,32 +29,32 @@ def densenet121(in_shape: Shape, classes: int) -> Layer:
         in_shape: Image shape (H, W, C).
         classes: Number of output logits.
     """
-    return _densenet(in_shape, classes, (6, 12, 24, 16))
+    return _build_densenet(in_shape, classes, (6, 12, 24, 16))
 
 
 def densenet169(in_shape: Shape, classes: int) -> Layer:
     """Build DenseNet-169, with 14,149,480 parameters. See `densenet121` for the arguments."""
-    return _densenet(in_shape, classes, (6, 12, 32, 32))
+    return _build_densenet(in_shape, classes, (6, 12, 32, 32))
 
 
 def densenet201(in_shape: Shape, classes: int) -> Layer:
     """Build DenseNet-201, with 20,013,928 parameters. See `densenet121` for the arguments."""
-    return _densenet(in_shape, classes, (6, 12, 48, 32))
+    return _build_densenet(in_shape, classes, (6, 12, 48, 32))
 
 
-def _densenet(in_shape: Shape, classes: int, blocks: Sequence[int]) -> Layer:
+def _build_densenet(in_shape: Shape, classes: int, blocks: Sequence[int]) -> Layer:
     channels = 2 * GROWTH
     small = is_small_image(in_shape)
     layers = conv_bn_relu(channels, 3, 1, 1) if small else [*conv_bn_relu(channels, 7, 2, 3), MaxPool2D(3, 2, 1)]
     for block, count in enumerate(blocks):
         if block:
             channels //= 2
-            layers += [*_norm_conv(channels, 1), AvgPool2D()]
-        new_features = Sequential([*_norm_conv(4 * GROWTH, 1), *_norm_conv(GROWTH, 3)])
+            layers += [*_build_bn_relu_conv(channels, 1), AvgPool2D()]
+        new_features = Sequential([*_build_bn_relu_conv(4 * GROWTH, 1), *_build_bn_relu_conv(GROWTH, 3)])
         layers += [Concat([Sequential([]), new_features])] * count
         channels += count * GROWTH
     return build_sequential([*layers, BatchNorm(), ReLU(), GlobalAvgPool(), Dense(classes)], in_shape)
 
 
-def _norm_conv(filters: int, kernel: int) -> list[Layer]:
+def _build_bn_relu_conv(filters: int, kernel: int) -> list[Layer]:
     return [BatchNorm(), ReLU(), Conv2D(filters, kernel, padding=kernel // 2, bias=False)]

@@ -39,25 +39,25 @@ def googlenet(in_shape: Shape, classes: int, dropout: float = 0.2) -> Layer:
     """
     small = is_small_image(in_shape)
     downsample = [] if small else [MaxPool2D(3, 2, ceil_mode=True)]
-    layers = [*(_conv(64, 3, 1, 1) if small else _conv(64, 7, 2, 3)), *downsample]
-    layers += [*_conv(64, 1), *_conv(192, 3, 1, 1), *downsample]
-    layers += map(_inception, MODULES[0])
-    layers += [MaxPool2D(3, 2, ceil_mode=True), *map(_inception, MODULES[1])]
-    layers += [MaxPool2D(2, 2, ceil_mode=True), *map(_inception, MODULES[2])]
+    layers = [*(_build_conv_block(64, 3, 1, 1) if small else _build_conv_block(64, 7, 2, 3)), *downsample]
+    layers += [*_build_conv_block(64, 1), *_build_conv_block(192, 3, 1, 1), *downsample]
+    layers += map(_build_inception_block, MODULES[0])
+    layers += [MaxPool2D(3, 2, ceil_mode=True), *map(_build_inception_block, MODULES[1])]
+    layers += [MaxPool2D(2, 2, ceil_mode=True), *map(_build_inception_block, MODULES[2])]
     return build_sequential([*layers, GlobalAvgPool(), *optional_dropout(dropout), Dense(classes)], in_shape)
 
 
-def _inception(filters: tuple[int, int, int, int, int, int]) -> Layer:
+def _build_inception_block(filters: tuple[int, int, int, int, int, int]) -> Layer:
     one, three_in, three, five_in, five, pool_filters = filters
     return Concat(
         [
-            Sequential(_conv(one, 1)),
-            Sequential([*_conv(three_in, 1), *_conv(three, 3, 1, 1)]),
-            Sequential([*_conv(five_in, 1), *_conv(five, 3, 1, 1)]),
-            Sequential([MaxPool2D(3, 1, 1), *_conv(pool_filters, 1)]),
+            Sequential(_build_conv_block(one, 1)),
+            Sequential([*_build_conv_block(three_in, 1), *_build_conv_block(three, 3, 1, 1)]),
+            Sequential([*_build_conv_block(five_in, 1), *_build_conv_block(five, 3, 1, 1)]),
+            Sequential([MaxPool2D(3, 1, 1), *_build_conv_block(pool_filters, 1)]),
         ]
     )
 
 
-def _conv(filters: int, kernel: PairLike, stride: int = 1, padding: int = 0) -> list[Layer]:
+def _build_conv_block(filters: int, kernel: PairLike, stride: int = 1, padding: int = 0) -> list[Layer]:
     return conv_bn_relu(filters, kernel, stride, padding, eps=1e-3)

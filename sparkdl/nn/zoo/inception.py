@@ -25,80 +25,86 @@ def inception_v3(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
         classes: Number of output logits.
         dropout: Dropout rate before the output layer.
     """
-    layers = [*_small_stem()] if is_small_image(in_shape) else [*_stem()]
-    layers += map(_module_a, (32, 64, 64))
-    layers += [_reduction_b(), *map(_module_c, (128, 160, 160, 192))]
-    layers += [_reduction_d(), _module_e(), _module_e()]
+    layers = [*_build_small_image_stem()] if is_small_image(in_shape) else [*_build_stem()]
+    layers += map(_build_inception_a, (32, 64, 64))
+    layers += [_build_reduction_b(), *map(_build_inception_c, (128, 160, 160, 192))]
+    layers += [_build_reduction_d(), _build_inception_e(), _build_inception_e()]
     return build_sequential([*layers, GlobalAvgPool(), *optional_dropout(dropout), Dense(classes)], in_shape)
 
 
-def _stem() -> list[Layer]:
-    first = [*_conv(32, 3, 2), *_conv(32, 3), *_conv(64, 3, 1, 1), MaxPool2D(3, 2)]
-    return [*first, *_conv(80, 1), *_conv(192, 3), MaxPool2D(3, 2)]
+def _build_stem() -> list[Layer]:
+    first = [*_build_conv_block(32, 3, 2), *_build_conv_block(32, 3), *_build_conv_block(64, 3, 1, 1), MaxPool2D(3, 2)]
+    return [*first, *_build_conv_block(80, 1), *_build_conv_block(192, 3), MaxPool2D(3, 2)]
 
 
-def _small_stem() -> list[Layer]:
-    first = [*_conv(32, 3, 1, 1), *_conv(32, 3, 1, 1), *_conv(64, 3, 1, 1)]
-    return [*first, *_conv(80, 1), *_conv(192, 3, 1, 1)]
+def _build_small_image_stem() -> list[Layer]:
+    first = [*_build_conv_block(32, 3, 1, 1), *_build_conv_block(32, 3, 1, 1), *_build_conv_block(64, 3, 1, 1)]
+    return [*first, *_build_conv_block(80, 1), *_build_conv_block(192, 3, 1, 1)]
 
 
-def _module_a(pool_filters: int) -> Layer:
+def _build_inception_a(pool_filters: int) -> Layer:
     return Concat(
         [
-            Sequential(_conv(64, 1)),
-            Sequential([*_conv(48, 1), *_conv(64, 5, 1, 2)]),
-            Sequential([*_conv(64, 1), *_conv(96, 3, 1, 1), *_conv(96, 3, 1, 1)]),
-            _pool_branch(pool_filters),
+            Sequential(_build_conv_block(64, 1)),
+            Sequential([*_build_conv_block(48, 1), *_build_conv_block(64, 5, 1, 2)]),
+            Sequential([*_build_conv_block(64, 1), *_build_conv_block(96, 3, 1, 1), *_build_conv_block(96, 3, 1, 1)]),
+            _build_pool_branch(pool_filters),
         ]
     )
 
 
-def _reduction_b() -> Layer:
-    double = [*_conv(64, 1), *_conv(96, 3, 1, 1), *_conv(96, 3, 2)]
-    return Concat([Sequential(_conv(384, 3, 2)), Sequential(double), MaxPool2D(3, 2)])
+def _build_reduction_b() -> Layer:
+    double = [*_build_conv_block(64, 1), *_build_conv_block(96, 3, 1, 1), *_build_conv_block(96, 3, 2)]
+    return Concat([Sequential(_build_conv_block(384, 3, 2)), Sequential(double), MaxPool2D(3, 2)])
 
 
-def _module_c(width: int) -> Layer:
-    double = [*_conv(width, 1), *_column_conv(width), *_row_conv(width), *_column_conv(width), *_row_conv(192)]
+def _build_inception_c(width: int) -> Layer:
+    double = [
+        *_build_conv_block(width, 1),
+        *_build_column_conv(width),
+        *_build_row_conv(width),
+        *_build_column_conv(width),
+        *_build_row_conv(192),
+    ]
     return Concat(
         [
-            Sequential(_conv(192, 1)),
-            Sequential([*_conv(width, 1), *_row_conv(width), *_column_conv(192)]),
+            Sequential(_build_conv_block(192, 1)),
+            Sequential([*_build_conv_block(width, 1), *_build_row_conv(width), *_build_column_conv(192)]),
             Sequential(double),
-            _pool_branch(192),
+            _build_pool_branch(192),
         ]
     )
 
 
-def _reduction_d() -> Layer:
-    three = [*_conv(192, 1), *_conv(320, 3, 2)]
-    seven = [*_conv(192, 1), *_row_conv(192), *_column_conv(192), *_conv(192, 3, 2)]
+def _build_reduction_d() -> Layer:
+    three = [*_build_conv_block(192, 1), *_build_conv_block(320, 3, 2)]
+    seven = [*_build_conv_block(192, 1), *_build_row_conv(192), *_build_column_conv(192), *_build_conv_block(192, 3, 2)]
     return Concat([Sequential(three), Sequential(seven), MaxPool2D(3, 2)])
 
 
-def _module_e() -> Layer:
-    both = Concat([Sequential(_row_conv(384, 3)), Sequential(_column_conv(384, 3))])
+def _build_inception_e() -> Layer:
+    both = Concat([Sequential(_build_row_conv(384, 3)), Sequential(_build_column_conv(384, 3))])
     return Concat(
         [
-            Sequential(_conv(320, 1)),
-            Sequential([*_conv(384, 1), both]),
-            Sequential([*_conv(448, 1), *_conv(384, 3, 1, 1), both]),
-            _pool_branch(192),
+            Sequential(_build_conv_block(320, 1)),
+            Sequential([*_build_conv_block(384, 1), both]),
+            Sequential([*_build_conv_block(448, 1), *_build_conv_block(384, 3, 1, 1), both]),
+            _build_pool_branch(192),
         ]
     )
 
 
-def _pool_branch(filters: int) -> Layer:
-    return Sequential([AvgPool2D(3, 1, 1, count_include_pad=True), *_conv(filters, 1)])
+def _build_pool_branch(filters: int) -> Layer:
+    return Sequential([AvgPool2D(3, 1, 1, count_include_pad=True), *_build_conv_block(filters, 1)])
 
 
-def _row_conv(filters: int, kernel: int = 7) -> list[Layer]:
-    return _conv(filters, (1, kernel), 1, (0, kernel // 2))
+def _build_row_conv(filters: int, kernel: int = 7) -> list[Layer]:
+    return _build_conv_block(filters, (1, kernel), 1, (0, kernel // 2))
 
 
-def _column_conv(filters: int, kernel: int = 7) -> list[Layer]:
-    return _conv(filters, (kernel, 1), 1, (kernel // 2, 0))
+def _build_column_conv(filters: int, kernel: int = 7) -> list[Layer]:
+    return _build_conv_block(filters, (kernel, 1), 1, (kernel // 2, 0))
 
 
-def _conv(filters: int, kernel: PairLike, stride: int = 1, padding: Padding = 0) -> list[Layer]:
+def _build_conv_block(filters: int, kernel: PairLike, stride: int = 1, padding: Padding = 0) -> list[Layer]:
     return conv_bn_relu(filters, kernel, stride, padding, eps=1e-3)

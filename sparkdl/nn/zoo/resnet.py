@@ -41,12 +41,12 @@ def resnet18(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
         zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
             shortcut (Goyal et al. 2017).
     """
-    return _build_imagenet_resnet(in_shape, classes, _basic_block, 1, (2, 2, 2, 2), zero_init)
+    return _build_imagenet_resnet(in_shape, classes, _build_basic_block, 1, (2, 2, 2, 2), zero_init)
 
 
 def resnet34(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
     """Build ResNet-34, with 21,797,672 parameters. See `resnet18` for the arguments."""
-    return _build_imagenet_resnet(in_shape, classes, _basic_block, 1, (3, 4, 6, 3), zero_init)
+    return _build_imagenet_resnet(in_shape, classes, _build_basic_block, 1, (3, 4, 6, 3), zero_init)
 
 
 def resnet50(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
@@ -54,17 +54,17 @@ def resnet50(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
 
     The bottleneck blocks downsample in their 3x3 convolution (ResNet v1.5).
     """
-    return _build_imagenet_resnet(in_shape, classes, _bottleneck, 4, (3, 4, 6, 3), zero_init)
+    return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 4, 6, 3), zero_init)
 
 
 def resnet101(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
     """Build ResNet-101, with 44,549,160 parameters. See `resnet18` for the arguments."""
-    return _build_imagenet_resnet(in_shape, classes, _bottleneck, 4, (3, 4, 23, 3), zero_init)
+    return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 4, 23, 3), zero_init)
 
 
 def resnet152(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
     """Build ResNet-152, with 60,192,808 parameters. See `resnet18` for the arguments."""
-    return _build_imagenet_resnet(in_shape, classes, _bottleneck, 4, (3, 8, 36, 3), zero_init)
+    return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 8, 36, 3), zero_init)
 
 
 def resnet20(in_shape: Shape, classes: int, zero_init: bool = False, projection: bool = False) -> Layer:
@@ -129,15 +129,15 @@ def _build_cifar_resnet(in_shape: Shape, classes: int, blocks: int, zero_init: b
                 stride = 2
                 subsample = [MaxPool2D(1, stride), PadChannels(width // 4, width // 4)]
                 shortcut = Sequential(conv_bn(width, 1, stride) if projection else subsample)
-            layers += [Residual(Sequential(_basic_block(width, stride, zero_init)), shortcut), ReLU()]
+            layers += [Residual(Sequential(_build_basic_block(width, stride, zero_init)), shortcut), ReLU()]
     return build_sequential([*layers, GlobalAvgPool(), Dense(classes)], in_shape)
 
 
-def _basic_block(width: int, stride: int, zero_init: bool) -> list[Layer]:
+def _build_basic_block(width: int, stride: int, zero_init: bool) -> list[Layer]:
     return [*conv_bn_relu(width, 3, stride, 1), *conv_bn(width, 3, 1, 1, zero_init=zero_init)]
 
 
-def _bottleneck(width: int, stride: int, zero_init: bool) -> list[Layer]:
+def _build_bottleneck_block(width: int, stride: int, zero_init: bool) -> list[Layer]:
     return [
         *conv_bn_relu(width, 1),
         *conv_bn_relu(width, 3, stride, 1),

@@ -42,7 +42,7 @@ def lstm_classifier(
         dim: Embedding size.
         padding: Whether to skip token 0, or all-zero vectors, as padding.
     """
-    embedding = _embedding("lstm_classifier", in_shape, vocabulary, dim, padding)
+    embedding = _build_token_embedding("lstm_classifier", in_shape, vocabulary, dim, padding)
     lstm = LSTM(units, layers, bidirectional, mask_value=0.0 if padding else None)
     return build_sequential([*embedding, lstm, *optional_dropout(dropout), Dense(classes)], in_shape)
 
@@ -75,13 +75,13 @@ def transformer_classifier(
         )
     check_limit("blocks", blocks, MAX_BLOCKS)
     mask_value = 0.0 if padding else None
-    embedding = _embedding("transformer_classifier", in_shape, vocabulary, dim, padding) or [Dense(dim)]
+    embedding = _build_token_embedding("transformer_classifier", in_shape, vocabulary, dim, padding) or [Dense(dim)]
     body = [TransformerBlock(heads, dropout=dropout, mask_value=mask_value) for _ in range(blocks)]
     head = [GlobalAvgPool(mask_value), LayerNorm(), Dense(classes)]
     return build_sequential([*embedding, PositionalEncoding(mask_value=mask_value), *body, *head], in_shape)
 
 
-def _embedding(name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool) -> list[Layer]:
+def _build_token_embedding(name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool) -> list[Layer]:
     """Return an Embedding layer for token ids (T,), or no layers for vectors (T, D)."""
     if len(in_shape) != (2 if vocabulary is None else 1):
         raise InvalidValueError(

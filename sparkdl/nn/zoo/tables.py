@@ -195,7 +195,9 @@ def ft_transformer(
 
 def select_columns(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
     """Build a layer that selects features from a row. `parts` lists all features, and `chosen` the ones to keep."""
-    return Take(0, [i for part, at in Inputs(parts).slices() if part in chosen for i in range(at.start, at.stop)])
+    return Take(
+        0, [i for part, at in Inputs(parts).iter_column_slices() if part in chosen for i in range(at.start, at.stop)]
+    )
 
 
 def _list_columns(name: str, in_shape: Shape) -> tuple[Input, ...]:

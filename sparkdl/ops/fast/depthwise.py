@@ -10,7 +10,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import Real3, Real4, kernel, supports_dtypes
 from sparkdl.ops.fast.images import copy_padded
 from sparkdl.ops.fast.products import lanewise_products
-from sparkdl.ops.phases import phases
+from sparkdl.ops.phases import list_stride_phases
 from sparkdl.ops.window import Pair, Window
 
 __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
@@ -40,7 +40,7 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
     if not supports_dtypes(dy, filters):
         return NotImplemented
     dx, dy = np.zeros((len(dy), *size, dy.shape[3]), filters.dtype), np.ascontiguousarray(dy)
-    rows, cols = phases(size, (dy.shape[1], dy.shape[2]), win)
+    rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
     for r in rows:
         for c in cols:
             taps = np.ascontiguousarray(filters[r.taps, c.taps][::-1, ::-1])

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
 from sparkdl.ops.fast.elementary import HALF, ONE, TWO, exp, tanh
-from sparkdl.ops.gelu import CUBIC, FLOAT32_DEGREE, MIN_T, SLOPE, erfc_coefficients
+from sparkdl.ops.gelu import CUBIC, FLOAT32_DEGREE, MIN_T, SLOPE, fit_erfc_coefficients
 
 __all__ = ["gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad"]
 
@@ -25,7 +25,7 @@ def gelu(x: Array) -> Any:
     if x.dtype != np.float32:
         return NotImplemented
     y, cdf = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
-    _gelu(x.reshape(-1), np.array(erfc_coefficients(FLOAT32_DEGREE), np.float32), y.reshape(-1), cdf.reshape(-1))
+    _gelu(x.reshape(-1), np.array(fit_erfc_coefficients(FLOAT32_DEGREE), np.float32), y.reshape(-1), cdf.reshape(-1))
     return y, cdf
 
 

@@ -9,9 +9,9 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Real, Real2, exact_kernel, inline, supports_dtypes
 from sparkdl.compiled.blas import is_blas_single_threaded
-from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, byte_tile, register_bytes
+from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsic, get_int8_register_bytes
 from sparkdl.ops.int8 import STEPS, Int8Matrix
-from sparkdl.ops.scratch import scratch
+from sparkdl.ops.scratch import get_scratch_buffer
 
 __all__ = ["matmul_int8"]
 
@@ -22,7 +22,9 @@ ROWS = 120  # input rows per block, sized for the L2 cache
 
 def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Any:
     """Compiled version of `sparkdl.ops.int8.matmul_int8`."""
-    if not (register_bytes() and supports_dtypes(x, W.scale) and len(W) < MAX_TERMS and is_blas_single_threaded()):
+    if not (
+        get_int8_register_bytes() and supports_dtypes(x, W.scale) and len(W) < MAX_TERMS and is_blas_single_threaded()
+    ):
         return NotImplemented
     columns, strips = W.shape[1], W.strips.reshape(len(W.strips), -1)
     y = np.empty((len(x), len(strips) * COLUMNS), x.dtype)
@@ -30,13 +32,16 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Any:
     column_params[:2, :columns] = W.scale, W.totals
     if bias is not None:
         column_params[2, :columns] = bias
-    q, row_params = scratch("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8), np.zeros((3, ROWS), x.dtype)
+    q, row_params = (
+        get_scratch_buffer("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8),
+        np.zeros((3, ROWS), x.dtype),
+    )
     _matmul(np.ascontiguousarray(x), x.dtype.type(STEPS), strips, column_params, y, q, row_params)
     return y if y.shape[1] == columns else y[:, :columns].copy()
 
 
-TILE_ROWS = 8 if register_bytes() == 64 else 3  # accumulators and operands must fit 32 or 16 registers
-_row_tile, _full_tile = byte_tile(1), byte_tile(TILE_ROWS)
+TILE_ROWS = 8 if get_int8_register_bytes() == 64 else 3  # accumulators and operands must fit 32 or 16 registers
+_row_tile, _full_tile = build_int8_tile_intrinsic(1), build_int8_tile_intrinsic(TILE_ROWS)
 
 
 @inline

@@ -19,7 +19,7 @@ from sparkdl.compiled import Real1, flat_view, inline, kernel, supports_dtypes
 from sparkdl.compiled.blas import is_batch_invariant, is_blas_single_threaded
 from sparkdl.compiled.tiles import BYTES, make_block_copy
 from sparkdl.ops.fast.products import AVX512, products
-from sparkdl.ops.scratch import scratch
+from sparkdl.ops.scratch import get_scratch_buffer
 
 __all__ = ["add_matmul", "matmul"]
 
@@ -82,7 +82,7 @@ def _multiply(a: Array, b: Array, out: Array, addend: Array) -> Any:
     run.compiled(  # these views are already writable, so skip Kernel.__call__
         flat_view(a), sa, at, ak, flat_view(b), sb, bk, bj, flat_view(out), sc, ct, flat_view(addend), sd, dt,
         len(a) if a.ndim == 3 else 1, rows, inner, cols, int(pack_a), int(pack_b),
-        scratch("matmul", (BLOCK * (ROWS + BLOCK),), a.dtype) if pack_a or pack_b else EMPTY[a.dtype.char],
+        get_scratch_buffer("matmul", (BLOCK * (ROWS + BLOCK),), a.dtype) if pack_a or pack_b else EMPTY[a.dtype.char],
     )  # fmt: skip
     return out
 

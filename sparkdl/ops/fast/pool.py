@@ -15,7 +15,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Index1, Index2, Real2, kernel, supports_dtypes
 from sparkdl.ops.fast.gather import block_offsets, take
 from sparkdl.ops.fast.pool2x2 import max_pool_2x2, max_pool_2x2_grad, max_values_2x2, supports_2x2
-from sparkdl.ops.pool import averaging_weights
+from sparkdl.ops.pool import build_averaging_weights
 from sparkdl.ops.window import Pair, Window
 
 __all__ = ["avg_pool", "avg_pool_grad", "largest", "max_pool", "max_pool_grad"]
@@ -84,7 +84,7 @@ def avg_pool(x: Array, win: Window, counts: Array) -> Any:
     y = np.empty((n, oh, ow, c), x.dtype)
     columns = _row_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _avg(_as_rows(x), averaging_weights(counts, y), *rows, columns.order, columns.runs, _as_rows(y))
+    _avg(_as_rows(x), build_averaging_weights(counts, y), *rows, columns.order, columns.runs, _as_rows(y))
     return y
 
 
@@ -96,7 +96,7 @@ def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Any:
     dx = np.empty((n, *size, c), dy.dtype)
     columns = _row_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = size[0], oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _avg_grad(_as_rows(dy), averaging_weights(counts, dy), *rows, columns.back, columns.runs, _as_rows(dx))
+    _avg_grad(_as_rows(dy), build_averaging_weights(counts, dy), *rows, columns.back, columns.runs, _as_rows(dx))
     return dx
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from sparkdl.compiled import inline
-from sparkdl.compiled.tiles import BYTES, has_avx512, tile
+from sparkdl.compiled.tiles import BYTES, build_tile_intrinsic, has_avx512
 
 __all__ = ["lanewise_products", "products"]
 
@@ -18,9 +18,9 @@ def _build_tile_loop(max_rows: int, vectors: int, whole: bool = False, lanewise:
 
     The function covers rows 0 to count - 1 and columns first to stop - 1. A tile has at most `max_rows` rows.
     """
-    one, two, three, four = (tile(rows, vectors, whole, lanewise) for rows in (1, 2, 3, 4))
-    eight = tile(8, vectors, whole, lanewise) if max_rows >= 8 else four
-    largest = tile(max_rows, vectors, whole, lanewise)
+    one, two, three, four = (build_tile_intrinsic(rows, vectors, whole, lanewise) for rows in (1, 2, 3, 4))
+    eight = build_tile_intrinsic(8, vectors, whole, lanewise) if max_rows >= 8 else four
+    largest = build_tile_intrinsic(max_rows, vectors, whole, lanewise)
     width = vectors * BYTES
 
     def run(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, first: int, stop: int) -> None:

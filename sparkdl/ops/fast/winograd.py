@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real1, Real2, Real3, Real4, kernel, supports_dtypes
-from sparkdl.ops.scratch import scratch
+from sparkdl.ops.scratch import get_scratch_buffer
 from sparkdl.ops.window import Block, Window
 
 __all__ = [
@@ -55,7 +55,7 @@ def transform_filters(W: Array, G: Array) -> Any:
     if not supports_dtypes(W, G):
         return NotImplemented
     _, _, c, f = W.shape
-    U = scratch("winograd_U", (len(G) ** 2, c, f), W.dtype)
+    U = get_scratch_buffer("winograd_U", (len(G) ** 2, c, f), W.dtype)
     _transform_filters(np.ascontiguousarray(W).reshape(3, 3, c * f), G, U.reshape(len(G), len(G), c * f))
     return U
 

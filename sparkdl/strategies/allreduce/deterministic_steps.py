@@ -16,16 +16,16 @@ from sparkdl.train import Step, StepVector, apply_update
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, find_covered_subtrees
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
 
-__all__ = ["VirtualSteps", "list_subtrees_by_rank"]
+__all__ = ["VirtualWorkerSteps", "list_subtrees_by_rank"]
 
 
 def list_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
     """For each rank, list the nodes of the fixed gradient summation tree that it can compute locally."""
     placement = Placement.of(size, ranges=count)
-    return [find_covered_subtrees(count, placement.ranges_of(rank)) for rank in range(size)]
+    return [find_covered_subtrees(count, placement.get_hash_ranges(rank)) for rank in range(size)]
 
 
-class VirtualSteps(WorkerSteps):
+class VirtualWorkerSteps(WorkerSteps):
     """Training steps that reduce the virtual workers' gradients along a fixed binary tree."""
 
     def __init__(self, context: WorkerContext) -> None:
@@ -46,7 +46,7 @@ class VirtualSteps(WorkerSteps):
             vec = next(iter(part.virtual.found.values()))[0]
             StepVector.over(layout, vec).request_stop(True)
         computed = time.perf_counter()
-        vec, metrics = self._reduce_all(part.virtual)
+        vec, metrics = self._reduce_gradients_and_metrics(part.virtual)
         exposed_s = time.perf_counter() - computed
         sums = StepVector.over(layout, vec)
         summary = apply_update(context.task, context.run, sums)
@@ -59,15 +59,15 @@ class VirtualSteps(WorkerSteps):
     def evaluate(self, params: Array) -> Array:
         part = self._virtual.evaluate(params)
         assert part.virtual is not None
-        return self._reduce_all(part.virtual)[1]
+        return self._reduce_gradients_and_metrics(part.virtual)[1]
 
-    def _reduce_all(self, own: TreeSum) -> list[Array]:
+    def _reduce_gradients_and_metrics(self, own: TreeSum) -> list[Array]:
         """Sum the gradients and metrics over all ranks in a fixed order. The input arrays are overwritten."""
         if self.context.comm.size == 1:
             return list(own.total)
-        return [self._sum({subtree: term[i] for subtree, term in own.found.items()}) for i in range(2)]
+        return [self._sum_in_tree_order({subtree: term[i] for subtree, term in own.found.items()}) for i in range(2)]
 
-    def _sum(self, own: Mapping[Subtree, Array]) -> Array:
+    def _sum_in_tree_order(self, own: Mapping[Subtree, Array]) -> Array:
         """Allreduce the ranks' partial sums in a fixed tree order, by a reduce-scatter and an allgather."""
         comm, like = self.context.comm, next(iter(own.values()))
         bounds = chunk_bounds(like.size, comm.size)

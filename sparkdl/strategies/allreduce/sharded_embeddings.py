@@ -10,13 +10,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, alltoallv
-from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StateParts
+from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePartitioning
 from sparkdl.nn import Model
 from sparkdl.train import StepVector
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import WorkingSet
 
-__all__ = ["EmbeddingShards", "Lookup"]
+__all__ = ["EmbeddingShards", "ShardedEmbeddingLookup"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -32,12 +32,12 @@ class EmbeddingShards:
     size: int
     divided: bool = False
 
-    def parts(self) -> StateParts:
+    def parts(self) -> StatePartitioning:
         """Return the mapping from ranks to the parameters that they hold."""
         ranks = range(self.size)
-        return StateParts(tuple(map(self._part, ranks)), tuple(ranks))
+        return StatePartitioning(tuple(map(self._build_rank_partition, ranks)), tuple(ranks))
 
-    def held(self, rank: int) -> WorkingSet:
+    def create_shard_working_set(self, rank: int) -> WorkingSet:
         """Return a `WorkingSet` for a rank's shard of the embedding tables, with no rows selected yet."""
         tables = SparseEmbeddings(
             tuple(t._replace(size=n) for t, n in zip(self.tables.tables, self._count_rows(rank), strict=True))
@@ -46,23 +46,25 @@ class EmbeddingShards:
 
     def split_rows_by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
         """For each rank, yield the positions in `rows` (n,) that it owns and their shard-local indices."""
-        table = np.searchsorted(self.tables.bounds, rows, side="right") - 1
-        place, holder = np.divmod(rows - self.tables.bounds[table], self.size)
+        table = np.searchsorted(self.tables.table_row_boundaries, rows, side="right") - 1
+        place, holder = np.divmod(rows - self.tables.table_row_boundaries[table], self.size)
         for rank in range(self.size):
             at = np.flatnonzero(holder == rank)
             firsts = np.cumsum([0, *self._count_rows(rank)])
             yield at, firsts[table[at]] + place[at]
 
-    def common(self, rank: int) -> ModelPart:
+    def get_dense_partition(self, rank: int) -> ModelPart:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
         nothing = WorkingSet(self.model, self.tables, np.empty(0, np.int64))
-        return ModelPart(self.held(rank).layout, nothing.layout, self._slices(rank))
+        return ModelPart(self.create_shard_working_set(rank).layout, nothing.layout, self._get_parameter_slices(rank))
 
-    def _part(self, rank: int) -> ModelPart:
+    def _build_rank_partition(self, rank: int) -> ModelPart:
         layout = self.model.layout
-        return ModelPart(layout.resized(self._count_rows_by_name(rank)), layout, self._slices(rank))
+        return ModelPart(
+            layout.with_row_counts(self._count_rows_by_name(rank)), layout, self._get_parameter_slices(rank)
+        )
 
-    def _slices(self, rank: int) -> dict[str, ParameterSlice]:
+    def _get_parameter_slices(self, rank: int) -> dict[str, ParameterSlice]:
         """Map each sharded parameter to the slice that `rank` holds."""
         return dict.fromkeys(self._count_rows_by_name(rank), ParameterSlice((slice(rank, None, self.size),)))
 
@@ -80,7 +82,7 @@ class EmbeddingShards:
         return {name: len(range(rank, size, self.size)) for name, size in sizes.items()} | counts
 
 
-class Lookup:
+class ShardedEmbeddingLookup:
     """An all-to-all exchange in which each rank fetches the embedding rows it needs from the ranks that store them.
 
     Attributes:
@@ -91,30 +93,30 @@ class Lookup:
         self._comm, self._asked = comm, asked
         self._places, numbers = zip(*shards.split_rows_by_rank(asked.rows), strict=True)
         wanted = alltoallv(comm, numbers)
-        self.held = held.joined([reduce(np.union1d, wanted)])
+        self.held = held.union_with_rows([reduce(np.union1d, wanted)])
         self._wanted = [np.searchsorted(self.held.rows, rows) for rows in wanted]
 
     def params(self, held: Array) -> Array:
         """Exchange embedding rows with the other ranks, and return the parameters needed for the local batch."""
         asked, counts = self._asked, [self._asked.count(at) for at in self._places]
         params = np.zeros(asked.layout.size, held.dtype)
-        asked.set_dense_entries(params, self.held.common(held))
-        received = alltoallv(self._comm, [self.held.entries(held, at) for at in self._wanted], counts)
+        asked.set_dense_entries(params, self.held.copy_dense_entries(held))
+        received = alltoallv(self._comm, [self.held.gather_row_values(held, at) for at in self._wanted], counts)
         for at, values in zip(self._places, received, strict=True):
-            asked.add_entries(params, at, values)
+            asked.add_row_values(params, at, values)
         return params
 
-    def sums(self, own: StepVector, allreduce: Callable[[Array], None]) -> StepVector:
+    def reduce_gradients(self, own: StepVector, allreduce: Callable[[Array], None]) -> StepVector:
         """Send each embedding row's gradient to the rank that stores the row, and allreduce all other gradients.
 
         Owners add row gradients in rank order. The returned step vector covers `self.held`.
         """
         asked, held, counts = self._asked, self.held, [self.held.count(at) for at in self._wanted]
-        received = alltoallv(self._comm, [asked.entries(own.values, at) for at in self._places], counts)
+        received = alltoallv(self._comm, [asked.gather_row_values(own.values, at) for at in self._places], counts)
         total = np.zeros(StepVector.length(held.layout), own.values.dtype)
         for at, values in zip(self._wanted, received, strict=True):
-            held.add_entries(total, at, values)
-        common = asked.common(own.values)
+            held.add_row_values(total, at, values)
+        common = asked.copy_dense_entries(own.values)
         allreduce(common)
         held.set_dense_entries(total, common)
         return StepVector.over(held.layout, total)

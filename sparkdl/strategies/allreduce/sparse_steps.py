@@ -18,7 +18,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
-from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards, Lookup
+from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards, ShardedEmbeddingLookup
 from sparkdl.train import Step, StepVector
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.sparse.working_set import WorkingSet
@@ -46,10 +46,10 @@ class SparseEmbeddingSteps(_LookupSteps):
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
-        own = context.worker.read_ahead(epoch, index)
+        own = context.worker.prefetch_minibatches(epoch, index)
         assert own is not None
         asked = time.perf_counter()
-        working = own.joined(allgatherv(context.comm, own.rows))
+        working = own.union_with_rows(allgatherv(context.comm, own.rows))
         exposed_s = time.perf_counter() - asked
         sums = StepVector.empty(working.layout, run.params.dtype)
         part = context.worker.gradient(context.worker.gather(working, run.params), epoch, index, sums, working)
@@ -74,14 +74,14 @@ class ShardedEmbeddingSteps(_LookupSteps):
         task, comm = context.task, context.comm
         assert task.tables is not None
         self._shards = EmbeddingShards(task.model, task.tables, comm.size)
-        self._held = self._shards.held(comm.rank)
+        self._held = self._shards.create_shard_working_set(comm.rank)
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
-        asked = context.worker.read_ahead(epoch, index)
+        asked = context.worker.prefetch_minibatches(epoch, index)
         assert asked is not None
         lookup_started = time.perf_counter()
-        lookup = self._look_up(asked)
+        lookup = self._create_embedding_lookup(asked)
         held = lookup.held.take(run.params)
         params = lookup.params(held)
         exposed_s = time.perf_counter() - lookup_started
@@ -89,10 +89,10 @@ class ShardedEmbeddingSteps(_LookupSteps):
         part = context.worker.gradient(params, epoch, index, sums, asked)
         sums.request_stop(context.stop_request is not None)
         sent = time.perf_counter()
-        total = lookup.sums(sums, self.allreduce)
+        total = lookup.reduce_gradients(sums, self.allreduce)
         stop_requests = total.stop_requests
         exposed_s += time.perf_counter() - sent
-        summary = lookup.held.update(context.task, run, total, held, self._norm(lookup.held))
+        summary = lookup.held.update(context.task, run, total, held, self._build_gradient_norm_function(lookup.held))
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
         return Step(summary, part.metrics, part.profile)
@@ -105,7 +105,7 @@ class ShardedEmbeddingSteps(_LookupSteps):
         def outputs(x: Array) -> Array:
             self._count_active_ranks(1)
             asked = WorkingSet.of(task.model, self._shards.tables, [x])
-            return worker.threads.outputs(asked.model, self._fetch_params(asked), asked.samples(x))
+            return worker.threads.outputs(asked.model, self._fetch_params(asked), asked.remap_sample_indices(x))
 
         sums = worker.evaluate(params, outputs).metrics
         nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
@@ -115,11 +115,11 @@ class ShardedEmbeddingSteps(_LookupSteps):
         return sums
 
     def _fetch_params(self, asked: WorkingSet) -> Array:
-        lookup = self._look_up(asked)
+        lookup = self._create_embedding_lookup(asked)
         return lookup.params(lookup.held.take(self.context.run.params))
 
-    def _look_up(self, asked: WorkingSet) -> Lookup:
-        return Lookup(self.context.comm, self._shards, self._held, asked)
+    def _create_embedding_lookup(self, asked: WorkingSet) -> ShardedEmbeddingLookup:
+        return ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, asked)
 
     def _count_active_ranks(self, own: int) -> int:
         """Count the ranks that still have validation rows."""
@@ -127,12 +127,12 @@ class ShardedEmbeddingSteps(_LookupSteps):
         recursive_doubling_allreduce(self.context.comm, count)
         return int(count[0])
 
-    def _norm(self, held: WorkingSet) -> Callable[[Array], float]:
+    def _build_gradient_norm_function(self, held: WorkingSet) -> Callable[[Array], float]:
         """Build the global gradient norm function. Replicated parameters count on rank 0 only."""
 
         def length(mean: Array) -> float:
-            parts = [held.entries(mean, np.arange(len(held.rows)))]
-            parts += [held.common(mean)] if self.context.comm.rank == 0 else []
+            parts = [held.gather_row_values(mean, np.arange(len(held.rows)))]
+            parts += [held.copy_dense_entries(mean)] if self.context.comm.rank == 0 else []
             squares = np.array([math.fsum(norm(part) ** 2 for part in parts)])
             recursive_doubling_allreduce(self.context.comm, squares)
             return math.sqrt(squares[0])

@@ -16,24 +16,24 @@ from sparkdl._typing import Array
 from sparkdl.backends.base import Slots
 from sparkdl.comm.compress import Compressor, Uncompressed, break_even
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduce.overlap import MIB, Buckets, BucketSize, ReductionThread
+from sparkdl.distributed.reduce.overlap import MIB, Buckets, BucketSizeTuner, ReductionThread
 from sparkdl.distributed.reduce.reduction import (
     CompressedSum,
     check_algorithm,
-    check_hosts,
+    check_algorithm_suits_hosts,
     create_reducer,
     export_compressor_states,
     restore_compressor_states,
 )
 from sparkdl.distributed.reduce.sharded_optimizer import ShardedOptimizerStep
-from sparkdl.distributed.state_parts import StateParts
+from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.fields import NON_NEGATIVE
 from sparkdl.nn import CommunicationHooks
-from sparkdl.strategies.allreduce.deterministic_steps import VirtualSteps
+from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerSteps
 from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
 from sparkdl.strategies.allreduce.sparse_steps import ShardedEmbeddingSteps, SparseEmbeddingSteps
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.compatibility import check_compatibility, check_fit
+from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, Step, StepSums, StepVector, apply_update
 
@@ -84,12 +84,12 @@ class AllReduce(PeerStrategy):
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
         """Check that the algorithm suits the hosts and resolve the worker count. See `Strategy.plan`."""
-        check_hosts(self.algorithm, slots)
+        check_algorithm_suits_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
     def check(self, task: FitSpec, workers: int) -> None:
         """Reject incompatible options and warn about ineffective ones. See `PeerStrategy.check`."""
-        check_fit(self, task)
+        check_fit_compatibility(self, task)
         if self.shard_tables and task.tables is None:  # only a warning: table sizes depend on the data
             log.warning(
                 "strategy.shard_tables has no effect, so each worker holds the whole model. Embedding tables must hold "
@@ -101,7 +101,7 @@ class AllReduce(PeerStrategy):
         if warning:
             log.warning("strategy.compressor: %s", warning)
 
-    def state_parts(self, task: FitSpec, workers: int) -> StateParts | None:
+    def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning | None:
         """Return each rank's embedding shard, or None if every rank holds the whole model."""
         if not self.shard_tables or task.tables is None:
             return None
@@ -110,7 +110,7 @@ class AllReduce(PeerStrategy):
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the dense, sparse or deterministic step implementation for one rank."""
         if context.task.training.virtual_workers is not None:
-            return VirtualSteps(context)
+            return VirtualWorkerSteps(context)
         if context.task.tables is not None and self.compressor == Uncompressed() and not self.shard_optimizer:
             return (ShardedEmbeddingSteps if self.shard_tables else SparseEmbeddingSteps)(
                 self.algorithm, self.sync_batch_norm, context
@@ -138,18 +138,18 @@ class _AllReduceSteps(WorkerSteps):
         self._sharded: ShardedOptimizerStep | None = None
         self._compressed: CompressedSum | None = None
         self._buckets: Buckets | None = None
-        self._bucket_size: BucketSize | None = None
+        self._bucket_size: BucketSizeTuner | None = None
         context.worker.exchange = CommunicationHooks(
-            allreduce=self._allreduce_now if strategy.sync_batch_norm else None
+            allreduce=self._allreduce_blocking if strategy.sync_batch_norm else None
         )
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
             self._compressed = CompressedSum(strategy.compressor, summed, dtype, task.training.seed)
-            restore_compressor_states(self._compressed.memories, context, sums_of=task.rows_in_update(0))
+            restore_compressor_states(self._compressed.compressor_states, context, sums_of=task.rows_in_update(0))
         elif strategy.shard_optimizer:
             self._sharded = ShardedOptimizerStep(task, context.run, context.comm, self.allreduce)
         else:
-            self._bucket_size = BucketSize(strategy.bucket_mb, context, context.comm)
+            self._bucket_size = BucketSizeTuner(strategy.bucket_mb, context, context.comm)
             self._rebuild_buckets(self._bucket_size.nbytes)
 
     def allreduce(self, vec: Array) -> None:
@@ -159,7 +159,7 @@ class _AllReduceSteps(WorkerSteps):
         context, sums, started = self.context, self._sums, time.perf_counter()
         part = context.worker.gradient(context.run.params, epoch, index, sums)
         sums.request_stop(context.stop_request is not None)
-        summary, exposed_s = self._update()
+        summary, exposed_s = self._reduce_and_apply_update()
         context.record_time(started, part.data_s, exposed_s)
         if self._bucket_size is not None and self._bucket_size.record_step_time(time.perf_counter() - started):
             self._rebuild_buckets(self._bucket_size.nbytes)
@@ -170,16 +170,18 @@ class _AllReduceSteps(WorkerSteps):
         return super().optimizer_state() if self._sharded is None else self._sharded.optimizer_state()
 
     def per_rank_state(self) -> Mapping[str, Array]:
-        return {} if self._compressed is None else export_compressor_states(self._compressed.memories)
+        return {} if self._compressed is None else export_compressor_states(self._compressed.compressor_states)
 
-    def figures(self) -> dict[str, Any]:
-        return super().figures() | ({} if self._compressed is None else self._compressed.figures())
+    def collect_epoch_metrics(self) -> dict[str, Any]:
+        return super().collect_epoch_metrics() | (
+            {} if self._compressed is None else self._compressed.collect_traffic_metrics()
+        )
 
     def close(self, error: BaseException | None = None) -> None:
         self.context.worker.exchange = CommunicationHooks()
         self._reductions.close()
 
-    def _update(self) -> tuple[StepSums, float]:
+    def _reduce_and_apply_update(self) -> tuple[StepSums, float]:
         """Allreduce the gradients and run the optimizer. Return the step statistics and the communication time."""
         context, sums, started, mean = self.context, self._sums, time.perf_counter(), None
         if self._sharded is not None:
@@ -194,13 +196,15 @@ class _AllReduceSteps(WorkerSteps):
         exposed_s = time.perf_counter() - started
         return apply_update(context.task, context.run, sums, mean), exposed_s
 
-    def _allreduce_now(self, sums: Array) -> None:
+    def _allreduce_blocking(self, sums: Array) -> None:
         """Run a blocking allreduce during a pass, queued behind the buckets in flight."""
         sent: Future[None] = self._reductions.send(sums)
         sent.result()
 
     def _rebuild_buckets(self, bucket_bytes: int) -> None:
         segments, sums = self.context.task.model.layout.trainable_segments, self._sums
-        self._buckets = Buckets.cut(segments, sums.values, sums.buffers_and_totals, bucket_bytes, self._reductions)
-        worker, ready = self.context.worker, None if self._buckets is None else self._buckets.ready
+        self._buckets = Buckets.from_bucket_size(
+            segments, sums.values, sums.buffers_and_totals, bucket_bytes, self._reductions
+        )
+        worker, ready = self.context.worker, None if self._buckets is None else self._buckets.mark_gradients_ready
         worker.exchange = replace(worker.exchange, ready=ready)

@@ -14,10 +14,10 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import OuterOptimizer
-from sparkdl.strategies.tree_aggregate import evaluate_shard, tree_depth
+from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import (
     FitSpec,
     Loop,
@@ -28,11 +28,11 @@ from sparkdl.train import (
     StepVector,
     TrainState,
     apply_update,
-    open_worker,
+    get_cached_shard_worker,
 )
 from sparkdl.train.update import learning_rate
 
-__all__ = ["OUTER_SLOTS", "RoundConfig", "RoundSteps", "outer_state"]
+__all__ = ["OUTER_SLOTS", "RoundConfig", "RoundSteps", "get_outer_optimizer_state"]
 
 OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strategy state
 
@@ -56,7 +56,7 @@ class RoundConfig:
     timeout_s: float
 
 
-def outer_state(outer: OuterOptimizer, run: TrainState, trainable: int) -> dict[str, Array]:
+def get_outer_optimizer_state(outer: OuterOptimizer, run: TrainState, trainable: int) -> dict[str, Array]:
     """Return the outer optimizer's state from `run.strategy_state`, initializing it if needed."""
     for name, slot in outer.init(run.params[:trainable]).items():
         run.strategy_state.setdefault(f"{OUTER_SLOTS}{name}", slot)
@@ -84,7 +84,7 @@ class _RoundVector:
         return StepVector.length(layout) + len(names) * layout.num_trainable + 1
 
 
-def _slot_names(run: TrainState) -> list[str]:
+def _list_float_optimizer_states(run: TrainState) -> list[str]:
     """List the floating-point optimizer state vectors, which can be averaged."""
     return sorted(name for name, slot in run.opt_state.items() if slot.dtype.kind == "f")
 
@@ -100,10 +100,10 @@ class RoundSteps(Steps):
     ) -> None:
         self._rounds, self._loop, self._shards, self._backend, self._task = rounds, loop, shards, backend, task
         run, layout = loop.run, loop.task.model.layout
-        self._outer = outer_state(rounds.outer, run, layout.num_trainable)
-        self._slots = _slot_names(run)
+        self._outer = get_outer_optimizer_state(rounds.outer, run, layout.num_trainable)
+        self._slots = _list_float_optimizer_states(run)
         nbytes = _RoundVector.length(layout, self._slots) * run.params.itemsize
-        self._depth = tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
+        self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
         self._pace, self._evaluation_pace = AdaptiveTimeout(rounds.timeout_s), AdaptiveTimeout(rounds.timeout_s)
 
     def step(self, epoch: int, index: int) -> Step:
@@ -114,12 +114,12 @@ class RoundSteps(Steps):
         with ExitStack() as stack, loop.span("job"):
             params = stack.enter_context(self._backend.share(run.params))
             slots = {n: stack.enter_context(self._backend.share(a)) for n, a in sorted(run.opt_state.items())}
-            state = {"run": run.counters(), "schedule": run.schedule_state}
+            state = {"run": run.get_progress_counters(), "schedule": run.schedule_state}
             fn = functools.partial(_run_measured_round, self._task, params, slots, state, epoch, index, count)
             part = self._backend.tree_aggregate(self._shards, fn, PartialResult.plus, self._depth, self._pace)
         run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
-            sums = self._average(_RoundVector.over(loop.task.model.layout, self._slots, part.vec), count)
+            sums = self._apply_averaged_update(_RoundVector.over(loop.task.model.layout, self._slots, part.vec), count)
         return Step(sums, part.metrics, part.profile, updates=count)
 
     def evaluate(self, params: Array) -> Array:
@@ -130,7 +130,7 @@ class RoundSteps(Steps):
             )
             return part.metrics
 
-    def _average(self, reduced: _RoundVector, count: int) -> StepSums:
+    def _apply_averaged_update(self, reduced: _RoundVector, count: int) -> StepSums:
         """Apply the reduced result of `count` local steps to the training state, in place."""
         rounds, run, sums = self._rounds, self._loop.run, reduced.step
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
@@ -149,7 +149,7 @@ class RoundSteps(Steps):
 
 def _run_measured_round(*args: Any) -> PartialResult:
     """Run `_run_local_round` and record its resource usage."""
-    return PartialResult.measured(args[-1].part, functools.partial(_run_local_round, *args))
+    return PartialResult.compute_with_usage(args[-1].part, functools.partial(_run_local_round, *args))
 
 
 def _run_local_round(
@@ -160,10 +160,10 @@ def _run_local_round(
     epoch: int,
     index: int,
     count: int,
-    handle: Handle,
+    handle: ShardHandle,
 ) -> PartialResult:
     """Run `count` local steps on one shard, starting from the broadcast weights."""
-    own, worker = task.value, open_worker(task.value, handle)
+    own, worker = task.value, get_cached_shard_worker(task.value, handle)
     layout = own.model.layout
     run = TrainState(params.value.copy(), {name: shared.value.copy() for name, shared in slots.items()})
     run.schedule_state = dict(state["schedule"])
@@ -180,11 +180,11 @@ def _run_local_round(
             profile.merge(part.profile)
         summary = apply_update(own, run, sums)
         loss, weight, rows = loss + summary.loss, weight + summary.weight, rows + summary.rows
-    names = _slot_names(run)
+    names = _list_float_optimizer_states(run)
     total = _RoundVector.over(layout, names, np.empty(_RoundVector.length(layout, names), run.params.dtype))
     total.step.set_totals(loss, weight, rows)
-    np.subtract(run.params, params.value, out=total.step.sums)
-    total.step.sums[...] *= weight
+    np.subtract(run.params, params.value, out=total.step.gradient_and_buffer_sums)
+    total.step.gradient_and_buffer_sums[...] *= weight
     for name, slot in total.slots.items():
         np.multiply(run.opt_state[name], weight, out=slot)
     total.values[-1] = run.skipped - state["run"]["skipped"]

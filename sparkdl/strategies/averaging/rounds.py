@@ -34,7 +34,7 @@ class RoundWeights(NamedTuple):
     slots: Mapping[str, Array]
     trainable: int
 
-    def vectors(self) -> list[Array]:
+    def list_parameter_vectors(self) -> list[Array]:
         """List all per-parameter vectors, without the step counters."""
         slots = [slot for state in (self.outer, self.slots) for name, slot in state.items() if name != "t"]
         return [self.params, self.shared, *slots]
@@ -49,7 +49,7 @@ class RoundWeights(NamedTuple):
         params, shared, trainable = working.take(self.params), working.take(self.shared), working.layout.num_trainable
         part = RoundWeights(params, shared, restrict(self.outer), restrict(self.slots), trainable)
         yield part
-        for own, whole in zip(part.vectors(), self.vectors(), strict=True):
+        for own, whole in zip(part.list_parameter_vectors(), self.list_parameter_vectors(), strict=True):
             working.put(own, whole)
 
 
@@ -62,11 +62,11 @@ class ChangedRows:
 
     def __init__(self, model: Model, tables: SparseEmbeddings, params: Array, shared: Array) -> None:
         self._empty = WorkingSet(model, tables, np.empty(0, np.int64))
-        self._own = self._empty.joined([_find_differing_rows(model, tables, params, shared)])
+        self._own = self._empty.union_with_rows([_find_differing_rows(model, tables, params, shared)])
 
     def add(self, working: WorkingSet) -> None:
         """Record the rows that a step modified."""
-        self._own = self._own.joined([working.rows])
+        self._own = self._own.union_with_rows([working.rows])
 
     @property
     def rows(self) -> Array:
@@ -79,13 +79,13 @@ class ChangedRows:
 
     def gather_union(self, comm: Transport) -> WorkingSet:
         """Gather the union of all ranks' modified rows. Collective."""
-        return self._empty.joined(allgatherv(comm, self._own.rows))
+        return self._empty.union_with_rows(allgatherv(comm, self._own.rows))
 
 
 def _find_differing_rows(model: Model, tables: SparseEmbeddings, a: Array, b: Array) -> Array:
     """Find the embedding rows in which two parameter vectors differ."""
     ours, theirs, indices = model.layout.views(a), model.layout.views(b), []
-    for table, first in zip(tables.tables, tables.bounds, strict=False):
+    for table, first in zip(tables.tables, tables.table_row_boundaries, strict=False):
         differ = np.zeros(table.size, np.bool_)
         for name in table.names:
             differ |= (ours[name] != theirs[name]).reshape(table.size, -1).any(axis=1)

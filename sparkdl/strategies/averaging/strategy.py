@@ -22,14 +22,14 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import (
     CompressedSum,
     check_algorithm,
-    check_hosts,
+    check_algorithm_suits_hosts,
     create_reducer,
     export_compressor_states,
     restore_compressor_states,
 )
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
-from sparkdl.strategies.averaging.driver import RoundConfig, RoundSteps, outer_state
+from sparkdl.strategies.averaging.driver import RoundConfig, RoundSteps, get_outer_optimizer_state
 from sparkdl.strategies.averaging.rounds import ChangedRows, RoundWeights
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility
@@ -84,7 +84,7 @@ class ModelAveraging(PeerStrategy):
         """Resolve the worker count. Averaging through the driver works with any number of task slots."""
         if self.through == "driver":
             return self, workers
-        check_hosts(self.algorithm, slots)
+        check_algorithm_suits_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
@@ -122,12 +122,12 @@ class _AveragingSteps(WorkerSteps):
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
             self._compressed = CompressedSum(strategy.compressor, summed, run.params.dtype, context.task.training.seed)
-            restore_compressor_states(self._compressed.memories, context)
-        self._outer = outer_state(strategy.outer, run, self._m)
+            restore_compressor_states(self._compressed.compressor_states, context)
+        self._outer = get_outer_optimizer_state(strategy.outer, run, self._m)
         self._shared = run.strategy_state.setdefault("shared", run.params.copy())
         self._weight = np.zeros(1)
         self._rounds, self._rounds_made, self._distance = 0, False, 0.0
-        if not context.restore_rank_state(self._own_arrays()) and strategy.elastic is None:
+        if not context.restore_rank_state(self._get_local_state_arrays()) and strategy.elastic is None:
             self._shared[...] = run.params  # the number of ranks has changed: restart from the average
         self._changed: ChangedRows | None = None
         if context.task.tables is not None and strategy.elastic is None and self._compressed is None:
@@ -154,7 +154,7 @@ class _AveragingSteps(WorkerSteps):
         """Compute the current weighted average of all workers, or return the EASGD center."""
         result: Array = self._shared.copy()
         share, _ = self._reduce_sample_weight()
-        with self._round(result) as now:
+        with self._select_vectors_to_average(result) as now:
             mean = (now.params - now.shared) * share
             self.allreduce(mean)
             at = slice(now.trainable, None) if self._strategy.elastic is not None else slice(None)
@@ -164,22 +164,22 @@ class _AveragingSteps(WorkerSteps):
     def changed_rows(self) -> EmbeddingRowSelection | None:
         return self.context.run.changed_rows()
 
-    def counts_own_skips(self) -> bool:
+    def reports_skipped_updates(self) -> bool:
         return True
 
     def per_rank_state(self) -> Mapping[str, Array]:
         return {
-            **self._own_arrays(),
-            **({} if self._compressed is None else export_compressor_states(self._compressed.memories)),
+            **self._get_local_state_arrays(),
+            **({} if self._compressed is None else export_compressor_states(self._compressed.compressor_states)),
         }
 
-    def figures(self) -> dict[str, Any]:
-        record = super().figures() | {"rounds": self._rounds, "distance": self._distance}
+    def collect_epoch_metrics(self) -> dict[str, Any]:
+        record = super().collect_epoch_metrics() | {"rounds": self._rounds, "distance": self._distance}
         record["meetings"] = self._rounds  # the history key of the first release
         self._rounds = 0
-        return record | ({} if self._compressed is None else self._compressed.figures())
+        return record | ({} if self._compressed is None else self._compressed.collect_traffic_metrics())
 
-    def _own_arrays(self) -> dict[str, Array]:
+    def _get_local_state_arrays(self) -> dict[str, Array]:
         """Return this rank's parameters, sample weight and optimizer state by name."""
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, "gained": self._weight, **slots}
@@ -200,7 +200,7 @@ class _AveragingSteps(WorkerSteps):
     def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Take a local step, with sparse embedding updates where they apply."""
         context, run, sums = self.context, self.context.run, self._sums
-        working = None if self._changed is None else context.worker.read_ahead(epoch, index)
+        working = None if self._changed is None else context.worker.prefetch_minibatches(epoch, index)
         if self._changed is None or working is None:
             part = context.worker.gradient(run.params, epoch, index, sums)
             self._weight += sums.weight
@@ -219,8 +219,8 @@ class _AveragingSteps(WorkerSteps):
             return 0.0, 0.0
         started = time.perf_counter()
         share, stop_requests = self._reduce_sample_weight()
-        with self._round(self._shared) as weights:
-            self._average(weights, share)
+        with self._select_vectors_to_average(self._shared) as weights:
+            self._average_weights(weights, share)
         if self._changed is not None:
             self._changed.clear()
             if self._strategy.optimizer_state == "reset" and not self._rounds_made:
@@ -234,7 +234,7 @@ class _AveragingSteps(WorkerSteps):
         return stop_requests, time.perf_counter() - started
 
     @contextmanager
-    def _round(self, shared: Array) -> Iterator[RoundWeights]:
+    def _select_vectors_to_average(self, shared: Array) -> Iterator[RoundWeights]:
         """Yield the weights to average, leaving out embedding rows that no rank changed. All ranks must call this."""
         run = self.context.run
         slots = {} if self._strategy.optimizer_state == "keep" else run.opt_state
@@ -254,7 +254,7 @@ class _AveragingSteps(WorkerSteps):
         total, stop_requests = figures.tolist()
         return (float(self._weight[0]) / total if total else 0.0), stop_requests
 
-    def _average(self, weights: RoundWeights, share: float) -> None:
+    def _average_weights(self, weights: RoundWeights, share: float) -> None:
         """Average the weights of all workers, in place."""
         strategy, m = self._strategy, weights.trainable
         params, shared = weights.params, weights.shared
@@ -262,7 +262,7 @@ class _AveragingSteps(WorkerSteps):
         self._distance = float(np.linalg.norm(delta[:m]))
         delta *= share
         if strategy.elastic is not None:
-            pull = strategy.elastic.pull(params[:m], shared[:m], self.context.comm.size)
+            pull = strategy.elastic.pull_toward_center(params[:m], shared[:m], self.context.comm.size)
             self.allreduce(pull)
             shared[:m] += pull
             self.allreduce(delta[m:])

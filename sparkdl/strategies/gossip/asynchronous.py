@@ -64,21 +64,24 @@ class PairwiseSteps(AsyncSteps):
         mean /= self.context.comm.size
         return mean
 
-    def counts_own_skips(self) -> bool:
+    def reports_skipped_updates(self) -> bool:
         return True
 
     def per_rank_state(self) -> Mapping[str, Array]:
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, **slots}
 
-    def survivor_state(self) -> Mapping[str, Array]:
+    def get_recovery_state(self) -> Mapping[str, Array]:
         with self._lock:
             return {name: array.copy() for name, array in self.per_rank_state().items()}
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         distance = consensus_distance(self.context.comm, self.context.run.params)
         sent = 0 if self._pair_comm is None else self._pair_comm.sent_bytes
-        metrics = super().figures() | {"consensus_distance": distance, "sent_mb": (sent - self._sent) / 1e6}
+        metrics = super().collect_epoch_metrics() | {
+            "consensus_distance": distance,
+            "sent_mb": (sent - self._sent) / 1e6,
+        }
         self._sent = sent
         return metrics
 

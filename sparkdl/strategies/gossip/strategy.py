@@ -131,7 +131,7 @@ class _GossipSteps(WorkerSteps):
             segments = layout.trainable_segments
             self._memory = compressed_mix_init(strategy.compressor, run.params, segments)
         self._sent = 0
-        if context.restore_rank_state(self._own_arrays()):  # otherwise start from the mean in run.params
+        if context.restore_rank_state(self._get_local_state_arrays()):  # otherwise start from the mean in run.params
             restore_compressor_states([self._memory], context)
 
     def allreduce(self, vec: Array) -> None:
@@ -143,14 +143,14 @@ class _GossipSteps(WorkerSteps):
         due = (run.step + 1) % strategy.period == 0
         exposed_s = 0.0
         if due and strategy.order == "combine_then_adapt":
-            exposed_s += self._mix()
+            exposed_s += self._average_with_neighbors()
         if strategy.push_sum:
             run.params *= float(self._weight[0])  # x = w z
         summary = apply_update(context.task, run, self._sums)
         if strategy.push_sum:
             run.params /= float(self._weight[0])
         if due and strategy.order == "adapt_then_combine":
-            exposed_s += self._mix()
+            exposed_s += self._average_with_neighbors()
         if run.step % strategy.listen == 0:
             wait_started = time.perf_counter()
             self.sync_stop_decision()
@@ -165,26 +165,26 @@ class _GossipSteps(WorkerSteps):
         mean /= self.context.comm.size
         return mean
 
-    def counts_own_skips(self) -> bool:
+    def reports_skipped_updates(self) -> bool:
         return True
 
     def per_rank_state(self) -> Mapping[str, Array]:
-        return self._own_arrays() | export_compressor_states([self._memory])
+        return self._get_local_state_arrays() | export_compressor_states([self._memory])
 
-    def survivor_state(self) -> Mapping[str, Array]:
+    def get_recovery_state(self) -> Mapping[str, Array]:
         return self.per_rank_state()
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         distance = consensus_distance(self.context.comm, self.context.run.params)
         sent, self._sent = self._meter.sent_bytes - self._sent, self._meter.sent_bytes
-        return super().figures() | {"consensus_distance": distance, "sent_mb": sent / 1e6}
+        return super().collect_epoch_metrics() | {"consensus_distance": distance, "sent_mb": sent / 1e6}
 
-    def _own_arrays(self) -> dict[str, Array]:
+    def _get_local_state_arrays(self) -> dict[str, Array]:
         """Return this rank's parameters, push-sum weight and optimizer state by name."""
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, "weight": self._weight, **slots}
 
-    def _mix(self) -> float:
+    def _average_with_neighbors(self) -> float:
         """Average this rank's weights with its neighbors in place, and return the elapsed seconds."""
         strategy, run, started = self._strategy, self.context.run, time.perf_counter()
         turn = run.step // strategy.period  # the same on all ranks, before an update as after it

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
-from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, dot, search_strong_wolfe
+from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, deterministic_dot, search_strong_wolfe
 from sparkdl.train import FitSpec, PartialResult, ShardWorker, Step, StepSums, StepVector, TrainState
 
 STATE_KEYS = ("lbfgs/s", "lbfgs/y", "lbfgs/rho")
@@ -24,19 +24,19 @@ def compute_full_gradient(worker: ShardWorker, params: Array) -> PartialResult:
     total = StepVector.over(model.layout, np.zeros(StepVector.length(model.layout)))
     grad, metric_sums, totals = np.empty_like(params), metrics.zeros(), np.zeros(3)
     chunk = min(MAX_CHUNK_ROWS * worker.threads.count, model.inference_chunk_rows(params.dtype))
-    ctx = worker.context(0, 0, None)
+    ctx = worker.create_layer_context(0, 0, None)
     with np.errstate(all="ignore"):  # the line search backs off from non-finite values
         for start in range(0, worker.rows.stop, chunk):
             x, y, w, objective = worker.batch(np.arange(start, min(start + chunk, worker.rows.stop)), 0)
             sums, z = worker.threads.accumulate(model, params, grad, x, y, w, ctx, objective, first=True)
             metrics.update(metric_sums, z, y, w, known=(sums.loss, sums.weight))
-            total.sums[...] += grad
+            total.gradient_and_buffer_sums[...] += grad
             totals += sums.loss, sums.weight, sums.rows
     total.set_totals(totals[0], totals[1], int(totals[2]))
     return PartialResult(total.values, metric_sums)
 
 
-def allocate_history(run: TrainState, size: int) -> None:
+def allocate_curvature_history(run: TrainState, size: int) -> None:
     """Add an empty curvature history to the strategy state, unless a checkpoint provided a matching one."""
     shape = (size, run.params.size)
     if np.shape(run.strategy_state.get(STATE_KEYS[0], ())) != shape:
@@ -44,7 +44,7 @@ def allocate_history(run: TrainState, size: int) -> None:
         run.strategy_state.update(zip(STATE_KEYS, arrays, strict=True))
 
 
-class _Evaluation(NamedTuple):
+class _ObjectiveEvaluation(NamedTuple):
     """The regularized objective and its gradient at `params`, with the unregularized sums."""
 
     params: Array
@@ -70,22 +70,22 @@ class Solver:
     l2: float
     max_evaluations: int
     record: dict[str, float] = field(default_factory=dict)
-    _current: _Evaluation | None = None
+    _current: _ObjectiveEvaluation | None = None
     _evaluations: int = 0
 
     def iterate(self) -> Step:
         """Run one line search along the L-BFGS direction and update the training state in place."""
         run, self._evaluations = self.run, 0
         history = CurvatureHistory(*(run.strategy_state[key] for key in STATE_KEYS))
-        old = self._current or self._evaluate(run.params.copy())
-        if not math.isfinite(old.value + dot(old.gradient, old.gradient)):
+        old = self._current or self._evaluate_objective(run.params.copy())
+        if not math.isfinite(old.value + deterministic_dot(old.gradient, old.gradient)):
             raise TrainingError(
                 f"L-BFGS needs a finite initial loss and gradient; got loss {old.value:g}. Standardize the features."
             )
-        step, new = self._search(old, history)
+        step, new = self._run_line_search(old, history)
         if not step and history.rho.any():  # the curvature estimate may be at fault: retry along the gradient
             history.rho.fill(0)
-            step, new = self._search(old, history)
+            step, new = self._run_line_search(old, history)
         history.append(new.params - old.params, new.gradient - old.gradient)
         run.params[...], self._current = new.params, new
         run.step += 1
@@ -96,33 +96,35 @@ class Solver:
             "evaluations": self._evaluations,
             "converged": int(converged),
         }
-        return Step(StepSums(*new.sums, step, math.sqrt(dot(new.gradient, new.gradient))), new.metrics)
+        return Step(StepSums(*new.sums, step, math.sqrt(deterministic_dot(new.gradient, new.gradient))), new.metrics)
 
-    def _search(self, origin: _Evaluation, history: CurvatureHistory) -> tuple[float, _Evaluation]:
+    def _run_line_search(
+        self, origin: _ObjectiveEvaluation, history: CurvatureHistory
+    ) -> tuple[float, _ObjectiveEvaluation]:
         """Return the accepted step size and the evaluation there, or 0 and `origin` if no step lowers the objective."""
         direction = history.compute_direction(origin.gradient)
         latest = 0.0, origin
 
         def probe(step: float) -> LinePoint:
             nonlocal latest
-            latest = step, self._evaluate(origin.params + step * direction)
-            return LinePoint(step, latest[1].value, dot(latest[1].gradient, direction))
+            latest = step, self._evaluate_objective(origin.params + step * direction)
+            return LinePoint(step, latest[1].value, deterministic_dot(latest[1].gradient, direction))
 
-        start = LinePoint(0.0, origin.value, dot(origin.gradient, direction))
+        start = LinePoint(0.0, origin.value, deterministic_dot(origin.gradient, direction))
         with np.errstate(all="ignore"):
             accepted = search_strong_wolfe(probe, start, self.max_evaluations).step if start.slope < 0 else 0.0
         if accepted and accepted != latest[0]:  # rare, and cheaper than keeping every trial's gradient
             probe(accepted)
         return latest if accepted else (0.0, origin)
 
-    def _evaluate(self, params: Array) -> _Evaluation:
+    def _evaluate_objective(self, params: Array) -> _ObjectiveEvaluation:
         layout, part = self.task.model.layout, self.reduce(params)
         sums = StepVector.over(layout, part.vec)
         value, gradient = sums.loss / (sums.weight or 1.0), sums.mean().astype(params.dtype)
         for segment in layout.trainable_segments if self.l2 else ():
             if len(segment.shape) > 1:
                 weights = params[segment.start : segment.stop]
-                value += self.l2 / 2 * dot(weights, weights)
+                value += self.l2 / 2 * deterministic_dot(weights, weights)
                 gradient[segment.start : segment.stop] += self.l2 * weights
         self._evaluations += 1
-        return _Evaluation(params, value, gradient, (sums.loss, sums.weight, sums.rows), part.metrics)
+        return _ObjectiveEvaluation(params, value, gradient, (sums.loss, sums.weight, sums.rows), part.metrics)

@@ -13,17 +13,27 @@ import numpy as np
 from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, Slots
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NON_NEGATIVE
 from sparkdl.nn import Ctx
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.lbfgs.solver import Solver, allocate_history, compute_full_gradient
+from sparkdl.strategies.lbfgs.solver import Solver, allocate_curvature_history, compute_full_gradient
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.strategies.tree_aggregate import TreeAggregate, evaluate_shard, tree_depth
-from sparkdl.train import Callback, FitSpec, Loop, PartialResult, Step, Steps, StepVector, TrainState, open_worker
+from sparkdl.strategies.tree_aggregate import TreeAggregate, choose_tree_depth, evaluate_shard
+from sparkdl.train import (
+    Callback,
+    FitSpec,
+    Loop,
+    PartialResult,
+    Step,
+    Steps,
+    StepVector,
+    TrainState,
+    get_cached_shard_worker,
+)
 
 
 @dataclass(frozen=True)
@@ -62,7 +72,7 @@ class LBFGS(PeerStrategy):
         """Return an empty list, because the fallback runs the same algorithm."""
         return []
 
-    def adapt(self, task: FitSpec) -> FitSpec:
+    def to_full_batch_spec(self, task: FitSpec) -> FitSpec:
         """Return `task` with one dense full-batch step per epoch."""
         rows = max(1, task.info.train_rows)
         training = replace(task.training, batch_size=rows, accumulate=1, steps_per_epoch=None)
@@ -71,9 +81,9 @@ class LBFGS(PeerStrategy):
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         """Iterate until the objective converges or the epochs run out. See `Strategy.train`."""
         _check_deterministic(loop.task, loop.run.params)
-        loop.task, loop.run.steps_per_epoch, loop.run.marks = self.adapt(loop.task), 1, None
+        loop.task, loop.run.steps_per_epoch, loop.run.marks = self.to_full_batch_spec(loop.task), 1, None
         loop.callbacks.items["Convergence"] = _StopOnConvergence()
-        allocate_history(loop.run, self.history)
+        allocate_curvature_history(loop.run, self.history)
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
@@ -127,7 +137,9 @@ class _PeerSteps(WorkerSteps):
     def __init__(self, options: LBFGS, context: WorkerContext) -> None:
         super().__init__(context)
         self._reducer = create_reducer("auto", context)
-        self._solver = Solver(context.task, context.run, self._reduce, options.tol, options.l2, options.max_evaluations)
+        self._solver = Solver(
+            context.task, context.run, self._sum_full_gradient, options.tol, options.l2, options.max_evaluations
+        )
 
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
@@ -135,10 +147,10 @@ class _PeerSteps(WorkerSteps):
     def step(self, epoch: int, index: int) -> Step:
         return self._solver.iterate()
 
-    def figures(self) -> dict[str, Any]:
-        return super().figures() | self._solver.record
+    def collect_epoch_metrics(self) -> dict[str, Any]:
+        return super().collect_epoch_metrics() | self._solver.record
 
-    def _reduce(self, params: Array) -> PartialResult:
+    def _sum_full_gradient(self, params: Array) -> PartialResult:
         started = time.perf_counter()
         part = compute_full_gradient(self.context.worker, params)
         computed = time.perf_counter()
@@ -155,32 +167,38 @@ class _DriverSteps(Steps):
     ) -> None:
         self._run, self._shards, self._backend, self._task = loop.run, shards, backend, task
         nbytes = 8 * StepVector.length(loop.task.model.layout)
-        self._depth = tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
+        self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
         self._pace, self._validation_pace = (AdaptiveTimeout(options.network.operation_timeout_s) for _ in range(2))
-        self._solver = Solver(loop.task, loop.run, self._reduce, options.tol, options.l2, options.max_evaluations)
+        self._solver = Solver(
+            loop.task, loop.run, self._sum_full_gradient, options.tol, options.l2, options.max_evaluations
+        )
 
     def step(self, epoch: int, index: int) -> Step:
         return self._solver.iterate()
 
     def evaluate(self, params: Array) -> Array:
-        return self._aggregate(evaluate_shard, params, self._validation_pace).metrics
+        return self._aggregate_over_shards(evaluate_shard, params, self._validation_pace).metrics
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         return self._solver.record
 
-    def _reduce(self, params: Array) -> PartialResult:
+    def _sum_full_gradient(self, params: Array) -> PartialResult:
         started = time.perf_counter()
-        part = self._aggregate(_compute_shard_gradient, params, self._pace)
+        part = self._aggregate_over_shards(_compute_shard_gradient, params, self._pace)
         self._run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         return part
 
-    def _aggregate(self, compute: Callable[..., PartialResult], params: Array, pace: AdaptiveTimeout) -> PartialResult:
+    def _aggregate_over_shards(
+        self, compute: Callable[..., PartialResult], params: Array, pace: AdaptiveTimeout
+    ) -> PartialResult:
         with self._backend.share(params) as weights:
             job = partial(compute, self._task, weights)
             return self._backend.tree_aggregate(self._shards, job, PartialResult.plus, self._depth, pace)
 
 
-def _compute_shard_gradient(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: Handle) -> PartialResult:
-    return PartialResult.measured(
-        handle.part, lambda: compute_full_gradient(open_worker(task.value, handle), params.value)
+def _compute_shard_gradient(
+    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle
+) -> PartialResult:
+    return PartialResult.compute_with_usage(
+        handle.part, lambda: compute_full_gradient(get_cached_shard_worker(task.value, handle), params.value)
     )

@@ -24,7 +24,7 @@ IS_LAST = ExpectedArray((1,), np.dtype(np.uint8))  # sent before a minibatch: wh
 
 
 @dataclass
-class _InFlight:
+class _InFlightMinibatch:
     """An in-flight minibatch, with the number of microbatches that have run forward and backward."""
 
     index: int
@@ -49,7 +49,7 @@ class AsynchronousPasses:
         self._ahead = stage.division.grid.pipeline - 1 - stage.place.stage
         self._staleness = stage.division.weight_staleness(stage.place.stage)
         self._stash = deque[Array](maxlen=self._staleness)  # stashed weights of recent updates
-        self._in_flight = deque[_InFlight]()
+        self._in_flight = deque[_InFlightMinibatch]()
         self._first = self._last = 0  # minibatches of the epoch between which the pipeline is not drained
 
     def run(self, epoch: int, index: int) -> UpdatePasses:
@@ -59,13 +59,13 @@ class AsynchronousPasses:
             self._post_receives(epoch, index)
         oldest = self._in_flight[0]
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
-            while not oldest.started or oldest.back < oldest.passes.microbatches:
+            while not oldest.started or oldest.back < oldest.passes.microbatch_count:
                 self._fill_pipeline(epoch, index)
-                if oldest.passes.microbatches:
-                    oldest.passes.params = self._weights(oldest.index, index)
+                if oldest.passes.microbatch_count:
+                    oldest.passes.params = self._get_weight_version(oldest.index, index)
                     oldest.passes.backward(PipelinePass("backward", oldest.back))
                     oldest.back += 1
-        if not oldest.passes.microbatches:
+        if not oldest.passes.microbatch_count:
             self._grad[...] = 0
         self._relay_loss(oldest)
         self._in_flight.popleft()
@@ -75,11 +75,11 @@ class AsynchronousPasses:
         return oldest.passes
 
     @property
-    def drained(self) -> bool:
+    def is_pipeline_empty(self) -> bool:
         """Whether no minibatch is in flight."""
         return not self._in_flight
 
-    def drain(self, index: int) -> None:
+    def schedule_pipeline_drain(self, index: int) -> None:
         """Schedule the pipeline to drain soon after step `index`. Collective over the first stages.
 
         The last minibatch is the earliest one that no first stage can have started.
@@ -89,24 +89,24 @@ class AsynchronousPasses:
     def _fill_pipeline(self, epoch: int, index: int) -> None:
         """Run microbatches forward until the downstream stages are full."""
         while sum(each.forward - each.back for each in self._in_flight) <= self._ahead:
-            rest = (each for each in self._in_flight if not each.started or each.forward < each.passes.microbatches)
+            rest = (each for each in self._in_flight if not each.started or each.forward < each.passes.microbatch_count)
             batch = next(rest, None)
             if batch is None or batch.index > index + self._staleness:
                 return
             if not batch.started:
-                self._begin(epoch, batch)
-            if batch.forward < batch.passes.microbatches:
-                batch.passes.params = self._weights(batch.index, index)
+                self._start_minibatch(epoch, batch)
+            if batch.forward < batch.passes.microbatch_count:
+                batch.passes.params = self._get_weight_version(batch.index, index)
                 batch.passes.forward(PipelinePass("forward", batch.forward), soon=self._ahead == 0)
                 batch.forward += 1
 
-    def _begin(self, epoch: int, batch: _InFlight) -> None:
+    def _start_minibatch(self, epoch: int, batch: _InFlightMinibatch) -> None:
         """Start a minibatch, and pass on to the next stage whether the pipeline drains after it.
 
         If the pipeline does not drain, also post the receives for the following minibatch.
         """
         batch.started, links = True, self._stage.links
-        if batch.is_last is not None and self._stage.received(batch.is_last)[0][0]:
+        if batch.is_last is not None and self._stage.wait_for_receive(batch.is_last)[0][0]:
             self._last = batch.index
         if links.outputs_out is not None:
             links.outputs_out.send([np.array([batch.index == self._last], np.uint8)])
@@ -115,15 +115,15 @@ class AsynchronousPasses:
 
     def _post_receives(self, epoch: int, index: int) -> None:
         links = self._stage.links
-        is_last = None if links.outputs_in is None else links.outputs_in.expect([IS_LAST])
+        is_last = None if links.outputs_in is None else links.outputs_in.post_receive([IS_LAST])
         passes = UpdatePasses(self._stage, self._grad, epoch, index, self._recompute)
-        totals = None if links.gradients_in is None else links.gradients_in.expect([TOTALS])
-        self._in_flight.append(_InFlight(index, passes, is_last, totals))
+        totals = None if links.gradients_in is None else links.gradients_in.post_receive([TOTALS])
+        self._in_flight.append(_InFlightMinibatch(index, passes, is_last, totals))
 
-    def _relay_loss(self, batch: _InFlight) -> None:
+    def _relay_loss(self, batch: _InFlightMinibatch) -> None:
         passes, links = batch.passes, self._stage.links
         if batch.totals is not None:
-            loss, weight, rows = self._stage.received(batch.totals)[0].tolist()
+            loss, weight, rows = self._stage.wait_for_receive(batch.totals)[0].tolist()
             passes.loss, passes.weight, passes.rows = loss, weight, int(rows)
         if links.gradients_out is not None:
             links.gradients_out.send([np.array([passes.loss, passes.weight, passes.rows], np.float64)])
@@ -136,7 +136,7 @@ class AsynchronousPasses:
             return last
         return min(last, index + context.every_steps - 1 - context.run.step % context.every_steps)
 
-    def _weights(self, of: int, now: int) -> Array:
+    def _get_weight_version(self, of: int, now: int) -> Array:
         """Return the possibly stale weights for a minibatch. `of` is its index and `now` is the current step."""
         behind = now - max(self._first, of - self._staleness)
         return self._stash[-behind] if behind else self._stage.context.run.params

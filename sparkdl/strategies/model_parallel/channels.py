@@ -48,7 +48,7 @@ class StageChannel:
             self._pending.popleft().result()
         self._pending.append(self._pool.submit(self._send, arrays))
 
-    def expect(self, kinds: Sequence[ExpectedArray]) -> Future[list[Array]]:
+    def post_receive(self, kinds: Sequence[ExpectedArray]) -> Future[list[Array]]:
         """Post a receive for arrays of the given shapes and dtypes, and return its future."""
         return self._pool.submit(self._receive, kinds)
 
@@ -98,7 +98,7 @@ class StageChannels(NamedTuple):
         """
         if grid.pipeline == 1:
             return cls(None, None, None, None)
-        d, s, t = grid.place(rank)
+        d, s, t = grid.get_coordinates(rank)
         size = grid.size
         last = grid.pipeline - 1
         before = grid.rank(d, s - 1 if s else last, t) if s or ring else None

@@ -8,12 +8,12 @@ import sys
 import numpy as np
 
 from sparkdl.backends.base import Backend, Shards
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.resources import BASE_BYTES, available_memory
 from sparkdl.simulate import Cluster, Compute, SimulatedMode, simulate
 from sparkdl.strategies.model_parallel.division import MICROBATCH, READ, TRAINED, Partitioning
 
-__all__ = ["estimate_step_seconds", "free_memory"]
+__all__ = ["estimate_step_seconds", "measure_available_memory"]
 
 SPEED = 7e10  # assumed FLOP/s per core; real networks are within a factor of two
 
@@ -22,7 +22,7 @@ _Hosts = dict[str, tuple[int, int]]  # host name -> (free bytes, worker count)
 
 def estimate_step_seconds(division: Partitioning, mode: SimulatedMode) -> float:
     """Estimate the step time from FLOP counts and 10 Gbit/s links, to compare partitionings."""
-    task, workers, count = division.task, division.grid.size, division.microbatches_of_update
+    task, workers, count = division.task, division.grid.size, division.microbatches_per_update
     layout, training, cost = task.model.layout, task.training, task.model.net.cost(task.model.in_shape)
     rows = training.batch_size * training.accumulate / workers
     microbatches = count * (MICROBATCH + READ * cost.parameters / division.grid.pipeline)
@@ -33,14 +33,14 @@ def estimate_step_seconds(division: Partitioning, mode: SimulatedMode) -> float:
     return report.throughput.step_s
 
 
-def free_memory(backend: Backend, shards: Shards) -> int:
+def measure_available_memory(backend: Backend, shards: Shards) -> int:
     """Measure how many bytes each worker can use for its model partition."""
-    hosts = backend.tree_aggregate(shards, _probe_host, _merge_hosts, depth=1)
+    hosts = backend.tree_aggregate(shards, _probe_host_memory, _merge_host_memory_reports, depth=1)
     each = min(free // count for free, count in hosts.values())
     return max(each - BASE_BYTES, each // 2)  # several workers may share a process
 
 
-def _probe_host(handle: Handle) -> _Hosts:
+def _probe_host_memory(handle: ShardHandle) -> _Hosts:
     try:
         free = available_memory()
     except OSError:  # the platform does not report free memory
@@ -48,6 +48,6 @@ def _probe_host(handle: Handle) -> _Hosts:
     return {socket.gethostname(): (free, 1)}
 
 
-def _merge_hosts(a: _Hosts, b: _Hosts) -> _Hosts:
+def _merge_host_memory_reports(a: _Hosts, b: _Hosts) -> _Hosts:
     both = a.keys() & b.keys()
     return a | b | {host: (min(a[host][0], b[host][0]), a[host][1] + b[host][1]) for host in both}

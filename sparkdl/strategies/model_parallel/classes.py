@@ -12,8 +12,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.nn import SoftmaxCrossEntropy
-from sparkdl.nn.losses.basic import row_weights, valid_label_mask
-from sparkdl.strategies.model_parallel.rows import RowExchange
+from sparkdl.nn.losses.basic import resolve_sample_weights, valid_label_mask
+from sparkdl.strategies.model_parallel.rows import TensorParallelExchange
 
 __all__ = ["ShardedLossResult", "VocabParallelCrossEntropy"]
 
@@ -44,16 +44,16 @@ class ShardedLossResult(NamedTuple):
 class VocabParallelCrossEntropy:
     """Softmax cross-entropy over logits that are sharded by class across tensor-parallel workers."""
 
-    def __init__(self, loss: SoftmaxCrossEntropy, classes: int, sharing: RowExchange) -> None:
+    def __init__(self, loss: SoftmaxCrossEntropy, classes: int, sharing: TensorParallelExchange) -> None:
         self._loss, self._classes, self._sharing = loss, classes, sharing
-        self._own = sharing.slice_of(classes)
-        self._costs = loss.costs(classes)
+        self._own = sharing.get_feature_shard(classes)
+        self._costs = loss.build_class_weights(classes)
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> ShardedLossResult:
         """Compute the loss from local logits z (N, k) and the local labels and weights y, w (n,)."""
         sharing, smooth, c = self._sharing, self._loss.label_smoothing, self._costs
         kept = valid_label_mask("SoftmaxCrossEntropy", y, len(y), self._classes, self._loss.ignore_index)
-        weights = row_weights(w, len(y)) * kept
+        weights = resolve_sample_weights(w, len(y)) * kept
         every = sharing.gather(np.stack([np.where(kept, y, 0), weights], axis=1))
         labels, rows = every[:, 0].astype(np.int64), np.arange(len(z))
         here = (labels >= self._own.start) & (labels < self._own.stop)
@@ -70,13 +70,13 @@ class VocabParallelCrossEntropy:
         losses = mass * (top + np.log(total)) - every[:, 1] * (sharp * z_label + z_uniform)
         dz = e * (mass / total)[:, None].astype(z.dtype) - (every[:, 1, None] * uniform).astype(z.dtype)
         dz[rows[here], at[here]] -= (every[:, 1] * sharp)[here].astype(z.dtype)
-        own = sharing.own_rows
+        own = sharing.local_row_range
         weight = float((weights * c[labels[own]]).sum())
         return ShardedLossResult(
-            float(losses[own].sum()), weight, dz, self._ranks(z, z_label, labels, total)[own], weights
+            float(losses[own].sum()), weight, dz, self._rank_true_classes(z, z_label, labels, total)[own], weights
         )
 
-    def _ranks(self, z: Array, z_label: Array, labels: Array, total: Array) -> Array:
+    def _rank_true_classes(self, z: Array, z_label: Array, labels: Array, total: Array) -> Array:
         """Count the classes that score above the true class, breaking ties by class index."""
         right = z_label[:, None].astype(z.dtype)
         before = (z == right) & (np.arange(self._own.start, self._own.stop) < labels[:, None])

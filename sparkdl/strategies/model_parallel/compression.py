@@ -13,7 +13,7 @@ from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.base import is_finite
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import MEMORY, CompressedSum
-from sparkdl.strategies.model_parallel.group_sum import GroupSum
+from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer
 from sparkdl.train import StepVector
 
 __all__ = ["StageCompression"]
@@ -28,16 +28,18 @@ class StageCompression:
     grid or strategy can resume from the checkpoint.
     """
 
-    def __init__(self, compressor: Compressor, groups: Sequence[GroupSum], size: int, context: WorkerContext) -> None:
+    def __init__(
+        self, compressor: Compressor, groups: Sequence[GroupGradientReducer], size: int, context: WorkerContext
+    ) -> None:
         self._size, self._dtype = size, context.run.params.dtype
         summed = [(group.reducer, group.segments) for group in groups]
         self._sum = CompressedSum(compressor, summed, self._dtype, context.task.training.seed)
-        self.figures = self._sum.figures
+        self.figures = self._sum.collect_traffic_metrics
         self._vectors = compressor.memory.init(0, self._dtype).keys()  # names of the per-parameter state
         # The key identifies the group and its parameters, so either all of its ranks restore the state or none does.
         self._labels = [crc32(repr((compressor, group.ranks, group.segments)).encode()) for group in groups]
         self._leftover: Array | None = None  # restored residual of parameters that are no longer replicated
-        self._restore(context)
+        self._restore_compressor_state(context)
 
     def mean(self, sums: StepVector, step: int) -> Array:
         """Compute the mean gradient over all ranks, with compression.
@@ -64,10 +66,10 @@ class StageCompression:
 
     def _iter_auxiliary_state(self) -> Iterator[dict[str, Array]]:
         """Yield each group's compressor state that is not per parameter."""
-        for label, state in zip(self._labels, self._sum.memories, strict=True):
+        for label, state in zip(self._labels, self._sum.compressor_states, strict=True):
             yield {f"compressor/{label}/{name}": a for name, a in state.items() if name not in self._vectors}
 
-    def _restore(self, context: WorkerContext) -> None:
+    def _restore_compressor_state(self, context: WorkerContext) -> None:
         """Restore compressor state after a restart, spreading saved residuals evenly over the ranks."""
         for others in self._iter_auxiliary_state():
             context.restore_rank_state(others)

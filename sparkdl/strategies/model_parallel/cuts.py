@@ -6,10 +6,10 @@ import math
 from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 
-__all__ = ["balanced_cuts"]
+__all__ = ["find_balanced_stage_boundaries"]
 
 
-def balanced_cuts(
+def find_balanced_stage_boundaries(
     loads: Sequence[float],
     sent: Sequence[float],
     stages: int,

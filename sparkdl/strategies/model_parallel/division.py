@@ -10,18 +10,18 @@ from itertools import pairwise
 
 import numpy as np
 
-from sparkdl._text import suggest
+from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
-from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StateParts
+from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePartitioning
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.containers.sequential import Child
 from sparkdl.nn.cost import Cost
-from sparkdl.strategies.model_parallel.cuts import balanced_cuts
+from sparkdl.strategies.model_parallel.cuts import find_balanced_stage_boundaries
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.strategies.model_parallel.needed_memory import MemoryEstimator, StageFootprint
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, count_peak_in_flight
-from sparkdl.strategies.model_parallel.splitting import TensorParallelBuilder, split_names
+from sparkdl.strategies.model_parallel.splitting import TensorParallelBuilder, select_layers_to_shard
 from sparkdl.strategies.model_parallel.stage import LayerRange, Stage
 from sparkdl.train import FitSpec
 
@@ -60,14 +60,16 @@ class Partitioning:
     recompute: bool = False
     remembered: int = 0
 
-    def stage(self, stage: int, number: int = 0) -> Stage:
+    def build_stage(self, stage: int, number: int = 0) -> Stage:
         """Build the layers that one worker runs, given its pipeline stage and tensor-parallel rank (`number`)."""
         chunks, slices, sliced = list[tuple[LayerRange, Shape]](), dict[str, ParameterSlice](), False
-        for at in range(stage, len(self._bounds) - 1, self.grid.pipeline):
-            children = self._children[self._bounds[at] : self._bounds[at + 1]]
+        for at in range(stage, len(self._stage_boundaries) - 1, self.grid.pipeline):
+            children = self._top_level_layers[self._stage_boundaries[at] : self._stage_boundaries[at + 1]]
             splitter = TensorParallelBuilder(number, self.grid.tensor)
-            splitter.add(children, self._split)
-            sliced = at + 2 == len(self._bounds) and splitter.sliced and self._supports_sharded_logits
+            splitter.add(children, self._sharded_layer_names)
+            sliced = (
+                at + 2 == len(self._stage_boundaries) and splitter.is_output_sharded and self._supports_sharded_logits
+            )
             if not sliced:
                 splitter.finish("output")
             chunks.append((LayerRange(tuple(splitter.named)), children[0].in_shape))
@@ -77,20 +79,20 @@ class Partitioning:
     @property
     def counted(self) -> dict[str, float]:
         """Forward FLOPs per sample, by layer name."""
-        return {child.name: cost.work for child, cost in zip(self._children, self._costs, strict=True)}
+        return {child.name: cost.work for child, cost in zip(self._top_level_layers, self._layer_costs, strict=True)}
 
     def loads(self, seconds: Mapping[str, float]) -> tuple[float, ...]:
         """Sum per-layer times into per-stage times."""
-        each = [seconds.get(child.name, 0.0) for child in self._children]
-        parts = [sum(each[start:stop]) for start, stop in pairwise(self._bounds)]
+        each = [seconds.get(child.name, 0.0) for child in self._top_level_layers]
+        parts = [sum(each[start:stop]) for start, stop in pairwise(self._stage_boundaries)]
         return tuple(sum(parts[stage :: self.grid.pipeline]) for stage in range(self.grid.pipeline))
 
     @property
-    def largest_message(self) -> int:
+    def max_boundary_activation_size(self) -> int:
         """The largest activation size per sample at any stage boundary."""
-        return max((math.prod(self._children[at].in_shape) for at in self._bounds[1:-1]), default=0)
+        return max((math.prod(self._top_level_layers[at].in_shape) for at in self._stage_boundaries[1:-1]), default=0)
 
-    def microbatches_of(self, rows: int) -> int:
+    def choose_microbatch_count(self, rows: int) -> int:
         """Choose the number of microbatches for a worker that has `rows` rows of a minibatch."""
         stages = self.grid.pipeline
         if self.microbatches or stages == 1:
@@ -99,7 +101,7 @@ class Partitioning:
         if self.asynchronous:
             wanted = min(most, stages)  # then no stage is more than one update late
         elif not self.small:
-            wanted = min(most, _choose_microbatch_count(self._costs, stages, rows))
+            wanted = min(most, _choose_microbatch_count(self._layer_costs, stages, rows))
         return max(1, wanted - (wanted % stages if wanted > stages else 0))  # interleaving needs a multiple of S
 
     def weight_staleness(self, stage: int) -> int:
@@ -108,24 +110,24 @@ class Partitioning:
         For stage s of S stages and M microbatches, the lag is ceil((S - 1 - s) / M).
         """
         ahead = self.grid.pipeline - 1 - stage
-        return -(-ahead // self.microbatches_of_update) if self.asynchronous else 0
+        return -(-ahead // self.microbatches_per_update) if self.asynchronous else 0
 
     @property
-    def microbatches_of_update(self) -> int:
+    def microbatches_per_update(self) -> int:
         """Number of microbatches per replica and optimizer step."""
-        return self.microbatches_of(self._rows) * self.task.training.accumulate
+        return self.choose_microbatch_count(self._batch_rows_per_worker) * self.task.training.accumulate
 
-    def parts(self) -> StateParts:
+    def parts(self) -> StatePartitioning:
         """Return the mapping from ranks to the parameters that they hold."""
         whole, grid = self.task.model.layout, self.grid
-        held = [self.stage(s, t) for s in range(grid.pipeline) for t in range(grid.tensor)]
+        held = [self.build_stage(s, t) for s in range(grid.pipeline) for t in range(grid.tensor)]
         parts = tuple(ModelPart(stage.layout, whole, stage.slices) for stage in held)
-        places = [grid.place(rank) for rank in range(grid.size)]
+        places = [grid.get_coordinates(rank) for rank in range(grid.size)]
         rows = tuple(place.replica * grid.tensor + place.slice for place in places)
-        return StateParts(parts, tuple(rank % len(parts) for rank in range(grid.size)), rows)
+        return StatePartitioning(parts, tuple(rank % len(parts) for rank in range(grid.size)), rows)
 
     @cached_property
-    def _children(self) -> Sequence[Child]:
+    def _top_level_layers(self) -> Sequence[Child]:
         net = self.task.model.net
         if not isinstance(net, Sequential):
             raise ConfigError(
@@ -155,65 +157,73 @@ class Partitioning:
         )
 
     @cached_property
-    def _split(self) -> frozenset[str]:
-        return split_names(self._children, self.split, self.grid.tensor) if self.grid.tensor > 1 else frozenset()
+    def _sharded_layer_names(self) -> frozenset[str]:
+        return (
+            select_layers_to_shard(self._top_level_layers, self.split, self.grid.tensor)
+            if self.grid.tensor > 1
+            else frozenset()
+        )
 
     @cached_property
-    def fits(self) -> bool:
+    def fits_in_memory(self) -> bool:
         """Whether every stage fits within the memory limit."""
-        return self._feasible_bounds is not None
+        return self._feasible_stage_boundaries is not None
 
     @property
     def stage_start_layers(self) -> tuple[str, ...]:
         """The names of the layers at which the second and later stages begin."""
-        return tuple(self._children[at].name for at in self._bounds[1:-1])
+        return tuple(self._top_level_layers[at].name for at in self._stage_boundaries[1:-1])
 
     @property
     def max_stages(self) -> int:
         """The largest possible number of stages."""
-        return len(self._children) // self.chunks
+        return len(self._top_level_layers) // self.chunks
 
     @property
-    def needed_gb(self) -> float:
+    def peak_memory_gb(self) -> float:
         """Peak worker memory in GB for weights, gradients, optimizer state and activations."""
         if self.cuts:
-            bounds = self._resolve_cuts()
+            bounds = self._resolve_configured_boundaries()
         else:
-            memory = [self._estimate_bytes(0, i, i + 1) for i in range(len(self._children))]
-            smallest = balanced_cuts(memory, [0.0] * (len(memory) + 1), self._num_chunks)
+            memory = [self._estimate_bytes(0, i, i + 1) for i in range(len(self._top_level_layers))]
+            smallest = find_balanced_stage_boundaries(memory, [0.0] * (len(memory) + 1), self._num_chunks)
             assert smallest is not None
             bounds = smallest
         return max(self._estimate_bytes(s, *pair) for s, pair in enumerate(pairwise(bounds))) / 1e9
 
     @property
-    def _bounds(self) -> tuple[int, ...]:
+    def _stage_boundaries(self) -> tuple[int, ...]:
         """The stage boundaries as layer indices. Raises ConfigError if the stages exceed the memory limit."""
-        if self._feasible_bounds is None:
+        if self._feasible_stage_boundaries is None:
             raise ConfigError(
-                f"a worker would need {self.needed_gb:.3g} GB for weights, gradients, optimizer and activations, and "
+                f"a worker would need {self.peak_memory_gb:.3g} GB for weights, gradients, optimizer and activations, and "
                 f"strategy.memory_gb allows {self.memory_gb:g}. Raise strategy.pipeline from {self.grid.pipeline}, "
                 f"{'' if self.recompute else 'set strategy.recompute, '}or lower training.batch_size."
             )
-        return self._feasible_bounds
+        return self._feasible_stage_boundaries
 
     @cached_property
-    def _feasible_bounds(self) -> tuple[int, ...] | None:
+    def _feasible_stage_boundaries(self) -> tuple[int, ...] | None:
         """The stage boundaries as layer indices, or None if the stages exceed the memory limit."""
         if self.cuts:
-            bounds = self._resolve_cuts()
-            return bounds if all(self._fits(s, *pair) for s, pair in enumerate(pairwise(bounds))) else None
-        sizes = [math.prod(child.in_shape) for child in self._children] + [0]
-        rows = self._rows
-        loads = [TRAINED * rows * cost.work + UPDATED * cost.parameters for cost in self._costs]
-        return balanced_cuts(loads, [SENT * rows * size for size in sizes], self._num_chunks, self._fits)
+            bounds = self._resolve_configured_boundaries()
+            return (
+                bounds if all(self._stage_fits_in_memory(s, *pair) for s, pair in enumerate(pairwise(bounds))) else None
+            )
+        sizes = [math.prod(child.in_shape) for child in self._top_level_layers] + [0]
+        rows = self._batch_rows_per_worker
+        loads = [TRAINED * rows * cost.work + UPDATED * cost.parameters for cost in self._layer_costs]
+        return find_balanced_stage_boundaries(
+            loads, [SENT * rows * size for size in sizes], self._num_chunks, self._stage_fits_in_memory
+        )
 
-    def _resolve_cuts(self) -> tuple[int, ...]:
-        names = [child.name for child in self._children]
+    def _resolve_configured_boundaries(self) -> tuple[int, ...]:
+        names = [child.name for child in self._top_level_layers]
         for name in self.cuts:
             if name not in names[1:]:
                 raise ConfigError(
                     f"strategy.cuts must name top-level layers after the first; got {name!r}. "
-                    + suggest(name, names[1:], noun="layers")
+                    + format_suggestion(name, names[1:], noun="layers")
                 )
         bounds = (0, *map(names.index, self.cuts), len(names))
         if len(bounds) != self._num_chunks + 1 or list(bounds) != sorted(set(bounds)):
@@ -224,8 +234,8 @@ class Partitioning:
         return bounds
 
     @cached_property
-    def _costs(self) -> Sequence[Cost]:
-        return [child.layer.cost(child.in_shape) for child in self._children]
+    def _layer_costs(self) -> Sequence[Cost]:
+        return [child.layer.cost(child.in_shape) for child in self._top_level_layers]
 
     @property
     def _num_chunks(self) -> int:
@@ -233,31 +243,41 @@ class Partitioning:
         return self.grid.pipeline * self.chunks
 
     @cached_property
-    def _rows(self) -> int:
+    def _batch_rows_per_worker(self) -> int:
         """Number of minibatch rows per worker of a stage."""
         rows = min(self.task.training.batch_size, max(1, self.task.info.train_rows))
         return -(-rows // (self.grid.data * self.grid.tensor))
 
-    def _fits(self, stage: int, start: int, stop: int) -> bool:
+    def _stage_fits_in_memory(self, stage: int, start: int, stop: int) -> bool:
         return not self.memory_gb or self._estimate_bytes(stage, start, stop) <= self.memory_gb * 1e9
 
     def _estimate_bytes(self, stage: int, start: int, stop: int) -> float:
         """Estimate the bytes of weights, gradients, optimizer state and activations of layers start..stop."""
-        return self._memory_model.of(start, stop, self._footprints[stage % self.grid.pipeline], self.chunks)
+        return self._memory_model.of(
+            start, stop, self._stage_memory_footprints[stage % self.grid.pipeline], self.chunks
+        )
 
     @cached_property
     def _memory_model(self) -> MemoryEstimator:
-        slices = [self.grid.tensor if child.name in self._split else 1 for child in self._children]
-        parameters = [cost.parameters / count for cost, count in zip(self._costs, slices, strict=True)]
+        slices = [
+            self.grid.tensor if child.name in self._sharded_layer_names else 1 for child in self._top_level_layers
+        ]
+        parameters = [cost.parameters / count for cost, count in zip(self._layer_costs, slices, strict=True)]
         summed = [self.remembered * (self.grid.data * self.grid.tensor > count) for count in slices]
         remembered = [own * count for own, count in zip(parameters, summed, strict=True)]
-        return MemoryEstimator(self._children, np.dtype(self.task.training.dtype).itemsize, parameters, remembered)
+        return MemoryEstimator(
+            self._top_level_layers, np.dtype(self.task.training.dtype).itemsize, parameters, remembered
+        )
 
     @cached_property
-    def _footprints(self) -> Sequence[StageFootprint]:
+    def _stage_memory_footprints(self) -> Sequence[StageFootprint]:
         """The parameter copies and activation rows that each stage keeps in memory."""
-        count, stages, per_stage = self.microbatches_of(self._rows), self.grid.pipeline, list[StageFootprint]()
-        flowing, each = max(count, stages) if self.asynchronous else count, -(-self._rows // count)
+        count, stages, per_stage = (
+            self.choose_microbatch_count(self._batch_rows_per_worker),
+            self.grid.pipeline,
+            list[StageFootprint](),
+        )
+        flowing, each = max(count, stages) if self.asynchronous else count, -(-self._batch_rows_per_worker // count)
         vectors = 2 + len(self.task.optimizer.init(np.empty(0, np.float32))) - 1  # minus the step counter
         for stage in range(stages):
             held = count_peak_in_flight(PIPELINE_SCHEDULES[self.schedule](stage, stages, flowing, self.chunks))

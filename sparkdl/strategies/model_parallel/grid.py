@@ -52,7 +52,7 @@ class Grid:
         """The number of workers."""
         return self.data * self.pipeline * self.tensor
 
-    def place(self, rank: int) -> GridPosition:
+    def get_coordinates(self, rank: int) -> GridPosition:
         """Return the grid coordinates of a rank."""
         rest, t = divmod(rank, self.tensor)
         return GridPosition(*divmod(rest, self.pipeline), t)
@@ -61,24 +61,24 @@ class Grid:
         """Return the rank at the given grid coordinates."""
         return (replica * self.pipeline + stage) * self.tensor + slice
 
-    def replicas(self, rank: int) -> tuple[int, ...]:
+    def get_data_parallel_ranks(self, rank: int) -> tuple[int, ...]:
         """Return the data-parallel group of `rank`: the ranks that hold the same parameters."""
-        _, s, t = self.place(rank)
+        _, s, t = self.get_coordinates(rank)
         return tuple(self.rank(d, s, t) for d in range(self.data))
 
-    def slices(self, rank: int) -> tuple[int, ...]:
+    def get_tensor_parallel_ranks(self, rank: int) -> tuple[int, ...]:
         """Return the tensor-parallel group of `rank`."""
-        d, s, _ = self.place(rank)
+        d, s, _ = self.get_coordinates(rank)
         return tuple(self.rank(d, s, t) for t in range(self.tensor))
 
     def reader(self, rank: int) -> int:
         """Return the first-stage rank that reads the input rows for `rank`."""
-        d, _, t = self.place(rank)
+        d, _, t = self.get_coordinates(rank)
         return self.rank(d, 0, t)
 
-    def stage(self, rank: int) -> tuple[int, ...]:
+    def get_stage_ranks(self, rank: int) -> tuple[int, ...]:
         """Return all ranks in the same pipeline stage as `rank`, across replicas and shards."""
-        s = self.place(rank).stage
+        s = self.get_coordinates(rank).stage
         return tuple(self.rank(d, s, t) for d in range(self.data) for t in range(self.tensor))
 
     def placement(self) -> Placement:

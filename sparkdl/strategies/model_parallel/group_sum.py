@@ -11,10 +11,10 @@ from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.nn.layout import Segment
 
-__all__ = ["GroupSum"]
+__all__ = ["GroupGradientReducer"]
 
 
-class GroupSum:
+class GroupGradientReducer:
     """Allreduces the gradients and buffers of a contiguous range of parameters within a group of ranks.
 
     Construction is collective. With bucketing, a background thread needs exclusive use of `comm`.
@@ -25,19 +25,22 @@ class GroupSum:
     ) -> None:
         self.ranks, self.reducer = tuple(ranks), create_reducer("auto", context, comm)
         self.segments = [s for s in segments if s.trainable]
-        self._gradient, self._buffers = _span(self.segments), _span([s for s in segments if not s.trainable])
+        self._gradient, self._buffers = (
+            _get_covering_slice(self.segments),
+            _get_covering_slice([s for s in segments if not s.trainable]),
+        )
         self._reductions = ReductionThread(self.reducer.allreduce, self.reducer.transport.interrupt)
         self._buckets: Buckets | None = None
 
-    def cut(self, vec: Array, bucket_bytes: int) -> None:
+    def set_bucket_size(self, vec: Array, bucket_bytes: int) -> None:
         """Set the gradient bucket size in bytes. With 0, gradients are reduced only after the backward pass."""
         tail = vec[self._buffers]
-        self._buckets = Buckets.cut(self.segments, vec, tail, bucket_bytes, self._reductions)
+        self._buckets = Buckets.from_bucket_size(self.segments, vec, tail, bucket_bytes, self._reductions)
 
-    def ready(self, path: str) -> None:
+    def mark_gradients_ready(self, path: str) -> None:
         """Mark the gradients of the layer at `path` as complete and send any completed buckets."""
         if self._buckets is not None:
-            self._buckets.ready(path)
+            self._buckets.mark_gradients_ready(path)
 
     def sum_over_ranks(self, vec: Array) -> None:
         """Finish summing the group's gradients and buffers in `vec`, in place."""
@@ -47,9 +50,9 @@ class GroupSum:
             self.reducer.allreduce(vec[self._gradient.start : self._buffers.stop])
         else:
             self.reducer.allreduce(vec[self._gradient])
-            self.add_up_buffers(vec)
+            self.allreduce_buffers(vec)
 
-    def add_up_buffers(self, vec: Array) -> None:
+    def allreduce_buffers(self, vec: Array) -> None:
         """Sum only the group's buffers in `vec`, in place."""
         self.reducer.allreduce(vec[self._buffers])
 
@@ -58,6 +61,6 @@ class GroupSum:
         self._reductions.close()
 
 
-def _span(segments: Sequence[Segment]) -> slice:
+def _get_covering_slice(segments: Sequence[Segment]) -> slice:
     """Return the slice that consecutive segments cover."""
     return slice(segments[0].start, segments[-1].stop) if segments else slice(0, 0)

@@ -30,8 +30,8 @@ class Microbatches:
 
     def __init__(self, task: FitSpec, grid: Grid, rank: int, cut: Callable[[int], int]) -> None:
         """Store the configuration. `cut` is a function from a worker's row count to its number of microbatches."""
-        self._cut, self._own = cut, grid.place(rank).slice
-        self._readers = [grid.reader(r) for r in grid.slices(rank)]
+        self._cut, self._own = cut, grid.get_coordinates(rank).slice
+        self._readers = [grid.reader(r) for r in grid.get_tensor_parallel_ranks(rank)]
         self._parts = [ShardBatchIndex(task, reader) for reader in self._readers]
         self._valid = [task.info.valid_counts[reader] for reader in self._readers]
         self.rows = self._parts[self._own]

@@ -46,18 +46,18 @@ class MemoryEstimator:
 
     def of(self, start: int, stop: int, kept: StageFootprint, chunks: int = 1) -> float:
         """Estimate the bytes for layers start..stop, assuming that the stage has `chunks` similar chunks."""
-        own, memories, outputs = (sums[stop] - sums[start] for sums in self._sums)
+        own, memories, outputs = (sums[stop] - sums[start] for sums in self._size_prefix_sums)
         activations = kept.rows * outputs
         if kept.once is not None:
-            activations = min(activations, kept.rows * self._inputs[start] + kept.once * outputs)
+            activations = min(activations, kept.rows * self._layer_input_sizes[start] + kept.once * outputs)
         return self.itemsize * (chunks * (kept.vectors * own + memories) + activations)
 
     @cached_property
-    def _sums(self) -> tuple[list[float], ...]:
+    def _size_prefix_sums(self) -> tuple[list[float], ...]:
         """Prefix sums of parameter counts, compressor state sizes and activation sizes per sample."""
         outputs = [float(math.prod(child.layer.out_shape(child.in_shape))) for child in self.children]
         return tuple([0.0, *accumulate(each)] for each in (self.parameters, self.remembered, outputs))
 
     @cached_property
-    def _inputs(self) -> list[float]:
+    def _layer_input_sizes(self) -> list[float]:
         return [float(math.prod(child.in_shape)) for child in self.children]

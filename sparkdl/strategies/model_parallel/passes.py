@@ -21,7 +21,7 @@ from sparkdl.strategies.model_parallel.channels import AHEAD, ExpectedArray, Sta
 from sparkdl.strategies.model_parallel.classes import VocabParallelCrossEntropy
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.microbatches import Microbatches
-from sparkdl.strategies.model_parallel.rows import RowExchange
+from sparkdl.strategies.model_parallel.rows import TensorParallelExchange
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, PipelinePass
 from sparkdl.strategies.model_parallel.stage import Stage
 from sparkdl.train import Profile
@@ -60,11 +60,15 @@ class StagePasses:
     ) -> None:
         grid, rank = division.grid, context.comm.rank
         self.division, self.context, self.links = division, context, links
-        self.place, self.reader = grid.place(rank), grid.reader(rank)
+        self.place, self.reader = grid.get_coordinates(rank), grid.reader(rank)
         self.stage, self._ready = stage, ready
-        self.microbatches = Microbatches(context.task, grid, rank, division.microbatches_of)
+        self.microbatches = Microbatches(context.task, grid, rank, division.choose_microbatch_count)
         self.waited_s = self.data_s = 0.0
-        self.sharing = RowExchange(Subgroup(context.comm, grid.slices(rank))) if grid.tensor > 1 else None
+        self.sharing = (
+            TensorParallelExchange(Subgroup(context.comm, grid.get_tensor_parallel_ranks(rank)))
+            if grid.tensor > 1
+            else None
+        )
         self.classes: VocabParallelCrossEntropy | None = None
         if stage.sliced:
             loss, (classes,) = context.task.model.loss, context.task.model.out_shape
@@ -83,11 +87,11 @@ class StagePasses:
         division = self.division
         return PIPELINE_SCHEDULES[name](self.place.stage, division.grid.pipeline, microbatches, division.chunks)
 
-    def begins(self, work: PipelinePass) -> bool:
+    def is_first_chunk(self, work: PipelinePass) -> bool:
         """Return whether a pass covers the network's first chunk, which reads the input."""
         return self.place.stage == 0 and work.chunk == 0
 
-    def ends(self, work: PipelinePass) -> bool:
+    def is_last_chunk(self, work: PipelinePass) -> bool:
         """Return whether a pass covers the network's last chunk, which computes the loss."""
         return self.place.stage + 1 == self.division.grid.pipeline and work.chunk + 1 == self.division.chunks
 
@@ -107,27 +111,27 @@ class StagePasses:
         pieces = self.microbatches.valid(most)
         order = [work for work in self.order("gpipe", len(pieces)) if work.kind == "forward"]
         with np.errstate(all="ignore"):
-            for work, (x, y, w) in zip(order, self._valid_batches(order, pieces, most), strict=True):
+            for work, (x, y, w) in zip(order, self._iter_validation_batches(order, pieces, most), strict=True):
                 ctx = Ctx(keep=False, exchange=self.exchange(pieces[work.microbatch]))
                 z = self.stage.forward(params, work.chunk, x, ctx)[0]
-                if self.ends(work) and self.classes is not None:
+                if self.is_last_chunk(work) and self.classes is not None:
                     task.metrics.update_ranks(sums, *self.classes(z, y, w).rank_metric_inputs)
-                elif self.ends(work):
+                elif self.is_last_chunk(work):
                     task.metrics.update(sums, z, y, w)
                 else:
                     self.send_activations(z, y, w)
         self.flush()
         return sums
 
-    def expect(self, work: PipelinePass, rows: int) -> Future[list[Array]]:
+    def post_activation_receive(self, work: PipelinePass, rows: int) -> Future[list[Array]]:
         """Post the receive for `rows` rows of activations from the previous stage."""
         assert self.links.outputs_in is not None
         y, w = self._targets
         x_kind = ExpectedArray((rows, *self.stage.in_shape(work.chunk)), self.context.run.params.dtype)
         kinds = [x_kind, ExpectedArray((rows, *y.shape[1:]), y.dtype)]
-        return self.links.outputs_in.expect(kinds if w is None else [*kinds, ExpectedArray((rows,), w.dtype)])
+        return self.links.outputs_in.post_receive(kinds if w is None else [*kinds, ExpectedArray((rows,), w.dtype)])
 
-    def received(self, future: Future[list[Array]]) -> list[Array]:
+    def wait_for_receive(self, future: Future[list[Array]]) -> list[Array]:
         """Wait for a posted receive and record the waiting time."""
         started = time.perf_counter()
         message = future.result()
@@ -156,20 +160,24 @@ class StagePasses:
         channel.send([a for a in arrays if a is not None])
         self.waited_s += time.perf_counter() - started
 
-    def _valid_batches(
+    def _iter_validation_batches(
         self, order: Sequence[PipelinePass], pieces: Sequence[tuple[int, ...]], most: int
     ) -> Iterator[Batch]:
         worker, model, dtype = self.context.worker, self.context.task.model, self.context.run.params.dtype
         counts = [self.microbatches.count(piece) for piece in pieces]
         read = worker.reader.valid_chunks(most)
-        rest = (self.expect(work, counts[work.microbatch]) for work in order if not self.begins(work))
+        rest = (
+            self.post_activation_receive(work, counts[work.microbatch])
+            for work in order
+            if not self.is_first_chunk(work)
+        )
         coming = deque(islice(rest, AHEAD))
         for work in order:
-            if self.begins(work):
+            if self.is_first_chunk(work):
                 x, y, w = next(read) if counts[work.microbatch] else worker.reader.train_batch(np.empty(0, np.int64))
-                yield model.taken(x, dtype), y, w
+                yield model.cast_input(x, dtype), y, w
             else:
-                message = self.received(coming.popleft())
+                message = self.wait_for_receive(coming.popleft())
                 coming.extend(islice(rest, 1))
                 yield message[0], message[1], message[2] if len(message) > 2 else None
 
@@ -195,12 +203,12 @@ class UpdatePasses:
         self._inputs, self._gradients = deque[Future[list[Array]]](), deque[Future[list[Array]]]()
         for work in self._order:
             rows = len(self._microbatches[work.microbatch].places)
-            if work.kind == "forward" and not stage.begins(work):
-                self._inputs.append(stage.expect(work, rows))
-            elif work.kind == "backward" and not stage.ends(work):
+            if work.kind == "forward" and not stage.is_first_chunk(work):
+                self._inputs.append(stage.post_activation_receive(work, rows))
+            elif work.kind == "backward" and not stage.is_last_chunk(work):
                 assert stage.links.gradients_in is not None
                 kind = ExpectedArray((rows, *stage.stage.out_shape(work.chunk)), grad.dtype)
-                self._gradients.append(stage.links.gradients_in.expect([kind]))
+                self._gradients.append(stage.links.gradients_in.post_receive([kind]))
 
     def run(self) -> None:
         """Run all passes in schedule order."""
@@ -216,7 +224,7 @@ class UpdatePasses:
         self._stage.flush()
 
     @property
-    def microbatches(self) -> int:
+    def microbatch_count(self) -> int:
         """Number of microbatches in this step."""
         return len(self._microbatches)
 
@@ -227,7 +235,7 @@ class UpdatePasses:
         with ctx.span("compute"):
             z, cache = stage.stage.forward(self.params, work.chunk, x, replace(ctx, keep=keep))
         dz = None
-        if stage.ends(work):
+        if stage.is_last_chunk(work):
             dz = self._compute_loss(work, z, y, w, ctx)
         else:
             stage.send_activations(z, y, w)
@@ -242,7 +250,9 @@ class UpdatePasses:
             task.metrics.update_ranks(self.metrics, *result.rank_metric_inputs)
             self.loss, self.weight, self.rows = self.loss + result.loss, self.weight + result.weight, self.rows + len(y)
             return result.dz
-        mixed = self._stage.microbatches.rows.mixture(self._microbatches[work.microbatch].places, self._at[0])
+        mixed = self._stage.microbatches.rows.draw_mixup_coefficients(
+            self._microbatches[work.microbatch].places, self._at[0]
+        )
         objective = task.model.loss if mixed is None else partial(mixed.loss, task.model.loss)
         with ctx.span("loss"):
             loss, weight, dz = objective(z, y, w)
@@ -256,7 +266,7 @@ class UpdatePasses:
         stage, (x, cache, dz) = self._stage, self._saved.pop(work[1:])
         params, chunk = self.params, work.chunk
         if dz is None:
-            (dz,) = stage.received(self._gradients.popleft())
+            (dz,) = stage.wait_for_receive(self._gradients.popleft())
         ctx = self._make_context(work)
         with ctx.span("compute"):
             if cache is None:
@@ -265,19 +275,19 @@ class UpdatePasses:
                 ]  # with the same random numbers
             dx = stage.stage.backward(params, chunk, cache, dz, self._grad, ctx, chunk not in self._started)
         self._started.add(chunk)
-        if not stage.begins(work):
+        if not stage.is_first_chunk(work):
             stage.send_input_gradient(dx)
 
     def _get_input(self, work: PipelinePass, ctx: Ctx) -> Batch:
         stage, worker = self._stage, self._stage.context.worker
-        if not stage.begins(work):
-            message = stage.received(self._inputs.popleft())
+        if not stage.is_first_chunk(work):
+            message = stage.wait_for_receive(self._inputs.popleft())
             return message[0], message[1], message[2] if len(message) > 2 else None
         started = time.perf_counter()
         with ctx.span("data"):
             x, y, w, _ = worker.batch(self._microbatches[work.microbatch].places, self._at[0])
         stage.data_s += time.perf_counter() - started
-        return stage.context.task.model.taken(x, stage.context.run.params.dtype), y, w
+        return stage.context.task.model.cast_input(x, stage.context.run.params.dtype), y, w
 
     def _make_context(self, work: PipelinePass) -> Ctx:
         stage, i = self._stage, work.microbatch

@@ -14,12 +14,12 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.base import is_finite
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduce.overlap import BucketSize
+from sparkdl.distributed.reduce.overlap import BucketSizeTuner
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.model_parallel.compression import StageCompression
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.grid import Grid
-from sparkdl.strategies.model_parallel.group_sum import GroupSum
+from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer
 from sparkdl.train import StepVector
 
 __all__ = ["StageReduction"]
@@ -45,13 +45,13 @@ class StageReduction:
         compressor: Compressor,
     ) -> None:
         grid, dtype = division.grid, context.run.params.dtype
-        replica, number, own = grid.place(context.comm.rank)
-        stages = [division.stage(number, t) for t in range(grid.tensor)]
+        replica, number, own = grid.get_coordinates(context.comm.rank)
+        stages = [division.build_stage(number, t) for t in range(grid.tensor)]
         layout, parts = stages[own].layout, stages[own].parts
         compresses = compressor != Uncompressed()
-        self._size = BucketSize(0 if compresses or grid.data * grid.tensor == 1 else bucket_mb, context, together)
+        self._size = BucketSizeTuner(0 if compresses or grid.data * grid.tensor == 1 else bucket_mb, context, together)
         shared = zip(_create_groups(grid, context, self._size.may_overlap), parts, strict=False)
-        self._groups = [GroupSum(context, ranks, comm, part) for (ranks, comm), part in shared if part]
+        self._groups = [GroupGradientReducer(context, ranks, comm, part) for (ranks, comm), part in shared if part]
 
         length = max(StepVector.length(stage.layout) for stage in stages)  # shared buffers must be equal
         values = self._groups[0].reducer.zeros(length, dtype) if self._groups else np.zeros(length, dtype)
@@ -63,10 +63,10 @@ class StageReduction:
         self._counted = slice(0, 0) if replica else slice(common if own else 0, layout.num_trainable)
         self._rebuild_buckets()
 
-    def ready(self, path: str) -> None:
+    def mark_gradients_ready(self, path: str) -> None:
         """Mark the gradients of the layer at `path` as complete, so that they can be sent."""
         for group in self._groups:
-            group.ready(path)
+            group.mark_gradients_ready(path)
 
     @property
     def has_nonfinite_gradient(self) -> bool:
@@ -81,10 +81,10 @@ class StageReduction:
         """
         if self._compression is None:
             for group in self._groups:
-                group.sum_over_ranks(self.sums.sums)
+                group.sum_over_ranks(self.sums.gradient_and_buffer_sums)
             return None
         for group in self._groups:
-            group.add_up_buffers(self.sums.sums)
+            group.allreduce_buffers(self.sums.gradient_and_buffer_sums)
         if spoilt:
             self.sums.gradient.fill(np.nan)
             return self.sums.gradient
@@ -95,7 +95,7 @@ class StageReduction:
         if self._size.record_step_time(seconds):
             self._rebuild_buckets()
 
-    def square(self, grad: Array) -> float:
+    def compute_local_squared_norm(self, grad: Array) -> float:
         """Return this rank's share of the squared gradient norm, counting each parameter once."""
         length = norm(grad[self._counted])
         return length * length
@@ -108,7 +108,7 @@ class StageReduction:
         """Return the compressor state that is not per parameter."""
         return {} if self._compression is None else self._compression.per_rank_state()
 
-    def figures(self) -> dict[str, Any]:
+    def collect_traffic_metrics(self) -> dict[str, Any]:
         """Return the epoch's traffic metrics if gradients are compressed."""
         return {} if self._compression is None else self._compression.figures()
 
@@ -119,7 +119,7 @@ class StageReduction:
 
     def _rebuild_buckets(self) -> None:
         for group in self._groups:
-            group.cut(self.sums.sums, self._size.nbytes)
+            group.set_bucket_size(self.sums.gradient_and_buffer_sums, self._size.nbytes)
 
 
 def _create_groups(grid: Grid, context: WorkerContext, dedicated: bool) -> list[tuple[tuple[int, ...], Transport]]:
@@ -128,7 +128,11 @@ def _create_groups(grid: Grid, context: WorkerContext, dedicated: bool) -> list[
     With `dedicated`, each group gets separate connections.
     """
     rank, size = context.comm.rank, grid.size
-    groups = [grid.stage(rank), grid.replicas(rank)] if grid.tensor > 1 else [grid.stage(rank)]
+    groups = (
+        [grid.get_stage_ranks(rank), grid.get_data_parallel_ranks(rank)]
+        if grid.tensor > 1
+        else [grid.get_stage_ranks(rank)]
+    )
     groups = [ranks for ranks in groups if len(ranks) > 1]
     if not dedicated:
         return [(ranks, Subgroup(context.comm, ranks)) for ranks in groups]

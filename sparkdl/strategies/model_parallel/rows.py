@@ -12,10 +12,10 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, allreduce, alltoallv, chunk_bounds, reduce_scatter
 
-__all__ = ["RowExchange"]
+__all__ = ["TensorParallelExchange"]
 
 
-class RowExchange:
+class TensorParallelExchange:
     """Tensor-parallel communication for a microbatch of N rows shared by T workers, in rank order.
 
     A worker holds either its local rows with all K features, (n, ..., K), or all rows with its feature shard, (N, ...,
@@ -32,19 +32,19 @@ class RowExchange:
 
     def gather(self, x: Array) -> Array:
         """Allgather local rows (n, ...) into all rows (N, ...)."""
-        started, own = time.perf_counter(), self.own_rows
+        started, own = time.perf_counter(), self.local_row_range
         whole = np.empty((self._ends[-1], *x.shape[1:]), x.dtype)
         whole[own] = x
-        allgather(self._comm, whole.reshape(-1), self._bounds(whole))
+        allgather(self._comm, whole.reshape(-1), self._get_worker_offsets(whole))
         self.seconds += time.perf_counter() - started
         return whole
 
     def sum_rows(self, terms: Array) -> Array:
         """Reduce-scatter partial sums (N, ...) into local rows (n, ...), overwriting the input."""
         started, terms = time.perf_counter(), np.ascontiguousarray(terms)
-        own = reduce_scatter(self._comm, terms.reshape(-1), bounds=self._bounds(terms))
+        own = reduce_scatter(self._comm, terms.reshape(-1), bounds=self._get_worker_offsets(terms))
         self.seconds += time.perf_counter() - started
-        rows = self.own_rows
+        rows = self.local_row_range
         return own.reshape(rows.stop - rows.start, *terms.shape[1:]).copy()  # lets the full array be freed
 
     def reduce(self, vec: Array, op: Literal["sum", "max"]) -> None:
@@ -54,29 +54,32 @@ class RowExchange:
         self.seconds += time.perf_counter() - started
 
     @property
-    def own_rows(self) -> slice:
+    def local_row_range(self) -> slice:
         """The range of this worker's rows within the microbatch."""
-        return self._rows(self._comm.rank)
+        return self._get_row_range(self._comm.rank)
 
-    def slice_of(self, width: int) -> slice:
+    def get_feature_shard(self, width: int) -> slice:
         """Return this worker's shard of `width` features."""
-        return self._slices(width)[self._comm.rank]
+        return self._list_feature_shards(width)[self._comm.rank]
 
     def to_rows(self, y: Array, width: int) -> Array:
         """Convert a feature shard (N, ..., k) to local rows with all features (n, ..., width)."""
-        own = self.own_rows
+        own = self.local_row_range
         whole = np.empty((own.stop - own.start, *y.shape[1:-1], width), y.dtype)
         self._all_to_all(
-            [y[self._rows(t)] for t in range(self._comm.size)], [whole[..., at] for at in self._slices(width)]
+            [y[self._get_row_range(t)] for t in range(self._comm.size)],
+            [whole[..., at] for at in self._list_feature_shards(width)],
         )
         return whole
 
     def to_slices(self, y: Array) -> Array:
         """Convert local rows with all features (n, ..., K) to a feature shard (N, ..., k)."""
-        slices = self._slices(y.shape[-1])
+        slices = self._list_feature_shards(y.shape[-1])
         at = slices[self._comm.rank]
         whole = np.empty((self._ends[-1], *y.shape[1:-1], at.stop - at.start), y.dtype)
-        self._all_to_all([y[..., each] for each in slices], [whole[self._rows(t)] for t in range(self._comm.size)])
+        self._all_to_all(
+            [y[..., each] for each in slices], [whole[self._get_row_range(t)] for t in range(self._comm.size)]
+        )
         return whole
 
     def _all_to_all(self, sent: Sequence[Array], into: Sequence[Array]) -> None:
@@ -88,14 +91,14 @@ class RowExchange:
             place[...] = part.reshape(place.shape)
         self.seconds += time.perf_counter() - started
 
-    def _rows(self, t: int) -> slice:
+    def _get_row_range(self, t: int) -> slice:
         return slice(self._ends[t], self._ends[t + 1])
 
-    def _slices(self, width: int) -> list[slice]:
+    def _list_feature_shards(self, width: int) -> list[slice]:
         ends = chunk_bounds(width, self._comm.size)
         return [slice(ends[t], ends[t + 1]) for t in range(self._comm.size)]
 
-    def _bounds(self, whole: Array) -> tuple[int, ...]:
+    def _get_worker_offsets(self, whole: Array) -> tuple[int, ...]:
         """Return the offsets of each worker's rows in the flattened array."""
         size = whole.size // max(len(whole), 1)
         return tuple(end * size for end in self._ends)

@@ -18,7 +18,9 @@ class PipelinePass(NamedTuple):
 
 def gpipe(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[PipelinePass]:
     """Schedule all forward passes, then all backward passes (Huang et al. 2019, arXiv:1811.06965)."""
-    return _passes("forward", stages, microbatches, chunks) + _passes("backward", stages, microbatches, chunks)
+    return _list_passes_in_direction("forward", stages, microbatches, chunks) + _list_passes_in_direction(
+        "backward", stages, microbatches, chunks
+    )
 
 
 def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[PipelinePass]:
@@ -30,8 +32,8 @@ def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> 
     """
     if chunks > 1 and microbatches % stages:
         return gpipe(stage, stages, microbatches, chunks)
-    forward = _passes("forward", stages, microbatches, chunks)
-    backward = _passes("backward", stages, microbatches, chunks)
+    forward = _list_passes_in_direction("forward", stages, microbatches, chunks)
+    backward = _list_passes_in_direction("backward", stages, microbatches, chunks)
     first = 2 * (stages - 1 - stage) + (chunks - 1) * stages
     order = forward[:first]
     for pair in zip(forward[first:], backward, strict=False):
@@ -60,7 +62,9 @@ def bubble_fraction(stages: int, microbatches: int, chunks: int = 1) -> float:
     return (stages - 1) / (chunks * microbatches + stages - 1)
 
 
-def _passes(kind: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int) -> list[PipelinePass]:
+def _list_passes_in_direction(
+    kind: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int
+) -> list[PipelinePass]:
     """List the passes in one direction, taking groups of S microbatches through each chunk in turn.
 
     All stages use this order, so messages arrive in the order of the posted receives.

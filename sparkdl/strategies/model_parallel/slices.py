@@ -28,7 +28,7 @@ from sparkdl.nn import (
 )
 from sparkdl.nn.containers.sequential import Child
 from sparkdl.nn.initializers import Zeros
-from sparkdl.nn.layers._window import fill_masked, find_unmasked
+from sparkdl.nn.layers._window import fill_masked_steps, find_unmasked_steps
 
 __all__ = ["ColumnParallel", "GatherFeatures", "HeadParallelAttention", "RowParallel", "TensorParallelBlock"]
 
@@ -130,9 +130,9 @@ class HeadParallelAttention(Layer):
         return {name: spec._replace(shape=shapes[name]) for name, spec in self.whole.specs(in_shape).items()}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        keep = find_unmasked(x, self.whole.mask_value)
+        keep = find_unmasked_steps(x, self.whole.mask_value)
         y, cache = self.attend(p, x, keep, ctx)
-        return fill_masked(y, keep, self.whole.mask_value), cache
+        return fill_masked_steps(y, keep, self.whole.mask_value), cache
 
     def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx) -> tuple[Array, Any]:
         """Compute this worker's attention heads and sum the outputs over the workers. `keep` is the padding mask."""
@@ -147,7 +147,7 @@ class HeadParallelAttention(Layer):
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
         assert ctx.exchange.rows is not None
         if self.whole.bias:
-            g["bo"] += fill_masked(dy, cache.keep, 0).sum(axis=(0, 1))
+            g["bo"] += fill_masked_steps(dy, cache.keep, 0).sum(axis=(0, 1))
         dx = self._local_attention.backward(_without_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
         return ctx.exchange.rows.sum_rows(dx) if ctx.dx else dy
 
@@ -171,10 +171,10 @@ class TensorParallelBlock(Container):
         return self.block.out_shape(in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        return self.block.forward_parts(dict(self.parts), p, x, ctx)
+        return self.block.forward_with_sublayers(dict(self.parts), p, x, ctx)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.block.backward_parts(dict(self.parts), p, cache, dy, g, ctx)
+        return self.block.backward_with_sublayers(dict(self.parts), p, cache, dy, g, ctx)
 
 
 def _without_bias(p: Params) -> Params:

@@ -42,7 +42,7 @@ from sparkdl.strategies.model_parallel.slices import (
 )
 from sparkdl.strategies.model_parallel.stage import LayerRange
 
-__all__ = ["TensorParallelBuilder", "split_names"]
+__all__ = ["TensorParallelBuilder", "select_layers_to_shard"]
 
 OUTPUTS: dict[type[Layer], str] = {Dense: "units", Embedding: "dim", Conv2D: "filters"}
 """Layers that can be sharded by output, with the field that holds their output width."""
@@ -53,7 +53,7 @@ BY_FEATURE += (Sigmoid, Softplus, Tanh)  # type: ignore[assignment]
 SHARE = 0.01  # fraction of the model's parameters from which a layer is sharded by default
 
 
-def split_names(children: Sequence[Child], patterns: Sequence[str], count: int) -> frozenset[str]:
+def select_layers_to_shard(children: Sequence[Child], patterns: Sequence[str], count: int) -> frozenset[str]:
     """Select the layers to shard over `count` workers by glob patterns such as "dense_*".
 
     Without patterns, select every shardable layer with at least 1% of the parameters, except convolutions, whose
@@ -102,7 +102,7 @@ class TensorParallelBuilder:
         """Append layers, sharding those listed in `names`."""
         for name, layer, in_shape in children:
             widens = name in names and layer.out_shape(in_shape)[-1] > self._width
-            if self._width and _sums_inputs(layer) and not widens:  # widening would enlarge the reduction
+            if self._width and _supports_row_parallelism(layer) and not widens:  # widening would enlarge the reduction
                 self._add_row_parallel(name, layer)
             elif self._width and _is_featurewise(layer):
                 self.named.append((name, layer))
@@ -112,12 +112,12 @@ class TensorParallelBuilder:
                 if name not in names:
                     self.named.append((name, layer))
                 elif isinstance(layer, HEADS):
-                    self._add_heads(name, layer, in_shape)
+                    self._add_head_parallel_attention(name, layer, in_shape)
                 else:
                     self._add_column_parallel(name, layer, in_shape)
 
     @property
-    def sliced(self) -> bool:
+    def is_output_sharded(self) -> bool:
         """Whether the output of the last appended layer is sharded by feature."""
         return self._width > 0
 
@@ -140,12 +140,12 @@ class TensorParallelBuilder:
         self._record_slices(name, ["W"], (..., self._local_range(self._width), slice(None)))
         self._width = 0
 
-    def _add_heads(self, name: str, layer: Layer, in_shape: Shape) -> None:
+    def _add_head_parallel_attention(self, name: str, layer: Layer, in_shape: Shape) -> None:
         width = in_shape[1]
         if isinstance(layer, TransformerBlock):
             parts = layer.parts(width)
             inner = TensorParallelBuilder(self.number, self.count, f"{self.prefix}{name}/")
-            inner._add_heads("attention", parts["attention"], in_shape)
+            inner._add_head_parallel_attention("attention", parts["attention"], in_shape)
             mlp = TensorParallelBuilder(self.number, self.count, f"{self.prefix}{name}/mlp/")
             mlp.add(parts["mlp"].children(in_shape), frozenset({"dense_0"}))
             mlp.finish("mlp")
@@ -172,7 +172,7 @@ class TensorParallelBuilder:
         return slice(ends[self.number], ends[self.number + 1])
 
 
-def _sums_inputs(layer: Layer) -> bool:
+def _supports_row_parallelism(layer: Layer) -> bool:
     """Return whether a layer is linear in its input features and can be row-parallel."""
     return isinstance(layer, Dense) or (isinstance(layer, Conv2D) and layer.groups == 1)
 

@@ -10,8 +10,8 @@ from typing import Any
 from sparkdl._typing import Array, Shape
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.nn import Container, Ctx, Grads, Layer, Layout, Model, Params
-from sparkdl.nn.containers.sequential import Chain, Child, run_backward, run_forward
-from sparkdl.nn.gradients import Gradients, zero_untouched
+from sparkdl.nn.containers.sequential import Child, FusedLayerChain, run_backward, run_forward
+from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layout import Constants, Segment
 
 __all__ = ["LayerRange", "Stage"]
@@ -34,14 +34,14 @@ class LayerRange(Container):
         return in_shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
-        return self._chain.forward(p, x, ctx)
+        return self._sequential_layers.forward(p, x, ctx)
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._chain.backward(p, cache, dy, g, ctx)
+        return self._sequential_layers.backward(p, cache, dy, g, ctx)
 
     @cached_property
-    def _chain(self) -> Chain:
-        return Chain(self.named)
+    def _sequential_layers(self) -> FusedLayerChain:
+        return FusedLayerChain(self.named)
 
 
 @dataclass(frozen=True)
@@ -99,5 +99,5 @@ class Stage:
         tree = self.layout.tree(grad)
         g = Gradients({name: tree[name] for name, _ in net.named if name in tree}, fresh=first)
         dx = run_backward(net, self.layout.tree(params), cache, dy, g, ctx)
-        zero_untouched(g)
+        zero_untouched_gradients(g)
         return dx

@@ -16,13 +16,13 @@ from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.overlap import MIB
 from sparkdl.distributed.reduce.reduction import rebase_segments
-from sparkdl.distributed.state_parts import StateParts
+from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
 from sparkdl.simulate import SimulatedMode, SimulatedPipeline
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.compatibility import check_compatibility, check_fit
-from sparkdl.strategies.model_parallel.choice import estimate_step_seconds, free_memory
+from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
+from sparkdl.strategies.model_parallel.choice import estimate_step_seconds, measure_available_memory
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES
@@ -116,21 +116,21 @@ class ModelParallel(PeerStrategy):
 
     def placement(self, workers: int) -> Placement:
         """Assign data shards to the first-stage workers. See `Strategy.placement`."""
-        return self._grid(workers).placement()
+        return self._build_process_grid(workers).placement()
 
     def check(self, task: FitSpec, workers: int) -> None:
         """Raise ConfigError unless the network can be partitioned within the memory limit."""
-        check_fit(self, task)
-        division = self._partition(task, workers)
+        check_fit_compatibility(self, task)
+        division = self._partition_model(task, workers)
         self._check_compressor(division)
         for number in range(self.stages):
-            stage = division.stage(number)
+            stage = division.build_stage(number)
             layers = " and ".join(f"{net.named[0][0]} to {net.named[-1][0]}" for net, _ in stage.chunks)
             log.info("stage %d: %s, %s parameters", number, layers, f"{stage.layout.size:,}")
 
-    def state_parts(self, task: FitSpec, workers: int) -> StateParts:
+    def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning:
         """Return the model partition of each rank."""
-        return self._partition(task, workers).parts()
+        return self._partition_model(task, workers).parts()
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         """Resolve `pipeline="auto"` and train. See `Strategy.train`."""
@@ -138,9 +138,9 @@ class ModelParallel(PeerStrategy):
             super().train(loop, shards, backend)
             return
         workers = len(shards.handles)
-        memory_gb = self.memory_gb or free_memory(backend, shards) / 1e9
-        chosen = replace(self, memory_gb=memory_gb).for_task(loop.task, workers)
-        loop.callbacks.phase(
+        memory_gb = self.memory_gb or measure_available_memory(backend, shards) / 1e9
+        chosen = replace(self, memory_gb=memory_gb).resolve_stage_count(loop.task, workers)
+        loop.callbacks.start_phase(
             f"a model in {chosen.stages} stage{'s' * (chosen.stages > 1)} on {workers} worker{'s' * (workers > 1)}"
         )
         with ExitStack() as stack:
@@ -149,7 +149,7 @@ class ModelParallel(PeerStrategy):
                 stack.callback(shards.delete)
             chosen.train(loop, shards, backend)
 
-    def for_task(self, task: FitSpec, workers: int) -> ModelParallel:
+    def resolve_stage_count(self, task: FitSpec, workers: int) -> ModelParallel:
         """Resolve `pipeline="auto"` to the number of stages with the lowest estimated step time.
 
         Args:
@@ -164,14 +164,17 @@ class ModelParallel(PeerStrategy):
         """
         if self.pipeline != "auto":
             return self
-        check_fit(self, task)
-        self._grid(workers)  # checks that `tensor` divides the workers
+        check_fit_compatibility(self, task)
+        self._build_process_grid(workers)  # checks that `tensor` divides the workers
         least = 1 + (self.chunks > 1)
         most = Partitioning(task, Grid(1, least), chunks=self.chunks).max_stages
         rows, by_step_time = task.training.batch_size * task.training.accumulate / workers, dict[float, ModelParallel]()
         for stages in range(least, min(most, workers) + 1):
             strategy = replace(self, pipeline=stages)
-            if workers % (stages * self.tensor) == 0 and (division := strategy._partition(task, workers)).fits:
+            if (
+                workers % (stages * self.tensor) == 0
+                and (division := strategy._partition_model(task, workers)).fits_in_memory
+            ):
                 mode = strategy._describe_pipeline(division, workers, rows, division.counted)
                 by_step_time.setdefault(
                     estimate_step_seconds(division, mode), replace(strategy, cuts=division.stage_start_layers)
@@ -182,7 +185,7 @@ class ModelParallel(PeerStrategy):
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the model-parallel step implementation for one rank."""
-        division = self._partition(context.task, context.comm.size)
+        division = self._partition_model(context.task, context.comm.size)
         return ModelParallelSteps(division, context, self.recompute, self.bucket_mb, self.compressor)
 
     def simulated(self, workers: int) -> SimulatedMode:
@@ -207,15 +210,17 @@ class ModelParallel(PeerStrategy):
         Raises:
             ConfigError: If the model cannot be partitioned.
         """
-        return self._describe_pipeline(self._partition(task, workers), workers, rows, seconds)
+        return self._describe_pipeline(self._partition_model(task, workers), workers, rows, seconds)
 
     def _describe_pipeline(
         self, division: Partitioning, workers: int, rows: float, seconds: Mapping[str, float]
     ) -> SimulatedMode:
         task, mode = division.task, self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
-        count, loads = division.microbatches_of_update, division.loads(seconds) if seconds else ()
-        message_bytes = division.largest_message * rows * self.stages / count * np.dtype(task.training.dtype).itemsize
+        count, loads = division.microbatches_per_update, division.loads(seconds) if seconds else ()
+        message_bytes = (
+            division.max_boundary_activation_size * rows * self.stages / count * np.dtype(task.training.dtype).itemsize
+        )
         return replace(mode, microbatches=count, loads=loads, message_bytes=message_bytes)
 
     def _check_compressor(self, division: Partitioning) -> None:
@@ -229,7 +234,7 @@ class ModelParallel(PeerStrategy):
                 f"strategy.pipeline = {grid.pipeline} are one replica. Use {2 * grid.size} workers or no compressor."
             )
         itemsize = np.dtype(training.dtype).itemsize
-        for stage in map(division.stage, range(grid.pipeline)):
+        for stage in map(division.build_stage, range(grid.pipeline)):
             for part, ranks in zip(stage.parts, (grid.data * grid.tensor, grid.data), strict=True):
                 trainable = rebase_segments([s for s in part if s.trainable])
                 size = trainable[-1].stop if trainable else 0
@@ -240,7 +245,9 @@ class ModelParallel(PeerStrategy):
     def _make_memory_error(self, task: FitSpec, workers: int, counts: range) -> ConfigError:
         """Build the error for a model that fits in memory with no available stage count."""
         doubled = [n for n in counts if n & (n - 1) == 0]
-        fitting = (n for n in doubled if replace(self, pipeline=n)._partition(task, n * self.tensor).fits)
+        fitting = (
+            n for n in doubled if replace(self, pipeline=n)._partition_model(task, n * self.tensor).fits_in_memory
+        )
         least = next(fitting, None)
         if least is None:
             return ConfigError(
@@ -252,13 +259,13 @@ class ModelParallel(PeerStrategy):
             f"Use {least * self.tensor} workers, or a multiple of that."
         )
 
-    def _grid(self, workers: int) -> Grid:
+    def _build_process_grid(self, workers: int) -> Grid:
         return Grid.over(workers, self.stages, self.tensor)
 
-    def _partition(self, task: FitSpec, workers: int) -> Partitioning:
+    def _partition_model(self, task: FitSpec, workers: int) -> Partitioning:
         division = Partitioning(
             task,
-            self._grid(workers),
+            self._build_process_grid(workers),
             cuts=self.cuts,
             microbatches=self.microbatches,
             schedule=self.schedule,
@@ -269,4 +276,4 @@ class ModelParallel(PeerStrategy):
             recompute=self.recompute,
             remembered=len(self.compressor.memory.init(0, np.dtype(task.training.dtype))),
         )
-        return division if division.fits else replace(division, small=True)
+        return division if division.fits_in_memory else replace(division, small=True)

@@ -42,20 +42,24 @@ class ModelParallelSteps(WorkerSteps):
         super().__init__(context)
         grid, rank = division.grid, context.comm.rank
         self._recompute = recompute
-        stage = division.stage(*grid.place(rank)[1:])
+        stage = division.build_stage(*grid.get_coordinates(rank)[1:])
         self._busy = np.zeros((grid.pipeline, 2))  # per stage: compute seconds and total seconds
         # The ranks that step in lockstep.
         self._sync_group: Transport = (
-            Subgroup(context.comm, grid.stage(rank)) if division.asynchronous else context.comm
+            Subgroup(context.comm, grid.get_stage_ranks(rank)) if division.asynchronous else context.comm
         )
         self._reduction = StageReduction(division, context, self._sync_group, bucket_mb, compressor)
         context.own = {}  # free the restored compressor state of the whole stage
         self._sums = self._reduction.sums
-        self._own = ParameterShard(slice(0, self._sums.trainable), stage.layout.trainable_segments, self._norm)
+        self._own = ParameterShard(
+            slice(0, self._sums.trainable), stage.layout.trainable_segments, self._compute_global_gradient_norm
+        )
         links = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
-        self._passes = StagePasses(division, stage, context, links, self._reduction.ready)
+        self._passes = StagePasses(division, stage, context, links, self._reduction.mark_gradients_ready)
         self._async_passes = (
-            AsynchronousPasses(self._passes, self._sums.sums, recompute) if division.asynchronous else None
+            AsynchronousPasses(self._passes, self._sums.gradient_and_buffer_sums, recompute)
+            if division.asynchronous
+            else None
         )
 
     def allreduce(self, vec: Array) -> None:
@@ -67,7 +71,7 @@ class ModelParallelSteps(WorkerSteps):
         passes.waited_s = passes.data_s = 0.0
         shared_s = passes.tensor_parallel_seconds
         if self._async_passes is None:
-            update = UpdatePasses(passes, sums.sums, epoch, index, self._recompute)
+            update = UpdatePasses(passes, sums.gradient_and_buffer_sums, epoch, index, self._recompute)
             update.run()
         else:
             update = self._async_passes.run(epoch, index)
@@ -98,12 +102,14 @@ class ModelParallelSteps(WorkerSteps):
     def per_rank_state(self) -> Mapping[str, Array]:
         return self._reduction.per_rank_state()
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         """Return the epoch's timing metrics, including the idle fraction of each stage."""
         busy, self._busy = self._busy, np.zeros_like(self._busy)
         self.allreduce(busy.reshape(-1))
         idle_share = (1 - busy[:, 0] / np.maximum(busy[:, 1], 1e-9)).tolist()
-        record = super().figures() | {"idle_share": idle_share} | self._reduction.figures()
+        record = (
+            super().collect_epoch_metrics() | {"idle_share": idle_share} | self._reduction.collect_traffic_metrics()
+        )
         if len(idle_share) > 1:  # stages have different loads, so none is a straggler
             del record["slowest_rank"]
         return record
@@ -117,13 +123,13 @@ class ModelParallelSteps(WorkerSteps):
         """Act on stop requests. An asynchronous pipeline drains first."""
         if self._async_passes is None:
             self.context.stop_if_requested(stop_requests)
-        elif self._async_passes.drained:
+        elif self._async_passes.is_pipeline_empty:
             self.sync_stop_decision()
         elif stop_requests:  # only first stages see rank 0's request
-            self._async_passes.drain(index)
+            self._async_passes.schedule_pipeline_drain(index)
 
-    def _norm(self, grad: Array) -> float:
+    def _compute_global_gradient_norm(self, grad: Array) -> float:
         """Compute the global gradient norm from this rank's partition."""
-        squares = np.array([self._reduction.square(grad)])
+        squares = np.array([self._reduction.compute_local_squared_norm(grad)])
         recursive_doubling_allreduce(self._sync_group, squares)
         return float(np.sqrt(squares[0]))

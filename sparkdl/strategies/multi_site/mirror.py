@@ -17,7 +17,7 @@ from sparkdl.strategies.parameter_server.weights import WeightSlice
 TAG = 0
 
 
-def take_significant(pending: Array, weights: Array, threshold: float) -> tuple[Array, Array]:
+def pop_significant_updates(pending: Array, weights: Array, threshold: float) -> tuple[Array, Array]:
     """Remove updates above `threshold * |weight|` from `pending` in place; return their indices and values."""
     indices = np.flatnonzero(abs(pending) > threshold * abs(weights))
     values = pending[indices]
@@ -30,7 +30,7 @@ def _use_bitmap(count: int, size: int) -> bool:
     return 32 * count > size or size > 1 << 32
 
 
-class MirroredSlice(WeightSlice):
+class CrossSiteWeightShard(WeightSlice):
     """A server shard that exchanges its significant updates with the same shard at the other sites.
 
     Remote updates are applied exactly `staleness` clocks after they were sent. That hides the link's latency, bounds
@@ -56,7 +56,7 @@ class MirroredSlice(WeightSlice):
         before = self.params.copy()
         super().step(mean, buffers, factor * self._share, step)
         self._pending += self.params - before
-        self._send(*take_significant(self._pending, self.params, self._threshold / math.sqrt(self.epoch)))
+        self._send(*pop_significant_updates(self._pending, self.params, self._threshold / math.sqrt(self.epoch)))
         self._receive_until(self._staleness)
 
     def synchronize(self) -> None:

@@ -15,14 +15,14 @@ from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import Transport, allreduce, barrier
-from sparkdl.comm.transport.addresses import interfaces
+from sparkdl.comm.transport.addresses import iter_network_interfaces
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
-from sparkdl.strategies.multi_site.mirror import MirroredSlice
+from sparkdl.strategies.multi_site.mirror import CrossSiteWeightShard
 from sparkdl.strategies.parameter_server import ParameterServer
-from sparkdl.strategies.parameter_server.cell import ServerCell
+from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import Step
 
@@ -95,16 +95,16 @@ class _SiteSteps(WorkerSteps):
         rank, info = context.comm.rank, context.task.info
         if context.own:  # resume with this site's optimizer state, which its first rank saved
             context.restore_rank_state(_prefix_state(context.run.opt_state), next(s[0] for s in sites if rank in s))
-        self._cell = cell = ServerCell(ParameterServer("bsp", servers=min(map(len, sites))), context, sites)
+        self._cell = cell = ParameterServerGroup(ParameterServer("bsp", servers=min(map(len, sites))), context, sites)
         shard = cell.node.shard
         copies = [] if shard is None else [site[cell.comm.rank] for site in sites]
         endpoint = Endpoint(rank, context.comm.size, tuple(peer for peer in copies if peer != rank))
         (self._wide_area,) = context.new_group("mirrors", [endpoint])
-        self._mirror: MirroredSlice | None = None
+        self._mirror: CrossSiteWeightShard | None = None
         if shard is not None:  # no clock can close before this rank's first push
             share = sum(info.train_counts[member] for member in sites[cell.index]) / info.train_rows
             mirrors = Subgroup(self._wide_area, copies)
-            shard.part = self._mirror = MirroredSlice(
+            shard.part = self._mirror = CrossSiteWeightShard(
                 shard.part, mirrors, share, strategy.threshold, strategy.staleness
             )
         self._synchronized_at = self._reported_bytes = 0
@@ -137,14 +137,14 @@ class _SiteSteps(WorkerSteps):
     def per_rank_state(self) -> Mapping[str, Array]:
         return _prefix_state(self.optimizer_state()) if self._cell.index else {}
 
-    def counts_own_skips(self) -> bool:
+    def reports_skipped_updates(self) -> bool:
         return True
 
-    def figures(self) -> dict[str, Any]:
+    def collect_epoch_metrics(self) -> dict[str, Any]:
         self.parameters()
         total = 0 if self._mirror is None else self._mirror.mirrors.sent_bytes
-        sent, self._reported_bytes = self.totals(np.array([total - self._reported_bytes])), total
-        return super().figures() | {"cross_site_mb": float(sent[0]) / 1e6}
+        sent, self._reported_bytes = self.reduce_metric_sums(np.array([total - self._reported_bytes])), total
+        return super().collect_epoch_metrics() | {"cross_site_mb": float(sent[0]) / 1e6}
 
     def close(self, error: BaseException | None = None) -> None:
         if error is not None:  # the server thread may be waiting for another site
@@ -158,4 +158,4 @@ def _prefix_state(state: Mapping[str, Array]) -> dict[str, Array]:
 
 def _has_address_in(subnet: str) -> bool:
     network = ipaddress.ip_network(subnet, strict=False)
-    return any(address in network for _, address in interfaces())
+    return any(address in network for _, address in iter_network_interfaces())

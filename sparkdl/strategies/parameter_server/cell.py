@@ -23,7 +23,7 @@ from sparkdl.train import PartialResult, Step, StepSums
 STOP_CHECK_STEPS = 16  # cells share no clock, so they agree on stop requests at this interval
 
 
-class ServerCell:
+class ParameterServerGroup:
     """One rank's view of a group of ranks (a "cell") that has its own parameter servers.
 
     All ranks of all groups must construct their instance together.
@@ -49,7 +49,7 @@ class ServerCell:
         task = replace(context.task, training=replace(context.task.training, embedding_updates="dense"))
         new_group = _restrict_groups(context.new_group, [len(ranks) for ranks in cells], self.index)
         self._outer, self._context = context, replace(context, task=task, comm=self.comm, new_group=new_group)
-        self._settings = replace(options.resolve(self._context), layout=layout)
+        self._settings = replace(options.resolve_server_settings(self._context), layout=layout)
         group = WorkerGroup(self.comm, new_group)
         self.node = ServerNode(self._settings, self._context, group)
         self.pusher = GradientPusher(self._settings, self._context, self.node, group, gradient=gradient)
@@ -60,7 +60,7 @@ class ServerCell:
         clock, bound, started = self.pusher.clock, self._settings.lead, time.perf_counter()
         self.node.pull(self._context.run.params, clock, 0 if bound is None else max(0, clock - bound), begins=False)
         self._context.record_time(started, 0.0, time.perf_counter() - started)
-        return self.pusher.minibatch(epoch, index)
+        return self.pusher.train_minibatch(epoch, index)
 
     def step(self, steps: WorkerSteps, epoch: int, index: int) -> Step:
         """Run one training step on every rank of the job, and periodically check for stop requests."""

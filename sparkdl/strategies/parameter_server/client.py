@@ -18,7 +18,16 @@ from sparkdl.comm.transport.metered import Metered
 from sparkdl.strategies.parameter_server.factors import GradientFactors
 from sparkdl.train import WorkingSet
 
-__all__ = ["TAG", "Dtypes", "PullReply", "Request", "RequestKind", "ServerClient", "SliceClient", "uses_error_feedback"]
+__all__ = [
+    "TAG",
+    "ContiguousShardClient",
+    "Dtypes",
+    "PullReply",
+    "Request",
+    "RequestKind",
+    "ServerClient",
+    "uses_error_feedback",
+]
 
 TAG = 0
 Dtypes = Mapping[str, np.dtype[np.generic]]  # dtype of each optimizer state vector
@@ -120,7 +129,7 @@ class ServerClient(ABC):
         If `rows` is given, all other embedding rows are returned as zeros.
         """
 
-    def watch(self, clock: int, need: int, stop_request: bool) -> tuple[PullReply, Array]:
+    def wait_for_progress(self, clock: int, need: int, stop_request: bool) -> tuple[PullReply, Array]:
         """Wait until the first server's progress counter reaches `need`, or training stops at step `clock`.
 
         Return the server's reply and the cumulative loss and sample weight, shape (2,).
@@ -131,13 +140,13 @@ class ServerClient(ABC):
         self.meter.recv(rank, TAG, losses := np.empty(2))
         return PullReply(int(reply[0]), bool(reply[1])), losses
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         """Tell all servers that this worker is disconnecting."""
         for rank in self._ranks:
             self.meter.isend(rank, TAG, Request(RequestKind.LEAVE).array()).wait()
 
 
-class SliceClient(ServerClient):
+class ContiguousShardClient(ServerClient):
     """Client for servers that each hold a contiguous shard of the flat parameter vector.
 
     `bounds` delimits the shards, and the first server also holds the buffers. Pushes may be compressed, with one
@@ -170,7 +179,7 @@ class SliceClient(ServerClient):
         self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
     ) -> None:
         self._sequence += 1
-        pending, divisors = [], self._fetch_divisors(clock, weight)
+        pending, divisors = [], self._fetch_gradient_normalizers(clock, weight)
         for k, (rank, part) in enumerate(zip(self._ranks, self._parts, strict=True)):
             body = vec[part] if self._plain else self._encode_payload(k, vec[part], divisors[k])
             rest = np.append(vec[self._n :] if k == 0 else vec[:0], np.array([weight, rows, loss], vec.dtype))
@@ -194,7 +203,7 @@ class SliceClient(ServerClient):
                 shards[name].append(slot)
         return {name: parts[0] if name in whole else np.concatenate(parts) for name, parts in shards.items()}
 
-    def _fetch_divisors(self, clock: int, weight: float) -> list[float]:
+    def _fetch_gradient_normalizers(self, clock: int, weight: float) -> list[float]:
         """Get the sample weight by which to divide each server's gradient before compression.
 
         A value of 0 means that the server will drop the gradient.

@@ -35,7 +35,7 @@ class SynchronousShard(WeightShard):
 
     Pushes are summed in worker order. Late pushes are dropped and early ones are queued. With `means`, pushes are
     already normalized. Clipping by norm needs all `servers` shards: `squares` holds the local squared norm to send, and
-    `add_squares` receives the others.
+    `record_squared_norm` receives the others.
     """
 
     quorum: int = 0  # 0: all
@@ -58,60 +58,60 @@ class SynchronousShard(WeightShard):
         return self.version
 
     @property
-    def closed(self) -> int:
+    def first_open_clock(self) -> int:
         return self.version + (self._closing is not None)
 
-    def expect(self, worker: int, clock: int, weight: float) -> None:
+    def register_upcoming_push(self, worker: int, clock: int, weight: float) -> None:
         """Register the sample weight of an upcoming push. Only the first `quorum` workers count."""
-        if clock >= self.closed:
+        if clock >= self.first_open_clock:
             known = self._expected.setdefault(clock, {})
-            if len(known) < self._needed:
+            if len(known) < self._required_push_count:
                 known[worker] = weight
 
-    def total(self, worker: int, clock: int) -> float | None:
+    def get_total_sample_weight(self, worker: int, clock: int) -> float | None:
         """Return a step's total sample weight, or None if it is not known yet.
 
         Return 0 if the worker's gradient is too late to count in that step.
         """
         known = self._expected.get(clock, {})
-        if clock >= self.closed and len(known) < self._needed:
+        if clock >= self.first_open_clock and len(known) < self._required_push_count:
             return None
         return sum(known[each] for each in sorted(known)) if worker in known else 0.0
 
     def take(self, c: WorkerPush) -> bool:
         expected = self._expected.get(c.clock)
-        if c.clock < self.closed or (expected and c.worker not in expected):
+        if c.clock < self.first_open_clock or (expected and c.worker not in expected):
             return False
         self._open.setdefault(c.clock, []).append(c)
-        self._close_full_clocks()
+        self._apply_updates_with_quorum()
         return True
 
-    def losses_until(self, clock: int) -> Array:
+    def get_cumulative_loss(self, clock: int) -> Array:
         """Return the cumulative loss and sample weight up to the recent step `clock`."""
         ago = min(max(0, self.version - clock), len(self._losses) - 1)
         return self._losses[-1 - ago].copy()
 
-    def add_squares(self, server: int, clock: int, squares: float) -> None:
+    def record_squared_norm(self, server: int, clock: int, squares: float) -> None:
         """Record another server's squared gradient norm for the current or a future step."""
         self._squares.setdefault(clock, {})[server] = squares
-        self._close_full_clocks()
+        self._apply_updates_with_quorum()
 
     @property
-    def _needed(self) -> int:
+    def _required_push_count(self) -> int:
         return self.quorum or self.workers
 
-    def _close_full_clocks(self) -> None:
+    def _apply_updates_with_quorum(self) -> None:
         while True:
             if self._closing is None:
-                if len(self._open.get(self.version, ())) < self._needed:
+                if len(self._open.get(self.version, ())) < self._required_push_count:
                     return
-                self._closing = self._close(self._open.pop(self.version)[: self._needed])
-            if not self._finish(self._closing):
+                self._closing = self._aggregate_pushes(self._open.pop(self.version)[: self._required_push_count])
+            if not self._apply_pending_update(self._closing):
                 return
 
-    def _close(self, contributions: list[WorkerPush]) -> _PendingUpdate:
+    def _aggregate_pushes(self, contributions: list[WorkerPush]) -> _PendingUpdate:
         first, *others = ordered = sorted(contributions, key=lambda c: c.worker)
-        vec, numbers = self.part.total(ordered)
+        vec, numbers = self.part.sum_pushes(ordered)
         buffers, weight, rows = first.buffers, first.weight, first.rows
         for c in others:
             buffers += c.buffers
@@ -127,7 +127,7 @@ class SynchronousShard(WeightShard):
         losses = self._losses[-1] + np.sum([(c.loss, c.weight) for c in contributions], axis=0)
         return _PendingUpdate(mean, numbers, buffers, rows, losses)
 
-    def _finish(self, closing: _PendingUpdate) -> bool:
+    def _apply_pending_update(self, closing: _PendingUpdate) -> bool:
         """Apply the pending update, or return False if the global norm is still incomplete."""
         if self.clip.norm is not None:
             known = self._squares[self.version]
@@ -138,5 +138,5 @@ class SynchronousShard(WeightShard):
         self._closing = None
         self._expected.pop(self.version, None)
         self._losses.append(closing.losses)
-        self._apply(closing.mean, closing.buffers, closing.rows, 1.0, self.version, closing.numbers)
+        self._apply_update(closing.mean, closing.buffers, closing.rows, 1.0, self.version, closing.numbers)
         return True

@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.gradients import LazyAccumulator, add_product
+from sparkdl.nn.gradients import LazyAccumulator, add_product_to_gradient
 from sparkdl.nn.layout import Layout
 
 __all__ = ["FactorCodec", "GradientFactors", "align_bounds_to_rows"]
@@ -23,7 +23,7 @@ __all__ = ["FactorCodec", "GradientFactors", "align_bounds_to_rows"]
 DENSE = -1
 
 
-class _Piece(NamedTuple):
+class _TensorRange(NamedTuple):
     """The part of one parameter tensor that a server stores, at positions [start, stop) of its shard.
 
     `row` is the first tensor row in that part.
@@ -42,13 +42,13 @@ class _Piece(NamedTuple):
         return (self.stop - self.start) // max(self.columns, 1)
 
 
-class _Pair(NamedTuple):
+class _GradientFactorPair(NamedTuple):
     """The factors x (R, D) and delta (R, units) of a weight gradient."""
 
     x: Array
     delta: Array
 
-    def squares(self) -> float:
+    def compute_squared_norm(self) -> float:
         """Compute |x^T delta|_F^2 as sum((x x^T) * (delta delta^T)), without forming the gradient."""
         x, delta = (a.astype(np.float64, copy=False) for a in self)
         with np.errstate(all="ignore"):  # non-finite values propagate to the caller
@@ -77,9 +77,9 @@ class FactorCodec:
     -1 announces a dense tensor. R >= 0 announces the factors x (R, rows) and delta (R, columns).
     """
 
-    pieces: tuple[_Piece, ...]
+    pieces: tuple[_TensorRange, ...]
 
-    def encode(self, vec: Array, pairs: dict[int, _Pair]) -> Array:
+    def encode(self, vec: Array, pairs: dict[int, _GradientFactorPair]) -> Array:
         """Serialize a gradient shard (n,), replacing the tensors in `pairs` by their factors."""
         table, chunks = np.full(len(self.pieces), DENSE), []
         for i, p in enumerate(self.pieces):
@@ -125,7 +125,7 @@ class GradientFactors:
         pieces = [p for codec in self.codecs for p in codec.pieces if p.columns]
         self._shapes = {s.start: s.shape for s in layout.trainable_segments if len(s.shape) == 2}
         self._parts = {p.tensor: sum(q.tensor == p.tensor for q in pieces) for p in pieces}
-        self._pairs: dict[int, _Pair] = {}
+        self._pairs: dict[int, _GradientFactorPair] = {}
         self._formed: set[int] = set()
         self._vec: Array = np.empty(0)
 
@@ -133,10 +133,12 @@ class GradientFactors:
         """Discard the previous factors and start collecting for the gradient vector `vec`."""
         self._vec, self._pairs, self._formed = vec, {}, set()
 
-    def nothing(self) -> None:
+    def zero_matrix_gradients(self) -> None:
         """Set every matrix gradient to zero by giving it empty factors."""
         dtype = self._vec.dtype
-        self._pairs = {at: _Pair(*(np.empty((0, n), dtype) for n in self._shapes[at])) for at in self._parts}
+        self._pairs = {
+            at: _GradientFactorPair(*(np.empty((0, n), dtype) for n in self._shapes[at])) for at in self._parts
+        }
 
     def take(self, into: Any, x: Array, dy: Array) -> bool:
         """Store x and dy instead of their product; return False if the layer must form the product itself."""
@@ -145,20 +147,20 @@ class GradientFactors:
         if tensor not in self._parts or tensor in self._formed:
             return False
         earlier = self._pairs.pop(tensor, None)
-        pair = _Pair(x.copy(), dy.copy())
+        pair = _GradientFactorPair(x.copy(), dy.copy())
         if earlier is not None:
-            pair = _Pair(np.concatenate((earlier.x, x)), np.concatenate((earlier.delta, dy)))
+            pair = _GradientFactorPair(np.concatenate((earlier.x, x)), np.concatenate((earlier.delta, dy)))
         if len(pair.x) * (len(g) + self._parts[tensor] * g.shape[1]) < g.size:
             self._pairs[tensor] = pair
             return True
         self._formed.add(tensor)
         if earlier is not None:
-            add_product(into, earlier.x.T, earlier.delta)
+            add_product_to_gradient(into, earlier.x.T, earlier.delta)
         return False
 
-    def squares(self) -> float:
+    def compute_squared_norm(self) -> float:
         """Return the squared norm of all factored gradients."""
-        return sum(pair.squares() for pair in self._pairs.values())
+        return sum(pair.compute_squared_norm() for pair in self._pairs.values())
 
     def scale(self, factor: float) -> None:
         """Scale all factored gradients, in place."""
@@ -177,5 +179,5 @@ def _build_codec(layout: Layout, part: slice) -> FactorCodec:
         columns = s.shape[1] if len(s.shape) == 2 else 0
         if start < stop:
             row = (start - s.start) // columns if columns else 0
-            pieces.append(_Piece(s.start, start - part.start, stop - part.start, row, columns))
+            pieces.append(_TensorRange(s.start, start - part.start, stop - part.start, row, columns))
     return FactorCodec(tuple(pieces))

@@ -59,10 +59,10 @@ class ServerNode:
         )
         self._sent = 0
         comm, own, first = self._connect()
-        self.client = self._slices.client(comm, first)
+        self.client = self._slices.create_client(comm, first)
         self.shard: WeightShard | None = None
         self._neighbours: ReplicaNeighbours | None = None
-        self._service = None if own is None else self._serve(own, first)
+        self._service = None if own is None else self._start_server(own, first)
         if not settings.local:
             context.run.opt_state = {}
 
@@ -73,7 +73,7 @@ class ServerNode:
         size = comm.size + m
         endpoints = [Endpoint(comm.rank, size, tuple(servers) if group.is_client else ())]
         if comm.rank < m:
-            beside = tuple(servers) if self._settings.replicate or self._shares_norms else ()
+            beside = tuple(servers) if self._settings.replicate or self._exchanges_gradient_norms else ()
             endpoints.append(Endpoint(comm.size + comm.rank, size, beside))
         client, *own = self._context.new_group("servers", endpoints)
         ranks = (*group.clients, *servers)
@@ -84,22 +84,22 @@ class ServerNode:
         )
 
     @property
-    def _shares_norms(self) -> bool:
+    def _exchanges_gradient_norms(self) -> bool:
         """Whether the servers must exchange partial norms for gradient clipping."""
         settings = self._settings
         clips = self._context.task.training.clip.norm is not None and not settings.local
         return clips and bool(settings.quorum) and settings.servers > 1
 
-    def _serve(self, comm: Transport, first: int) -> ServiceThread:
+    def _start_server(self, comm: Transport, first: int) -> ServiceThread:
         """Start this rank's server."""
         settings, rank, m = self._settings, self._context.comm.rank, self._settings.servers
         self.shard = self._create_shard(self._slices.take(rank))
         if settings.replicate:
             before, after = (first + (rank + shift) % m for shift in (-1, 1))
             self._neighbours = ReplicaNeighbours(before, after, Replica(self._slices.take((rank - 1) % m)))
-        others = [first + k for k in range(m) if k != rank] if self._shares_norms else []
+        others = [first + k for k in range(m) if k != rank] if self._exchanges_gradient_norms else []
         return ServiceThread(
-            self._slices.server(rank, first, self.shard, self._neighbours, others).serve, comm, "server"
+            self._slices.create_server(rank, first, self.shard, self._neighbours, others).serve, comm, "server"
         )
 
     @property
@@ -120,12 +120,12 @@ class ServerNode:
         if self._group.is_client:
             reply[:] = self.client.pull(pulled, clock, need, begins=begins, stop_request=stop_request)
         self._group.broadcast(reply, pulled)
-        self._slices.accept(pulled, params)
+        self._slices.copy_pulled_weights(pulled, params)
         return PullReply(int(reply[0]), bool(reply[1]))
 
-    def copy_pulled(self, params: Array, into: Array) -> None:
+    def copy_dense_parameters(self, params: Array, into: Array) -> None:
         """Copy all parameters except the sparse embedding tables from `params` to `into`."""
-        self._slices.accept(self._slices.get_pull_buffer(params), into)
+        self._slices.copy_pulled_weights(self._slices.get_pull_buffer(params), into)
 
     def pull_all(self, clock: int, need: int, rows: Array | None) -> Array:
         """Pull all weights once every server's progress counter reaches `need`. The whole group must call this.
@@ -135,7 +135,7 @@ class ServerNode:
         params = self._context.run.params
         self.pull(params, clock, need, begins=False)
         if self.tables is not None:
-            self.tables.fetch(self.tables.whole.rows if rows is None else rows, params)
+            self.tables.fetch_embedding_rows(self.tables.whole.rows if rows is None else rows, params)
         return params
 
     def optimizer_state(self, rows: Array | None = None) -> Mapping[str, Array]:
@@ -156,7 +156,7 @@ class ServerNode:
             own |= {f"opt/{name}": slot for name, slot in self._context.run.opt_state.items()}
         return own
 
-    def figures(self) -> dict[str, Any]:
+    def collect_push_metrics(self) -> dict[str, Any]:
         """Gather the epoch's staleness, dropped pushes and traffic. Collective."""
         comm, sent = self._context.comm, self.client.meter.sent_bytes + self._group.sent_bytes
         stats = PushStatistics()
@@ -199,7 +199,7 @@ class ServerNode:
         self._group.close(error)
         with suppress(CommError), comm:  # a rank that has failed has reported it
             if self._group.is_client:
-                self.client.leave()
+                self.client.disconnect()
         if self._service is not None:
             self._service.close()
             if error is None:
@@ -234,5 +234,5 @@ class ServerNode:
 def _export_shard(k: int, part: WeightSlice, version: int) -> dict[str, Array]:
     """Return server shard k's arrays by name, to send to the driver for failure recovery."""
     exported = {f"{PART}{k}/version": np.array([version])}
-    exported |= {f"{PART}{k}/now/{name}": array for name, array in part.arrays().items()}
+    exported |= {f"{PART}{k}/now/{name}": array for name, array in part.get_state_arrays().items()}
     return exported | {f"{PART}{k}/before/{name}": array for name, array in (part.previous or {}).items()}

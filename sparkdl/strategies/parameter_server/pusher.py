@@ -62,15 +62,15 @@ class GradientPusher:
         self.recent = np.zeros_like(self.recent)
         self._fetched = self._fetched[:0]
         if self.settings.local:
-            self.node.copy_pulled(self.context.run.params, self._from)
+            self.node.copy_dense_parameters(self.context.run.params, self._from)
             self._window = StepSums(0.0, 0.0, 0, 0.0, 0.0)
 
-    def minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Train on one minibatch, push to the servers if a push is due, and increment `run.step`."""
         context, params, started = self.context, self.context.run.params, time.perf_counter()
         self.exposed_s = 0.0
         if self.node.tables is not None:
-            self._working = self._look_up(self.node.tables, epoch, index)
+            self._working = self._fetch_embedding_rows(self.node.tables, epoch, index)
             self._sums, params = StepVector.empty(self._working.layout, params.dtype), self._working.take(params)
         if self._factors is not None:
             self._factors.begin(self._sums.values)
@@ -78,21 +78,21 @@ class GradientPusher:
         wait_started = time.perf_counter()
         self.group.add(self._sums.values, everywhere=self.settings.local)
         self.exposed_s += time.perf_counter() - wait_started
-        summary = self._update() if self.settings.local else self._push_gradient()
+        summary = self._apply_local_update() if self.settings.local else self._push_gradient()
         self.made += 1
         if self.settings.local and self.made == self.settings.window:
-            self.push_window()
+            self.push_weight_delta()
         context.record_time(started, part.data_s, self.exposed_s)
         return part, summary
 
-    def push_window(self) -> None:
+    def push_weight_delta(self) -> None:
         """Push the weight change since the last pull, if any local step was taken."""
         if not self.settings.local or not self.made:
             return
         now, before, window = self.context.run.params, self._from, self._window
         layout = self._layout
         if self._working is not None and self.node.tables is not None:
-            self._working = self.node.tables.nothing.joined([self._fetched])
+            self._working = self.node.tables.nothing.union_with_rows([self._fetched])
             now, before, layout = self._working.take(now), self._working.take(before), self._working.layout
         change, n = now - before, layout.num_trainable
         if self.settings.quorum:
@@ -101,19 +101,19 @@ class GradientPusher:
         self._push(change, window.weight, window.rows, window.loss)
         self.made = 0
 
-    def _look_up(self, tables: RowWiseSharding, epoch: int, index: int) -> WorkingSet:
+    def _fetch_embedding_rows(self, tables: RowWiseSharding, epoch: int, index: int) -> WorkingSet:
         """Fetch the embedding rows that a minibatch needs, and return the model reduced to these rows."""
-        own = self.context.worker.read_ahead(epoch, index)
+        own = self.context.worker.prefetch_minibatches(epoch, index)
         assert own is not None
         wait_started = time.perf_counter()
-        working = own.joined(self.group.gather(own.rows))
+        working = own.union_with_rows(self.group.gather(own.rows))
         into = [self.context.run.params, *([self._from] if self.settings.local else [])]
-        tables.fetch(np.setdiff1d(working.rows, self._fetched, assume_unique=True), *into)
+        tables.fetch_embedding_rows(np.setdiff1d(working.rows, self._fetched, assume_unique=True), *into)
         self._fetched, self.rows = np.union1d(self._fetched, working.rows), working.rows
         self.exposed_s += time.perf_counter() - wait_started
         return working
 
-    def _update(self) -> StepSums:
+    def _apply_local_update(self) -> StepSums:
         """Apply an optimizer step to the local weights."""
         task, run, before = self.context.task, self.context.run, self._window
         working = self._working
@@ -131,13 +131,17 @@ class GradientPusher:
         lr, length = learning_rate(task, run), 0.0
         loss, weight, rows = sums.loss, sums.weight, sums.rows
         if weight > 0 and self.group.leads:
-            length = self._norm(sums.gradient) / weight if self.settings.quorum else self._normalize_and_clip()
+            length = (
+                self._compute_gradient_norm(sums.gradient) / weight
+                if self.settings.quorum
+                else self._normalize_and_clip()
+            )
             if not check_finite_update(task, run, loss, length):
-                sums.sums.fill(0)
+                sums.gradient_and_buffer_sums.fill(0)
                 weight, rows = 0.0, 0
         if self._factors is not None and not rows:
-            self._factors.nothing()
-        self._push(sums.sums, weight, rows, loss)
+            self._factors.zero_matrix_gradients()
+        self._push(sums.gradient_and_buffer_sums, weight, rows, loss)
         run.step += 1
         return StepSums(loss, weight, rows, lr, length)
 
@@ -146,16 +150,16 @@ class GradientPusher:
         clip, factors = self.context.task.training.clip, self._factors
         if factors is not None:
             factors.scale(1 / self._sums.weight)
-        length = clip.apply(self._sums.mean(), self._norm)
+        length = clip.apply(self._sums.mean(), self._compute_gradient_norm)
         if factors is not None and clip.norm is not None and clip.norm < length < math.inf:
             factors.scale(clip.norm / length)
         return length
 
-    def _norm(self, gradient: Array) -> float:
+    def _compute_gradient_norm(self, gradient: Array) -> float:
         """Compute the gradient norm, including the factored matrices."""
         length = norm(gradient)
         if self._factors is not None:
-            length = math.sqrt(length**2 + self._factors.squares())
+            length = math.sqrt(length**2 + self._factors.compute_squared_norm())
             if length > np.finfo(gradient.dtype).max:
                 return math.inf  # the product would not be finite
         return length

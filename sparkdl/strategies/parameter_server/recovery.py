@@ -15,7 +15,7 @@ from sparkdl.strategies.parameter_server.node import PART
 from sparkdl.strategies.parameter_server.slices import WHOLE
 from sparkdl.train import TrainState
 
-__all__ = ["AT", "RECENT", "restore"]
+__all__ = ["AT", "RECENT", "restore_from_surviving_shards"]
 
 AT = "at"  # clock and step at a worker's last pull, and now
 RECENT = "recent"  # a worker's metric sums since its last pull
@@ -29,7 +29,7 @@ class _ShardCopy(NamedTuple):
     before: Mapping[str, Array]
 
 
-def restore(run: TrainState, survivors: SurvivorStates, servers: int, whole_clocks: bool) -> bool:
+def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, servers: int, whole_clocks: bool) -> bool:
     """Restore `run` from the surviving shards. Return False and change nothing if a shard is missing.
 
     With BSP, all shards roll back to the last clock that every server completed, at most one clock. The metric sums
@@ -46,9 +46,9 @@ def restore(run: TrainState, survivors: SurvivorStates, servers: int, whole_cloc
     epoch_start = run.step - run.step_in_epoch
     survivors.count(run)
     if whole_clocks:
-        run.step = _step_at(survivors, clock, run.step)
+        run.step = _get_step_at_clock(survivors, clock, run.step)
         run.step_in_epoch = run.step - epoch_start
-        run.epoch_metrics = _metrics_at(survivors, clock)
+        run.epoch_metrics = _get_metric_sums_at_clock(survivors, clock)
     run.params[...] = np.concatenate([a["params"] for a in arrays] + [arrays[0]["buffers"]])
     for name in run.opt_state:
         pieces = [a[f"slots/{name}"].reshape(-1) for a in arrays if f"slots/{name}" in a]
@@ -76,7 +76,7 @@ def _find_newest_copy(survivors: SurvivorStates, k: int) -> _ShardCopy | None:
     return best
 
 
-def _step_at(survivors: SurvivorStates, clock: int, default: int) -> int:
+def _get_step_at_clock(survivors: SurvivorStates, clock: int, default: int) -> int:
     """Return the training step counter at the start of the synchronous round `clock`."""
     for arrays in survivors.arrays.values():
         pulled, step, made, now = arrays[AT].tolist()
@@ -87,7 +87,7 @@ def _step_at(survivors: SurvivorStates, clock: int, default: int) -> int:
     return default
 
 
-def _metrics_at(survivors: SurvivorStates, clock: int) -> Array:
+def _get_metric_sums_at_clock(survivors: SurvivorStates, clock: int) -> Array:
     """Return the epoch's metric sums at the start of the synchronous round `clock`."""
     total = np.zeros_like(next(iter(survivors.arrays.values()))[METRIC_SUMS])
     for arrays in survivors.arrays.values():

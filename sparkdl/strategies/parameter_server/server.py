@@ -30,7 +30,7 @@ class ReplicaNeighbours:
     replica: Replica
 
 
-class _StopClock:
+class _StopCoordinator:
     """Makes all workers stop at the same step after a stop request: the first step that none has started."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class _StopClock:
             return False
         if pull.stop_request:
             self.request()
-        if self.reached(clock):
+        if self.is_stop_reached(clock):
             return True
         self._begun = max(self._begun, clock)
         return False
@@ -51,12 +51,12 @@ class _StopClock:
         if self._at < 0:
             self._at = self._begun + 1
 
-    def reached(self, clock: int) -> bool:
+    def is_stop_reached(self, clock: int) -> bool:
         return 0 <= self._at <= clock
 
 
 @dataclass
-class _Pull:
+class _PendingPull:
     """A pending pull, which waits for the server's progress and then for the replica to catch up."""
 
     request: Request
@@ -80,9 +80,9 @@ class Server:
     ) -> None:
         self._clients, self._shard, self._codec = clients, shard, codec
         self._neighbours, self._others = neighbours, others
-        self._waiting: dict[int, _Pull] = {}
+        self._waiting: dict[int, _PendingPull] = {}
         self._awaiting_weight: dict[int, int] = {}  # worker -> clock whose total sample weight it awaits
-        self._stop = _StopClock()
+        self._stop = _StopCoordinator()
         self._copied = 0  # the last version that the replica acknowledged
         if neighbours is not None:
             shard.made = []
@@ -104,27 +104,27 @@ class Server:
             if request.kind != RequestKind.LEAVE:
                 present.append(rank)  # round-robin for fairness
                 self._receive(rank, request)
-                self._send_squares()
-                self._send_updates()
-                self._send_weights()
+                self._send_squared_norms()
+                self._forward_updates_to_replica()
+                self._send_total_sample_weights()
                 self._answer_pulls()
-        self._leave(present)
+        self._disconnect(present)
 
     def _receive(self, rank: int, request: Request) -> None:
         shard, kind = self._shard, request.kind
         if kind == RequestKind.PUSH:
             shard.push(self._receive_push(rank, request))
         elif kind in (RequestKind.PULL, RequestKind.WATCH):
-            self._waiting[rank] = _Pull(request)
+            self._waiting[rank] = _PendingPull(request)
             if kind == RequestKind.WATCH and request.stop_request:
                 self._stop.request()
         elif kind in (RequestKind.WEIGHT, RequestKind.SQUARES):
             assert isinstance(shard, SynchronousShard)
             self._t.recv(rank, TAG, value := np.empty(1))
             if kind == RequestKind.SQUARES:
-                shard.add_squares(rank, request.clock, float(value[0]))
+                shard.record_squared_norm(rank, request.clock, float(value[0]))
             else:
-                shard.expect(rank, request.clock, float(value[0]))
+                shard.register_upcoming_push(rank, request.clock, float(value[0]))
                 self._awaiting_weight[rank] = request.clock
         elif kind == RequestKind.SLOTS:
             for name in sorted(shard.part.slots):
@@ -134,7 +134,7 @@ class Server:
         elif kind == RequestKind.COPIED:
             self._copied = request.sequence
 
-    def _send_squares(self) -> None:
+    def _send_squared_norms(self) -> None:
         """Send this shard's squared gradient norm to the other servers."""
         if not isinstance(self._shard, SynchronousShard) or self._shard.squares is None:
             return
@@ -143,7 +143,7 @@ class Server:
             for each in (Request(RequestKind.SQUARES, clock=clock).array(), np.array([squares])):
                 self._t.isend(rank, TAG, each)
 
-    def _send_updates(self) -> None:
+    def _forward_updates_to_replica(self) -> None:
         """Forward the applied updates to the replica."""
         if self._neighbours is None or self._shard.made is None:
             return
@@ -153,11 +153,11 @@ class Server:
             for each in (header.array(), np.array([factor]), mean, buffers):
                 self._t.isend(self._neighbours.after, TAG, each)
 
-    def _send_weights(self) -> None:
+    def _send_total_sample_weights(self) -> None:
         """Send each waiting worker the total sample weight of its step, once that total is known."""
         for worker, clock in list(self._awaiting_weight.items()):
             assert isinstance(self._shard, SynchronousShard)
-            if (total := self._shard.total(worker, clock)) is not None:
+            if (total := self._shard.get_total_sample_weight(worker, clock)) is not None:
                 del self._awaiting_weight[worker]
                 self._t.isend(worker, TAG, np.array([total]))
 
@@ -166,16 +166,16 @@ class Server:
         shard = self._shard
         for rank, pull in list(self._waiting.items()):
             wanted = pull.request
-            stops = wanted.kind == RequestKind.WATCH and self._stop.reached(wanted.clock)
+            stops = wanted.kind == RequestKind.WATCH and self._stop.is_stop_reached(wanted.clock)
             if pull.until is None and (stops or shard.progress >= wanted.need):
                 pull.until = shard.version if self._neighbours is not None else 0
             if pull.until is not None and self._copied >= pull.until:
                 del self._waiting[rank]
-                (self._answer_observer if wanted.kind == RequestKind.WATCH else self._answer)(rank, wanted)
+                (self._answer_observer if wanted.kind == RequestKind.WATCH else self._answer_pull)(rank, wanted)
 
-    def _answer(self, rank: int, request: Request) -> None:
+    def _answer_pull(self, rank: int, request: Request) -> None:
         t, shard = self._t, self._shard
-        stops = self._stop.stops(request, max(request.clock, shard.closed))
+        stops = self._stop.stops(request, max(request.clock, shard.first_open_clock))
         t.isend(rank, TAG, np.array([shard.progress, stops]))
         self._send(rank, shard.read(rank, request.clock) if rank < shard.workers else shard.weights())
 
@@ -187,8 +187,8 @@ class Server:
             self._t.isend(rank, TAG, weights[n:])
 
     def _answer_observer(self, rank: int, request: Request) -> None:
-        self._t.isend(rank, TAG, np.array([self._shard.progress, self._stop.reached(request.clock)]))
-        self._t.isend(rank, TAG, self._shard.losses_until(request.need))
+        self._t.isend(rank, TAG, np.array([self._shard.progress, self._stop.is_stop_reached(request.clock)]))
+        self._t.isend(rank, TAG, self._shard.get_cumulative_loss(request.need))
 
     def _update_replica(self, rank: int, request: Request) -> None:
         """Receive an update from the previous server and apply it to the local replica."""
@@ -204,10 +204,10 @@ class Server:
         t.recv(rank, TAG, factor := np.empty(1))
         t.recv(rank, TAG, mean := np.empty(replica.part.params.size if request.need else 0, replica.part.params.dtype))
         t.recv(rank, TAG, buffers := np.empty_like(replica.part.buffers))
-        replica.follow(AppliedUpdate(request.sequence, request.clock, float(factor[0]), mean, buffers))
+        replica.replay_update(AppliedUpdate(request.sequence, request.clock, float(factor[0]), mean, buffers))
         t.isend(rank, TAG, Request(RequestKind.COPIED, request.sequence).array())
 
-    def _leave(self, present: list[int]) -> None:
+    def _disconnect(self, present: list[int]) -> None:
         with suppress(CommError):  # another server may have left meanwhile
             for rank in present:
                 self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # no wait: the peer may be leaving too

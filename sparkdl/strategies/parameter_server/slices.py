@@ -14,11 +14,11 @@ from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, CompressorState, Uncompressed
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import restore_compressor_states
-from sparkdl.distributed.reduce.sharded_optimizer import clip_segments, slice_bounds
+from sparkdl.distributed.reduce.sharded_optimizer import compute_shard_boundaries, restrict_segments_to_range
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import Layout
 from sparkdl.nn.layout import Segment
-from sparkdl.strategies.parameter_server.client import ServerClient, SliceClient
+from sparkdl.strategies.parameter_server.client import ContiguousShardClient, ServerClient
 from sparkdl.strategies.parameter_server.factors import GradientFactors, align_bounds_to_rows
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.weights import Damping, Update, WeightShard, WeightSlice
@@ -67,19 +67,19 @@ class ContiguousSharding:
         self._settings, self._context, self._base = settings, context, context.run.step
         layout, optimizer = settings.layout or context.task.model.layout, context.task.optimizer
         whole = settings.compressor != Uncompressed()  # some compressors need whole matrices
-        self._bounds = slice_bounds(optimizer, layout, settings.servers, whole)
+        self._bounds = compute_shard_boundaries(optimizer, layout, settings.servers, whole)
         self.factors: GradientFactors | None = None
         if settings.factors:
             self._bounds = align_bounds_to_rows(self._bounds, layout)
             self.factors = GradientFactors(layout, self._bounds)
         self._places = [slice(a, b) for a, b in pairwise(self._bounds)]
-        self._segments = [clip_segments(layout, place) for place in self._places]
+        self._segments = [restrict_segments_to_range(layout, place) for place in self._places]
         self.memories = self._restore_residuals(group) if whole else []
 
-    def client(self, comm: Transport, first: int) -> ServerClient:
+    def create_client(self, comm: Transport, first: int) -> ServerClient:
         """Create a client for the servers whose ranks start at `first`."""
         settings, seed = self._settings, self._context.task.training.seed
-        return SliceClient(
+        return ContiguousShardClient(
             comm, first, self._bounds, settings.compressor, self.memories, seed, self.factors, bool(settings.quorum)
         )
 
@@ -87,12 +87,12 @@ class ContiguousSharding:
         """Return the buffer that a pull fills."""
         return params
 
-    def accept(self, pulled: Array, params: Array) -> None:
+    def copy_pulled_weights(self, pulled: Array, params: Array) -> None:
         """Copy a filled pull buffer into a parameter vector."""
         if pulled is not params:
             params[...] = pulled
 
-    def server(
+    def create_server(
         self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
     ) -> Server:
         """Create the server for shard k."""
@@ -106,13 +106,15 @@ class ContiguousSharding:
         previous: Any = {} if settings.replicate and settings.quorum else None  # shards may differ by one clock
         held = {} if settings.local else run.opt_state
         slots = {name: np.array(a if name in WHOLE else a[part]) for name, a in held.items()}
-        return WeightSlice(params, buffers, slots, self._update(params, slots, self._segments[k]), previous)
+        return WeightSlice(
+            params, buffers, slots, self._build_update_function(params, slots, self._segments[k]), previous
+        )
 
-    def _update(self, params: Array, slots: dict[str, Array], segments: Sequence[Segment]) -> Update:
+    def _build_update_function(self, params: Array, slots: dict[str, Array], segments: Sequence[Segment]) -> Update:
         """Build a shard's update function: the optimizer, or plain addition if workers push weight changes."""
         task, run, base = self._context.task, self._context.run, self._base
         if self._settings.local:
-            return _add_to(params)
+            return _build_additive_update(params)
 
         def update(grad: Array, factor: float, step: int) -> None:
             lr = learning_rate_at(
@@ -134,7 +136,7 @@ class ContiguousSharding:
         return memories
 
 
-def _add_to(params: Array) -> Update:
+def _build_additive_update(params: Array) -> Update:
     """Build an update function that adds a weight change to `params`."""
 
     def update(change: Array, factor: float, step: int) -> None:

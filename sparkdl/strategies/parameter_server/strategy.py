@@ -13,9 +13,9 @@ from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.strategies.compatibility import check_compatibility
-from sparkdl.strategies.parameter_server.recovery import restore
+from sparkdl.strategies.parameter_server.recovery import restore_from_surviving_shards
 from sparkdl.strategies.parameter_server.weights import Damping
-from sparkdl.strategies.parameter_server.worker import AsyncServerSteps, ClockSteps, ServerSettings
+from sparkdl.strategies.parameter_server.worker import AsyncServerSteps, BoundedStalenessSteps, ServerSettings
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, Training, TrainState
 
@@ -76,19 +76,19 @@ class ParameterServer(PeerStrategy):
 
     def max_workers_for_slots(self, slots: int) -> int:
         """Return the usable worker count, or 0 if dedicated servers would take every slot."""
-        return slots if slots > self._num_dedicated else 0
+        return slots if slots > self._num_dedicated_servers else 0
 
     def placement(self, workers: int) -> Placement:
         """Assign data shards to all ranks except dedicated servers. See `Strategy.placement`."""
-        if self._num_dedicated >= workers:
+        if self._num_dedicated_servers >= workers:
             raise ConfigError(
                 f"strategy.servers = {self.servers} must be less than the worker count, {workers}. Raise "
                 "training.workers, which includes dedicated servers, or lower strategy.servers."
             )
-        return Placement.of(workers, self._num_dedicated)
+        return Placement.of(workers, self._num_dedicated_servers)
 
     @property
-    def _num_dedicated(self) -> int:
+    def _num_dedicated_servers(self) -> int:
         return self.servers if self.dedicated else 0
 
     @property
@@ -123,21 +123,23 @@ class ParameterServer(PeerStrategy):
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         """Restore the shards of lost servers from their replicas. See `PeerStrategy.recover`."""
-        return self.replicate and restore(run, survivors, self.servers or survivors.size, self.is_bulk_synchronous)
+        return self.replicate and restore_from_surviving_shards(
+            run, survivors, self.servers or survivors.size, self.is_bulk_synchronous
+        )
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the bounded-staleness or asynchronous step implementation for one rank."""
-        settings = self.resolve(context)
-        return (AsyncServerSteps if settings.lead is None else ClockSteps)(settings, context)
+        settings = self.resolve_server_settings(context)
+        return (AsyncServerSteps if settings.lead is None else BoundedStalenessSteps)(settings, context)
 
-    def resolve(self, context: WorkerContext) -> ServerSettings:
+    def resolve_server_settings(self, context: WorkerContext) -> ServerSettings:
         """Resolve the server count, quorum and staleness bound for the ranks in `context`."""
         size = context.comm.size
         return ServerSettings(
             servers=self.servers or size,
             group=self.group,
-            dedicated=self._num_dedicated,
-            factors=self._sends_factors(context.task.training),
+            dedicated=self._num_dedicated_servers,
+            factors=self._sends_factored_gradients(context.task.training),
             local=self.update_on == "workers",
             window=self.window,
             quorum=self._count_groups(size) - self.backup if self.is_bulk_synchronous else 0,
@@ -148,10 +150,10 @@ class ParameterServer(PeerStrategy):
             trace=self.trace,
         )
 
-    def _sends_factors(self, training: Training) -> bool:
+    def _sends_factored_gradients(self, training: Training) -> bool:
         plain = self.compressor == Uncompressed() and self.update_on == "servers" and self.group == 1
         clipped_whole = training.clip.value is None or self.is_bulk_synchronous  # servers clip the full gradient
         return self.factors and plain and training.accumulate == 1 and clipped_whole
 
     def _count_groups(self, workers: int) -> int:
-        return -(-(workers - self._num_dedicated) // self.group)
+        return -(-(workers - self._num_dedicated_servers) // self.group)

@@ -30,7 +30,7 @@ UpdateOf = Callable[[Array, dict[str, Array], Sequence[Segment]], Update]
 class RowWiseSharding(ContiguousSharding):
     """Row-wise sharding over m servers: server k holds rows k, k + m, k + 2 m, ... of every parameter.
 
-    A pull returns the dense parameters, and `fetch` returns embedding rows. `whole` is the working set of all rows, and
+    A pull returns the dense parameters, and `fetch_embedding_rows` returns embedding rows. `whole` is the working set of all rows, and
     `nothing` is the empty working set.
     """
 
@@ -42,7 +42,7 @@ class RowWiseSharding(ContiguousSharding):
         task = context.task
         assert task.tables is not None
         self._shards = EmbeddingShards(task.model, task.tables, settings.servers, divided=True)
-        self.whole = WorkingSet(task.model, task.tables, np.arange(task.tables.bounds[-1]))
+        self.whole = WorkingSet(task.model, task.tables, np.arange(task.tables.table_row_boundaries[-1]))
         self.nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
 
     @staticmethod
@@ -51,11 +51,11 @@ class RowWiseSharding(ContiguousSharding):
         plain = settings.compressor == Uncompressed() and not settings.replicate
         return plain and context.task.tables is not None
 
-    def client(self, comm: Transport, first: int) -> ServerClient:
+    def create_client(self, comm: Transport, first: int) -> ServerClient:
         self._client = EmbeddingClient(comm, first, self._shards, self.whole)
         return self._client
 
-    def fetch(self, rows: Array, *into: Array) -> None:
+    def fetch_embedding_rows(self, rows: Array, *into: Array) -> None:
         """Fetch embedding rows into full parameter vectors. Collective over the worker group."""
         places, numbers = zip(*self._shards.split_rows_by_rank(rows), strict=True)
         held = [rows[at] for at in places]
@@ -67,15 +67,15 @@ class RowWiseSharding(ContiguousSharding):
         self._group.broadcast(values)
         for vec in into:
             for of_server, piece in zip(held, pieces, strict=True):
-                self.whole.set_entries(vec, of_server, piece)
+                self.whole.set_row_values(vec, of_server, piece)
 
     def get_pull_buffer(self, params: Array) -> Array:
-        return self.whole.common(params)
+        return self.whole.copy_dense_entries(params)
 
-    def accept(self, pulled: Array, params: Array) -> None:
+    def copy_pulled_weights(self, pulled: Array, params: Array) -> None:
         self.whole.set_dense_entries(params, pulled)
 
-    def server(
+    def create_server(
         self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
     ) -> Server:
         return EmbeddingServer(clients, shard, Uncompressed(), neighbours, others)
@@ -84,7 +84,9 @@ class RowWiseSharding(ContiguousSharding):
         run, part = self._context.run, self._shards.parts().parts[k]
         held = {} if self._settings.local else run.opt_state
         slots = {name: a.copy() if name in WHOLE else part.take(a) for name, a in held.items()}
-        return EmbeddingServerShard(self._shards.held(k), part.take(run.params), slots, self._update)
+        return EmbeddingServerShard(
+            self._shards.create_shard_working_set(k), part.take(run.params), slots, self._build_update_function
+        )
 
 
 class EmbeddingClient(ServerClient):
@@ -93,7 +95,7 @@ class EmbeddingClient(ServerClient):
     def __init__(self, transport: Transport, first: int, shards: EmbeddingShards, whole: WorkingSet) -> None:
         super().__init__(transport, first, shards.size)
         self._shards, self._parts = shards, shards.parts().parts
-        self._common = [shards.common(k) for k in range(shards.size)]
+        self._common = [shards.get_dense_partition(k) for k in range(shards.size)]
         self._whole = whole
 
     def push(
@@ -101,11 +103,11 @@ class EmbeddingClient(ServerClient):
     ) -> None:
         assert working is not None
         self._sequence += 1
-        pending, common = [], working.common(vec)
+        pending, common = [], working.copy_dense_entries(vec)
         pieces = zip(self._ranks, self._common, self._shards.split_rows_by_rank(working.rows), strict=True)
         for rank, part, (at, numbers) in pieces:
             own, n = part.take(common), part.own.num_trainable
-            body = np.concatenate([own[:n], working.entries(vec, at)])
+            body = np.concatenate([own[:n], working.gather_row_values(vec, at)])
             rest = np.append(own[n:], np.array([weight, rows, loss], vec.dtype))
             header = Request(RequestKind.PUSH, self._sequence, clock, nbytes=numbers.nbytes)
             pending += [self.meter.isend(rank, TAG, each) for each in (header.array(), numbers, body, rest)]
@@ -136,7 +138,7 @@ class EmbeddingClient(ServerClient):
                 n = part.own.num_trainable
                 self.meter.recv(rank, TAG, own := np.empty(n + self._whole.count(rows[at]), slot.dtype))
                 part.put(own[:n], common)
-                self._whole.set_entries(slot, rows[at], own[n:])
+                self._whole.set_row_values(slot, rows[at], own[n:])
             if name not in whole:
                 self._whole.set_dense_entries(slot, common)
         return state
@@ -163,11 +165,11 @@ class EmbeddingServerShard(WeightSlice):
         n = layout.num_trainable
         super().__init__(vec[:n], vec[n:], slots, update_of(vec[:n], slots, layout.trainable_segments))
         self._held, self._vec, self._update_of = held, vec, update_of
-        self.whole = held.joined([np.arange(held.tables.bounds[-1])])
+        self.whole = held.union_with_rows([np.arange(held.tables.table_row_boundaries[-1])])
         self.common = held.layout.num_trainable  # number of dense entries in a push
 
     def weights(self) -> Array:
-        return self.whole.common(self._vec)
+        return self.whole.copy_dense_entries(self._vec)
 
     def rows(self, numbers: Array, slot: int = 0) -> Array:
         """Return the weights or the optimizer state of the given embedding rows.
@@ -176,21 +178,21 @@ class EmbeddingServerShard(WeightSlice):
         that vector's entries for the non-embedding parameters.
         """
         if not slot:
-            return self.whole.entries(self._vec, numbers)
+            return self.whole.gather_row_values(self._vec, numbers)
         name = sorted(self.slots)[slot - 1]
         values = self.slots[name]
         if name in WHOLE:
             return values.reshape(-1).copy()
-        return np.concatenate([self.whole.common(values), self.whole.entries(values, numbers)])
+        return np.concatenate([self.whole.copy_dense_entries(values), self.whole.gather_row_values(values, numbers)])
 
-    def total(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
-        working = self._held.joined([c.numbers for c in contributions if c.numbers is not None])
+    def sum_pushes(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
+        working = self._held.union_with_rows([c.numbers for c in contributions if c.numbers is not None])
         vec = np.zeros(working.layout.num_trainable, self.params.dtype)
         common = np.zeros(self.common, vec.dtype)
         for c in contributions:
             assert c.numbers is not None
             common += c.vec[: self.common]
-            working.add_entries(vec, np.searchsorted(working.rows, c.numbers), c.vec[self.common :])
+            working.add_row_values(vec, np.searchsorted(working.rows, c.numbers), c.vec[self.common :])
         working.set_dense_entries(vec, common)
         return vec, working.rows
 
@@ -198,7 +200,7 @@ class EmbeddingServerShard(WeightSlice):
         self.buffers[...] = buffers
         if numbers is None or not mean.size:
             return
-        working = self._held.joined([numbers])
+        working = self._held.union_with_rows([numbers])
         params = working.take(self.params)
         slots = {name: slot if name in WHOLE else working.take(slot) for name, slot in self.slots.items()}
         self._update_of(params, slots, working.layout.trainable_segments)(mean, factor, step)
@@ -212,7 +214,7 @@ class EmbeddingServer(Server):
 
     def _receive(self, rank: int, request: Request) -> None:
         if request.kind == RequestKind.ROWS:
-            self._t.isend(rank, TAG, self._slice.rows(self._receive_indices(rank, request), request.sequence))
+            self._t.isend(rank, TAG, self._embedding_shard.rows(self._receive_indices(rank, request), request.sequence))
         else:
             super()._receive(rank, request)
 
@@ -220,19 +222,19 @@ class EmbeddingServer(Server):
         self._t.isend(rank, TAG, weights)
 
     def _receive_push(self, rank: int, request: Request) -> WorkerPush:
-        part, numbers = self._slice, self._receive_indices(rank, request)
+        part, numbers = self._embedding_shard, self._receive_indices(rank, request)
         length = part.common + part.whole.count(numbers)
         self._t.recv(rank, TAG, vec := np.empty(length, part.params.dtype))
         return self._receive_trailer(rank, request, vec, numbers)
 
     @property
-    def _slice(self) -> EmbeddingServerShard:
+    def _embedding_shard(self) -> EmbeddingServerShard:
         assert isinstance(self._shard.part, EmbeddingServerShard)
         return self._shard.part
 
     def _receive_indices(self, rank: int, request: Request) -> Array:
         """Receive and validate sorted row indices."""
-        t, size = self._t, int(self._slice.whole.tables.bounds[-1])
+        t, size = self._t, int(self._embedding_shard.whole.tables.table_row_boundaries[-1])
         if not 0 <= request.nbytes <= 8 * size:
             raise CommError(
                 f"rank {rank} announced an invalid row index size of {request.nbytes} bytes; expected 0 to {8 * size}",

@@ -97,21 +97,21 @@ class WeightSlice:
         """Copy the shard as [params | buffers] for a pull."""
         return np.concatenate((self.params, self.buffers))
 
-    def total(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
+    def sum_pushes(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
         """Sum the workers' gradients into the first one's array. Return the sum and, if sparse, its row indices."""
         first, *others = contributions
         for c in others:
             np.add(first.vec, c.vec, out=first.vec)
         return first.vec, None
 
-    def arrays(self) -> dict[str, Array]:
+    def get_state_arrays(self) -> dict[str, Array]:
         """Return the parameters, buffers and optimizer state by name."""
         return {"params": self.params, "buffers": self.buffers} | {f"slots/{n}": a for n, a in self.slots.items()}
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
         """Overwrite the buffers and update the weights with the mean gradient. An empty gradient is skipped."""
         if self.previous is not None:
-            self.previous = {name: array.copy() for name, array in self.arrays().items()}
+            self.previous = {name: array.copy() for name, array in self.get_state_arrays().items()}
         self.buffers[...] = buffers
         if mean.size:
             self.update(mean, factor, step)
@@ -146,7 +146,7 @@ class WeightShard(ABC):
         """The server's progress counter. A weight request blocks until this reaches the requested value."""
 
     @property
-    def closed(self) -> int:
+    def first_open_clock(self) -> int:
         """The earliest step for which the server still accepts gradients."""
         return 0
 
@@ -164,16 +164,16 @@ class WeightShard(ABC):
         counts = self.take(c)
         self.losses += counts * np.array([c.loss, c.weight])
         self._record_staleness(stale, counts)
-        self._record("push", c.worker, c.clock, counted=counts, staleness=stale)
+        self._record_trace_event("push", c.worker, c.clock, counted=counts, staleness=stale)
         return counts
 
     def read(self, worker: int, clock: int) -> Array:
         """Return the weights to a worker and record which version it saw."""
         self._seen[worker] = self.version
-        self._record("read", worker, clock, slowest=min(self.clocks))
+        self._record_trace_event("read", worker, clock, slowest=min(self.clocks))
         return self.weights()
 
-    def losses_until(self, clock: int) -> Array:
+    def get_cumulative_loss(self, clock: int) -> Array:
         """Return the cumulative loss and sample weight (2,), up to `clock` if updates are synchronous."""
         return self.losses.copy()
 
@@ -187,7 +187,7 @@ class WeightShard(ABC):
         """Make the next pull read the shard again, after a change that was not a push."""
         self._copy = None
 
-    def _apply(
+    def _apply_update(
         self, mean: Array, buffers: Array, rows: float, factor: float, step: int, numbers: Array | None = None
     ) -> None:
         """Apply one update and increment the version. Buffers keep their values if `rows` is 0."""
@@ -204,7 +204,7 @@ class WeightShard(ABC):
         if counts:
             stats.stale, stats.stalest = stats.stale + stale, max(stats.stalest, stale)
 
-    def _record(self, event: str, worker: int, clock: int, **more: Any) -> None:
+    def _record_trace_event(self, event: str, worker: int, clock: int, **more: Any) -> None:
         if self.trace is not None:
             self.trace.append({"event": event, "worker": worker, "clock": clock, "version": self.version, **more})
 
@@ -227,8 +227,8 @@ class AsynchronousShard(WeightShard):
     def take(self, c: WorkerPush) -> bool:
         stale = self.version - self._seen[c.worker]
         factor = {"staleness": 1 / (1 + stale), "workers": 1 / self.workers, "none": 1.0}[self.damping]
-        mean, numbers = self.part.total([c]) if c.weight > 0 else (c.vec[:0], None)
-        self._apply(mean, c.buffers, c.rows, factor, self.version // self.workers, numbers)
+        mean, numbers = self.part.sum_pushes([c]) if c.weight > 0 else (c.vec[:0], None)
+        self._apply_update(mean, c.buffers, c.rows, factor, self.version // self.workers, numbers)
         return True
 
 
@@ -239,7 +239,7 @@ class Replica:
     part: WeightSlice
     version: int = 0
 
-    def follow(self, applied: AppliedUpdate) -> None:
+    def replay_update(self, applied: AppliedUpdate) -> None:
         """Replay the primary server's next update."""
         self.part.step(applied.mean, applied.buffers, applied.factor, applied.step)
         self.version = applied.version

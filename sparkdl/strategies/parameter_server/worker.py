@@ -22,7 +22,7 @@ from sparkdl.train import PartialResult, Step, StepSums
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.update import learning_rate
 
-__all__ = ["AsyncServerSteps", "ClockSteps", "ServerSettings"]
+__all__ = ["AsyncServerSteps", "BoundedStalenessSteps", "ServerSettings"]
 
 UNKNOWN = -1  # sentinel row index: any embedding row may have changed
 
@@ -35,7 +35,7 @@ class _ServerSteps(WorkerSteps):
     _settings: ServerSettings
     _known: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
 
-    def observed(self, losses: Array, rows: int) -> StepSums:
+    def summarize_observed_step(self, losses: Array, rows: int) -> StepSums:
         """Build a step summary on a non-training rank from the server's cumulative loss and weight."""
         loss, weight = (losses - self._known).tolist()
         self._known = losses
@@ -48,7 +48,7 @@ class _ServerSteps(WorkerSteps):
         rows = self.changed_rows()
         return self.node.optimizer_state(None if rows is None else rows.rows)
 
-    def counts_own_skips(self) -> bool:
+    def reports_skipped_updates(self) -> bool:
         return self._pusher.group.leads
 
     def changed_rows(self) -> EmbeddingRowSelection | None:
@@ -57,15 +57,15 @@ class _ServerSteps(WorkerSteps):
     def per_rank_state(self) -> Mapping[str, Array]:
         return self.node.per_rank_state()
 
-    def survivor_state(self) -> Mapping[str, Array] | None:
+    def get_recovery_state(self) -> Mapping[str, Array] | None:
         pusher = self._pusher
         if not self._settings.replicate:
             return None
         at = np.array([*pusher.begun, pusher.clock, self.context.run.step])
         return self.node.survivor_state() | {AT: at, RECENT: pusher.recent}
 
-    def figures(self) -> dict[str, Any]:
-        return super().figures() | self.node.figures()
+    def collect_epoch_metrics(self) -> dict[str, Any]:
+        return super().collect_epoch_metrics() | self.node.collect_push_metrics()
 
     def _pull_all(self, need: int) -> Array:
         """Pull the up-to-date weights, including the embedding rows that any rank modified. Collective."""
@@ -77,12 +77,12 @@ class _ServerSteps(WorkerSteps):
             changed = run.changed_rows()
         return self.node.pull_all(self._pusher.clock, need, None if changed is None else changed.rows)
 
-    def _with_rows(self, step: Step) -> Step:
+    def _attach_changed_rows(self, step: Step) -> Step:
         """Attach the modified embedding rows to a step result."""
         return step if self.node.tables is None else step._replace(changed=self._pusher.rows)
 
 
-class ClockSteps(_ServerSteps):
+class BoundedStalenessSteps(_ServerSteps):
     """Synchronous or bounded-staleness steps, in which a worker waits if it is too far ahead of the slowest.
 
     Dedicated servers observe each clock, so that their training loop advances with the workers'.
@@ -96,7 +96,9 @@ class ClockSteps(_ServerSteps):
         self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, group)
 
     def step(self, epoch: int, index: int) -> Step:
-        return self._with_rows(self._train(epoch, index) if self.group.trains else self._observe(index))
+        return self._attach_changed_rows(
+            self._train(epoch, index) if self.group.trains else self._wait_for_worker_progress(index)
+        )
 
     def parameters(self) -> Array:
         return self._pull_all(self._pusher.clock)
@@ -118,9 +120,9 @@ class ClockSteps(_ServerSteps):
                 return self._make_idle_step(run.step - at, index)
             index += behind
             pusher.begin()
-        part, sums = pusher.minibatch(epoch, index)
+        part, sums = pusher.train_minibatch(epoch, index)
         if index + 1 == context.task.steps_per_epoch or self._is_checkpoint_due():
-            pusher.push_window()
+            pusher.push_weight_delta()
         count = run.step - at
         pusher.recent += part.metrics  # lets recovery roll back the epoch's metrics
         return Step(sums._replace(rows=self._count_rows(index + 1 - count, count)), part.metrics, part.profile, count)
@@ -134,23 +136,28 @@ class ClockSteps(_ServerSteps):
         pusher.clock += behind
         return answer.stop, behind
 
-    def _observe(self, index: int) -> Step:
+    def _wait_for_worker_progress(self, index: int) -> Step:
         """On a server-only rank, wait until the workers complete their next update."""
         context, run, pusher, wait_started = self.context, self.context.run, self._pusher, time.perf_counter()
-        answer, losses = self.node.client.watch(pusher.clock, pusher.clock + 1, context.stop_request is not None)
+        answer, losses = self.node.client.wait_for_progress(
+            pusher.clock, pusher.clock + 1, context.stop_request is not None
+        )
         context.spent_s["exposed"] += time.perf_counter() - wait_started
         count = 0
         if answer.stop:
             run.stop(context.stop_request or "the driver asked for it")
         else:
             pusher.clock += 1
-            count = self._window(index)
+            count = self._count_steps_until_push(index)
             run.step += count
         return Step(
-            self.observed(losses, self._count_rows(index, count)), np.zeros_like(run.epoch_metrics), None, count
+            self.summarize_observed_step(losses, self._count_rows(index, count)),
+            np.zeros_like(run.epoch_metrics),
+            None,
+            count,
         )
 
-    def _window(self, index: int) -> int:
+    def _count_steps_until_push(self, index: int) -> int:
         """Count the steps until the next push."""
         window, every = self._settings.window, self.context.every_steps
         window = min(window, self.context.task.steps_per_epoch - index)
@@ -179,7 +186,7 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
         self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, self.group)
 
     def step(self, epoch: int, index: int) -> Step:
-        return self._with_rows(super().step(epoch, index))
+        return self._attach_changed_rows(super().step(epoch, index))
 
     def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, pusher, wait_started = self.context, self._pusher, time.perf_counter()
@@ -187,15 +194,15 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
             self.node.pull(context.run.params, pusher.clock, 0, begins=False)
             context.spent_s["exposed"] += time.perf_counter() - wait_started
             pusher.begin()
-        return pusher.minibatch(epoch, index)
+        return pusher.train_minibatch(epoch, index)
 
-    def idle(self) -> StepSums:
+    def build_idle_step_stats(self) -> StepSums:
         if self.group.trains:
-            return super().idle()
-        return self.observed(self.node.client.watch(0, 0, stop_request=False)[1], 0)
+            return super().build_idle_step_stats()
+        return self.summarize_observed_step(self.node.client.wait_for_progress(0, 0, stop_request=False)[1], 0)
 
     def parameters(self) -> Array:
-        self._pusher.push_window()
+        self._pusher.push_weight_delta()
         pushed = np.array([self._pusher.clock if self.group.leads else 0])
         self.allreduce(pushed)
         return self._pull_all(int(pushed[0]))

@@ -47,7 +47,7 @@ class Callback:
         ...             run.stop("converged")
     """
 
-    def phase(self, name: str) -> None:
+    def start_phase(self, name: str) -> None:
         """Called before `begin` when a slow preparation phase starts, such as "reading the data".
 
         Args:
@@ -126,9 +126,9 @@ class Callbacks(Callback):
             seen[kind] += 1
             self.items[kind if seen[kind] == 1 else f"{kind}:{seen[kind]}"] = callback
 
-    def phase(self, name: str) -> None:
+    def start_phase(self, name: str) -> None:
         for callback in self.items.values():
-            callback.phase(name)
+            callback.start_phase(name)
 
     def begin(self, run: TrainState) -> None:
         """Reset each callback, then restore its state from `run.callback_state`."""
@@ -216,7 +216,7 @@ class EarlyStopping(Callback):
         value = self._monitor.read(run, logs)
         if value is None:
             return
-        if self._best.offer(value, run, self.min_delta, self.restore_best):
+        if self._best.record_if_best(value, run, self.min_delta, self.restore_best):
             self._waited = 0
             return
         self._waited += 1
@@ -230,7 +230,7 @@ class EarlyStopping(Callback):
 
     def end(self, run: TrainState) -> None:
         """Restore the best weights if `restore_best` is set."""
-        self._best.restore(run)
+        self._best.restore_best_weights(run)
 
     def state(self) -> dict[str, Any]:
         """Return the best value, its epoch and weights, and the patience counter."""
@@ -268,11 +268,11 @@ class BestModel(Callback):
         """Copy the weights if this epoch is the best so far."""
         value = self._monitor.read(run, logs)
         if value is not None:
-            self._best.offer(value, run)
+            self._best.record_if_best(value, run)
 
     def end(self, run: TrainState) -> None:
         """Restore the best weights."""
-        self._best.restore(run)
+        self._best.restore_best_weights(run)
 
     def state(self) -> dict[str, Any]:
         """Return the best metric value with its epoch and weights."""

@@ -55,9 +55,9 @@ class Monitor:
     def begin(self, run: TrainState) -> None:
         """Raise ConfigError if the fit is known not to compute the monitored metric."""
         if run.figures:
-            self._check(run.figures)
+            self._check_metric_name(run.figures)
 
-    def _check(self, known: Sequence[str]) -> None:
+    def _check_metric_name(self, known: Sequence[str]) -> None:
         if self.name not in known:
             raise ConfigError(
                 f"monitor must name a metric of the fit; got {self.name!r}. Available: {', '.join(known)}."
@@ -67,7 +67,7 @@ class Monitor:
     def read(self, run: TrainState, logs: Mapping[str, Any]) -> float | None:
         """Return the metric's value, or None if the epoch lacks it, for example because validation was skipped."""
         if self.name not in logs:
-            self._check(run.figures or tuple(logs))
+            self._check_metric_name(run.figures or tuple(logs))
             return None
         value = logs[self.name]
         if not isinstance(value, int | float):
@@ -84,7 +84,7 @@ class BestTracker:
     epoch: int = 0
     params: Array | None = None
 
-    def offer(self, value: float, run: TrainState, min_delta: float = 0.0, keep: bool = True) -> bool:
+    def record_if_best(self, value: float, run: TrainState, min_delta: float = 0.0, keep: bool = True) -> bool:
         """Record `value` and return True if it beats the best by over `min_delta`. `keep` also copies the weights."""
         if math.isnan(value) or (self.value is not None and self.sign * (value - self.value) <= min_delta):
             return False
@@ -93,7 +93,7 @@ class BestTracker:
             self.params = run.params.copy()
         return True
 
-    def restore(self, run: TrainState) -> None:
+    def restore_best_weights(self, run: TrainState) -> None:
         """Copy the best weights, if any were kept, into `run.params`."""
         if self.params is not None:
             np.copyto(run.params, self.params)

@@ -16,7 +16,14 @@ from typing_extensions import Self
 from sparkdl.train.callbacks.base import Callback, Logs
 from sparkdl.train.state import TrainState
 
-__all__ = ["Progress", "ThrottledWriter", "format_epoch_line", "in_notebook", "is_interactive", "shows_widgets"]
+__all__ = [
+    "Progress",
+    "ThrottledWriter",
+    "format_epoch_line",
+    "in_notebook",
+    "is_interactive",
+    "supports_notebook_widgets",
+]
 
 
 class ThrottledWriter:
@@ -25,7 +32,7 @@ class ThrottledWriter:
     Attributes:
         stream: Output stream. Defaults to stdout in a notebook and stderr elsewhere.
         interval_s: Minimum time after a line until the next one is due.
-        rare: Whether `offer` drops lines that are not due, leaving about a dozen in 15 minutes.
+        rare: Whether `write_if_due` drops lines that are not due, leaving about a dozen in 15 minutes.
         first: Function that returns a header line to write before the first output, or "" for none.
     """
 
@@ -41,22 +48,22 @@ class ThrottledWriter:
         self._began = self._last = time.monotonic()
 
     @property
-    def due(self) -> bool:
+    def is_line_due(self) -> bool:
         """Whether enough time has passed to write another line."""
         pause = (self._last - self._began) / (2 if self.rare else 4)
         return time.monotonic() - self._last >= max(self.interval_s, pause)
 
-    def offer(self, line: str) -> None:
+    def write_if_due(self, line: str) -> None:
         """Write a progress line, or skip it if rate limiting is on and the previous line is too recent."""
-        if self.due or not self.rare:
+        if self.is_line_due or not self.rare:
             self.write(line)
 
     def write(self, line: str) -> None:
         """Write a line regardless of the rate limit."""
-        self.begin_text()
+        self.write_pending_header()
         self._write(line)
 
-    def begin_text(self) -> None:
+    def write_pending_header(self) -> None:
         """Write the header line if it is still pending."""
         first, self.first = self.first, None
         if first is not None and (line := first()):
@@ -81,7 +88,7 @@ def in_notebook() -> bool:
     return shell is not None and "IPKernelApp" in shell.config
 
 
-def shows_widgets() -> bool:
+def supports_notebook_widgets() -> bool:
     """Return whether the process is a notebook kernel with ipywidgets installed."""
     return in_notebook() and importlib.util.find_spec("ipywidgets") is not None
 
@@ -143,7 +150,7 @@ class Progress(Callback):
         self._close()
         self._depth -= 1
 
-    def phase(self, name: str) -> None:
+    def start_phase(self, name: str) -> None:
         """Show the name and elapsed time of a preparation phase."""
         self._close()
         if self.quiet or not self._in_main_thread:
@@ -152,10 +159,10 @@ class Progress(Callback):
             bar = _get_bar_class()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
             self._status = _StatusTicker(bar.refresh, bar.close)
         else:
-            self._lines.offer(name)
+            self._lines.write_if_due(name)
             self._status = _StatusTicker(partial(self._report_phase, name, time.monotonic()))
 
-    def announce(self, line: Callable[[], str]) -> None:
+    def write_header_line(self, line: Callable[[], str]) -> None:
         """Write a header line, such as the dashboard URL, before any further progress output.
 
         Args:
@@ -166,7 +173,7 @@ class Progress(Callback):
         self._lines.first = line
         if not self._lines.rare:
             self._close()
-            self._lines.begin_text()
+            self._lines.write_pending_header()
 
     def begin(self, run: TrainState) -> None:
         """Start the timer for the estimate of the remaining time."""
@@ -180,7 +187,7 @@ class Progress(Callback):
         if not self.quiet and self._in_main_thread and run.epoch < run.epochs:
             self._close()
             within = f", after step {run.step_in_epoch}" if run.step_in_epoch else ""
-            self._lines.offer(f"resuming in epoch {run.epoch + 1}{within}")
+            self._lines.write_if_due(f"resuming in epoch {run.epoch + 1}{within}")
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
         """Advance the progress bar, or write a progress line if one is due."""
@@ -193,7 +200,7 @@ class Progress(Callback):
         if self._bar is not None:
             self._bar.set_postfix_str(_format_step(logs), refresh=False)
             self._bar.update()
-        elif self._lines.due:
+        elif self._lines.is_line_due:
             total_suffix = f"/{run.steps_per_epoch}" if run.steps_per_epoch else ""
             self._lines.write(f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}  {_format_step(logs)}")
 
@@ -205,7 +212,7 @@ class Progress(Callback):
             or MAX_EPOCH_LINES * run.epoch // run.epochs > MAX_EPOCH_LINES * self._reported_epoch // run.epochs
         )
         scheduled = not self._lines.rare and (spaced or self._reported_epoch == self._first_epoch)
-        if self.quiet or not self._in_main_thread or not (scheduled or self._lines.due):
+        if self.quiet or not self._in_main_thread or not (scheduled or self._lines.is_line_due):
             return
         done = run.epoch - self._first_epoch
         left = None
@@ -231,7 +238,7 @@ class Progress(Callback):
 
     def _report_phase(self, phase: str, began: float) -> None:
         """Write the elapsed time of a running phase if a line is due."""
-        if self._lines.due:
+        if self._lines.is_line_due:
             self._lines.write(f"{phase}  {_format_duration(time.monotonic() - began)}")
 
     def _close(self) -> None:
@@ -326,7 +333,7 @@ def _create_bar(stream: TextIO, run: TrainState) -> Any:
 
 def _get_bar_class() -> Any:
     """Return the tqdm class for the current environment, notebook or terminal."""
-    if shows_widgets():
+    if supports_notebook_widgets():
         from tqdm.auto import tqdm
     else:
         from tqdm import tqdm
@@ -341,4 +348,4 @@ def _get_bar_class() -> Any:
 
 def _supports_bar(stream: TextIO) -> bool:
     """Return whether the stream can display an updating progress bar."""
-    return shows_widgets() or stream.isatty()
+    return supports_notebook_widgets() or stream.isatty()

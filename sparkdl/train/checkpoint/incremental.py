@@ -12,10 +12,10 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.train.sparse.dirty_rows import ROWS, EmbeddingRowSelection
 
-__all__ = ["FullCheckpoint", "Increment", "hash_callback_arrays", "merge_increment"]
+__all__ = ["CheckpointDelta", "FullCheckpoint", "hash_callback_arrays", "merge_increment"]
 
 
-class Increment(NamedTuple):
+class CheckpointDelta(NamedTuple):
     """The arrays that changed since a full checkpoint, and a reference to that checkpoint (`builds_on`)."""
 
     arrays: Mapping[str, Array]
@@ -41,7 +41,7 @@ class FullCheckpoint:
     known: Mapping[str, str]
     _written: int = field(default=0, init=False)
 
-    def increment(self, arrays: Mapping[str, Array], rows: EmbeddingRowSelection) -> Increment | None:
+    def build_increment(self, arrays: Mapping[str, Array], rows: EmbeddingRowSelection) -> CheckpointDelta | None:
         """Build an incremental checkpoint of the changed embedding rows. Return None if a full one is due."""
         hashes = hash_callback_arrays(arrays)
         unchanged = [name for name, digest in hashes.items() if self.known.get(name) == digest]
@@ -51,7 +51,9 @@ class FullCheckpoint:
         if self._written + size > self.seal["size"]:
             return None
         self._written += size
-        return Increment(changed, {"name": self.name, **self.seal, "tables": dict(rows.firsts), "same": unchanged})
+        return CheckpointDelta(
+            changed, {"name": self.name, **self.seal, "tables": dict(rows.firsts), "same": unchanged}
+        )
 
 
 def merge_increment(

@@ -28,7 +28,7 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import Constants
-from sparkdl.nn.transforms.quantize import int8_tensors, split_int8_tensors
+from sparkdl.nn.transforms.quantize import export_int8_tensors, split_int8_tensors
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import find_published_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
@@ -44,7 +44,7 @@ from sparkdl.train.checkpoint.warm_start import (
 from sparkdl.train.history import History
 from sparkdl.train.metrics import METRICS, Metric, decode_metric, encode_metric
 
-__all__ = ["FORMAT_VERSION", "ModelState", "load_model", "model_exists", "model_files", "save_model"]
+__all__ = ["FORMAT_VERSION", "ModelState", "load_model", "model_exists", "save_model", "serialize_model_files"]
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ def save_model(files: Files, path: str, state: ModelState, overwrite: bool = Fal
         TrainingError: If the disk is full.
         ValueError: If a custom layer or loss is not a dataclass.
     """
-    contents = model_files(state)
+    contents = serialize_model_files(state)
     try:
         publish_folder(files, path, contents, overwrite)
     except FileExistsError as e:
@@ -107,11 +107,11 @@ def save_model(files: Files, path: str, state: ModelState, overwrite: bool = Fal
         ) from e
 
 
-def model_files(state: ModelState) -> dict[str, bytes]:
+def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     """Serialize a model to a mapping from file name to contents, in the order in which to write the files."""
     model, params = state.model, state.params
     assert params.shape == (model.layout.size,), (params.shape, model.layout.size)
-    weights = pack(model.layout.views(params) | int8_tensors(model))
+    weights = pack(model.layout.views(params) | export_int8_tensors(model))
     history = (state.history.to_json() + "\n").encode()
     description = {
         "format_version": FORMAT_VERSION if model.constants else FLOATS_VERSION,
@@ -149,7 +149,7 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
     for retries_left in reversed(range(READ_ATTEMPTS)):
         folder = find_published_folder(files, path, FILES)
         try:
-            return _load(files, folder, layers, losses)
+            return _read_model_folder(files, folder, layers, losses)
         except FileNotFoundError as e:
             if not retries_left:
                 raise _build_missing_error(files, path) from e
@@ -166,7 +166,7 @@ def model_exists(files: Files, path: str) -> bool:
     return files.exists(path) or find_published_folder(files, path, FILES) != path
 
 
-def _load(files: Files, path: str, layers: CustomLayers, losses: CustomLosses) -> ModelState:
+def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: CustomLosses) -> ModelState:
     record = read_checksummed_json(files, posixpath.join(path, MODEL))
     check_format_version(record, FORMAT_VERSION, f"The model in {path}")
     if len(json.dumps(record["net"])) > MAX_NET_CHARS:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.storage.files import Files, NoFileError, list_folder
+from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.folders import find_published_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import unpack, verify_checksum
@@ -24,7 +24,7 @@ __all__ = [
     "STATE",
     "TENSORS",
     "Checkpoint",
-    "checkpoint_names",
+    "list_checkpoint_names",
     "newest_checkpoint",
     "parse_step",
 ]
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 FULL_FORMAT, FORMAT_VERSION = 1, 2  # only incremental checkpoints need version 2
 STATE, TENSORS = "state.json", "state.safetensors"
 REQUIRED_KEYS = ("run", "schedule", "strategy", "callbacks", "layout", "history")
-DAMAGED = (FileNotFoundError, NoFileError, KeyError, TypeError, ValueError)  # raised by corrupt checkpoints
+DAMAGED = (FileNotFoundError, NotARegularFileError, KeyError, TypeError, ValueError)  # raised by corrupt checkpoints
 
 
 class Checkpoint(NamedTuple):
@@ -49,14 +49,14 @@ class Checkpoint(NamedTuple):
         """Whether the checkpoint has the oldest format, which records neither the data nor the hyperparameters."""
         return "about" not in self.state
 
-    def about(self, part: str) -> Any:
+    def get_run_metadata(self, part: str) -> Any:
         """Return an entry of the run metadata (`Checkpoints.about`), or None if it was not recorded."""
         return self.state.get("about", {}).get(part)
 
     @property
     def data(self) -> dict[str, Any] | None:
         """The training data's `DataInfo` in JSON form, or None if it was not recorded."""
-        info: dict[str, Any] | None = self.about("data")
+        info: dict[str, Any] | None = self.get_run_metadata("data")
         return info
 
 
@@ -66,7 +66,7 @@ def newest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
     Raises:
         ModelFormatError: If a checkpoint has a newer format version.
     """
-    for name in checkpoint_names(files, folder):
+    for name in list_checkpoint_names(files, folder):
         path = posixpath.join(folder, name)
         try:
             return _read_checkpoint(files, path)
@@ -75,7 +75,7 @@ def newest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
     return None
 
 
-def checkpoint_names(files: Files, folder: str, *, entries: list[str] | None = None) -> list[str]:
+def list_checkpoint_names(files: Files, folder: str, *, entries: list[str] | None = None) -> list[str]:
     """List the checkpoints in a folder, newest first, including corrupt and partly replaced ones.
 
     Pass the folder's listing as `entries` to save a request to an object store.

@@ -14,7 +14,7 @@ from sparkdl.storage.files import Files
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
-from sparkdl.train.checkpoint.reader import DAMAGED, STATE, TENSORS, checkpoint_names, parse_step
+from sparkdl.train.checkpoint.reader import DAMAGED, STATE, TENSORS, list_checkpoint_names, parse_step
 
 __all__ = ["SLACK_BYTES", "CheckpointFolder"]
 
@@ -24,7 +24,7 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 SLACK_BYTES = 64 << 10  # allowance for file system overhead per checkpoint
 
 
-class _Summary(NamedTuple):
+class _CheckpointSummary(NamedTuple):
     """The properties of a checkpoint that decide whether it is kept.
 
     Attributes:
@@ -51,11 +51,11 @@ class CheckpointFolder:
     keep_last: int
     keep_best: str | None
     mode: MonitorMode
-    _summaries: dict[str, _Summary] = field(default_factory=dict, init=False, repr=False)
+    _summaries: dict[str, _CheckpointSummary] = field(default_factory=dict, init=False, repr=False)
 
     def names(self) -> list[str]:
         """List the checkpoints in the folder, newest first."""
-        return checkpoint_names(self.files, self.folder)
+        return list_checkpoint_names(self.files, self.folder)
 
     def path(self, name: str, *file: str) -> str:
         """Return the path of a checkpoint, or of a file in it."""
@@ -79,7 +79,7 @@ class CheckpointFolder:
             contents: File contents by file name.
             state: The parsed form of its state.json.
         """
-        summary = self._summarize(state)
+        summary = self._summarize_checkpoint(state)
         while True:
             try:
                 publish_folder(self.files, self.path(name), contents, overwrite=True, alone=True)
@@ -98,7 +98,7 @@ class CheckpointFolder:
     def delete_expired(self, newest: str) -> None:
         """Delete expired checkpoints, temporary folders, and stale checkpoints with a step after `newest`."""
         entries = self.files.listdir(self.folder)
-        names = checkpoint_names(self.files, self.folder, entries=entries)
+        names = list_checkpoint_names(self.files, self.folder, entries=entries)
         past = [name for name in names if parse_step(name) <= parse_step(newest) and self._read_summary(name).own]
         full = [name for name in past if self._read_summary(name).base is None]
         keep = {*past[: self.keep_last], *full[: self.keep_last], *self._find_best(past)}
@@ -118,11 +118,11 @@ class CheckpointFolder:
         needed = {self._read_summary(name).base for name in existing}
         evictable = [name for name in existing if name not in needed]
         last = {existing[0], self._read_summary(existing[0]).base} if existing else set()
-        if not evictable or (last.issuperset(existing) and missing > sum(map(self._size, existing))):
+        if not evictable or (last.issuperset(existing) and missing > sum(map(self._get_checkpoint_bytes, existing))):
             return None
         return evictable[-1]
 
-    def _size(self, name: str) -> int:
+    def _get_checkpoint_bytes(self, name: str) -> int:
         return sum(self.files.size(self.path(name, file)) for file in (STATE, TENSORS))
 
     def _find_best(self, names: list[str]) -> list[str]:
@@ -130,18 +130,20 @@ class CheckpointFolder:
         best = max(reversed(names), key=lambda name: self._read_summary(name).score)
         return [best] if self._read_summary(best).score > -math.inf else []
 
-    def _read_summary(self, name: str) -> _Summary:
+    def _read_summary(self, name: str) -> _CheckpointSummary:
         if name not in self._summaries:
             try:
-                self._summaries[name] = self._summarize(read_checksummed_json(self.files, self.path(name, STATE)))
+                self._summaries[name] = self._summarize_checkpoint(
+                    read_checksummed_json(self.files, self.path(name, STATE))
+                )
             except DAMAGED:
-                self._summaries[name] = _Summary(-math.inf, None, own=False)
+                self._summaries[name] = _CheckpointSummary(-math.inf, None, own=False)
         return self._summaries[name]
 
-    def _summarize(self, state: Mapping[str, Any]) -> _Summary:
+    def _summarize_checkpoint(self, state: Mapping[str, Any]) -> _CheckpointSummary:
         base = state.get("builds_on")
         score = -math.inf
         if self.keep_best is not None and not state["run"]["step_in_epoch"] and state["history"]:
             value = state["history"][-1].get(self.keep_best, math.nan) * improvement_sign(self.keep_best, self.mode)
             score = -math.inf if math.isnan(value) else value
-        return _Summary(score, None if base is None else base["name"])
+        return _CheckpointSummary(score, None if base is None else base["name"])

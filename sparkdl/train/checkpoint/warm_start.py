@@ -91,12 +91,12 @@ class SavedWeights(NamedTuple):
         if self.data is not None:
             copy_tensors_into(params, self.path, self.tensors, layout, grown)
             return
-        _check_floats(self.path, {name: self.tensors[name] for name in layout.shapes() if name in self.tensors})
+        _check_float_dtypes(self.path, {name: self.tensors[name] for name in layout.shapes() if name in self.tensors})
         try:
             report = copy_matching_weights(layout, params, self.tensors)
         except ValueError as e:
             raise ModelFormatError(f"{self.path} was written for another model. {e}") from e
-        if report.left:
+        if report.unloaded_names:
             log.warning("%s: %s. The output layer is trained from scratch.", self.path, report)
 
 
@@ -164,12 +164,12 @@ def copy_tensors_into(
     }
     names = [*layout.shapes(), *sorted(tensors)]
     check_layout(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)
-    _check_floats(path, tensors)
+    _check_float_dtypes(path, tensors)
     for name, view in layout.views(params).items():
         view[tuple(map(slice, tensors[name].shape))] = tensors[name]
 
 
-def _check_floats(path: str, tensors: Mapping[str, Array]) -> None:
+def _check_float_dtypes(path: str, tensors: Mapping[str, Array]) -> None:
     """Raise ModelFormatError if a tensor does not have a floating-point dtype."""
     for name, tensor in tensors.items():
         if tensor.dtype.kind != "f":

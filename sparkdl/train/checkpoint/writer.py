@@ -24,9 +24,9 @@ from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json
-from sparkdl.storage.tensors import compute_checksum, pack, select_prefix
+from sparkdl.storage.tensors import compute_checksum, pack, select_by_prefix
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
-from sparkdl.train.checkpoint.incremental import FullCheckpoint, Increment, hash_callback_arrays
+from sparkdl.train.checkpoint.incremental import CheckpointDelta, FullCheckpoint, hash_callback_arrays
 from sparkdl.train.checkpoint.reader import (
     FORMAT_VERSION,
     FULL_FORMAT,
@@ -38,7 +38,7 @@ from sparkdl.train.checkpoint.reader import (
 from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder
 from sparkdl.train.checkpoint.warm_start import check_layout
 from sparkdl.train.history import History
-from sparkdl.train.state import StateSnapshot, TrainState, split_state
+from sparkdl.train.state import StateSnapshot, TrainState, split_arrays_from_state
 
 __all__ = ["Checkpoints"]
 
@@ -144,25 +144,27 @@ class Checkpoints:
         if increment is not None:
             try:
                 base_reference = {"format_version": FORMAT_VERSION, "builds_on": increment.builds_on}
-                self._publish(name, increment.arrays, state | base_reference)
+                self._write_checkpoint_files(name, increment.arrays, state | base_reference)
                 return
             except OSError as e:
                 log.info(
                     "incremental checkpoint %s failed; writing a full one, which may evict older ones: %s", name, e
                 )
         self._last_full = None
-        checksum = self._publish(name, arrays, state)
+        checksum = self._write_checkpoint_files(name, arrays, state)
         if run.marks is not None:
             self._last_full = FullCheckpoint(name, checksum, hash_callback_arrays(arrays))
             run.marks.clear()
 
-    def _build_increment(self, name: str, run: TrainState, arrays: Mapping[str, Array]) -> Increment | None:
+    def _build_increment(self, name: str, run: TrainState, arrays: Mapping[str, Array]) -> CheckpointDelta | None:
         rows, base = run.changed_rows(), self._last_full
         if rows is None or base is None or not self._retention.is_valid_base(name, base.name):
             return None
-        return base.increment(arrays, rows)
+        return base.build_increment(arrays, rows)
 
-    def _publish(self, name: str, arrays: Mapping[str, Array], state: Mapping[str, Any]) -> dict[str, int]:
+    def _write_checkpoint_files(
+        self, name: str, arrays: Mapping[str, Array], state: Mapping[str, Any]
+    ) -> dict[str, int]:
         """Write a checkpoint's two files, and return the size and checksum of its tensor file."""
         data = pack(arrays)
         checksum = compute_checksum(data)
@@ -213,16 +215,18 @@ class Checkpoints:
             return False
         state, tensors = found.state, found.tensors
         check_layout(found.path, state["layout"], self.layout)
-        opt_state = select_prefix("opt/", tensors)
+        opt_state = select_by_prefix("opt/", tensors)
         if not same and opt_state.keys() != run.opt_state.keys():
             opt_state = run.opt_state
         _check_arrays(found.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state)
-        _compare_versions(found, run.params)
+        _warn_of_library_changes(found, run.params)
         others = {name: a for name, a in tensors.items() if not name.startswith("opt/")}
         if not same and state["schedule"].keys() != run.schedule_state.keys():
             state = state | {"schedule": run.schedule_state}
         run.restore(StateSnapshot(others | {f"opt/{name}": slot for name, slot in opt_state.items()}, state))
-        run.callback_state = {k: v | select_prefix(f"callbacks/{k}/", tensors) for k, v in state["callbacks"].items()}
+        run.callback_state = {
+            k: v | select_by_prefix(f"callbacks/{k}/", tensors) for k, v in state["callbacks"].items()
+        }
         run.history = History(state["history"])
         run.stop_reason = None
         if posixpath.dirname(found.path) == self.folder:
@@ -236,24 +240,24 @@ class Checkpoints:
     def _build_state(self, run: TrainState) -> dict[str, Any]:
         return {
             "format_version": FULL_FORMAT,
-            "versions": _get_versions(run.params),
+            "versions": _get_library_versions(run.params),
             "about": dict(self.about),
             **run.state().values,
             "stop_reason": run.stop_reason,
-            "callbacks": {name: split_state("", state)[1] for name, state in run.callback_state.items()},
+            "callbacks": {name: split_arrays_from_state("", state)[1] for name, state in run.callback_state.items()},
             "layout": {name: list(shape) for name, shape in self.layout.shapes().items()},
             "history": run.history.records,
         }
 
 
-def _get_versions(params: Array) -> dict[str, str]:
+def _get_library_versions(params: Array) -> dict[str, str]:
     """Return the library versions and the kernel type, which affect floating-point rounding."""
     return {"sparkdl": sparkdl.__version__, "numpy": np.__version__, "kernels": kernels_in_use(params.dtype)}
 
 
-def _compare_versions(checkpoint: Checkpoint, params: Array) -> None:
+def _warn_of_library_changes(checkpoint: Checkpoint, params: Array) -> None:
     """Warn if different library versions or kernels may prevent a bitwise identical resumption."""
-    present = _get_versions(params)
+    present = _get_library_versions(params)
     if changed := {name: v for name, v in checkpoint.state["versions"].items() if v != present.get(name)}:
         log.warning(
             "checkpoint %s was written with %s; with %s the results may not be bitwise identical",
@@ -266,7 +270,7 @@ def _compare_versions(checkpoint: Checkpoint, params: Array) -> None:
 def _collect_tensors(run: TrainState) -> dict[str, Array]:
     arrays = dict(run.state().arrays)
     for callback, state in run.callback_state.items():
-        arrays |= split_state(f"callbacks/{callback}/", state)[0]
+        arrays |= split_arrays_from_state(f"callbacks/{callback}/", state)[0]
     return arrays
 
 

@@ -21,7 +21,13 @@ from sparkdl.compiled.blas import batch_invariant_matmul
 from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential
 from sparkdl.nn.containers._fusion import EXACT
 from sparkdl.nn.containers.sequential import run_backward, run_forward
-from sparkdl.nn.gradients import Gradients, LazyAccumulator, add_product, needs_gradient, zero_untouched
+from sparkdl.nn.gradients import (
+    Gradients,
+    LazyAccumulator,
+    add_product_to_gradient,
+    needs_gradient,
+    zero_untouched_gradients,
+)
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum
 
 __all__ = ["BatchedPass", "VirtualWorkerBatch"]
@@ -81,7 +87,7 @@ class BatchedPass:
         """Return the layer at index `place`, with the convolution algorithm fixed for the nominal batch size."""
         name, layer = self.named[place]
         if isinstance(layer, Conv2D):
-            layer = layer.settled((self._rows, *shape), dtype)
+            layer = layer.with_fixed_algorithm((self._rows, *shape), dtype)
             self.named[place] = name, layer
         return layer
 
@@ -96,7 +102,7 @@ class BatchedPass:
         return self._batch_invariant[place]
 
 
-class _SeparateCaches(list[Any]):
+class _PerWorkerCaches(list[Any]):
     """The per-virtual-worker caches of a layer that was not batched."""
 
 
@@ -119,7 +125,7 @@ class _PassState:
         self.caches: list[Any] = []  # by layer
 
     def run(self) -> None:
-        z = self._forward(self.joint.model.taken(np.concatenate([part.x for part in self.parts]), self.dtype))
+        z = self._forward(self.joint.model.cast_input(np.concatenate([part.x for part in self.parts]), self.dtype))
         dz = np.concatenate([part.judge(z[at]) for part, at in zip(self.parts, self.rows, strict=True)])
         self._backward(dz.astype(self.dtype, copy=False))
 
@@ -139,7 +145,7 @@ class _PassState:
                     for part, at in zip(self.parts, self.rows, strict=True)
                 ]
             x = np.concatenate([y for y, _ in results])
-            self.caches.append(_SeparateCaches([cache for _, cache in results]))
+            self.caches.append(_PerWorkerCaches([cache for _, cache in results]))
         return x
 
     def _backward(self, dy: Array) -> None:
@@ -152,7 +158,7 @@ class _PassState:
             name, layer = named[place]
             p, cache, dx = self.p.get(name, {}), self.caches.pop(), place > first
             if isinstance(layer, BY_ROWS):
-                each = cache if isinstance(cache, _SeparateCaches) else [_slice_cache(cache, at) for at in self.rows]
+                each = cache if isinstance(cache, _PerWorkerCaches) else [_slice_cache(cache, at) for at in self.rows]
                 if isinstance(layer, Dense):
                     self._sum_dense_gradients(name, each, dy)
                 else:
@@ -160,7 +166,7 @@ class _PassState:
                 if dx:
                     with batch_invariant_matmul():
                         dy = self._input_gradient(name, layer, p, cache, dy)
-            elif isinstance(cache, _SeparateCaches):
+            elif isinstance(cache, _PerWorkerCaches):
                 dy = self._backward_separately(name, layer, p, cache, dy, dx)
             else:
                 dy = self._input_gradient(name, layer, p, cache, dy)
@@ -168,7 +174,7 @@ class _PassState:
     def _input_gradient(self, name: str, layer: Layer, p: Any, cache: Any, dy: Array) -> Array:
         """Compute a layer's input gradient without its parameter gradients."""
         none, ctx = _make_readonly_gradients(p), self.parts[0].ctx.child(name)
-        if not isinstance(cache, _SeparateCaches):
+        if not isinstance(cache, _PerWorkerCaches):
             return run_backward(layer, p, cache, dy, none, ctx)
         parts = zip(cache, self.rows, strict=True)
         return np.concatenate([run_backward(layer, p, own, dy[at], none, ctx) for own, at in parts])
@@ -183,7 +189,7 @@ class _PassState:
             part, places = self.parts[i], Gradients(g)
             ctx = replace(part.ctx.child(name), dx=dx)
             results.append(run_backward(layer, p, caches[i], dy[self.rows[i]], places, ctx))
-            zero_untouched(places)
+            zero_untouched_gradients(places)
 
         if p:
             self._tree_reduce({first: tree[name] for first, tree in self.sums.items()}, back)
@@ -208,7 +214,11 @@ class _PassState:
             block = slice(at, at + BLOCK)
 
             def multiply(i: int, g: Any, block: slice = block) -> None:
-                add_product(LazyAccumulator(g["W"]), _flat(inputs[i])[:, block].T, _flat(dy[self.rows[i]]))
+                add_product_to_gradient(
+                    LazyAccumulator(g["W"]),
+                    _flatten_leading_axes(inputs[i])[:, block].T,
+                    _flatten_leading_axes(dy[self.rows[i]]),
+                )
 
             self._tree_reduce({first: {"W": each["W"][block]} for first, each in own.items()}, multiply)
 
@@ -277,11 +287,11 @@ def _iter_writable(tree: Mapping[str, Any]) -> Iterable[Array]:
             yield value
 
 
-def _flat(x: Array) -> Array:
+def _flatten_leading_axes(x: Array) -> Array:
     """Reshape (N, ..., D) to (R, D)."""
     return x.reshape(-1, x.shape[-1])
 
 
 def _sum_into(out: Array, rows: Array) -> None:
     if out.flags.writeable:
-        np.sum(_flat(rows), axis=0, out=out)
+        np.sum(_flatten_leading_axes(rows), axis=0, out=out)

@@ -38,7 +38,7 @@ class TreeSum:
         while 1 << level < self.count:
             sibling = level, index ^ 1
             if sibling in self.found:
-                term = _sum(self.found.pop(sibling), term)
+                term = _add_terms(self.found.pop(sibling), term)
             elif sibling[1] << level < self.count:  # the sibling exists but has not arrived
                 break
             level, index = level + 1, index >> 1
@@ -61,6 +61,6 @@ def find_covered_subtrees(count: int, held: Iterable[int]) -> list[Subtree]:
     return sorted(TreeSum(count, {(0, i): () for i in held}).found)
 
 
-def _sum(a: Arrays, b: Arrays) -> Arrays:
+def _add_terms(a: Arrays, b: Arrays) -> Arrays:
     with np.errstate(all="ignore"):  # the update checks for non-finite values
         return tuple(np.add(x, y, out=x) for x, y in zip(a, b, strict=True))

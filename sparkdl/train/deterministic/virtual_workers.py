@@ -61,9 +61,10 @@ class VirtualWorkers:
             )
         self.count, self._task, self._threads = task.training.virtual_workers or 1, task, shard.threads
         placement = Placement.of(len(task.info.train_counts), ranges=self.count)
-        ranges = reader.ranges(self.count)
+        ranges = reader.slice_by_hash_range(self.count)
         self._workers = [
-            ShardWorker(task, reader, RowAssignment(i, *ranges[i])) for i in placement.ranges_of(shard.share.number)
+            ShardWorker(task, reader, RowAssignment(i, *ranges[i]))
+            for i in placement.get_hash_ranges(shard.share.number)
         ]
         if not is_blas_single_threaded():
             limit_blas_threads()
@@ -74,7 +75,7 @@ class VirtualWorkers:
     def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute each local virtual worker's gradient for one step, ready for a fixed-order reduction."""
         if self._joint is None:
-            return self._sum(lambda worker: worker.gradient(params, epoch, step))
+            return self._sum_over_workers(lambda worker: worker.gradient(params, epoch, step))
         groups = [group.tolist() for group in np.array_split(range(len(self._workers)), self._threads.count)]
         each = [[self._workers[i] for i in group] for group in groups if group]
         results = self._threads.parallel_map(lambda group: self._run_batched(group, params, epoch, step), each)
@@ -83,9 +84,9 @@ class VirtualWorkers:
 
     def evaluate(self, params: Array) -> PartialResult:
         """Compute each local virtual worker's validation metric sums, ready for a fixed-order reduction."""
-        return self._sum(lambda worker: worker.evaluate(params))
+        return self._sum_over_workers(lambda worker: worker.evaluate(params))
 
-    def _sum(self, compute: Callable[[ShardWorker], PartialResult]) -> PartialResult:
+    def _sum_over_workers(self, compute: Callable[[ShardWorker], PartialResult]) -> PartialResult:
         at_once = self._threads.count
         total = PartialResult(NONE, NONE, virtual=TreeSum(self.count))
         for worker, part in zip(self._workers, self._threads.parallel_map(compute, self._workers), strict=True):
@@ -96,7 +97,7 @@ class VirtualWorkers:
     def _run_batched(self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int) -> PartialResult:
         """Compute the gradient sums of consecutive virtual workers in one batched pass."""
         assert self._joint is not None
-        begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].profile()
+        begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].create_profile_if_due()
         held = [worker.share.number for worker in workers]
         length = StepVector.length(layout)
         vecs = {subtree: np.empty(length, params.dtype) for subtree in find_covered_subtrees(self.count, held)}
@@ -107,7 +108,9 @@ class VirtualWorkers:
                 if len(index):
                     x, loss_gradient = self._load_batch(worker, index, epoch, totals[worker.share.number])
                     rows.append(
-                        VirtualWorkerBatch(worker.share.number, x, worker.context(epoch, step, profile), loss_gradient)
+                        VirtualWorkerBatch(
+                            worker.share.number, x, worker.create_layer_context(epoch, step, profile), loss_gradient
+                        )
                     )
         data_s = time.perf_counter() - begun
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction

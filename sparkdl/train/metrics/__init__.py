@@ -19,7 +19,7 @@ from sparkdl.train.metrics.metric_set import (
     decode_metric,
     default_metrics,
     encode_metric,
-    loss_metric,
+    find_metric_for_loss,
 )
 from sparkdl.train.metrics.regression import (
     R2,
@@ -55,5 +55,5 @@ __all__ = [
     "decode_metric",
     "default_metrics",
     "encode_metric",
-    "loss_metric",
+    "find_metric_for_loss",
 ]

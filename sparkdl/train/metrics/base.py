@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Literal
 
 from sparkdl._typing import Array, Shape
 
-__all__ = ["Metric", "ratio"]
+__all__ = ["Metric", "divide_or_zero"]
 
 
 class Metric(ABC):
@@ -54,6 +54,6 @@ class Metric(ABC):
         return True
 
 
-def ratio(part: Any, whole: Any) -> float:
+def divide_or_zero(part: Any, whole: Any) -> float:
     """Return `part / whole`, or 0 if `whole` is 0."""
     return float(part / whole) if whole else 0.0

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.train.metrics.base import Metric, ratio
+from sparkdl.train.metrics.base import Metric, divide_or_zero
 
 __all__ = [
     "AUC",
@@ -62,7 +62,7 @@ class Accuracy(RankMetric):
         acc += w @ (ranks == 0), w.sum()
 
     def result(self, acc: Array) -> float:
-        return ratio(acc[0], acc[1])
+        return divide_or_zero(acc[0], acc[1])
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class LogLoss(Metric):
         acc += -(w @ np.log(np.maximum(p.astype(np.float64), np.finfo(np.float64).eps))), w.sum()
 
     def result(self, acc: Array) -> float:
-        return ratio(acc[0], acc[1])
+        return divide_or_zero(acc[0], acc[1])
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,7 @@ class TopKAccuracy(RankMetric):
         acc += w @ (ranks < self.k), w.sum()
 
     def result(self, acc: Array) -> float:
-        return ratio(acc[0], acc[1])
+        return divide_or_zero(acc[0], acc[1])
 
 
 @dataclass(frozen=True)
@@ -172,7 +172,7 @@ class RecallAtK(RankMetric):
         TopKAccuracy(self.k).update_ranks(acc, ranks, w)
 
     def result(self, acc: Array) -> float:
-        return ratio(acc[0], acc[1])
+        return divide_or_zero(acc[0], acc[1])
 
 
 @dataclass(frozen=True)
@@ -198,7 +198,7 @@ class ConfusionMatrix(Metric):
 
 
 @dataclass(frozen=True)
-class _PerClass(Metric):
+class _PerClassMetric(Metric):
     """Base of metrics computed from per-class sums of true positives, predictions and targets (3, K)."""
 
     target = "classes"
@@ -239,7 +239,7 @@ class _PerClass(Metric):
             return self.score(hits.sum(), predicted.sum(), actual.sum())
         occur = (predicted > 0) | (actual > 0)
         scores = [self.score(*sums) for sums in zip(hits[occur], predicted[occur], actual[occur], strict=True)]
-        return ratio(sum(scores), len(scores))
+        return divide_or_zero(sum(scores), len(scores))
 
     @abstractmethod
     def score(self, hits: float, predicted: float, actual: float) -> float:
@@ -247,7 +247,7 @@ class _PerClass(Metric):
 
 
 @dataclass(frozen=True)
-class Precision(_PerClass):
+class Precision(_PerClassMetric):
     """Precision: TP / (TP + FP).
 
     Args:
@@ -256,11 +256,11 @@ class Precision(_PerClass):
     """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
-        return ratio(hits, predicted)
+        return divide_or_zero(hits, predicted)
 
 
 @dataclass(frozen=True)
-class Recall(_PerClass):
+class Recall(_PerClassMetric):
     """Recall: TP / (TP + FN).
 
     Args:
@@ -268,11 +268,11 @@ class Recall(_PerClass):
     """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
-        return ratio(hits, actual)
+        return divide_or_zero(hits, actual)
 
 
 @dataclass(frozen=True)
-class F1(_PerClass):
+class F1(_PerClassMetric):
     """F1 score: 2 TP / (2 TP + FP + FN).
 
     Args:
@@ -280,7 +280,7 @@ class F1(_PerClass):
     """
 
     def score(self, hits: float, predicted: float, actual: float) -> float:
-        return ratio(2 * hits, predicted + actual)
+        return divide_or_zero(2 * hits, predicted + actual)
 
 
 @dataclass(frozen=True)
@@ -329,7 +329,7 @@ class AUC(Metric):
         negative, positive = acc.reshape(2, -1)
         pairs = negative.sum() * positive.sum()
         below = np.cumsum(negative) - negative / 2
-        return ratio(positive @ below, pairs) if pairs else 0.5
+        return divide_or_zero(positive @ below, pairs) if pairs else 0.5
 
     def is_informative(self, acc: Array) -> bool:
         """Return whether both classes occur among the accumulated rows."""
@@ -339,7 +339,7 @@ class AUC(Metric):
     def error_bound(self, acc: Array) -> float:
         """Largest possible difference between `result` and the exact area."""
         negative, positive = acc.reshape(2, -1)
-        return ratio(negative @ positive / 2, negative.sum() * positive.sum())
+        return divide_or_zero(negative @ positive / 2, negative.sum() * positive.sum())
 
 
 def _count_classes(metric: Metric, out_shape: Shape) -> int:

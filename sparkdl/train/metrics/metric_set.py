@@ -39,7 +39,7 @@ from sparkdl.train.metrics.regression import (
     RootMeanSquaredError,
 )
 
-__all__ = ["METRICS", "MetricSet", "decode_metric", "default_metrics", "encode_metric", "loss_metric"]
+__all__ = ["METRICS", "MetricSet", "decode_metric", "default_metrics", "encode_metric", "find_metric_for_loss"]
 
 MAX_UNCENTERED_MEAN = 1e3  # in standard deviations; R2's sums of squares keep 10 digits up to here
 
@@ -101,7 +101,7 @@ def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     return (Accuracy(),) if _predicts_probabilities(loss) else (MeanSquaredError(), MeanAbsoluteError())
 
 
-def loss_metric(loss: Loss) -> Metric | None:
+def find_metric_for_loss(loss: Loss) -> Metric | None:
     """Find the metric that applies a loss to the final predictions, after averaging over ensemble members.
 
     Args:
@@ -162,12 +162,12 @@ class MetricSet:
     @property
     def names(self) -> tuple[str, ...]:
         """The keys of `results`: "loss", then the name of each metric."""
-        return ("loss", *(name for name, _, _ in self._entries))
+        return ("loss", *(name for name, _, _ in self._result_definitions))
 
     @property
     def size(self) -> int:
         """Length of the accumulator vector."""
-        return self._ends[-1]
+        return self._accumulator_end_offsets[-1]
 
     def zeros(self) -> Array:
         """Create an empty accumulator (size,)."""
@@ -195,10 +195,10 @@ class MetricSet:
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
         pred = self.loss.link(z.astype(np.float64) if self._needs_float64 else z)
-        for (_, _, column), (metric, sums) in zip(self._entries, self._split_accumulator(acc), strict=True):
+        for (_, _, column), (metric, sums) in zip(self._result_definitions, self._split_accumulator(acc), strict=True):
             y_pred, y_true = pred, y
-            if isinstance(metric, R2) and self.r2_offset is not None:
-                offset = self.r2_offset.reshape(pred.shape[1:])
+            if isinstance(metric, R2) and self.target_mean_for_r2 is not None:
+                offset = self.target_mean_for_r2.reshape(pred.shape[1:])
                 y_pred, y_true = pred - offset, y.reshape(pred.shape) - offset
             if column is not None:
                 y_pred, y_true = y_pred[:, [column]], y_true if self._quantiles else y_true[:, column]
@@ -210,7 +210,7 @@ class MetricSet:
                 metric.update(sums, z, y_pred, y_true, weights)
 
     @cached_property
-    def r2_offset(self) -> Array | None:
+    def target_mean_for_r2(self) -> Array | None:
         """The target mean that is subtracted before accumulating R2, or None if centering is unnecessary.
 
         R2 is shift-invariant, but its variance E[y^2] - E[y]^2 cancels for targets such as timestamps.
@@ -267,18 +267,26 @@ class MetricSet:
         return bool(acc[1]) and all(metric.is_informative(sums) for metric, sums in self._split_accumulator(acc))
 
     @cached_property
-    def _ends(self) -> list[int]:
+    def _accumulator_end_offsets(self) -> list[int]:
         """End offsets of the loss sums and of each metric's sums in the accumulator."""
-        sizes = (m.size(self._get_prediction_shape(m) if column is None else (1,)) for _, m, column in self._entries)
+        sizes = (
+            m.size(self._get_prediction_shape(m) if column is None else (1,))
+            for _, m, column in self._result_definitions
+        )
         return list(itertools.accumulate(sizes, initial=3))
 
     @cached_property
-    def _entries(self) -> list[tuple[str, Metric, int | None]]:
+    def _result_definitions(self) -> list[tuple[str, Metric, int | None]]:
         """The name, metric and prediction column of each result. The column None stands for all columns."""
-        entries: list[tuple[str, Metric, int | None]] = [(m.name, self._bind(m, None), None) for m in self.metrics]
+        entries: list[tuple[str, Metric, int | None]] = [
+            (m.name, self._fill_arguments_from_loss(m, None), None) for m in self.metrics
+        ]
         for metric in self.metrics:
             if type(metric) in METRICS.values() and not isinstance(metric, RecallAtK):  # others may need whole rows
-                entries += [(f"{metric.name}/{name}", self._bind(metric, i), i) for i, name in enumerate(self.targets)]
+                entries += [
+                    (f"{metric.name}/{name}", self._fill_arguments_from_loss(metric, i), i)
+                    for i, name in enumerate(self.targets)
+                ]
         return entries
 
     @cached_property
@@ -286,7 +294,7 @@ class MetricSet:
         loss = unwrap_loss(self.loss)
         return loss.levels if isinstance(loss, Quantile) else ()
 
-    def _bind(self, metric: Metric, column: int | None) -> Metric:
+    def _fill_arguments_from_loss(self, metric: Metric, column: int | None) -> Metric:
         """Fill in the metric arguments that come from the loss."""
         if isinstance(metric, Pinball) and self._quantiles:
             return Pinball(self._quantiles if column is None else self._quantiles[column])
@@ -302,7 +310,9 @@ class MetricSet:
         return (1,) if self._is_multilabel(metric) else self.loss.predicted(self.out_shape)
 
     def _split_accumulator(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
-        for (_, metric, _), start, stop in zip(self._entries, self._ends[:-1], self._ends[1:], strict=True):
+        for (_, metric, _), start, stop in zip(
+            self._result_definitions, self._accumulator_end_offsets[:-1], self._accumulator_end_offsets[1:], strict=True
+        ):
             yield metric, acc[start:stop]
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.regression import compute_deviance, parse_quantiles
-from sparkdl.train.metrics.base import Metric, ratio
+from sparkdl.train.metrics.base import Metric, divide_or_zero
 
 __all__ = ["R2", "Coverage", "Deviance", "MeanAbsoluteError", "MeanSquaredError", "Pinball", "RootMeanSquaredError"]
 
@@ -35,7 +35,7 @@ class MeanSquaredError(Metric):
         acc += w @ (_compute_errors(pred, y) ** 2).mean(axis=1), w.sum()
 
     def result(self, acc: Array) -> float:
-        return ratio(acc[0], acc[1])
+        return divide_or_zero(acc[0], acc[1])
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class MeanAbsoluteError(Metric):
         acc += w @ np.abs(_compute_errors(pred, y)).mean(axis=1), w.sum()
 
     def result(self, acc: Array) -> float:
-        return ratio(acc[0], acc[1])
+        return divide_or_zero(acc[0], acc[1])
 
 
 @dataclass(frozen=True)
@@ -109,10 +109,10 @@ class RootMeanSquaredError(Metric):
         acc[1:] += w @ _compute_errors(pred, y) ** 2
 
     def result(self, acc: Array) -> float:
-        return ratio(np.sqrt(acc[1:]).mean(), np.sqrt(acc[0]))
+        return divide_or_zero(np.sqrt(acc[1:]).mean(), np.sqrt(acc[0]))
 
 
-class _RowMean(Metric):
+class _RowAveragedMetric(Metric):
     """Base of regression metrics that accumulate [weighted sum of row scores, weight]."""
 
     target = "values"
@@ -121,11 +121,11 @@ class _RowMean(Metric):
         return 2
 
     def result(self, acc: Array) -> float:
-        return ratio(acc[0], acc[1])
+        return divide_or_zero(acc[0], acc[1])
 
 
 @dataclass(frozen=True)
-class Pinball(_RowMean):
+class Pinball(_RowAveragedMetric):
     """Mean pinball loss of the predictions, averaged over the quantiles.
 
     Args:
@@ -147,7 +147,7 @@ class Pinball(_RowMean):
 
 
 @dataclass(frozen=True)
-class Coverage(_RowMean):
+class Coverage(_RowAveragedMetric):
     """Fraction of targets at or below the prediction or, with several quantiles, between the outermost two."""
 
     @property
@@ -161,7 +161,7 @@ class Coverage(_RowMean):
 
 
 @dataclass(frozen=True)
-class Deviance(_RowMean):
+class Deviance(_RowAveragedMetric):
     """Mean Tweedie deviance. Predictions are clipped below at the float64 machine epsilon.
 
     Args:

@@ -43,7 +43,7 @@ class Profile:
         try:
             yield
         finally:
-            self._add(path, time.perf_counter() - started, 1)
+            self._add_span_time(path, time.perf_counter() - started, 1)
             self._stack.pop()
 
     def merge(self, other: Profile) -> None:
@@ -53,7 +53,7 @@ class Profile:
             other: The profile to add, which is not modified.
         """
         for path, seconds in other.seconds.items():
-            self._add(path, seconds, other.calls[path])
+            self._add_span_time(path, seconds, other.calls[path])
 
     def to_dict(self) -> dict[str, dict[str, float]]:
         """Export the spans as `{"workers > compute": {"seconds": ..., "calls": ...}}`. Any thread may call this."""
@@ -68,7 +68,7 @@ class Profile:
         """
         profile = cls()
         for text, span in spans.items():
-            profile._add(tuple(text.split(" > ")), span["seconds"], int(span["calls"]))
+            profile._add_span_time(tuple(text.split(" > ")), span["seconds"], int(span["calls"]))
         return profile
 
     def layers(self) -> dict[str, dict[str, float]]:
@@ -91,7 +91,7 @@ class Profile:
             parts.append(_format_with_header(("layer", "forward s", "share", "backward s", "share"), layers))
         return DisplayText("\n\n".join(parts) or "profile: nothing was timed")
 
-    def _add(self, path: Path, seconds: float, calls: int) -> None:
+    def _add_span_time(self, path: Path, seconds: float, calls: int) -> None:
         self.seconds[path] = self.seconds.get(path, 0.0) + seconds
         self.calls[path] = self.calls.get(path, 0) + calls
 

@@ -40,7 +40,9 @@ class Usage(NamedTuple):
     memory_bytes: float = 0.0
 
     @classmethod
-    def of_process(cls, data_s: float, compute_s: float, exposed_s: float = 0.0, sent_bytes: float = 0.0) -> Usage:
+    def measure_current_process(
+        cls, data_s: float, compute_s: float, exposed_s: float = 0.0, sent_bytes: float = 0.0
+    ) -> Usage:
         """Create a usage record with this process's total CPU time and current resident memory."""
         return cls(data_s, compute_s, exposed_s, time.process_time(), sent_bytes, _get_rss_bytes())
 
@@ -62,17 +64,17 @@ class WorkerUsage:
         self.spent: Array = np.zeros((size, len(Usage._fields)))
         self.heard: Array = np.zeros(size)
 
-    def note(self, rank: int, usage: Usage) -> None:
+    def record_usage(self, rank: int, usage: Usage) -> None:
         """Record a worker's cumulative usage."""
         self.spent[rank], self.heard[rank] = usage, time.monotonic()
 
-    def record_kernels(self, rank: int, status: KernelStatus) -> None:
+    def record_kernel_status(self, rank: int, status: KernelStatus) -> None:
         """Record whether a rank uses compiled kernels. Warn once for each cause that forces ranks to use NumPy."""
         if status.problem and not any(other and other.problem == status.problem for other in self.kernels):
             log.warning("Rank %d (%s) uses the slower NumPy kernels: %s", rank, self.places[rank], status.problem)
         self.kernels[rank] = status
 
-    def add_job(self, shares: Mapping[int, tuple[str, Usage]], seconds: float) -> None:
+    def add_job_usage(self, shares: Mapping[int, tuple[str, Usage]], seconds: float) -> None:
         """Add each rank's (location, usage) from one driver-launched job that took `seconds`."""
         now = time.monotonic()
         for rank, (place, usage) in shares.items():

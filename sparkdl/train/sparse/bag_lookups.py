@@ -10,42 +10,49 @@ from sparkdl._typing import Array
 from sparkdl.inputs import Bags
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 
-__all__ = ["find_rows", "reindex"]
+__all__ = ["find_used_embedding_rows", "remap_embedding_indices"]
 
 MAX_SCAN_RATIO = 256  # up to this many table rows per lookup, a table-sized array is faster than sorting or searching
 
 
-def find_rows(tables: SparseEmbeddings, samples: Iterable[Array]) -> Array:
+def find_used_embedding_rows(tables: SparseEmbeddings, samples: Iterable[Array]) -> Array:
     """Return the sorted indices of the embedding rows that the samples look up, plus each table's padding row 0.
 
     Indices run across all embedding tables, as if the tables were concatenated.
     """
-    lookups = (bags.indices + tables.bounds[number] for x in samples for number, bags in _read_lookups(tables, x))
-    indices = np.concatenate([tables.bounds[:-1], *lookups])
-    if tables.bounds[-1] > MAX_SCAN_RATIO * len(indices):
+    lookups = (
+        bags.indices + tables.table_row_boundaries[number]
+        for x in samples
+        for number, bags in _iter_lookup_indices(tables, x)
+    )
+    indices = np.concatenate([tables.table_row_boundaries[:-1], *lookups])
+    if tables.table_row_boundaries[-1] > MAX_SCAN_RATIO * len(indices):
         return np.unique(indices)
-    used = np.zeros(tables.bounds[-1], bool)
+    used = np.zeros(tables.table_row_boundaries[-1], bool)
     used[indices] = True
     return np.flatnonzero(used)
 
 
-def reindex(tables: SparseEmbeddings, rows: Array, x: Array) -> Array:
+def remap_embedding_indices(tables: SparseEmbeddings, rows: Array, x: Array) -> Array:
     """Return a copy of x (N, width) with its embedding indices renumbered for tables reduced to the sorted `rows`."""
-    result, starts = x.copy(), np.searchsorted(rows, tables.bounds)
-    for number, bags in _read_lookups(tables, x):
-        table, kept = tables.tables[number], rows[starts[number] : starts[number + 1]] - tables.bounds[number]
+    result, starts = x.copy(), np.searchsorted(rows, tables.table_row_boundaries)
+    for number, bags in _iter_lookup_indices(tables, x):
+        table, kept = (
+            tables.tables[number],
+            rows[starts[number] : starts[number + 1]] - tables.table_row_boundaries[number],
+        )
         if table.size > MAX_SCAN_RATIO * len(bags.indices):
             indices = np.searchsorted(kept, bags.indices)
         else:
             positions = np.empty(table.size, np.intp)
             positions[kept] = np.arange(len(kept))
             indices = positions[bags.indices]
-        cells = bags._replace(indices=indices).to_cells() if Bags.are_cells(x[:, table.entries[0]]) else indices
+        cells = bags._replace(indices=indices).to_cells() if Bags.is_sparse_column(x[:, table.entries[0]]) else indices
         result[:, table.entries] = cells.reshape(len(x), len(table.entries))
     return result
 
 
-def _read_lookups(tables: SparseEmbeddings, x: Array) -> Iterator[tuple[int, Bags]]:
+def _iter_lookup_indices(tables: SparseEmbeddings, x: Array) -> Iterator[tuple[int, Bags]]:
     """For each embedding table, yield its position and the validated row indices that x (N, width) looks up."""
     for number, table in enumerate(tables.tables):
         bags = Bags.from_cells(x[:, table.entries].reshape(-1))

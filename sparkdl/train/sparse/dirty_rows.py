@@ -47,7 +47,7 @@ class EmbeddingRowSelection:
         result = {}
         for name, a in arrays.items():
             if a.shape[-1:] and a.shape[-1] in self.lengths and not name.endswith(CUT):
-                vectors = [self._gather(a[at]) for at in np.ndindex(a.shape[:-1])]
+                vectors = [self._gather_rows(a[at]) for at in np.ndindex(a.shape[:-1])]
                 result[name + CUT] = np.stack(vectors).reshape(*a.shape[:-1], -1)
             else:
                 result[name] = a
@@ -70,13 +70,13 @@ class EmbeddingRowSelection:
                         f"got {a.dtype} {a.shape}."
                     )
                 for at in np.ndindex(a.shape[:-1]):
-                    self._scatter(a[at], full[at])
+                    self._scatter_rows(a[at], full[at])
         return result
 
-    def _gather(self, whole: Array) -> Array:
+    def _gather_rows(self, whole: Array) -> Array:
         return np.concatenate([values[at].reshape(-1) for values, at in self._iter_views(whole)])
 
-    def _scatter(self, own: Array, whole: Array) -> None:
+    def _scatter_rows(self, own: Array, whole: Array) -> None:
         places = list(self._iter_views(whole))
         ends = np.cumsum([len(at) * values.shape[1] for values, at in places])
         if len(own) != ends[-1]:
@@ -111,10 +111,14 @@ class DirtyRowTracker:
     """
 
     def __init__(self, layout: Layout, tables: SparseEmbeddings) -> None:
-        firsts = {name: int(n) for table, n in zip(tables.tables, tables.bounds, strict=False) for name in table.names}
+        firsts = {
+            name: int(n)
+            for table, n in zip(tables.tables, tables.table_row_boundaries, strict=False)
+            for name in table.names
+        }
         lengths = layout.size, layout.num_trainable
         self._empty = EmbeddingRowSelection(layout.shapes(), firsts, np.empty(0, np.int64), lengths)
-        self._marks = np.zeros(tables.bounds[-1], np.bool_)
+        self._marks = np.zeros(tables.table_row_boundaries[-1], np.bool_)
         self._known = False
 
     def add(self, rows: Array | None) -> None:

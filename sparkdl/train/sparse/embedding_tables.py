@@ -16,7 +16,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import Model
 from sparkdl.nn.layers.encoders import TOKEN_TABLE, find_encoders
-from sparkdl.nn.transforms.sparse_lookups import table_lookups
+from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups
 
 __all__ = ["SparseEmbedding", "SparseEmbeddings"]
 
@@ -51,7 +51,7 @@ class SparseEmbeddings:
         """
         shapes = {s.name: s.shape for s in model.layout.trainable_segments}
         groups = dict[tuple[int, ...], list[str]]()
-        for name, entries in table_lookups(model.net, model.in_shape).items():
+        for name, entries in find_embedding_lookups(model.net, model.in_shape).items():
             groups.setdefault(entries, []).append(name)
         uses = Counter(entry for entries in groups for entry in entries)
         token_tables = {prefix + TOKEN_TABLE for prefix in find_encoders(model.net, model.in_shape)}
@@ -74,48 +74,50 @@ class SparseEmbeddings:
         Raises:
             ValueError: If a value is not a valid index into its table.
         """
-        values = x.reshape(len(x), math.prod(x.shape[1:]))[:, self.entries]
+        values = x.reshape(len(x), math.prod(x.shape[1:]))[:, self.index_input_positions]
         with np.errstate(invalid="ignore"):  # NaN and infinities are rejected below
             indices = values.astype(np.int64)
-        invalid = (indices != values) | (indices < 0) | (indices >= self._sizes)
+        invalid = (indices != values) | (indices < 0) | (indices >= self._table_size_by_input)
         if invalid.any():
             row, at = np.argwhere(invalid)[0]
             raise InvalidValueError(
-                f"{self.names[at]} has rows 0..{self._sizes[at] - 1}; got index {values[row, at]:g}. "
+                f"{self.names[at]} has rows 0..{self._table_size_by_input[at] - 1}; got index {values[row, at]:g}. "
                 "Embedding indices must be integers in that range. Encode the values or enlarge the embedding table."
             )
-        indices += self.firsts
+        indices += self.row_offset_by_input
         return indices
 
     def rows(self, samples: Iterable[Array]) -> Array:
         """Return the sorted global indices of all rows that the samples use, plus row 0 of each table."""
-        return np.unique(np.concatenate([self.bounds[:-1], *(self.to_global_indices(x).reshape(-1) for x in samples)]))
+        return np.unique(
+            np.concatenate([self.table_row_boundaries[:-1], *(self.to_global_indices(x).reshape(-1) for x in samples)])
+        )
 
     @cached_property
-    def bounds(self) -> Array:
+    def table_row_boundaries(self) -> Array:
         """Global index of each table's first row, followed by the total row count."""
         return np.cumsum([0, *(table.size for table in self.tables)], dtype=np.int64)
 
     @cached_property
-    def entries(self) -> Array:
+    def index_input_positions(self) -> Array:
         """Positions (E,) in a flattened sample that hold embedding indices."""
         return np.array([entry for table in self.tables for entry in table.entries], np.intp)
 
     @cached_property
-    def owners(self) -> Array:
+    def table_number_by_input(self) -> Array:
         """For each of the E input columns that hold embedding indices, the number of its embedding table."""
         return np.repeat(np.arange(len(self.tables)), [len(table.entries) for table in self.tables])
 
     @cached_property
-    def firsts(self) -> Array:
+    def row_offset_by_input(self) -> Array:
         """For each embedding index column of the input, the start of its table in the concatenated tables."""
-        return self.bounds[:-1][self.owners]
+        return self.table_row_boundaries[:-1][self.table_number_by_input]
 
     @cached_property
     def names(self) -> tuple[str, ...]:
         """For each embedding index column of the input, the parameter name to use in error messages."""
-        return tuple(self.tables[i].names[0] for i in self.owners)
+        return tuple(self.tables[i].names[0] for i in self.table_number_by_input)
 
     @cached_property
-    def _sizes(self) -> Array:
-        return np.diff(self.bounds)[self.owners]
+    def _table_size_by_input(self) -> Array:
+        return np.diff(self.table_row_boundaries)[self.table_number_by_input]

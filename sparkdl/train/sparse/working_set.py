@@ -20,7 +20,7 @@ from sparkdl.nn import Layout, Model
 from sparkdl.nn.layout import Segment
 from sparkdl.optim.clip import norm
 from sparkdl.train.config import FitSpec
-from sparkdl.train.sparse.bag_lookups import find_rows, reindex
+from sparkdl.train.sparse.bag_lookups import find_used_embedding_rows, remap_embedding_indices
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.state import TrainState
 from sparkdl.train.step.partial_result import PartialResult
@@ -51,29 +51,32 @@ class WorkingSet:
         """Build a reduced model that keeps only the embedding rows that the samples look up."""
         samples = list(samples)
         has_bags = any(x.dtype == object for x in samples)
-        return cls(whole, tables, find_rows(tables, samples) if has_bags else tables.rows(samples))
+        return cls(whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.rows(samples))
 
-    def joined(self, rows: Sequence[Array]) -> WorkingSet:
+    def union_with_rows(self, rows: Sequence[Array]) -> WorkingSet:
         """Return a copy that also includes the given embedding rows."""
         return WorkingSet(self.whole, self.tables, reduce(np.union1d, rows, self.rows))
 
     @cached_property
     def model(self) -> Model:
         """The model restricted to the selected rows. Its inputs must be reindexed with `samples`."""
-        return self.whole.with_embedding_rows({name: len(rows) for name, rows in self._rows_of.items()})
+        return self.whole.with_embedding_rows({name: len(rows) for name, rows in self._rows_by_parameter.items()})
 
     @property
     def layout(self) -> Layout:
         """Parameter layout of the restricted model."""
         return self.model.layout
 
-    def samples(self, x: Array) -> Array:
+    def remap_sample_indices(self, x: Array) -> Array:
         """Renumber the embedding indices in x (N, ...) to refer to the selected rows instead of the full tables."""
         tables = self.tables
         if x.dtype == object:
-            return reindex(tables, self.rows, x)
+            return remap_embedding_indices(tables, self.rows, x)
         flat = x.reshape(len(x), math.prod(x.shape[1:])).copy()
-        flat[:, tables.entries] = np.searchsorted(self.rows, tables.to_global_indices(x)) - self._starts[tables.owners]
+        flat[:, tables.index_input_positions] = (
+            np.searchsorted(self.rows, tables.to_global_indices(x))
+            - self._table_start_offsets[tables.table_number_by_input]
+        )
         return flat.reshape(x.shape)
 
     def take(self, whole: Array, *, out: Array | None = None) -> Array:
@@ -81,7 +84,7 @@ class WorkingSet:
         trained = whole.size == self.whole.layout.num_trainable
         size = self.layout.num_trainable if trained else self.layout.size
         own = np.empty(size, whole.dtype) if out is None else out[:size]
-        for local, full, rows in self._views(own, whole):
+        for local, full, rows in self._iter_matching_views(own, whole):
             if rows is None:
                 local[...] = full
             else:
@@ -90,7 +93,7 @@ class WorkingSet:
 
     def put(self, own: Array, whole: Array) -> None:
         """Write the selected embedding rows and all non-embedding values back into a full-model vector, in place."""
-        for local, full, rows in self._views(own, whole):
+        for local, full, rows in self._iter_matching_views(own, whole):
             full[... if rows is None else rows] = local
 
     def update(
@@ -132,7 +135,7 @@ class WorkingSet:
         """Run the optimizer on each dense range and each embedding table in turn, copying only embedding rows."""
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
         for local, full, rows in self._copy_plan:
-            views = [_view(vec, full) for vec in (run.params, *slots.values())]
+            views = [_view_segment(vec, full) for vec in (run.params, *slots.values())]
             pieces = views if rows is None else [view[rows] for view in views]
             params, *moments = (piece.reshape(-1) for piece in pieces)
             state = dict(zip(slots, moments, strict=True), t=run.opt_state["t"].copy())
@@ -144,7 +147,7 @@ class WorkingSet:
                     view[rows] = piece
         run.opt_state["t"] += 1
 
-    def common(self, vec: Array) -> Array:
+    def copy_dense_entries(self, vec: Array) -> Array:
         """Copy all values of the vector that do not belong to a sparse embedding table."""
         return np.concatenate([*(vec[place] for place in self._dense_slices), vec[self.layout.size :]])
 
@@ -156,38 +159,40 @@ class WorkingSet:
             vec[place] = values[at : at + count]
             at += count
 
-    def entries(self, vec: Array, at: Array) -> Array:
+    def gather_row_values(self, vec: Array, at: Array) -> Array:
         """Return the values of some embedding rows as a flat array. `at` holds sorted indices into `self.rows`."""
-        return np.concatenate([table[places].reshape(-1) for table, places in self._tables(vec, at)])
+        return np.concatenate([table[places].reshape(-1) for table, places in self._iter_table_views(vec, at)])
 
     def count(self, at: Array) -> int:
         """Count the scalar values in the embedding rows at positions `at`."""
-        widths = [sum(math.prod(self._segments[name].shape[1:]) for name in t.names) for t in self.tables.tables]
-        return int(np.diff(np.searchsorted(at, self._starts)) @ widths)
+        widths = [
+            sum(math.prod(self._segments_by_name[name].shape[1:]) for name in t.names) for t in self.tables.tables
+        ]
+        return int(np.diff(np.searchsorted(at, self._table_start_offsets)) @ widths)
 
-    def add_entries(self, vec: Array, at: Array, values: Array) -> None:
+    def add_row_values(self, vec: Array, at: Array, values: Array) -> None:
         """Add flat `values` to the embedding rows of `vec` at positions `at`, in place."""
-        for table, places, part in self._parts(vec, at, values):
+        for table, places, part in self._split_values_by_table(vec, at, values):
             table[places] += part
 
-    def set_entries(self, vec: Array, at: Array, values: Array) -> None:
+    def set_row_values(self, vec: Array, at: Array, values: Array) -> None:
         """Overwrite the embedding rows of `vec` at positions `at` with flat `values`, in place."""
-        for table, places, part in self._parts(vec, at, values):
+        for table, places, part in self._split_values_by_table(vec, at, values):
             table[places] = part
 
-    def _parts(self, vec: Array, at: Array, values: Array) -> Iterator[tuple[Array, Array, Array]]:
+    def _split_values_by_table(self, vec: Array, at: Array, values: Array) -> Iterator[tuple[Array, Array, Array]]:
         """Yield each embedding table's view, its selected row positions and its share of `values`."""
         start = 0
-        for table, places in self._tables(vec, at):
+        for table, places in self._iter_table_views(vec, at):
             count = len(places) * math.prod(table.shape[1:])
             yield table, places, values[start : start + count].reshape(-1, *table.shape[1:])
             start += count
 
     def sum(self, a: PartialResult, b: PartialResult) -> PartialResult:
         """Add two workers' sparse gradients, each of which covers a subset of the selected embedding rows."""
-        return self._expand(a).plus(self._expand(b))
+        return self._pad_missing_rows(a).plus(self._pad_missing_rows(b))
 
-    def _expand(self, part: PartialResult) -> PartialResult:
+    def _pad_missing_rows(self, part: PartialResult) -> PartialResult:
         """Pad a sparse gradient with zeros so that it covers all selected embedding rows."""
         assert part.rows is not None
         if len(part.rows) == len(self.rows):
@@ -195,28 +200,30 @@ class WorkingSet:
         own = WorkingSet(self.whole, self.tables, part.rows)
         values = np.zeros(StepVector.length(self.layout), part.vec.dtype)
         for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
-            place = _view(values, target)
-            if target.name in self._rows_of:
-                place[np.searchsorted(self._rows_of[target.name], own._rows_of[target.name])] = _view(part.vec, source)
+            place = _view_segment(values, target)
+            if target.name in self._rows_by_parameter:
+                place[np.searchsorted(self._rows_by_parameter[target.name], own._rows_by_parameter[target.name])] = (
+                    _view_segment(part.vec, source)
+                )
             else:
-                place[...] = _view(part.vec, source)
+                place[...] = _view_segment(part.vec, source)
         values[self.layout.size :] = part.vec[own.layout.size :]
         return part._replace(vec=values, rows=self.rows)
 
     @cached_property
-    def _starts(self) -> Array:
+    def _table_start_offsets(self) -> Array:
         """Position in `rows` at which each embedding table starts, followed by the total."""
-        return np.searchsorted(self.rows, self.tables.bounds)
+        return np.searchsorted(self.rows, self.tables.table_row_boundaries)
 
-    def _tables(self, vec: Array, at: Array) -> Iterator[tuple[Array, Array]]:
+    def _iter_table_views(self, vec: Array, at: Array) -> Iterator[tuple[Array, Array]]:
         """Yield a view of each embedding matrix in the vector, with the requested row indices within that matrix."""
-        ends = np.searchsorted(at, self._starts)
-        for table, start, (a, b) in zip(self.tables.tables, self._starts, pairwise(ends), strict=False):
+        ends = np.searchsorted(at, self._table_start_offsets)
+        for table, start, (a, b) in zip(self.tables.tables, self._table_start_offsets, pairwise(ends), strict=False):
             for name in table.names:
-                yield _view(vec, self._segments[name]), at[a:b] - start
+                yield _view_segment(vec, self._segments_by_name[name]), at[a:b] - start
 
     @cached_property
-    def _segments(self) -> dict[str, Segment]:
+    def _segments_by_name(self) -> dict[str, Segment]:
         """The index range of each parameter in the reduced model's flat vector, by name."""
         return {segment.name: segment for segment in self.layout.segments}
 
@@ -226,10 +233,10 @@ class WorkingSet:
         return [slice(local.start, local.stop) for local, _, rows in self._copy_plan if rows is None]
 
     @cached_property
-    def _rows_of(self) -> dict[str, Array]:
+    def _rows_by_parameter(self) -> dict[str, Array]:
         """Table-local indices of the selected rows, by parameter name."""
-        pieces = [self.rows[a:b] for a, b in pairwise(self._starts)]
-        per_table = zip(self.tables.tables, pieces, self.tables.bounds, strict=False)
+        pieces = [self.rows[a:b] for a, b in pairwise(self._table_start_offsets)]
+        per_table = zip(self.tables.tables, pieces, self.tables.table_row_boundaries, strict=False)
         return {name: piece - first for table, piece, first in per_table for name in table.names}
 
     @cached_property
@@ -237,21 +244,21 @@ class WorkingSet:
         """The ranges to copy between the reduced and the full model, as (reduced range, full range, rows)."""
         runs: list[tuple[Segment, Segment, Array | None]] = []
         for local, full in zip(self.layout.segments, self.whole.layout.segments, strict=True):
-            rows = self._rows_of.get(local.name)
+            rows = self._rows_by_parameter.get(local.name)
             if rows is None and runs and runs[-1][2] is None and runs[-1][0].trainable == local.trainable:
                 runs[-1] = _merge_segments(runs[-1][0], local), _merge_segments(runs[-1][1], full), None
             else:
                 runs.append((local, full, rows))
         return runs
 
-    def _views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array, Array | None]]:
+    def _iter_matching_views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array, Array | None]]:
         """Yield each parameter's views in the reduced model's vector and in the full model's vector.
 
         Optimizer state vectors have no entries for buffers such as BatchNorm statistics.
         """
         for local, full, rows in self._copy_plan:
             if local.stop <= own.size:
-                yield _view(own, local), _view(whole, full), rows
+                yield _view_segment(own, local), _view_segment(whole, full), rows
 
 
 def _merge_segments(first: Segment, last: Segment) -> Segment:
@@ -259,5 +266,5 @@ def _merge_segments(first: Segment, last: Segment) -> Segment:
     return Segment(first.name, first.start, last.stop, (last.stop - first.start,), first.trainable)
 
 
-def _view(vec: Array, segment: Segment) -> Array:
+def _view_segment(vec: Array, segment: Segment) -> Array:
     return vec[segment.start : segment.stop].reshape(segment.shape)

@@ -19,20 +19,20 @@ TRAINING_TRIM_BYTES, USUAL = (1 << 31) - 1, 64 << 20  # trim thresholds in bytes
 
 def retain_freed_memory(most: int = TRAINING_TRIM_BYTES) -> None:
     """Make the allocator retain up to `most` bytes of freed memory. This has no effect without glibc."""
-    if (libc := _glibc()) is not None:
+    if (libc := _load_glibc()) is not None:
         libc.mallopt(M_MMAP_THRESHOLD, LARGEST_IN_HEAP)
         libc.mallopt(M_TRIM_THRESHOLD, most)
 
 
 def release_freed_memory() -> None:
     """Return freed memory to the operating system and restore the normal trim threshold."""
-    if (libc := _glibc()) is not None:
+    if (libc := _load_glibc()) is not None:
         libc.mallopt(M_TRIM_THRESHOLD, USUAL)
         libc.malloc_trim(0)
 
 
 @functools.cache
-def _glibc() -> Any:
+def _load_glibc() -> Any:
     try:
         libc = ctypes.CDLL(None)
         libc.gnu_get_libc_version  # noqa: B018

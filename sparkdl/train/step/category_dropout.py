@@ -27,7 +27,7 @@ class CategoryDropout:
     def __init__(self, info: DataInfo, seed: int) -> None:
         strength, encoder, rates = info.spec.category_dropout, info.preprocess, dict[int, float]()
         if strength and isinstance(encoder, TableEncoder):
-            for feature, (part, at) in zip(encoder.features, encoder.shape.slices(), strict=True):
+            for feature, (part, at) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True):
                 if isinstance(feature, CategoryFeature) and feature.vocabulary is not None and part.size > FIRST:
                     rate = strength / (strength + info.train_rows / (part.size - FIRST))
                     rates |= dict.fromkeys(range(at.start, at.stop), min(max(rate, MIN_RATE), MAX_RATE))

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import Handle, ShardReader, augment
+from sparkdl.data import ShardHandle, ShardReader, augment
 from sparkdl.nn import CommunicationHooks, Ctx
 from sparkdl.nn.model import Objective
 from sparkdl.resources import available_cpus
@@ -23,12 +23,12 @@ from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.working_set import WorkingSet
 from sparkdl.train.step import allocator
 from sparkdl.train.step.category_dropout import CategoryDropout
-from sparkdl.train.step.mixup import MixupCoefficients, draw_mixture
+from sparkdl.train.step.mixup import MixupCoefficients, draw_mixup_coefficients
 from sparkdl.train.step.partial_result import PartialResult
-from sparkdl.train.step.threads import Threads, cores
+from sparkdl.train.step.threads import Threads, get_worker_core_count
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["DROPOUT", "RowAssignment", "ShardBatchIndex", "ShardWorker", "open_worker"]
+__all__ = ["DROPOUT", "RowAssignment", "ShardBatchIndex", "ShardWorker", "get_cached_shard_worker"]
 
 _Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w and an optional replacement loss
 DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
@@ -47,7 +47,7 @@ class ShardBatchIndex:
 
     def __init__(self, task: FitSpec, part: int, among: slice = slice(None)) -> None:
         self._task, self._epoch = task, -1
-        self.offset = task.info.train_offset(part)
+        self.offset = task.info.get_shard_start_row(part)
         self.start, self.stop, _ = among.indices(task.info.train_counts[part])
         self._batches: Sequence[Array] = ()
 
@@ -61,10 +61,10 @@ class ShardBatchIndex:
         k = task.training.accumulate
         return self._batches[step * k : min((step + 1) * k, task.plan.steps)]
 
-    def mixture(self, index: Array, epoch: int) -> MixupCoefficients | None:
+    def draw_mixup_coefficients(self, index: Array, epoch: int) -> MixupCoefficients | None:
         """Draw an epoch's mixup coefficients for the given row indices. Return None if mixup is off."""
         alpha, seed = self._task.training.mixup, self._task.training.seed
-        return None if alpha is None else draw_mixture(alpha, seed, epoch, self.offset + index)
+        return None if alpha is None else draw_mixup_coefficients(alpha, seed, epoch, self.offset + index)
 
 
 class RowAssignment(NamedTuple):
@@ -94,14 +94,14 @@ class ShardWorker:
         self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed
         self._category_dropout = CategoryDropout(task.info, task.training.seed)
         self.exchange = CommunicationHooks()
-        self.threads = Threads(cores() if share is None else 1)
+        self.threads = Threads(get_worker_core_count() if share is None else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
-        self._prefetched: Sequence[_Batch] = ()  # set by `read_ahead`
+        self._prefetched: Sequence[_Batch] = ()  # set by `prefetch_minibatches`
         self._prefetch_s = 0.0
         self._gathered: Array = np.empty(0)
         allocator.retain_freed_memory()
 
-    def read_ahead(self, epoch: int, step: int) -> WorkingSet | None:
+    def prefetch_minibatches(self, epoch: int, step: int) -> WorkingSet | None:
         """Prefetch an update's minibatches to find the sparse embedding rows that they use.
 
         Returns:
@@ -130,17 +130,17 @@ class ShardWorker:
             epoch: Epoch index.
             step: Index of the update within the epoch.
             out: Buffer to write the sums to.
-            working: The working set from `read_ahead` for this update.
+            working: The working set from `prefetch_minibatches` for this update.
 
         Returns:
             The sums, which are zero if the update uses no rows of this shard.
         """
-        step_started, task, profile = time.perf_counter(), self.task, self.profile()
+        step_started, task, profile = time.perf_counter(), self.task, self.create_profile_if_due()
         model, prefetched = (task.model, None) if working is None else (working.model, iter(self._prefetched))
         vec = out or StepVector.empty(model.layout, params.dtype)
-        grad = vec.sums
+        grad = vec.gradient_and_buffer_sums
         acc = task.metrics.zeros()
-        ctx = replace(self.context(epoch, step, profile), exchange=replace(self.exchange, ready=None))
+        ctx = replace(self.create_layer_context(epoch, step, profile), exchange=replace(self.exchange, ready=None))
         loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._prefetch_s
         minibatches = self.rows.of(epoch, step)
         if not minibatches:
@@ -152,7 +152,7 @@ class ShardWorker:
                 started = time.perf_counter()
                 with ctx.span("data"):
                     x, y, w, objective = self.batch(index, epoch) if prefetched is None else next(prefetched)
-                    x = x if working is None else working.samples(x)
+                    x = x if working is None else working.remap_sample_indices(x)
                 data_s += time.perf_counter() - started
                 with ctx.span("compute"):
                     sums, z = self.threads.accumulate(model, params, grad, x, y, w, ctx, objective, first=i == 1)
@@ -163,7 +163,7 @@ class ShardWorker:
         embedding_rows = None if working is None else working.rows
         return PartialResult(vec.values, acc, data_s, profile, time.perf_counter() - step_started, rows=embedding_rows)
 
-    def profile(self) -> Profile | None:
+    def create_profile_if_due(self) -> Profile | None:
         """Return a new `Profile` if this step should be timed, and None otherwise."""
         now = time.perf_counter()
         if now >= self._next_profile_at:
@@ -172,7 +172,7 @@ class ShardWorker:
             return None
         return Profile()
 
-    def context(self, epoch: int, step: int, profile: Profile | None) -> Ctx:
+    def create_layer_context(self, epoch: int, step: int, profile: Profile | None) -> Ctx:
         """Create the layer context of a training step, with a random generator specific to this worker."""
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
         return Ctx(train=True, rng=rng, clock=profile)
@@ -185,7 +185,7 @@ class ShardWorker:
 
     def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient and metric sums, keeping only the embedding rows that the step looks up."""
-        working = self.read_ahead(epoch, step)
+        working = self.prefetch_minibatches(epoch, step)
         return self.gradient(params if working is None else self.gather(working, params), epoch, step, working=working)
 
     def evaluate(self, params: Array, outputs: Callable[[Array], Array] | None = None) -> PartialResult:
@@ -213,7 +213,7 @@ class ShardWorker:
         x, y, w = self.reader.train_batch(index, self._build_augmenter(index, epoch))
         if self.task.teacher is None:  # the teacher's predictions are cached per row
             self._category_dropout.apply(x, self.rows.offset + index, epoch)
-        mixed = self.rows.mixture(index, epoch)
+        mixed = self.rows.draw_mixup_coefficients(index, epoch)
         if mixed is not None:
             return mixed.inputs(x), y, w, partial(mixed.loss, self.task.model.loss)
         return x, y, w, self._build_distillation_loss(x, index)
@@ -250,7 +250,7 @@ _open: OrderedDict[tuple[str, int], ShardWorker] = OrderedDict()
 _lock = threading.Lock()
 
 
-def open_worker(task: FitSpec, handle: Handle) -> ShardWorker:
+def get_cached_shard_worker(task: FitSpec, handle: ShardHandle) -> ShardWorker:
     """Return a `ShardWorker` from a per-process LRU cache, so that consecutive Spark jobs reuse it.
 
     Args:

@@ -9,7 +9,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.nn import Loss
 
-__all__ = ["MixupCoefficients", "draw_mixture"]
+__all__ = ["MixupCoefficients", "draw_mixup_coefficients"]
 
 MIXUP = 4  # random stream ID in the seed tuple (seed, stream, epoch, row)
 
@@ -38,9 +38,11 @@ class MixupCoefficients:
         return own + other, own_weight + other_weight, dz + dz_other
 
 
-def draw_mixture(alpha: float, seed: int, epoch: int, rows: Array) -> MixupCoefficients:
+def draw_mixup_coefficients(alpha: float, seed: int, epoch: int, rows: Array) -> MixupCoefficients:
     """Draw a Beta(alpha, alpha) coefficient and a partner for each of `rows` (N,), seeded by global row index."""
-    drawn = [_draw_share_and_key(alpha, np.random.default_rng((seed, MIXUP, epoch, row))) for row in rows.tolist()]
+    drawn = [
+        _draw_lambda_and_shuffle_key(alpha, np.random.default_rng((seed, MIXUP, epoch, row))) for row in rows.tolist()
+    ]
     share, sort_key = np.array(drawn, np.float64).reshape(len(rows), 2).T
     order = np.argsort(sort_key, kind="stable")
     partner = np.empty(len(rows), np.intp)
@@ -48,5 +50,5 @@ def draw_mixture(alpha: float, seed: int, epoch: int, rows: Array) -> MixupCoeff
     return MixupCoefficients(share, partner)
 
 
-def _draw_share_and_key(alpha: float, rng: np.random.Generator) -> tuple[float, float]:
+def _draw_lambda_and_shuffle_key(alpha: float, rng: np.random.Generator) -> tuple[float, float]:
     return rng.beta(alpha, alpha), rng.random()

@@ -26,10 +26,10 @@ class PartialResult(NamedTuple):
         data_s: Seconds spent reading data.
         profile: Detailed timings, if the step was profiled.
         work_s: Total seconds spent.
-        usage: Worker location and resource usage by shard, set by `measured`.
+        usage: Worker location and resource usage by shard, set by `compute_with_usage`.
         virtual: Partial sums of virtual workers, which `total` turns into `vec` and `metrics`.
         rows: The sparse embedding rows that `vec` covers (see `WorkingSet`), or None for all.
-        kernels: Whether each shard's worker used compiled kernels, set by `measured`.
+        kernels: Whether each shard's worker used compiled kernels, set by `compute_with_usage`.
     """
 
     vec: Array
@@ -55,7 +55,7 @@ class PartialResult(NamedTuple):
         usage, kernels = {**self.usage, **other.usage}, {**self.kernels, **other.kernels}
         return self._replace(data_s=data_s, profile=profile, work_s=work_s, usage=usage, kernels=kernels)
 
-    def total(self) -> PartialResult:
+    def finalize_sums(self) -> PartialResult:
         """Return the final result, with the virtual workers' sums moved into `vec` and `metrics`."""
         if self.virtual is None:
             return self
@@ -63,10 +63,10 @@ class PartialResult(NamedTuple):
         return self._replace(vec=vec, metrics=metrics, virtual=None)
 
     @classmethod
-    def measured(cls, number: int, make: Callable[[], PartialResult]) -> PartialResult:
+    def compute_with_usage(cls, number: int, make: Callable[[], PartialResult]) -> PartialResult:
         """Compute a shard's result by calling `make()`, and attach the time and memory that the call used."""
         began, cpu_s = time.perf_counter(), time.process_time()
         part = make()
-        spent = Usage.of_process(part.data_s, time.perf_counter() - began - part.data_s)
+        spent = Usage.measure_current_process(part.data_s, time.perf_counter() - began - part.data_s)
         usage = {number: (describe_process(), spent._replace(cpu_s=spent.cpu_s - cpu_s))}
         return part._replace(usage=usage, kernels={number: kernel_status()})

@@ -24,7 +24,7 @@ from sparkdl.compiled.blas import limit_blas_threads, warm_up_blas
 from sparkdl.nn import CommunicationHooks, Ctx, Layer, Model
 from sparkdl.nn.model import BatchTotals, Objective
 
-__all__ = ["Threads", "cores"]
+__all__ = ["Threads", "get_worker_core_count"]
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -34,7 +34,7 @@ LEAST_ROWS, LEAST_WORK = 8, 3e7  # per thread; below about 0.5 ms of work, split
 LEAST_REUSE = 2000  # operations per parameter; each thread reads all weights and writes a full gradient
 
 
-def cores() -> int:
+def get_worker_core_count() -> int:
     """Return a worker's core count from OMP_NUM_THREADS (spark.task.cpus on Spark), or 1 if it is unset."""
     text = os.environ.get(THREADS_ENV_VAR, "1").split(",")[0]  # further numbers configure nested parallelism
     return int(text) if text.isdecimal() and int(text) > 0 else 1
@@ -57,7 +57,7 @@ class Threads:
             warm_up_blas()
         else:
             start_barrier = Barrier(count)
-            wait([self._pool.submit(_fill_buffer, start_barrier) for _ in range(count)])
+            wait([self._pool.submit(_warm_up_blas_buffers, start_barrier) for _ in range(count)])
 
     def accumulate(
         self,
@@ -78,7 +78,9 @@ class Threads:
         if self._grads.shape != (self.count - 1, size) or self._grads.dtype != grad.dtype:
             self._grads = np.empty((self.count - 1, size), grad.dtype)
         grads = [grad[:size], *self._grads]
-        return _Pass(model, params, grads, first, x, ctx, lambda z: (objective or model.loss)(z, y, w)).run(self._pool)
+        return _ThreadedForwardBackward(
+            model, params, grads, first, x, ctx, lambda z: (objective or model.loss)(z, y, w)
+        ).run(self._pool)
 
     def outputs(self, model: Model, params: Array, x: Array) -> Array:
         """Run `Model.outputs` with the rows split across the threads."""
@@ -115,7 +117,7 @@ class Threads:
             self._pool.shutdown(wait=True)
 
 
-class _Pass:
+class _ThreadedForwardBackward:
     """One multithreaded forward and backward pass: thread i processes rows[i] and accumulates into grads[i]."""
 
     def __init__(
@@ -157,7 +159,7 @@ class _Pass:
 
     def _create_context(self, i: int, rng: np.random.Generator | None) -> Ctx:
         """Create the layer context of thread i. Only thread 0 is profiled."""
-        ready = None if self.ctx.exchange.ready is None else functools.partial(self._ready, i)
+        ready = None if self.ctx.exchange.ready is None else functools.partial(self._on_gradients_ready, i)
         clock = self.ctx.clock if i == 0 else None
         return replace(
             self.ctx, rng=rng, clock=clock, exchange=CommunicationHooks(ready, functools.partial(self._allreduce, i))
@@ -167,17 +169,17 @@ class _Pass:
         model, rows, ctx = self.model, self.rows[i], self.contexts[i]
         try:
             self.z[rows], cache = model.forward(self.params, self.x[rows], ctx)
-            self._wait(i, self._compute_loss)
+            self._wait_at_barrier(i, self._compute_loss)
             first = self.first or i > 0  # the extra gradient buffers are always overwritten
             model.backward(self.params, cache, self.dz[rows], self.grads[i], replace(ctx, dx=False), first)
-            self._wait(i, _do_nothing)
+            self._wait_at_barrier(i, _do_nothing)
             self._reduce_remaining(i)
-            self._wait(i, _do_nothing)
+            self._wait_at_barrier(i, _do_nothing)
         except BaseException:
             self.barrier.abort()
             raise
 
-    def _wait(self, i: int, action: Callable[[], None]) -> None:
+    def _wait_at_barrier(self, i: int, action: Callable[[], None]) -> None:
         """Wait for all threads, then run `action` once. Raise BrokenBarrierError if a thread has failed."""
         if i == 0:
             self.action = action
@@ -190,7 +192,7 @@ class _Pass:
 
     def _allreduce(self, i: int, array: Array) -> None:
         self.operands[i] = array
-        self._wait(i, self._sum_operands)
+        self._wait_at_barrier(i, self._sum_operands)
         array[...] = self.total
 
     def _sum_operands(self) -> None:
@@ -198,14 +200,14 @@ class _Pass:
         if self.ctx.exchange.allreduce is not None:
             self.ctx.exchange.allreduce(self.total)
 
-    def _ready(self, i: int, path: str) -> None:
-        self._wait(i, functools.partial(self._reduce_layer, path))
+    def _on_gradients_ready(self, i: int, path: str) -> None:
+        self._wait_at_barrier(i, functools.partial(self._reduce_layer, path))
 
     def _reduce_layer(self, path: str) -> None:
         """Sum a layer's gradients across threads, and call the strategy's `ready` hook."""
         for segment in self.model.layout.trainable_segments:
             if segment.name not in self.reduced and (not path or segment.name.startswith(f"{path}/")):
-                self._sum(segment.start, segment.stop)
+                self._sum_gradient_range(segment.start, segment.stop)
                 self.reduced.add(segment.name)
         if self.ctx.exchange.ready is not None:
             self.ctx.exchange.ready(path)
@@ -214,13 +216,13 @@ class _Pass:
         """Sum thread i's portion of the gradients that have not been reduced yet."""
         if not self.reduced:
             share = _split_evenly(len(self.grads[0]), len(self.grads))[i]
-            self._sum(share.start, share.stop)
+            self._sum_gradient_range(share.start, share.stop)
         elif i == 0:
             for segment in self.model.layout.segments:
                 if segment.name not in self.reduced:
-                    self._sum(segment.start, segment.stop)
+                    self._sum_gradient_range(segment.start, segment.stop)
 
-    def _sum(self, start: int, stop: int) -> None:
+    def _sum_gradient_range(self, start: int, stop: int) -> None:
         first, *others = (grad[start:stop] for grad in self.grads)
         for other in others:
             first += other
@@ -232,7 +234,7 @@ def _split_evenly(count: int, parts: int) -> list[slice]:
     return [slice(*pair) for pair in itertools.pairwise(cuts)]
 
 
-def _fill_buffer(start_barrier: Barrier) -> None:
+def _warm_up_blas_buffers(start_barrier: Barrier) -> None:
     """Initialize the BLAS work buffers from all threads at once; sequential calls would reuse one buffer."""
     start_barrier.wait()
     warm_up_blas()

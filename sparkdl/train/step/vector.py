@@ -48,7 +48,7 @@ class StepVector:
         return layout.size + NUM_SCALARS
 
     @property
-    def sums(self) -> Array:
+    def gradient_and_buffer_sums(self) -> Array:
         """View of the gradient and buffer sums (size,), into which the backward pass accumulates."""
         return self.values[: self.size]
 

@@ -89,22 +89,24 @@ def test_version_1_keeps_the_released_hyperparameters() -> None:
     segments = task.model.layout.segments
     fast = [segment.name for segment in segments if task.optimizer.get_lr_multiplier(segment) == 10]
     assert fast == [f"table_embedding_0/numbers/{part}" for part in "wvl"]
-    free = [s.name for s in segments if task.optimizer.excludes(s) and len(s.shape) > 1]
+    free = [s.name for s in segments if task.optimizer.is_exempt_from_decay(s) and len(s.shape) > 1]
     assert free == ["members_1/r"]
 
     given = FitComponents(None, SGD(0.5), None, Training(), (EarlyStopping(patience=1),))
-    chosen = TabularRecipe().complete(info, given._replace(training=Training(epochs=10)))
+    chosen = TabularRecipe().fill_unset_components(info, given._replace(training=Training(epochs=10)))
     assert (chosen.optimizer, chosen.training.epochs, len(chosen.callbacks)) == (SGD(0.5), 10, 1)
-    free_choice = TabularRecipe().complete(info, given._replace(optimizer=None, callbacks=()))
+    free_choice = TabularRecipe().fill_unset_components(info, given._replace(optimizer=None, callbacks=()))
     assert free_choice.training.epochs == 25
     assert len(free_choice.callbacks) == 1
-    many = TabularRecipe().complete(replace(info, train_counts=(10**6,)), given)
+    many = TabularRecipe().fill_unset_components(replace(info, train_counts=(10**6,)), given)
     assert (many.training.epochs, many.training.batch_size) == (3, 512)
-    values = TabularRecipe().complete(replace(info, train_counts=(10**6,), labels=None), given._replace(loss=MSE()))
+    values = TabularRecipe().fill_unset_components(
+        replace(info, train_counts=(10**6,), labels=None), given._replace(loss=MSE())
+    )
     assert (values.training.epochs, values.training.batch_size) == (3, 256)
     for classes, smoothing in ((2, 0.0), (3, 0.1)):
         labels = sparkdl.data.LabelMap(tuple(range(classes)))
-        loss = TabularRecipe().complete(replace(info, labels=labels), given).loss
+        loss = TabularRecipe().fill_unset_components(replace(info, labels=labels), given).loss
         assert loss == MemberMean(SoftmaxCrossEntropy(label_smoothing=smoothing))
 
 
@@ -169,7 +171,7 @@ def test_fine_tuning_indexes_new_categories(tmp_path: Path) -> None:
     assert vectors(then).shape[0] == vectors(first).shape[0] + 1
     np.testing.assert_allclose(vectors(then)[:-1], vectors(first), atol=1e-6)
     assert vectors(then)[-1].any()
-    assert new.features[0].learnt() == old.features[0].learnt()  # scaling stays
+    assert new.features[0].export_fitted_state() == old.features[0].export_fitted_state()  # scaling stays
     known = people(50, seed=2)
     np.testing.assert_allclose(then.predict(known), first.predict(known), atol=1e-5)
 

@@ -6,19 +6,19 @@ from sparkdl.backends.base import FACTOR, LEAST_S, AdaptiveTimeout
 
 
 def test_full_timeout_applies_before_the_first_measurement() -> None:
-    assert AdaptiveTimeout(900.0).patience_s() == 900.0
+    assert AdaptiveTimeout(900.0).get_timeout_s() == 900.0
 
 
 def test_timeout_is_a_multiple_of_the_slowest_task() -> None:
     pace = AdaptiveTimeout(3600.0)
     pace.learn(100.0)
     pace.learn(2.0)
-    assert pace.patience_s() == FACTOR * 100.0
+    assert pace.get_timeout_s() == FACTOR * 100.0
 
 
 def test_timeout_stays_between_its_bounds() -> None:
     pace = AdaptiveTimeout(600.0)
     pace.learn(0.1)
-    assert pace.patience_s() == LEAST_S
+    assert pace.get_timeout_s() == LEAST_S
     pace.learn(1000.0)
-    assert pace.patience_s() == 600.0
+    assert pace.get_timeout_s() == 600.0

@@ -11,9 +11,9 @@ import pytest
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.spark.connect import values as spark_connect_values
-from sparkdl.backends.spark.connect.backend import _compute_leaves, _is_local_host, _sum_node, parse_size
+from sparkdl.backends.spark.connect.backend import _compute_shard_results, _is_local_host, _sum_tree_node, parse_size
 from sparkdl.backends.spark.connect.values import ConnectValue, broadcast_via_connect, decode_values, encode_value
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.data.spark.handles import NOWHERE, encode_handle
 
 
@@ -34,20 +34,20 @@ def test_a_tree_adds_in_the_order_of_the_shards(fan_in: int) -> None:
     rows = [
         row
         for part in range(9)
-        for row in _compute_leaves(
+        for row in _compute_shard_results(
             lambda handle: f"{handle.part} ", fan_in, iter([encode_handle(NOWHERE._replace(part=part))])
         )
     ]
     while len(rows) > fan_in:
         nodes = {row["node"][0].as_py() for row in rows}
         grouped = [[row for row in rows if row["node"][0].as_py() == node] for node in sorted(nodes, reverse=True)]
-        rows = [row for group in grouped for row in _sum_node(operator.add, fan_in, iter(group))]
+        rows = [row for group in grouped for row in _sum_tree_node(operator.add, fan_in, iter(group))]
     assert functools.reduce(operator.add, (value for _, value in decode_values(rows))) == "0 1 2 3 4 5 6 7 8 "
 
 
 def test_small_values_are_embedded_in_the_reference() -> None:
     session: SparkSession = None  # type: ignore[assignment]  # it would be asked to take a file
-    for value in (np.arange(4), {"a": Handle}):
+    for value in (np.arange(4), {"a": ShardHandle}):
         shared: ConnectValue[object] = broadcast_via_connect(session, value, 1000)
         assert 0 < shared.embedded_bytes <= 1000
         assert str(shared.value) == str(value)

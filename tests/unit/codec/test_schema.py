@@ -211,7 +211,7 @@ def test_custom_codec_reads_and_writes() -> None:
 
     def read(value: Any, where: ConfigLocation) -> Point:
         if not isinstance(value, str) or value.count("/") != 1:
-            raise where.must_be('"X/Y"', value)
+            raise where.build_value_error('"X/Y"', value)
         return Point(*map(int, value.split("/")))
 
     schema = Schema({Point: Codec(read, lambda p: f"{p.x}/{p.y}")})

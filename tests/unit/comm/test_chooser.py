@@ -18,11 +18,11 @@ from sparkdl.comm.chooser import (
     MeasuredLinks,
     available_algorithms,
     build_choice_table,
-    rank_algorithms,
     select_benchmark_candidates,
+    sort_algorithms_by_cost,
 )
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES
-from sparkdl.comm.cost import COSTS, LinkCost, schedule_seconds
+from sparkdl.comm.cost import COSTS, LinkCost, simulate_schedule_seconds
 from sparkdl.comm.measure import TIMED_BYTES, measure_link
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.topology import Hosts
@@ -57,10 +57,14 @@ def test_cost_model_choice_is_within_10_percent_of_the_best(size, link):
         simulated = {}
         for name, schedule in ALLREDUCE.items():
             segment = next(
-                e.segment_bytes for e in rank_algorithms(one_host(size), MeasuredLinks(link), nbytes) if e.name == name
+                e.segment_bytes
+                for e in sort_algorithms_by_cost(one_host(size), MeasuredLinks(link), nbytes)
+                if e.name == name
             )
             count = nbytes // 4
-            simulated[name] = schedule_seconds(schedule, size, count, max(1, segment // 4), 4, lambda a, b: link)
+            simulated[name] = simulate_schedule_seconds(
+                schedule, size, count, max(1, segment // 4), 4, lambda a, b: link
+            )
         assert simulated[pick(table, nbytes).algorithm] <= 1.1 * min(simulated.values())
 
 
@@ -92,19 +96,21 @@ def test_shared_memory_is_selected_where_available():
     hosts = one_host(4)
     for links, known in ((MeasuredLinks(LOCAL), False), (MeasuredLinks(LOCAL, arenas=hosts), True)):
         for nbytes in (1 << 9, 1 << 22):
-            assert ("shared" in {e.name for e in rank_algorithms(hosts, links, nbytes)}) == known
+            assert ("shared" in {e.name for e in sort_algorithms_by_cost(hosts, links, nbytes)}) == known
     table = build_choice_table(hosts, MeasuredLinks(LOCAL, arenas=hosts), {})
     assert {pick(table, nbytes).algorithm for nbytes in (1 << 12, 1 << 24)} == {"shared"}
     pairs = Hosts.of("aabb")
     slow = MeasuredLinks(ETHERNET._replace(beta=4 * ETHERNET.beta), within=LOCAL, between=ETHERNET, arenas=pairs)
-    seconds = {e.name: e.predicted_s for e in rank_algorithms(pairs, slow, 1 << 22)}
+    seconds = {e.name: e.predicted_s for e in sort_algorithms_by_cost(pairs, slow, 1 << 22)}
     assert seconds["shared"] < 1.1 * seconds["hierarchical_sliced"] < seconds["ring"]
 
 
 def test_benchmarks_override_the_model_near_measured_sizes():
     hosts, links = one_host(4), MeasuredLinks(ETHERNET)
     names = ("star", "ring", "recursive_doubling")
-    predicted = {n: {e.name: e.predicted_s for e in rank_algorithms(hosts, links, n)} for n in (1 << 12, 1 << 20)}
+    predicted = {
+        n: {e.name: e.predicted_s for e in sort_algorithms_by_cost(hosts, links, n)} for n in (1 << 12, 1 << 20)
+    }
     # All take twice the time that the model says, but the star a tenth of it.
     times = {name: {n: (0.1 if name == "star" else 2) * predicted[n][name] for n in predicted} for name in names}
     table, model = build_choice_table(hosts, links, times), build_choice_table(hosts, links, {})
@@ -119,19 +125,21 @@ def test_low_cpu_algorithms_are_benchmarked_on_oversubscribed_cores():
         links = MeasuredLinks(ETHERNET, pair)
         for nbytes in (1 << 9, 1 << 20):
             assert {e.name for e in select_benchmark_candidates(hosts, links, nbytes)} == {
-                e.name for i, e in enumerate(rank_algorithms(hosts, links, nbytes)) if i < TIMED or e.name in more
+                e.name
+                for i, e in enumerate(sort_algorithms_by_cost(hosts, links, nbytes))
+                if i < TIMED or e.name in more
             }
         assert len(select_benchmark_candidates(hosts, links, 1 << 22)) == TIMED
 
 
 def test_timing_noise_does_not_change_the_choice():
     hosts, links = one_host(4), MeasuredLinks(ETHERNET)
-    predicted = {e.name: e.predicted_s for e in rank_algorithms(hosts, links, 1 << 16)}
+    predicted = {e.name: e.predicted_s for e in sort_algorithms_by_cost(hosts, links, 1 << 16)}
     factors = {"ring": 3.0 * 1.09, "rabenseifner": 3.0, "recursive_doubling": 3.0 / 1.09}
     times = {name: {1 << 16: factor * predicted[name]} for name, factor in factors.items()}
     table = build_choice_table(hosts, links, times)
     for nbytes in LENGTHS[: LENGTHS.index(1 << 20)]:
-        assert pick(table, nbytes).algorithm == rank_algorithms(hosts, links, nbytes)[0].name
+        assert pick(table, nbytes).algorithm == sort_algorithms_by_cost(hosts, links, nbytes)[0].name
 
 
 def test_ring_wins_ties_without_benchmarks():
@@ -141,7 +149,9 @@ def test_ring_wins_ties_without_benchmarks():
 
 def test_unmeasured_algorithms_get_the_worst_correction():
     hosts, links = one_host(4), MeasuredLinks(ETHERNET)
-    predicted = {n: {e.name: e.predicted_s for e in rank_algorithms(hosts, links, n)} for n in (1 << 12, 1 << 20)}
+    predicted = {
+        n: {e.name: e.predicted_s for e in sort_algorithms_by_cost(hosts, links, n)} for n in (1 << 12, 1 << 20)
+    }
     # Only two algorithms are measured: one matches its prediction, the other is 100 times slower.
     slow = {
         "star": {n: predicted[n]["star"] for n in predicted},
@@ -275,7 +285,7 @@ def test_benchmark_skips_sizes_that_exceed_the_budget(clock, budget_s, sizes):
 
     def work(t):
         def propose(nbytes):
-            return [measure.Candidate("ring", SEGMENT_BYTES, nbytes * 1e-6)]
+            return [measure.AlgorithmCandidate("ring", SEGMENT_BYTES, nbytes * 1e-6)]
 
         return measure.time_candidates(SlowTransport(t, clock, 0, 1e-6), ALLREDUCE_ALGORITHMS, propose, budget_s)
 

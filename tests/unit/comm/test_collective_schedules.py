@@ -85,7 +85,7 @@ def test_hierarchical_allreduce_is_correct_for_any_host_layout(size):
     rng = random.Random(size)
     for count_hosts in {1, 2, 3, size}:
         hosts = Hosts.of([rng.randrange(count_hosts) for _ in range(size)])
-        for leaders in {1, hosts.leaders}:
+        for leaders in {1, hosts.max_leaders_per_host}:
             for between in (rabenseifner_schedule, ring_schedule):
                 check_allreduce(HierarchicalSchedule(hosts, leaders, between), size, size + 3, 1)
 
@@ -119,8 +119,8 @@ def test_bytes_sent_match_the_formulas(size):
 def test_hierarchical_crosses_between_hosts_once_per_host(leaders):
     hosts = Hosts.of("abcdabcdabcd")
     schedule, count = HierarchicalSchedule(hosts, leaders), 1200
-    assert schedule.hosts.members == ((0, 4, 8), (1, 5, 9), (2, 6, 10), (3, 7, 11))
-    for host in hosts.members:
+    assert schedule.hosts.ranks_by_host == ((0, 4, 8), (1, 5, 9), (2, 6, 10), (3, 7, 11))
+    for host in hosts.ranks_by_host:
         crossing = [
             s.stop - s.start
             for rank in host
@@ -133,8 +133,8 @@ def test_hierarchical_crosses_between_hosts_once_per_host(leaders):
 
 def test_hosts_groups_ranks_by_name():
     hosts = Hosts.of(["x", "y", "x", "x", "y"])
-    assert hosts.members == ((0, 2, 3), (1, 4))
-    assert (hosts.leaders, hosts.nested, hosts.host_of(4)) == (2, True, (1, 4))
+    assert hosts.ranks_by_host == ((0, 2, 3), (1, 4))
+    assert (hosts.max_leaders_per_host, hosts.nested, hosts.get_colocated_ranks(4)) == (2, True, (1, 4))
     assert hosts == Hosts.of([7, 3, 7, 7, 3])
     assert not Hosts.of("xxx").nested
     assert not Hosts.of("xyz").nested

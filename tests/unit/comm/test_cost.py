@@ -9,12 +9,12 @@ import pytest
 from sparkdl.comm.cost import (
     COSTS,
     LinkCost,
-    best_segment,
     chain_cost,
+    choose_best_segment_bytes,
     hierarchical_cost,
     rabenseifner_cost,
-    schedule_seconds,
     shared_cost,
+    simulate_schedule_seconds,
 )
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, Recv, ScheduleStep, Send
 from sparkdl.comm.topology import Hosts
@@ -28,7 +28,7 @@ def test_formula_equals_simulation(name):
     for size in SIZES:
         count = 64 * size * 32  # every chunk and segment comes out even
         for segment in (count // 32, count // 8, count // size // 4):
-            simulated = schedule_seconds(ALLREDUCE[name], size, count, segment, 4, lambda a, b: ETHERNET)
+            simulated = simulate_schedule_seconds(ALLREDUCE[name], size, count, segment, 4, lambda a, b: ETHERNET)
             assert COSTS[name](size, 4 * count, ETHERNET, 4 * segment) == pytest.approx(simulated, rel=1e-9)
 
 
@@ -40,7 +40,7 @@ def test_hierarchical_formula_equals_simulation(hosts, per_host):
     layout = Hosts.of([rank // per_host for rank in range(size)])
     for leaders in {1, per_host}:
         shared = between._replace(beta=leaders * between.beta)  # the simulation gives each pair a link of its own
-        simulated = schedule_seconds(
+        simulated = simulate_schedule_seconds(
             HierarchicalSchedule(layout, leaders),
             size,
             64 * size,
@@ -75,11 +75,11 @@ def test_simulation_matches_a_worked_example():
         (ScheduleStep(recvs=(Recv(1, 0, 10, "reduce"),)),),
     )
     link = LinkCost(alpha=1.0, beta=0.1, gamma=0.01)
-    assert schedule_seconds(lambda r, p, n, s: iter(steps[r]), 3, 30, 1, 1, lambda a, b: link) == pytest.approx(
-        2 + 3 + 0.2
-    )
+    assert simulate_schedule_seconds(
+        lambda r, p, n, s: iter(steps[r]), 3, 30, 1, 1, lambda a, b: link
+    ) == pytest.approx(2 + 3 + 0.2)
     with pytest.raises(AssertionError, match="blocks"):
-        schedule_seconds(lambda r, p, n, s: iter(steps[r][:1] if r else ()), 3, 30, 1, 1, lambda a, b: link)
+        simulate_schedule_seconds(lambda r, p, n, s: iter(steps[r][:1] if r else ()), 3, 30, 1, 1, lambda a, b: link)
 
 
 def test_crossover_of_recursive_doubling_and_rabenseifner():
@@ -94,11 +94,11 @@ def test_crossover_of_recursive_doubling_and_rabenseifner():
 
 def test_best_segment_minimizes_chain_cost():
     nbytes = 1 << 26
-    best = best_segment(8, nbytes, ETHERNET)
+    best = choose_best_segment_bytes(8, nbytes, ETHERNET)
     costs = {scale: chain_cost(8, nbytes, ETHERNET, nbytes / (round(nbytes / best) * scale)) for scale in (0.5, 1, 2)}
     assert min(costs, key=costs.get) == 1
-    assert best_segment(2, nbytes, ETHERNET) == nbytes
-    assert best_segment(8, 100, ETHERNET) == 4096
+    assert choose_best_segment_bytes(2, nbytes, ETHERNET) == nbytes
+    assert choose_best_segment_bytes(8, 100, ETHERNET) == 4096
 
 
 def test_one_rank_costs_nothing():

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 
 from sparkdl.compiled import byte_tiles
-from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, byte_tile
+from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsic
 
 
 @pytest.mark.parametrize("instructions", [True, False])
 def test_tile_matches_integer_matmul(instructions: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not instructions:
         monkeypatch.setattr(byte_tiles, "INSTRUCTIONS", {})
-    tile: Any = byte_tile(2)
+    tile: Any = build_int8_tile_intrinsic(2)
 
     @numba.njit
     def run(a: Any, b: Any, c: Any, step: Any, zero: Any, columns: Any, count: int) -> None:

@@ -77,4 +77,4 @@ def test_inline_functions_have_unique_symbol_names() -> None:
 def test_invalid_environment_setting_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SPARKDL_COMPILED", "yes")
     with pytest.raises(ValueError, match=r"SPARKDL_COMPILED must be auto .* got 'yes'"):
-        dispatch.is_requested()
+        dispatch.are_kernels_requested()

@@ -16,7 +16,7 @@ import pytest
 
 from sparkdl.compiled import cache, fingerprint
 from sparkdl.compiled.__main__ import main
-from sparkdl.compiled.cache import KernelCache, find_writable_folder, lock
+from sparkdl.compiled.cache import KernelCache, find_writable_folder, hold_compile_lock
 from sparkdl.compiled.jit import create_dispatcher
 from sparkdl.errors import TrainingError
 
@@ -103,7 +103,7 @@ def test_unusable_file_is_ignored_and_replaced(tmp_path: Path, damage: Callable[
 
 def test_files_of_other_users_are_not_trusted(tmp_path: Path) -> None:
     info = write_entry(tmp_path).stat()
-    assert not cache._is_trusted(os.stat_result((*info[:4], os.getuid() + 54321, *info[5:])))
+    assert not cache._has_trusted_permissions(os.stat_result((*info[:4], os.getuid() + 54321, *info[5:])))
 
 
 def test_world_writable_folder_is_skipped(tmp_path: Path) -> None:
@@ -113,9 +113,9 @@ def test_world_writable_folder_is_skipped(tmp_path: Path) -> None:
 
 
 def test_lock_times_out_and_is_released() -> None:
-    with lock("a", 0) as first, lock("b", 0) as other, lock("a", 0.05) as second:
+    with hold_compile_lock("a", 0) as first, hold_compile_lock("b", 0) as other, hold_compile_lock("a", 0.05) as second:
         assert (first, other, second) == (True, True, False)
-    with lock("a", 0) as again:
+    with hold_compile_lock("a", 0) as again:
         assert again
 
 

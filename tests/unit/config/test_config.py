@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
-from sparkdl.comm.measure import save_links
+from sparkdl.comm.measure import save_link_costs
 from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load_links, to_dict
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
 from sparkdl.errors import ConfigError
@@ -709,7 +709,7 @@ def test_wrong_type_loads_or_raises_config_error(tables: dict[str, Any]) -> None
 def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
     between, within = LinkCost(40e-6, 1e-9, 2e-10), LinkCost(3e-6, 1e-10, 2e-10)
     for inner in (None, within):
-        save_links(tmp_path / name, between, inner)
+        save_link_costs(tmp_path / name, between, inner)
         found = load_links(tmp_path / name)
         assert found.between.link == pytest.approx(between, rel=1e-5)
         assert (found.within and found.within.link) == (inner and pytest.approx(inner, rel=1e-5))

@@ -7,7 +7,7 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import get_type_hints
 
-from sparkdl.codec import list_keys, split_union
+from sparkdl.codec import list_config_keys, split_union
 from sparkdl.config import Config, from_dict, to_dict
 from sparkdl.versions import tomllib
 
@@ -33,4 +33,4 @@ def test_reference_names_every_key() -> None:
     for section in fields(Config):
         kind = next(iter(split_union(hints[section.name])))
         if is_dataclass(kind) and section.name != "model":
-            assert set(list_keys(kind)) == named[section.name], section.name  # type: ignore[arg-type]
+            assert set(list_config_keys(kind)) == named[section.name], section.name  # type: ignore[arg-type]

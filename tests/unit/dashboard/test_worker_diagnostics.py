@@ -8,7 +8,7 @@ import pytest
 
 from sparkdl.dashboard.diagnostics import diagnose
 from sparkdl.dashboard.log_capture import LogEntry, WarningHandler
-from sparkdl.dashboard.workers import WorkerTimeline, split_time
+from sparkdl.dashboard.workers import WorkerTimeline, split_time_by_activity
 from sparkdl.train.profiling.usage import Usage, WorkerUsage
 
 
@@ -16,27 +16,27 @@ def make_usage(*rows: tuple[float, float, float], cpu: float = 1.0) -> WorkerUsa
     """Build worker usage from (data, compute, blocked) seconds per rank. Busy workers use `cpu` cores."""
     table = WorkerUsage(len(rows), began=100.0)
     for rank, (data, compute, exposed) in enumerate(rows):
-        table.note(rank, Usage(data, compute, exposed, cpu * (data + compute)))
+        table.record_usage(rank, Usage(data, compute, exposed, cpu * (data + compute)))
         table.places[rank] = f"host-{rank}"
     return table
 
 
 def test_blocked_time_above_the_minimum_counts_as_waiting() -> None:
-    summary = split_time(make_usage((1, 2, 7), (1, 8, 1), (0, 5, 5)).spent)
+    summary = split_time_by_activity(make_usage((1, 2, 7), (1, 8, 1), (0, 5, 5)).spent)
     assert summary["communication"] == [1, 1, 1]
     assert summary["waiting"] == [6, 0, 4]
 
 
 def test_dedicated_servers_do_not_affect_communication_time() -> None:
-    assert split_time(make_usage((0, 0, 0), (0, 6, 4), (0, 7, 3)).spent)["communication"] == [0, 3, 3]
+    assert split_time_by_activity(make_usage((0, 0, 0), (0, 6, 4), (0, 7, 3)).spent)["communication"] == [0, 3, 3]
 
 
 def test_timeline_tracks_utilization_per_worker() -> None:
     table, timeline = make_usage((0, 0, 0), (0, 0, 0)), WorkerTimeline()
     for second in range(1, 41):
         late = second > 20
-        table.note(0, Usage(0, second, 0))
-        table.note(1, Usage(0, min(second, 20), second - 20 if late else 0))
+        table.record_usage(0, Usage(0, second, 0))
+        table.record_usage(1, Usage(0, min(second, 20), second - 20 if late else 0))
         timeline.sample(table, 100.0 + second)
         timeline.sample(table, 100.5 + second)  # too early for another mark
     summary = timeline.to_json(140.0, began=100.0)
@@ -50,7 +50,7 @@ def test_timeline_tracks_utilization_per_worker() -> None:
 def test_timeline_size_is_bounded() -> None:
     table, timeline = make_usage((0, 1, 0)), WorkerTimeline(capacity=10)
     for second in range(1, 5000):
-        table.note(0, Usage(0, second, 0))
+        table.record_usage(0, Usage(0, second, 0))
         timeline.sample(table, 100.0 + second)
         summary = timeline.to_json(100.0 + second, 100.0)
         assert summary is not None
@@ -162,7 +162,7 @@ def test_spark_job_overhead_counts_as_blocked_time() -> None:
     table = WorkerUsage(2)
     for _ in range(3):
         shares_ = {0: ("a", Usage(1, 2, cpu_s=3, memory_bytes=7)), 1: ("b", Usage(0, 1))}
-        table.add_job(shares_, seconds=5)
+        table.add_job_usage(shares_, seconds=5)
     assert table.places == ["a", "b"]
     assert np.array_equal(table.spent[:, :3], [[3, 6, 6], [0, 3, 12]])
     assert table.spent[0, -1] == 7

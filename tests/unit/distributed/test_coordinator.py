@@ -27,7 +27,7 @@ from sparkdl.distributed.driver.coordinator import GONE, Coordinator
 from sparkdl.distributed.protocol import wire
 from sparkdl.distributed.protocol.messages import MessageKind
 from sparkdl.distributed.worker import link as link_module
-from sparkdl.distributed.worker.link import Link
+from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.errors import TrainingError
 from tests.support.ranks import SECRET, SOON_S, SilentConnections, on_ranks, tls_options
 
@@ -65,13 +65,13 @@ def options(timeout_s: float = 30.0, **settings: Any) -> TransportOptions:
     return TransportOptions(timeout_s=timeout_s, interface="lo", **settings)
 
 
-def links(driver: Coordinator, count: int = SIZE, timeout_s: float = 30.0, **settings: Any) -> list[Link]:
+def links(driver: Coordinator, count: int = SIZE, timeout_s: float = 30.0, **settings: Any) -> list[DriverConnection]:
     chosen = options(timeout_s, connect_timeout_s=30.0, **settings)
-    return on_ranks(count, lambda rank: Link.to(("127.0.0.1", driver.port), identity(rank), chosen))
+    return on_ranks(count, lambda rank: DriverConnection.to(("127.0.0.1", driver.port), identity(rank), chosen))
 
 
-def next_report(driver: Coordinator, timeout_s: float = 30.0) -> coordinator.Report:
-    report = driver.next(timeout_s)
+def next_report(driver: Coordinator, timeout_s: float = 30.0) -> coordinator.RankMessage:
+    report = driver.receive_next_report(timeout_s)
     assert report is not None, f"nothing arrived within {timeout_s} s"
     return report
 
@@ -235,7 +235,7 @@ class TestRefusals:
             for rank, link in enumerate(ends):
                 link.send("end", END)
                 assert next_report(driver) == (rank, ("end", END, {}))
-            (third,) = [Link.to(("127.0.0.1", driver.port), identity(2), options(connect_timeout_s=30.0))]
+            (third,) = [DriverConnection.to(("127.0.0.1", driver.port), identity(2), options(connect_timeout_s=30.0))]
             with third:
                 assert on_ranks(3, lambda rank: [*ends, third][rank].allgather(str(rank))) == [["0", "1", "2"]] * 3
 
@@ -274,7 +274,7 @@ class TestRefusals:
     ) -> None:
         rank = changes.pop("rank", 2)
         with pytest.raises(TrainingError, match=f"rank {rank} cannot reach the driver at 127.0.0.1 port {driver.port}"):
-            Link.to(("127.0.0.1", driver.port), identity(rank, **changes), options(connect_timeout_s=0.1))
+            DriverConnection.to(("127.0.0.1", driver.port), identity(rank, **changes), options(connect_timeout_s=0.1))
         self.refused(caplog, why)
 
     def test_replayed_handshake_is_rejected(self, driver: Coordinator, caplog: pytest.LogCaptureFixture) -> None:
@@ -315,7 +315,7 @@ def test_idle_connections_do_not_lock_ranks_out(driver: Coordinator) -> None:
     """More than may be open at once, each of which connects again as soon as it is closed."""
     with SilentConnections(("127.0.0.1", driver.port), 2 * MIN_UNKNOWN), ExitStack() as stack:
         patient = options(connect_timeout_s=100.0)
-        ends = on_ranks(SIZE, lambda rank: Link.to(("127.0.0.1", driver.port), identity(rank), patient))
+        ends = on_ranks(SIZE, lambda rank: DriverConnection.to(("127.0.0.1", driver.port), identity(rank), patient))
         for link in ends:
             stack.enter_context(link)
         assert on_ranks(SIZE, lambda rank: ends[rank].allgather(str(rank))) == [["0", "1", "2"]] * SIZE
@@ -452,7 +452,7 @@ class TestTimeouts:
             authenticate(stack.enter_context(socket.create_connection(("127.0.0.1", driver.port))), 1)
             rank, message = next_report(driver)
             assert (rank, message.kind, message.data["reason"]) == (1, GONE, "no heartbeat for 2 s")
-            assert driver.next(0.7) is None  # rank 0 is idle but sends heartbeats
+            assert driver.receive_next_report(0.7) is None  # rank 0 is idle but sends heartbeats
 
     def test_closed_link_is_reported_gone(self, driver: Coordinator) -> None:
         (link,) = links(driver, 1)
@@ -494,13 +494,15 @@ class TestTimeouts:
             sock.bind(("127.0.0.1", 0))
             port = sock.getsockname()[1]
             with pytest.raises(TrainingError, match=f"cannot reach the driver at 127.0.0.1 port {port}.*driver.host"):
-                Link.to(("127.0.0.1", port), identity(0), options(connect_timeout_s=0.7))
+                DriverConnection.to(("127.0.0.1", port), identity(0), options(connect_timeout_s=0.7))
 
     def test_rank_retries_until_the_driver_listens(self) -> None:
         with socket.socket() as sock:
             sock.bind(("127.0.0.1", 0))
             port = sock.getsockname()[1]
-        found = in_thread(lambda: Link.to(("127.0.0.1", port), identity(0), options(connect_timeout_s=30.0)))
+        found = in_thread(
+            lambda: DriverConnection.to(("127.0.0.1", port), identity(0), options(connect_timeout_s=30.0))
+        )
         time.sleep(0.5)
         with Coordinator(identity(SIZE), options(port_range=(port, port)), MAX_BYTES):
             found().close()

@@ -106,7 +106,7 @@ def test_each_gradient_is_sent_once_in_any_layer_order(bucket_bytes: int, order:
         reductions.sent.clear()
         for path in paths:
             write(LAYOUT, vec, path)
-            buckets.ready(path)
+            buckets.mark_gradients_ready(path)
         buckets.finish()
         np.testing.assert_array_equal(vec, expected(LAYOUT))
         assert everywhere in (None, reductions.sent)
@@ -121,7 +121,7 @@ def test_message_order_matches_a_rank_without_rows(bucket_bytes: int) -> None:
         buckets, vec, reductions = buckets_over(LAYOUT, bucket_bytes)
         vec[:] = np.arange(vec.size) + 1
         for path in paths:
-            buckets.ready(path)
+            buckets.mark_gradients_ready(path)
         buckets.finish()
         np.testing.assert_array_equal(vec, expected(LAYOUT))
         sent.append(reductions.sent)
@@ -133,9 +133,9 @@ def test_message_order_matches_a_rank_without_rows(bucket_bytes: int) -> None:
 def test_buckets_are_sent_during_the_backward_pass() -> None:
     buckets, _, reductions = buckets_over(LAYOUT, 100)
     last = max(LAYOUT.trainable_segments, key=lambda s: s.start).name.rpartition("/")[0]
-    buckets.ready(last)
+    buckets.mark_gradients_ready(last)
     assert len(reductions.sent) == 1
-    buckets.ready(LEAVES[0])  # early layers cannot overtake later ones
+    buckets.mark_gradients_ready(LEAVES[0])  # early layers cannot overtake later ones
     assert len(reductions.sent) == 1
 
 
@@ -156,7 +156,7 @@ def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -
 
     plain = np.zeros(layout.size)
     pass_into(plain, None)
-    pass_into(vec[: layout.size], buckets.ready)
+    pass_into(vec[: layout.size], buckets.mark_gradients_ready)
     if layout.num_trainable:
         left = len(bucket_bounds(layout.trainable_segments, 8, bucket_bytes)) - 2 - len(reductions.sent)
         assert left == 0  # every layer has reported
@@ -190,7 +190,7 @@ class TestReductionThread:
                 for _ in range(3):
                     vec[:] = (rank + 1) * np.arange(vec.size)
                     for path in paths if rank else ():
-                        buckets.ready(path)
+                        buckets.mark_gradients_ready(path)
                     buckets.finish()
                 reductions.close()
                 return vec

@@ -7,9 +7,9 @@ import itertools
 import numpy as np
 import pytest
 
-from sparkdl.distributed.driver.coordinator import Report
+from sparkdl.distributed.driver.coordinator import RankMessage
 from sparkdl.distributed.protocol.messages import Message, MessageKind
-from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, PartCollector, StateParts
+from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePartitionCollector, StatePartitioning
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Layout
 from sparkdl.nn.initializers import Zeros
@@ -21,7 +21,7 @@ WHOLE = Layout(
 )
 LEFT = Layout({"a": ParamSpec((2, 2), Zeros()), "mean": ParamSpec((2,), Zeros(), False)})
 RIGHT = Layout({"a": ParamSpec((2, 4), Zeros()), "b": ParamSpec((3,), Zeros())})
-PARTS = StateParts(
+PARTS = StatePartitioning(
     (
         ModelPart(LEFT, WHOLE, {"a": ParameterSlice((..., slice(0, 1)), (2, 2, 3))}),  # columns 0 and 3
         ModelPart(RIGHT, WHOLE, {"a": ParameterSlice((..., slice(1, 3)), (2, 2, 3))}),
@@ -59,12 +59,12 @@ def test_residuals_are_partitioned_like_parameters() -> None:
 @pytest.mark.parametrize("order", [*itertools.permutations(range(3)), (3, 2, 1, 0, 4), (0, 4, 1, 2, 3)])
 def test_state_is_reported_once_all_partitions_arrive(order: tuple[int, ...]) -> None:
     here, there, count = run(1), run(2), len(order) - 1
-    parts = PARTS if count == 4 else StateParts(PARTS.parts, PARTS.of_rank[:count])
-    collector = PartCollector(parts, here)
-    reports = [Report(k, Message(MessageKind.PART, {}, held(there, k))) for k in (0, 1)]
+    parts = PARTS if count == 4 else StatePartitioning(PARTS.parts, PARTS.of_rank[:count])
+    collector = StatePartitionCollector(parts, here)
+    reports = [RankMessage(k, Message(MessageKind.PART, {}, held(there, k))) for k in (0, 1)]
     memories = [{MEMORY: np.arange(1.0, 5)}, {MEMORY: np.arange(5.0, 16)}]
-    reports += [Report(k + 2, Message(MessageKind.PART, {}, memories[k])) for k in range(count - 2)]
-    reports.append(Report(0, Message(MessageKind.STATE, {"run": {}}, {"metrics": np.ones(3)})))
+    reports += [RankMessage(k + 2, Message(MessageKind.PART, {}, memories[k])) for k in range(count - 2)]
+    reports.append(RankMessage(0, Message(MessageKind.STATE, {"run": {}}, {"metrics": np.ones(3)})))
     for k in order[:-1]:
         assert collector.take(reports[k]) is None
         assert here.params.tolist() == run(1).params.tolist()  # to go on from, if the rest never comes
@@ -81,10 +81,10 @@ def test_state_is_reported_once_all_partitions_arrive(order: tuple[int, ...]) ->
 
 
 def test_other_reports_pass_through_and_wrong_sizes_are_rejected() -> None:
-    collector = PartCollector(StateParts(PARTS.parts, (0, 1)), run(1))
-    steps = Report(0, Message(MessageKind.STEPS, {"steps": []}))
+    collector = StatePartitionCollector(StatePartitioning(PARTS.parts, (0, 1)), run(1))
+    steps = RankMessage(0, Message(MessageKind.STEPS, {"steps": []}))
     assert collector.take(steps) is steps
-    collector.take(Report(0, Message(MessageKind.PART, {}, held(run(1), 1))))
-    collector.take(Report(1, Message(MessageKind.PART, {}, held(run(1), 1))))
+    collector.take(RankMessage(0, Message(MessageKind.PART, {}, held(run(1), 1))))
+    collector.take(RankMessage(1, Message(MessageKind.PART, {}, held(run(1), 1))))
     with pytest.raises(TrainingError, match=r"must have 6 float64 values; got float64 of shape \(11,\)"):
-        collector.take(Report(0, Message(MessageKind.STATE)))
+        collector.take(RankMessage(0, Message(MessageKind.STATE)))

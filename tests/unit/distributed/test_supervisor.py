@@ -11,7 +11,15 @@ from sparkdl.backends.errors import DriverUnreachableError, InsufficientSlotsErr
 from sparkdl.comm import CommError, PeerAborted, PeerLost, RendezvousError
 from sparkdl.data import ShardMissing
 from sparkdl.distributed.driver.coordinator import GONE
-from sparkdl.distributed.driver.supervisor import GRACE_S, SETTLE_S, Abort, Cancel, Finish, SendMessage, Supervisor
+from sparkdl.distributed.driver.supervisor import (
+    GRACE_S,
+    SETTLE_S,
+    AbortRanks,
+    CancelJob,
+    FinishLaunch,
+    SendMessage,
+    Supervisor,
+)
 from sparkdl.distributed.failure import Failure, RankFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.errors import ConfigError, TrainingError
@@ -46,9 +54,9 @@ class SimulatedLaunch:
         """All connections end, and the job with an error."""
         for rank in range(3):
             self.gone(rank)
-        self.supervisor.job_ended(job_error)
+        self.supervisor.record_job_end(job_error)
         *_, finish = self.tick()
-        assert isinstance(finish, Finish)
+        assert isinstance(finish, FinishLaunch)
         assert finish.failure is not None
         return finish.failure
 
@@ -62,19 +70,19 @@ class TestEnd:
         launch = SimulatedLaunch()
         for rank in range(3):
             launch.report(rank, MessageKind.END, profile=None)
-        launch.supervisor.job_ended(None)
+        launch.supervisor.record_job_end(None)
         assert launch.tick() == []
         for rank in range(3):
             launch.gone(rank)
-        assert launch.tick() == [Finish(None)]
+        assert launch.tick() == [FinishLaunch(None)]
 
     @pytest.mark.parametrize(("stop", "patience_s"), [(None, TIMEOUT_S + GRACE_S), ("enough", SETTLE_S)])
     def test_wait_for_open_connections_is_bounded(self, stop: str | None, patience_s: float) -> None:
         launch = SimulatedLaunch()
-        launch.supervisor.job_ended(None)
+        launch.supervisor.record_job_end(None)
         launch.tick(stop=stop)
         assert launch.tick(patience_s - 0.1, stop) == []
-        assert launch.tick(0.2, stop) == [Finish(None)]
+        assert launch.tick(0.2, stop) == [FinishLaunch(None)]
 
     @pytest.mark.parametrize("ends", [True, False])
     def test_lingering_job_is_cancelled_without_failing_the_fit(self, ends: bool) -> None:
@@ -85,13 +93,13 @@ class TestEnd:
         assert launch.tick() == []
         assert launch.tick(GRACE_S - 0.1) == []
         (cancel,) = launch.tick(0.2)
-        assert isinstance(cancel, Cancel)
+        assert isinstance(cancel, CancelJob)
         assert launch.tick(1.0) == []
         if ends:
-            launch.supervisor.job_ended(TrainingError("cancelled"))
-            assert launch.tick() == [Finish(None)]
+            launch.supervisor.record_job_end(TrainingError("cancelled"))
+            assert launch.tick() == [FinishLaunch(None)]
         else:
-            assert launch.tick(2 * GRACE_S) == [Finish(None)]
+            assert launch.tick(2 * GRACE_S) == [FinishLaunch(None)]
 
 
 class TestStopping:
@@ -118,7 +126,7 @@ class TestFailures:
         launch = SimulatedLaunch()
         launch.failed(1, ValueError("no"))
         launch.failed(2, lost(2, 1))
-        assert launch.tick() == [Abort(1, "rank 1 failed: ValueError: no")]
+        assert launch.tick() == [AbortRanks(1, "rank 1 failed: ValueError: no")]
         launch.gone(0)
         assert launch.tick() == []
 
@@ -133,13 +141,13 @@ class TestFailures:
         patience_s = SETTLE_S if known else TIMEOUT_S + GRACE_S
         assert launch.tick(patience_s - 0.1) == []
         (cancel,) = launch.tick(0.2)
-        assert isinstance(cancel, Cancel)
+        assert isinstance(cancel, CancelJob)
         assert launch.tick(1000) == []
 
     def test_rank_that_misses_the_connect_timeout_is_lost(self) -> None:
         launch = SimulatedLaunch(here=2)
         assert launch.tick(CONNECT_S) == []
-        assert launch.tick(0.1) == [Abort(2, "rank 2 failed: it has not connected within 60 s of the first")]
+        assert launch.tick(0.1) == [AbortRanks(2, "rank 2 failed: it has not connected within 60 s of the first")]
         failure = launch.failure()
         assert failure.transient
         assert str(failure.error) == "rank 2 was lost: it has not connected within 60 s of the first"
@@ -198,8 +206,8 @@ class TestCause:
     @pytest.mark.parametrize(("text", "transient"), [("ExecutorLostFailure: gone", True), ("no such file", False)])
     def test_job_error_is_the_cause_if_no_rank_reported(self, text: str, transient: bool) -> None:
         launch, error = SimulatedLaunch(here=0), TrainingError(text)
-        launch.supervisor.job_ended(error)
-        assert launch.tick() == [Finish(Failure(error, transient))]
+        launch.supervisor.record_job_end(error)
+        assert launch.tick() == [FinishLaunch(Failure(error, transient))]
 
     def test_failure_carries_the_survivors_state(self) -> None:
         launch = SimulatedLaunch()
@@ -258,7 +266,7 @@ class TestStaggeredStart:
         assert launch.tick(179) == []
         launch.supervisor.record_progress(StartProgress(2))
         assert launch.tick() == launch.tick(179) == []
-        assert list(map(type, launch.tick(2))) == [Abort, Cancel]
+        assert list(map(type, launch.tick(2))) == [AbortRanks, CancelJob]
         error = launch.failure().error
         assert isinstance(error, InsufficientSlotsError)
         assert error.started == 2
@@ -274,7 +282,7 @@ class TestStaggeredStart:
         assert launch.failure().transient
 
     def test_stop_request_cancels_the_wait(self) -> None:
-        assert list(map(type, self.start(StartProgress(1)).tick(stop="interrupted"))) == [Abort, Cancel]
+        assert list(map(type, self.start(StartProgress(1)).tick(stop="interrupted"))) == [AbortRanks, CancelJob]
 
 
 class TestSilentStart:
@@ -282,12 +290,12 @@ class TestSilentStart:
 
     def test_running_ranks_must_connect_in_time(self) -> None:
         launched = SimulatedLaunch(here=0)
-        assert launched.supervisor.waiting
-        launched.supervisor.started()
+        assert launched.supervisor.is_waiting_for_start
+        launched.supervisor.record_ranks_started()
         assert launched.tick() == launched.tick(2 * CONNECT_S - 1) == []
         (abort,) = launched.tick(2)
-        assert isinstance(abort, Abort)
-        assert [type(action) for action in launched.tick(SETTLE_S + 1)] == [Cancel]
+        assert isinstance(abort, AbortRanks)
+        assert [type(action) for action in launched.tick(SETTLE_S + 1)] == [CancelJob]
         failure = launched.failure()
         assert failure.transient
         assert "rank 0 was lost: it has not connected within 120 s of its start" in str(failure.error)

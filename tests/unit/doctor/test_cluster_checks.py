@@ -10,13 +10,13 @@ from sparkdl.comm.cost import LinkCost
 from sparkdl.doctor import CheckResult, Diagnosis
 from sparkdl.doctor.checks import HostInfo, check_hosts, check_network
 from sparkdl.doctor.host import PACKAGES
-from sparkdl.doctor.network import NetworkTrial
+from sparkdl.doctor.network import NetworkProbeResult
 
 GB = 10**9
 HEALTHY = HostInfo(
     "a", "3.12.1", "/bin/python", dict.fromkeys(PACKAGES, "2.1"), "0.1.0", "ready", 1, 4 * GB, ("/tmp", 50 * GB)
 )
-TRIAL = NetworkTrial("a", "", 0.0, 50.0, between=LinkCost(5e-5, 8e-10, 1e-10))
+TRIAL = NetworkProbeResult("a", "", 0.0, 50.0, between=LinkCost(5e-5, 8e-10, 1e-10))
 
 
 @pytest.mark.parametrize(

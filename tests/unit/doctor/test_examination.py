@@ -62,6 +62,6 @@ def never_ends(numbers: Iterable[int]) -> Iterator[int]:
 def test_hung_probe_tasks_are_cancelled(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasks, "JOB_S", 1.0)
     with pytest.raises(TrainingError, match="2 probe tasks did not finish within 1 s"):
-        tasks.run(spark.sparkContext, never_ends, 2)
+        tasks.run_in_spark_tasks(spark.sparkContext, never_ends, 2)
     monkeypatch.undo()
-    assert tasks.run(spark.sparkContext, list, 2) == [0, 1]  # their slots are free again
+    assert tasks.run_in_spark_tasks(spark.sparkContext, list, 2) == [0, 1]  # their slots are free again

@@ -14,7 +14,7 @@ from pyspark.ml.param import Param
 from sparkdl.config import ModelConfig
 from sparkdl.errors import ConfigError
 from sparkdl.ml import NeuralNetworkClassifier, NeuralNetworkRegressor
-from sparkdl.ml.objects import as_object, converter
+from sparkdl.ml.objects import build_param_object, make_param_converter
 from sparkdl.nn import MSE, Dense, Huber, ReLU, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import mlp
 from sparkdl.optim import SGD, Adam, Clip, Cosine, Schedule, WarmUp
@@ -151,10 +151,10 @@ class CustomLoss(MSE):
 )
 def test_param_values_round_trip_through_json(name: str, given: Any, meant: Any) -> None:
     """CrossValidator saves its parameter grid as JSON without going through our writer."""
-    value = converter(name)(given)
+    value = make_param_converter(name)(given)
     assert json.loads(json.dumps(value)) == value
-    assert converter(name)(value) == value
-    assert as_object(name, value) == meant
+    assert make_param_converter(name)(value) == value
+    assert build_param_object(name, value) == meant
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_param_values_round_trip_through_json(name: str, given: Any, meant: Any)
     ids=["network", "schedule", "callbacks"],
 )
 def test_unserializable_values_are_kept_as_objects(name: str, value: Any) -> None:
-    assert as_object(name, converter(name)(value)) == value
+    assert build_param_object(name, make_param_converter(name)(value)) == value
 
 
 def test_nested_dict_values_are_validated() -> None:

@@ -35,7 +35,7 @@ def draw(initializer: init.GlorotUniform, shape: tuple[int, ...], seed: int = 0)
     ids=str,
 )
 def test_fan_in_and_fan_out_follow_shape(shape: tuple[int, ...], expected: tuple[int, int]) -> None:
-    assert init.fans(shape) == expected
+    assert init.compute_fan_in_out(shape) == expected
 
 
 @pytest.mark.parametrize("shape", [DENSE, CONV], ids=["dense", "conv"])
@@ -111,5 +111,5 @@ def test_chunked_initialization_is_bitwise_identical(
     whole = draw(initializer, (11, 3), 1).astype(np.float32)
     monkeypatch.setattr(init, "CHUNK_SIZE", 7)
     actual = np.empty((11, 3), np.float32)
-    init.draw_into(actual, initializer, np.random.default_rng(1))
+    init.initialize_in_place(actual, initializer, np.random.default_rng(1))
     np.testing.assert_array_equal(actual, whole)

@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.nn import Cost, Ctx, Layout
-from sparkdl.nn.cost import reduction_depth
+from sparkdl.nn.cost import compute_reduction_depth
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
 from tests.support.counters import Counter, Number, dot, largest, numbers, sigmoid, together, total, values
@@ -421,11 +421,11 @@ def test_costs_add_up() -> None:
     a, b = Cost(1, 2, 3, 4, 5), Cost(10, 20, 30, 40, 50)
     assert a.then(b) == Cost(11, 22, 33, 44, 55)
     assert a.in_parallel_with(b) == b.in_parallel_with(a) == Cost(11, 22, 30, 44, 55)
-    assert a.times(3) == Cost(3, 6, 3, 12, 15)
+    assert a.repeat_in_parallel(3) == Cost(3, 6, 3, 12, 15)
 
 
 def test_depth_of_a_tree() -> None:
-    assert [reduction_depth(n) for n in (0, 1, 2, 3, 4, 5, 8, 9)] == [0, 0, 1, 2, 2, 3, 3, 4]
+    assert [compute_reduction_depth(n) for n in (0, 1, 2, 3, 4, 5, 8, 9)] == [0, 0, 1, 2, 2, 3, 3, 4]
 
 
 GIGA = {

@@ -13,7 +13,7 @@ from sparkdl.nn import (
     Residual,
     Sequential,
     Tanh,
-    parameter_table,
+    format_parameter_table,
     summary,
 )
 
@@ -74,7 +74,7 @@ def test_summary_lists_costs() -> None:
 
 
 def test_parameter_table_lists_parameters() -> None:
-    assert parameter_table(MODEL) == PARAMETERS
+    assert format_parameter_table(MODEL) == PARAMETERS
 
 
 def test_single_layer_is_a_model_too() -> None:
@@ -95,4 +95,4 @@ def test_model_without_parameters() -> None:
         "total                   0              0",
         "0 trainable parameters",
     ]
-    assert parameter_table(model).splitlines()[-1] == "total                0"
+    assert format_parameter_table(model).splitlines()[-1] == "total                0"

@@ -13,7 +13,14 @@ import pytest
 from sparkdl.compiled import compiling
 from sparkdl.nn import Conv2D, Ctx
 from sparkdl.ops import algorithms, conv, direct, fft, winograd
-from sparkdl.ops.algorithms import ALGORITHMS, ConvProblem, choose, choose_by_heuristic, default_algorithm, tune
+from sparkdl.ops.algorithms import (
+    ALGORITHMS,
+    ConvProblem,
+    choose_by_heuristic,
+    choose_conv_algorithm,
+    default_algorithm,
+    find_fastest_algorithm,
+)
 from sparkdl.ops.window import Window
 from tests.support.conv_cases import CASES, Case, by_loops, each_case
 
@@ -165,18 +172,18 @@ def test_heuristic_selects_the_expected_algorithm(case: Case, name: str, strict_
 def test_strict_mode_excludes_less_accurate_algorithms() -> None:
     shape = ConvProblem((64, 32, 32, 64), 64, PADDED, 1, "<f4")
     with compiling(True), default_algorithm(strict=True):
-        assert choose("auto", shape) is ALGORITHMS["winograd2"]
-        assert choose("winograd4", shape) is ALGORITHMS["winograd4"]  # asked for by name
-    assert choose("auto", shape) is ALGORITHMS["winograd4"]
+        assert choose_conv_algorithm("auto", shape) is ALGORITHMS["winograd2"]
+        assert choose_conv_algorithm("winograd4", shape) is ALGORITHMS["winograd4"]  # asked for by name
+    assert choose_conv_algorithm("auto", shape) is ALGORITHMS["winograd4"]
 
 
 def test_inapplicable_default_falls_back_to_the_heuristic() -> None:
     strided = ConvProblem((2, 8, 8, 4), 4, Window((3, 3), (2, 2)), 1, "<f4")
     with default_algorithm("winograd4"):
-        assert choose("auto", strided) is ALGORITHMS[choose_by_heuristic(strided)]
-        assert choose("auto", strided._replace(win=PADDED)) is ALGORITHMS["winograd4"]
+        assert choose_conv_algorithm("auto", strided) is ALGORITHMS[choose_by_heuristic(strided)]
+        assert choose_conv_algorithm("auto", strided._replace(win=PADDED)) is ALGORITHMS["winograd4"]
     with pytest.raises(ValueError, match=r"'winograd4' does not apply .*Use algorithm="):
-        choose("winograd4", strided)
+        choose_conv_algorithm("winograd4", strided)
     with (
         pytest.raises(ValueError, match=r"Unknown convolution algorithm 'gemm'.*rule, tuned, im2row"),
         default_algorithm("gemm"),
@@ -195,7 +202,7 @@ def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.Monk
     monkeypatch.setattr(algorithms, "_time_call", seconds)
     shape = ConvProblem((2, 9, 9, 3), 5, PADDED, 1, "<f4")
     try:
-        assert tune(shape, False, False) == "winograd4"
+        assert find_fastest_algorithm(shape, False, False) == "winograd4"
         assert {name: runs.count(name) for name in cost} == {
             "im2row": 6,
             "direct": 2,
@@ -204,17 +211,17 @@ def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.Monk
             "winograd4": 6,
         }  # a warm-up, and five timings unless the first is hopeless
         count = len(runs)
-        assert tune(shape, False, False) == "winograd4"
+        assert find_fastest_algorithm(shape, False, False) == "winograd4"
         assert len(runs) == count
-        assert tune(shape, True, False) == "winograd2"
+        assert find_fastest_algorithm(shape, True, False) == "winograd2"
     finally:
-        tune.cache_clear()
+        find_fastest_algorithm.cache_clear()
 
 
 def test_tuner_works_with_real_timings() -> None:
-    name = tune(ConvProblem((2, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False)
+    name = find_fastest_algorithm(ConvProblem((2, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False)
     assert name in ALGORITHMS
-    assert tune(ConvProblem((0, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False) == "im2row"
+    assert find_fastest_algorithm(ConvProblem((0, 6, 6, 3), 4, PADDED, 1, "<f4"), False, False) == "im2row"
 
 
 @pytest.mark.parametrize("name", ["auto", "rule", "tuned", *ALGORITHMS])
@@ -232,7 +239,7 @@ def test_layer_output_is_the_same_for_every_algorithm(name: str) -> None:
 def test_typo_in_environment_variable_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sparkdl.ops.algorithms._preferred", "diret")
     with pytest.raises(ValueError, match=r"'diret' in SPARKDL_CONV\. Did you mean 'direct'"):
-        choose("auto", ConvProblem((1, 8, 8, 4), 4, PADDED, 1, "float32"))
+        choose_conv_algorithm("auto", ConvProblem((1, 8, 8, 4), 4, PADDED, 1, "float32"))
 
 
 def test_layer_rejects_unknown_algorithm() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from sparkdl._typing import Array
 from sparkdl.optim import LAMB, LARS, SGD, AdaGrad, Adam, AdamW, ElementwiseRule, Nadam, Optimizer, RMSProp, Rule
-from sparkdl.optim.blocks import BLOCK, Span, iter_tensor_spans, merge_spans, norm
+from sparkdl.optim.blocks import BLOCK, ParameterSpan, iter_tensor_spans, merge_spans, norm
 
 Plain = Callable[[Any, float, list[float], list[float]], float]
 
@@ -410,14 +410,18 @@ def test_spans_cover_gaps_and_merge_with_equal_neighbors() -> None:
     segments = (Seg("a", 1, 3, (2, 1)), Seg("b", 3, 5, (2,)), Seg("c", 5, 6, (1,)), Seg("d", 6, 6, (0, 2)))
     spans = list(iter_tensor_spans(8, segments, lambda s: len(s.shape) == 1))
     assert spans == [
-        Span(0, 1, False),
-        Span(1, 3, False),
-        Span(3, 5, True),
-        Span(5, 6, True),
-        Span(6, 6, False),
-        Span(6, 8, False),
+        ParameterSpan(0, 1, False),
+        ParameterSpan(1, 3, False),
+        ParameterSpan(3, 5, True),
+        ParameterSpan(5, 6, True),
+        ParameterSpan(6, 6, False),
+        ParameterSpan(6, 8, False),
     ]
-    assert list(merge_spans(spans)) == [Span(0, 3, False), Span(3, 6, True), Span(6, 8, False)]
+    assert list(merge_spans(spans)) == [
+        ParameterSpan(0, 3, False),
+        ParameterSpan(3, 6, True),
+        ParameterSpan(6, 8, False),
+    ]
     assert list(iter_tensor_spans(0, (), bool)) == []
 
 

@@ -149,7 +149,7 @@ def test_slowmo_momentum_adapts_to_a_learning_rate_change() -> None:
 
 
 def pull_together(elastic: Elastic, xs: Any, centre: Any) -> None:
-    centre += sum(elastic.pull(x, centre, len(xs)) for x in xs)
+    centre += sum(elastic.pull_toward_center(x, centre, len(xs)) for x in xs)
 
 
 @pytest.mark.parametrize("elastic", [Elastic(), Elastic(alpha=0.2)], ids=["default", "alpha"])
@@ -187,9 +187,9 @@ def test_elastic_fixed_point_on_two_quadratics() -> None:
 
 
 def test_unstable_elastic_alpha_is_rejected() -> None:
-    Elastic(alpha=0.39).pull(np.zeros(1), np.zeros(1), 4)
+    Elastic(alpha=0.39).pull_toward_center(np.zeros(1), np.zeros(1), 4)
     with pytest.raises(ValueError, match=r"alpha \* \(workers \+ 1\) must be below 2; got 4 workers"):
-        Elastic(alpha=0.4).pull(np.zeros(1), np.zeros(1), 4)
+        Elastic(alpha=0.4).pull_toward_center(np.zeros(1), np.zeros(1), 4)
     xs, centre = np.array([[1.0], [2.0], [0.5], [0.0]]), np.zeros(1)
     for _ in range(400):  # the rejected setting really diverges
         pulls = 0.41 * (xs - centre)

@@ -14,10 +14,10 @@ import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.config import load
 from sparkdl.planner import TrainingPlan, planning
-from sparkdl.planner.conditions import assume_conditions
+from sparkdl.planner.conditions import build_conditions_from_config
 from sparkdl.planner.limits import find_bottlenecks
 from sparkdl.planner.local_step import StepTime, interpolate_step_times
-from sparkdl.planner.scaling import ScalingRow
+from sparkdl.planner.scaling import ScalingEstimate
 from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import ModelParallel
 from sparkdl.versions import tomllib
@@ -29,8 +29,8 @@ FREE = ["simulate.alpha_us=0.001", "simulate.gbit_s=1000000", "simulate.gamma=0"
 ROWS, BATCH, HELD_OUT = 1438, 64, 0.1  # of CONF and its data
 
 
-def scaling(workers: int, local_s: float, step_s: float) -> ScalingRow:
-    return ScalingRow("", workers, local_s, 1 / step_s, 1.0, 1.0, 0.0, 0.0, 0, 0.0)
+def scaling(workers: int, local_s: float, step_s: float) -> ScalingEstimate:
+    return ScalingEstimate("", workers, local_s, 1 / step_s, 1.0, 1.0, 0.0, 0.0, 0, 0.0)
 
 
 def test_plan_uses_configured_speeds_without_a_cluster(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_model_too_large_for_one_task_is_pipelined(
     digits: tuple[DataFrame, DataFrame], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """About 8 million parameters at 20 bytes need 160 MB, in two large layers."""
-    monkeypatch.setattr("sparkdl.planner.spark.task_memory", lambda *_: (BASE_BYTES + 100 * 10**6, "a host"))
+    monkeypatch.setattr("sparkdl.planner.spark.find_min_task_memory", lambda *_: (BASE_BYTES + 100 * 10**6, "a host"))
     wide = '{kind="dense",units=2000}'
     layers = f'model.layers=["flatten",{wide},{wide},{wide},{{kind="dense",units=10}}]'
     result = sparkdl.plan(load(CONF, [CLASSES, layers, "training.batch_size=16"]), digits[0], workers=(2, 4))
@@ -117,7 +117,11 @@ def test_memory_gb_excludes_strategies_that_replicate_the_model() -> None:
 
 
 def test_dynamic_allocation_keeps_all_strategies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planning, "assume_conditions", lambda *args: assume_conditions(*args)._replace(dynamic=True))
+    monkeypatch.setattr(
+        planning,
+        "build_conditions_from_config",
+        lambda *args: build_conditions_from_config(*args)._replace(dynamic=True),
+    )
     assert tuple(sparkdl.plan(load(CONF, [CLASSES, "simulate.compute_s=0.1"]), workers=(2,)).rows) == planning.MODES
 
 

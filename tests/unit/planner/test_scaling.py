@@ -18,7 +18,7 @@ from sparkdl.comm.cost import COSTS, LinkCost
 from sparkdl.config import load
 from sparkdl.errors import DataError
 from sparkdl.planner.local_step import StepTime, measure_step
-from sparkdl.planner.scaling import ScalingRow, format_scaling_table, scaling_rows
+from sparkdl.planner.scaling import ScalingEstimate, format_scaling_table, scaling_rows
 from sparkdl.planner.task import build_planning_task
 from sparkdl.simulate import Cluster, Compute, simulate
 from sparkdl.strategies import STRATEGIES, AllReduce, Gossip, ModelAveraging
@@ -181,7 +181,7 @@ def test_several_configurations_in_one_table(capsys: pytest.CaptureFixture[str])
 
 
 def test_single_configuration_has_no_name_column() -> None:
-    row = ScalingRow("a", 8, 0.1, 9.5, 12_345.6, 0.951, 0.02, 3.5, 7, 0.049)
+    row = ScalingEstimate("a", 8, 0.1, 9.5, 12_345.6, 0.951, 0.02, 3.5, 7, 0.049)
     first, second = format_scaling_table([row]).splitlines()
     assert first == "workers  steps/s  samples/s  MB/step  staleness  waiting  efficiency"
     assert second == "      8      9.5     12,346     0.02    3.5 / 7       5%       95.1%  ###################"
@@ -214,7 +214,7 @@ def test_plot_is_written(tmp_path: Path, form: str, capsys: pytest.CaptureFixtur
     )
     assert path.read_bytes().startswith({"png": b"\x89PNG", "svg": b"<?xml"}[form])
     assert capsys.readouterr().out.endswith(f"plot: {path}\n")
-    result = [ScalingRow(name, n, 0.1, 9.0, 64.0 * n, 0.9, 0.1, 0, 0, 0) for name in "ab" for n in (1, 8, 64)]
+    result = [ScalingEstimate(name, n, 0.1, 9.0, 64.0 * n, 0.9, 0.1, 0, 0, 0) for name in "ab" for n in (1, 8, 64)]
     fig = plot(result)
     left, right = fig.axes
     for ax in (left, right):

@@ -18,7 +18,7 @@ from sparkdl.nn.zoo import cnn
 from sparkdl.samplers import (
     LAYERS_KEY,
     Evolution,
-    Finished,
+    FinishedTrial,
     GridSearch,
     Integers,
     LogUniform,
@@ -59,9 +59,9 @@ def play(
     problem: SearchProblem,
     cost: Callable[[Trial], float] = distance,
     slots: int = 1,
-    done: list[Finished] | None = None,
+    done: list[FinishedTrial] | None = None,
     most: int = 10_000,
-) -> list[Finished]:
+) -> list[FinishedTrial]:
     """Simulate a search in which the running trials finish in random order."""
     rng, next_trial = np.random.default_rng(slots), sampler.begin(problem)
     finished, running = list(done or []), list[Trial]()
@@ -74,7 +74,7 @@ def play(
         if not running:
             break
         trial = running.pop(rng.integers(len(running)))
-        finished.append(Finished(trial, cost(trial)))
+        finished.append(FinishedTrial(trial, cost(trial)))
     return finished
 
 

@@ -23,8 +23,8 @@ from sparkdl.comm.compress import (
     Uncompressed,
     break_even,
 )
-from sparkdl.comm.cost import COSTS, LinkCost, best_segment, hierarchical_cost, shared_cost
-from sparkdl.comm.cost import schedule_seconds as simulate_schedule
+from sparkdl.comm.cost import COSTS, LinkCost, choose_best_segment_bytes, hierarchical_cost, shared_cost
+from sparkdl.comm.cost import simulate_schedule_seconds as simulate_schedule
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.schedules.base import materialize_steps
 from sparkdl.comm.topology import Hosts
@@ -45,8 +45,8 @@ from sparkdl.simulate import (
     simulate,
 )
 from sparkdl.simulate.choice import resolve_algorithm
-from sparkdl.simulate.delivery import SimulatedMessage, deliver
-from sparkdl.simulate.lockstep import ROTATIONAL, advance, lockstep_rows, vectorize_symmetric_schedule
+from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
+from sparkdl.simulate.lockstep import ROTATIONAL, compute_finish_times, vectorize_schedule, vectorize_symmetric_schedule
 from sparkdl.simulate.ports import finish_times
 
 N = 25e6
@@ -71,7 +71,7 @@ def step_s(mode, cluster, compute=STEP, **settings):
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 7, 8, 16, 64])
 @pytest.mark.parametrize("name", ALLREDUCE)
 def test_step_time_is_compute_plus_allreduce_cost(name, size):
-    segment = best_segment(size, N, ETHERNET) if name == "chain" else 1 << 19
+    segment = choose_best_segment_bytes(size, N, ETHERNET) if name == "chain" else 1 << 19
     expected = 0.1 + COSTS[name](size, N, ETHERNET, segment)
     assert step_s(SimulatedAllReduce(name), Cluster(size), steps=3) == pytest.approx(expected, rel=0.01)
 
@@ -113,23 +113,27 @@ def test_vectorized_ring_matches_event_simulation(schedule, size, per_host):
     plans = [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)]
     rotated, result = (
         vectorize_symmetric_schedule(schedule, count, segment, 4, cluster),
-        lockstep_rows(plans, 4, cluster),
+        vectorize_schedule(plans, 4, cluster),
     )
     for a, b in zip(rotated, result, strict=True):
         for x, y in zip(a, b, strict=True):
             np.testing.assert_allclose(x, y, rtol=1e-15)
-    np.testing.assert_allclose(advance(rotated, starts), finish_times(plans, 4, cluster, starts), rtol=1e-12)
+    np.testing.assert_allclose(
+        compute_finish_times(rotated, starts), finish_times(plans, 4, cluster, starts), rtol=1e-12
+    )
 
 
 @pytest.mark.parametrize("name", ["recursive_doubling", "rabenseifner"])
 def test_lockstep_schedules_are_vectorized(name):
     plans = [materialize_steps(ALLREDUCE[name], rank, 8, 800, 1) for rank in range(8)]
     starts = np.random.default_rng(1).random(8) * 1e-4
-    rows = lockstep_rows(plans, 4, Cluster(8))
-    np.testing.assert_allclose(advance(rows, starts), finish_times(plans, 4, Cluster(8), starts), rtol=1e-12)
-    assert lockstep_rows(plans, 4, Cluster(8, per_host=2)) is None  # a host's ranks all send out at once
+    rows = vectorize_schedule(plans, 4, Cluster(8))
+    np.testing.assert_allclose(
+        compute_finish_times(rows, starts), finish_times(plans, 4, Cluster(8), starts), rtol=1e-12
+    )
+    assert vectorize_schedule(plans, 4, Cluster(8, per_host=2)) is None  # a host's ranks all send out at once
     odd = [materialize_steps(ALLREDUCE[name], rank, 6, 800, 1) for rank in range(6)]
-    assert lockstep_rows(odd, 4, Cluster(6)) is None
+    assert vectorize_schedule(odd, 4, Cluster(6)) is None
 
 
 def test_a_late_rank_delays_a_ring_by_as_much_as_it_is_late():
@@ -160,7 +164,7 @@ def test_allreduce_of_up_to_4096_ranks_takes_as_long_as_the_formula(name, size):
 def test_auto_takes_the_cheapest_butterfly_and_fastest_the_cheapest_of_all(size):
     """The 10% tolerance covers the power-of-two size grid and the preference for rings."""
     for nbytes in (100, 1e5, 25e6):
-        segment = best_segment(size, nbytes, ETHERNET)
+        segment = choose_best_segment_bytes(size, nbytes, ETHERNET)
         costs = {name: cost(size, nbytes, ETHERNET, segment) for name, cost in COSTS.items()}
         least = min(costs["rabenseifner"], costs["recursive_doubling"])
         assert costs[resolve_algorithm("auto", Cluster(size), nbytes)] <= 1.1 * least
@@ -382,7 +386,7 @@ def test_gossip_waits_for_neighbours_alone():
     starts = np.zeros(9)
     starts[4] = 1.0
     rows = [[SimulatedMessage(rank, peer, 0) for peer in gossip.Ring()(0, rank, 9).targets] for rank in range(9)]
-    ends = deliver(rows, Cluster(9, LinkCost(1e-6, 0, 0)), starts)
+    ends = simulate_message_delivery(rows, Cluster(9, LinkCost(1e-6, 0, 0)), starts)
     assert [end > 0.5 for end in ends] == [False, False, False, True, True, True, False, False, False]
 
 
@@ -410,13 +414,13 @@ def test_asynchronous_gossip_does_not_wait_for_stragglers():
 
 def test_ranks_of_a_host_share_its_port():
     pairs = [[SimulatedMessage(rank, (rank + 2) % 4, 1e6)] for rank in range(4)]
-    alone = deliver(pairs, Cluster(4, LinkCost(0, 1e-6, 0)), np.zeros(4))
-    shared = deliver(pairs, Cluster(4, LinkCost(0, 1e-6, 0), per_host=2), np.zeros(4))
+    alone = simulate_message_delivery(pairs, Cluster(4, LinkCost(0, 1e-6, 0)), np.zeros(4))
+    shared = simulate_message_delivery(pairs, Cluster(4, LinkCost(0, 1e-6, 0), per_host=2), np.zeros(4))
     assert alone == [1.0] * 4
     assert sorted(shared) == [1.0, 1.0, 2.0, 2.0]
     inside = [[SimulatedMessage(rank, rank ^ 1, 1e6)] for rank in range(4)]
     within = Cluster(4, LinkCost(0, 1e-6, 0), per_host=2, within=LinkCost(0, 1e-7, 0))
-    assert deliver(inside, within, np.zeros(4)) == pytest.approx([0.1] * 4)
+    assert simulate_message_delivery(inside, within, np.zeros(4)) == pytest.approx([0.1] * 4)
 
 
 # ---- parameter server
@@ -674,4 +678,4 @@ def test_settings_pickle():
 def test_passes_describe_the_compute_per_worker(
     mode: SimulatedMode, workers: int, rows: int, expected: tuple[float, float, float]
 ) -> None:
-    assert mode.passes(workers, rows) == expected
+    assert mode.describe_compute_per_update(workers, rows) == expected

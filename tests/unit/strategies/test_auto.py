@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from sparkdl.api import fit
-from sparkdl.backends import LocalBackend, Member, Peers, Shards, Slots
+from sparkdl.backends import LaunchedRank, LaunchHandle, LocalBackend, Shards, Slots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import RendezvousError
 from sparkdl.comm.compress import Int8
@@ -61,8 +61,8 @@ class FirewalledBackend(LocalBackend):
     def slots(self) -> Slots:
         return Slots(3)
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
-        def run(member: Member) -> None:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
+        def run(member: LaunchedRank) -> None:
             def connect(*args: Any, **settings: Any) -> Any:
                 culprit = member.size - 1
                 raise RendezvousError("no route", rank=member.rank, culprit=culprit)
@@ -133,8 +133,8 @@ class TwoSlotBackend(LocalBackend):
     def slots(self) -> Slots:
         return Slots(0, dynamic=True, default=4)
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> Peers:
-        def stall(member: Member) -> None:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
+        def stall(member: LaunchedRank) -> None:
             raise InsufficientSlotsError("only two started", 2)
 
         return super().run_peers(shards, fn if len(shards.handles) <= 2 else stall)
@@ -161,9 +161,9 @@ def test_warning_is_logged_when_job_overhead_dominates(
     job_s: float, work_s: float, left: int, warns: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     cost = JobOverheadMonitor()
-    cost.note(5.0, work_s, left)  # the first job starts the workers
+    cost.record_step_time(5.0, work_s, left)  # the first job starts the workers
     for _ in range(100):
-        cost.note(job_s, work_s, left)
+        cost.record_step_time(job_s, work_s, left)
     assert [record.levelname for record in caplog.records] == ["WARNING"] * warns
     if warns:
         assert "0.11 s, of which the workers compute for 0.01 s" in caplog.text

@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 import pytest
 
-from sparkdl.strategies.model_parallel.cuts import balanced_cuts
+from sparkdl.strategies.model_parallel.cuts import find_balanced_stage_boundaries
 from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.strategies.model_parallel.schedule import (
     PIPELINE_SCHEDULES,
@@ -98,7 +98,7 @@ def test_balanced_cuts_are_optimal(seed: int) -> None:
 
     every = [(0, *inner, n) for inner in itertools.combinations(range(1, n), stages - 1)]
     possible = [b for b in every if all(fits(s, *pair) for s, pair in enumerate(itertools.pairwise(b)))]
-    chosen_cuts = balanced_cuts(loads, sent, stages, fits)
+    chosen_cuts = find_balanced_stage_boundaries(loads, sent, stages, fits)
     if not possible:
         assert chosen_cuts is None
     else:
@@ -109,12 +109,12 @@ def test_balanced_cuts_are_optimal(seed: int) -> None:
 @pytest.mark.parametrize("sizes", [(1, 1, 1), (3, 2, 1), (2, 3, 4)])
 def test_grid_coordinates_round_trip(sizes: tuple[int, int, int]) -> None:
     grid = Grid(*sizes)
-    places = [grid.place(rank) for rank in range(grid.size)]
+    places = [grid.get_coordinates(rank) for rank in range(grid.size)]
     assert [tuple(place) for place in places] == list(
         itertools.product(*map(range, sizes))
     )  # the tensor index varies fastest
     assert [grid.rank(*place) for place in places] == list(range(grid.size))
-    assert grid.placement().readers.tolist() == [rank for rank, place in enumerate(places) if place.stage == 0]
+    assert grid.placement().partition_ranks.tolist() == [rank for rank, place in enumerate(places) if place.stage == 0]
     for rank, (d, s, t) in enumerate(places):
-        assert grid.replicas(rank) == tuple(r for r, place in enumerate(places) if place[1:] == (s, t))
-        assert grid.slices(rank) == tuple(r for r, place in enumerate(places) if place[:2] == (d, s))
+        assert grid.get_data_parallel_ranks(rank) == tuple(r for r, place in enumerate(places) if place[1:] == (s, t))
+        assert grid.get_tensor_parallel_ranks(rank) == tuple(r for r, place in enumerate(places) if place[:2] == (d, s))

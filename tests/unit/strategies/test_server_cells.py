@@ -9,7 +9,7 @@ import sparkdl
 from sparkdl import nn, optim
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, DistBelief, Gossip, ModelAveraging, MultiSite, ParameterServer, TreeAggregate
-from sparkdl.strategies.multi_site.mirror import take_significant
+from sparkdl.strategies.multi_site.mirror import pop_significant_updates
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, mlp
 
@@ -59,7 +59,7 @@ def test_restart_after_a_lost_worker_is_bitwise_identical(strategy):
 
 def test_filter_moves_significant_updates_and_keeps_the_rest():
     pending = np.array([0.3, -0.3, 0.3, 0.0, 1e-9])
-    indices, values = take_significant(pending, np.array([1.0, -2.0, 4.0, 0.0, 0.0]), 0.1)
+    indices, values = pop_significant_updates(pending, np.array([1.0, -2.0, 4.0, 0.0, 0.0]), 0.1)
     assert (indices.tolist(), values.tolist()) == ([0, 1, 4], [0.3, -0.3, 1e-9])
     assert pending.tolist() == [0, 0, 0.3, 0, 0]
 

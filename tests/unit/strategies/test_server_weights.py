@@ -77,18 +77,18 @@ def test_the_first_n_close_a_clock_and_the_others_are_dropped() -> None:
 
 def test_clock_weight_is_known_once_the_quorum_reports() -> None:
     shard = whole(3, quorum=2)
-    shard.expect(2, 0, 5.0)
-    assert shard.total(2, 0) is None
-    shard.expect(0, 0, 2.0)
-    shard.expect(1, 0, 100.0)
-    assert [shard.total(worker, 0) for worker in range(3)] == [7.0, 0.0, 7.0]
+    shard.register_upcoming_push(2, 0, 5.0)
+    assert shard.get_total_sample_weight(2, 0) is None
+    shard.register_upcoming_push(0, 0, 2.0)
+    shard.register_upcoming_push(1, 0, 100.0)
+    assert [shard.get_total_sample_weight(worker, 0) for worker in range(3)] == [7.0, 0.0, 7.0]
     assert not shard.push(pushed(1, 0, 100.0))  # first to come, but too late to be expected
     shard.push(pushed(0, 0, 1.0, weight=2.0))
     shard.push(pushed(2, 0, 8.0, weight=5.0))
     assert (shard.progress, shard.part.params[0]) == (1, 6.0)
-    shard.expect(1, 0, 1.0)
-    assert shard.total(1, 0) == 0.0
-    assert shard.total(1, 1) is None
+    shard.register_upcoming_push(1, 0, 1.0)
+    assert shard.get_total_sample_weight(1, 0) == 0.0
+    assert shard.get_total_sample_weight(1, 1) is None
 
 
 @pytest.mark.parametrize("first", [0, 1])
@@ -98,7 +98,7 @@ def test_shards_are_clipped_by_the_global_norm(first: int) -> None:
     for k in (first, 1 - first):
         servers[k].push(pushed(0, 0, (3.0, 4.0)[k]))
         assert servers[k].squares == (0, (9.0, 16.0)[k])
-        servers[1 - k].add_squares(k, *servers[k].squares)
+        servers[1 - k].record_squared_norm(k, *servers[k].squares)
         assert not servers[k].push(pushed(0, 0, 100.0, sequence=2))  # the clock is closed
     assert [shard.progress for shard in servers] == [1, 1]
     np.testing.assert_allclose([shard.part.params[0] for shard in servers], [0.6, 0.8], rtol=1e-15)
@@ -107,14 +107,14 @@ def test_shards_are_clipped_by_the_global_norm(first: int) -> None:
 def test_late_observer_gets_the_losses_of_its_clock() -> None:
     shard = whole(2)
     shard.push(pushed(0, 0, 1.0, loss=1.0))
-    assert shard.losses_until(1).tolist() == [0.0, 0.0]  # not closed yet
+    assert shard.get_cumulative_loss(1).tolist() == [0.0, 0.0]  # not closed yet
     for clock, worker in ((0, 1), (1, 0), (1, 1), (2, 1)):
         shard.push(pushed(worker, clock, 1.0, weight=2.0, loss=10.0**clock))
-    assert shard.losses_until(1).tolist() == [2.0, 3.0]
-    assert shard.losses_until(2).tolist() == shard.losses_until(3).tolist() == [22.0, 7.0]
+    assert shard.get_cumulative_loss(1).tolist() == [2.0, 3.0]
+    assert shard.get_cumulative_loss(2).tolist() == shard.get_cumulative_loss(3).tolist() == [22.0, 7.0]
     shard = arriving(2)
     shard.push(pushed(1, 0, 1.0, loss=3.0))
-    assert shard.losses_until(7).tolist() == [3.0, 1.0]
+    assert shard.get_cumulative_loss(7).tolist() == [3.0, 1.0]
 
 
 def test_loss_history_is_bounded() -> None:
@@ -122,8 +122,8 @@ def test_loss_history_is_bounded() -> None:
     for clock in range(REMEMBERED + 10):
         shard.push(pushed(0, clock, 0.0, loss=1.0))
     assert len(shard._losses) == REMEMBERED
-    assert shard.losses_until(REMEMBERED + 9)[0] == REMEMBERED + 9
-    assert shard.losses_until(3)[0] == 11  # the oldest known
+    assert shard.get_cumulative_loss(REMEMBERED + 9)[0] == REMEMBERED + 9
+    assert shard.get_cumulative_loss(3)[0] == 11  # the oldest known
 
 
 def test_a_push_delivered_twice_counts_once() -> None:

@@ -36,7 +36,7 @@ def slice_of(rank: int) -> EmbeddingServerShard:
     shards = EmbeddingShards(model, SparseEmbeddings((SparseEmbedding((name,), (0,), ROWS),)), 2, divided=True)
     vec = np.ones(model.layout.size)
     model.layout.views(vec)[name][...] = np.arange(ROWS)[:, None]
-    return EmbeddingServerShard(shards.held(rank), shards.parts().parts[rank].take(vec), {}, adding)
+    return EmbeddingServerShard(shards.create_shard_working_set(rank), shards.parts().parts[rank].take(vec), {}, adding)
 
 
 def test_only_rows_that_were_sent_change() -> None:
@@ -49,7 +49,7 @@ def test_only_rows_that_were_sent_change() -> None:
         WorkerPush(w, 1, 0, np.append(np.full(common, 0.5), values), np.empty(0), 1.0, 1, numbers=np.array(numbers))
         for w, (numbers, values) in enumerate([([0, 2], [10.0, 10, 20, 20]), ([2, 3], [100.0, 100, 200, 200])])
     ]
-    vec, numbers = part.total(contributions)
+    vec, numbers = part.sum_pushes(contributions)
     part.step(vec, np.empty(0), 1.0, 0, numbers)
     assert part.rows(np.arange(5)).tolist() == [11, 11, 3, 3, 125, 125, 207, 207, 9, 9]
     assert part.weights().tolist() == [2.0] * common

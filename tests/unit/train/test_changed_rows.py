@@ -16,7 +16,7 @@ import pytest
 import sparkdl
 from sparkdl import CheckpointPlan, DataSpec, Training
 from sparkdl.distributed.protocol.messages import MessageKind
-from sparkdl.distributed.worker.link import Link
+from sparkdl.distributed.worker.link import DriverConnection
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import BatchNorm, Ctx, Dense, Embedding, Flatten, Layout, Sequential
 from sparkdl.nn.initializers import Zeros
@@ -207,7 +207,7 @@ def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed:
             run, saved = begun(), kept(folder, disk, **options)
             saved.restore(run)
             assert contents(run) == found[run.step]
-    names = checkpoint_files.checkpoint_names(LocalFiles(), str(folder))
+    names = checkpoint_files.list_checkpoint_names(LocalFiles(), str(folder))
     for name in names:  # each can be read
         assert newest_checkpoint(LocalFiles(), str(folder)) is not None
         tensors = checkpoint_files._read(LocalFiles(), str(folder / name)).tensors
@@ -301,9 +301,9 @@ def test_workers_report_only_modified_rows(
 
     With 60 updates, the fit ends in the middle of a round of 7.
     """
-    sent, send, count = list[int](), Link.send, [0]
+    sent, send, count = list[int](), DriverConnection.send, [0]
 
-    def noted(self: Link, kind: MessageKind, data: Any = None, arrays: Any = None) -> None:
+    def noted(self: DriverConnection, kind: MessageKind, data: Any = None, arrays: Any = None) -> None:
         if kind in (MessageKind.STATE, MessageKind.EPOCH):
             sent.append(sum(a.nbytes for a in arrays.values()))
         send(self, kind, data or {}, arrays or {})
@@ -313,7 +313,7 @@ def test_workers_report_only_modified_rows(
         if count[0] == 70:
             raise OSError("disk")
 
-    monkeypatch.setattr(Link, "send", noted)
+    monkeypatch.setattr(DriverConnection, "send", noted)
     plan = CheckpointPlan(str(tmp_path), every_steps=4)
     found = fit(strategy, (*NET, Does(fall)), checkpoints=plan)
     sizes = [*sent]

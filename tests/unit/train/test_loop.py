@@ -23,7 +23,7 @@ from sparkdl.config import from_dict
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError, Interrupted, TrainingError
 from sparkdl.optim import SGD, Adam, Clip, OnPlateau, StepDecay
-from sparkdl.strategies.tree_aggregate import tree_depth
+from sparkdl.strategies.tree_aggregate import choose_tree_depth
 from sparkdl.train import Callback, TimeBudget, Training, TrainState
 from tests.support.reference import blobs, mlp, steps
 
@@ -293,9 +293,9 @@ def test_invalid_training_option_is_named(bad: dict[str, Any]) -> None:
     ],
 )
 def test_tree_depth_minimizes_time_within_the_result_limit(parts: int, mib: float, limit_mib: int, depth: int) -> None:
-    assert tree_depth(parts, int(mib * 2**20), limit_mib * 2**20) == depth
+    assert choose_tree_depth(parts, int(mib * 2**20), limit_mib * 2**20) == depth
 
 
 def test_vector_above_the_driver_result_limit_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"2 vectors of 600\.0 MiB exceed its 1,024 MiB"):
-        tree_depth(8, 600 << 20, 1 << 30)
+        choose_tree_depth(8, 600 << 20, 1 << 30)

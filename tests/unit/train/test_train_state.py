@@ -26,7 +26,7 @@ def test_snapshot_round_trips() -> None:
     other.restore(StateSnapshot({name: a.copy() for name, a in arrays.items()}, json.loads(json.dumps(values))))
     assert other.params is params
     assert other.opt_state["velocity"] is velocity
-    assert other.counters() == one.counters()
+    assert other.get_progress_counters() == one.get_progress_counters()
     assert (other.schedule_state, other.strategy_state["table"]) == ({"best": 1.0}, [1, 2])
     for name, array in other.state().arrays.items():
         np.testing.assert_array_equal(array, arrays[name], name)

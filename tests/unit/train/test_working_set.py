@@ -291,12 +291,12 @@ def test_sparse_partial_results_add_up() -> None:
     samples = [np.array([[3, 5], [5, 9]]), np.array([[9, 2]])]
     sets = [WorkingSet.of(model, known, [x]) for x in samples]
     assert [s.rows.tolist() for s in sets] == [[0, 3, 5, 9], [0, 2, 9]]
-    both = sets[0].joined([s.rows for s in sets])
+    both = sets[0].union_with_rows([s.rows for s in sets])
     assert both.rows.tolist() == [0, 2, 3, 5, 9]
-    assert both.samples(samples[0]).tolist() == [[2, 3], [3, 4]]
+    assert both.remap_sample_indices(samples[0]).tolist() == [[2, 3], [3, 4]]
     params = model.init(np.random.default_rng(0), np.float64)
     x = np.concatenate(samples)
-    assert np.array_equal(both.model.outputs(both.take(params), both.samples(x)), model.outputs(params, x))
+    assert np.array_equal(both.model.outputs(both.take(params), both.remap_sample_indices(x)), model.outputs(params, x))
     changed = params.copy()
     both.put(both.take(params) + 1, changed)
     moved = (changed != params)[: 4 * 1000].reshape(1000, 4).all(axis=1)

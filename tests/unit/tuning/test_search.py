@@ -277,7 +277,7 @@ def test_search_keeps_unsearched_preset_defaults() -> None:
     config = from_dict(
         {"data": {"train": "x", "features": ["age", "job"], "label": "y"}, "training": {"epochs": 2}} | pasted
     )
-    again = run_search(TrialSettings.of_config(config), from_dict_tune(["training.seed", 0]), table)
+    again = run_search(TrialSettings.from_config(config), from_dict_tune(["training.seed", 0]), table)
     np.testing.assert_array_equal(again.model.params, result.model.params)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.data import Handle, write_local_shards
+from sparkdl.data import ShardHandle, write_local_shards
 from sparkdl.data.shards.shard import Shard
 from sparkdl.tuning.spark_slots import localize_shard
 from tests.support.reference import blobs
@@ -32,7 +32,7 @@ def test_hosts_without_the_shard_write_it_from_its_parts(tmp_path: Path, monkeyp
         files = [Path(piece.path).read_bytes() for piece in (handle.train, handle.valid)]
         parts = [Part(data[at : at + 5000]) for data in files for at in range(0, len(data), 5000)]
         monkeypatch.setenv("SPARK_LOCAL_DIRS", str(tmp_path / "here"))
-        here: Handle = localize_shard(handle, parts)
+        here: ShardHandle = localize_shard(handle, parts)
         for piece, data in zip((here.train, here.valid), files, strict=True):
             assert Path(piece.path).is_relative_to(tmp_path / "here")
             assert Path(piece.path).read_bytes() == data

@@ -12,18 +12,18 @@ from typing import Any, TypeVar
 from pyspark import RDD
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.base import Member, Shards, Slots
+from sparkdl.backends.base import LaunchedRank, Shards, Slots
 from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
 from sparkdl.backends.spark.base import BaseSparkBackend
-from sparkdl.backends.spark.broadcast import SharedValue, share
-from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
+from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.classic.peers import SparkPeers
-from sparkdl.backends.spark.peers import RankTask, fingerprint
-from sparkdl.data import Handle
+from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
+from sparkdl.data import ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.handles import HandleRdd
 from sparkdl.data.spark.materialize import SparkShards
-from sparkdl.data.spark.session import count_slots
+from sparkdl.data.spark.session import count_task_slots
 
 __all__ = ["SparkBackend", "tree_sum"]
 
@@ -46,14 +46,14 @@ class SparkBackend(BaseSparkBackend):
         text = self._context.getConf().get("spark.driver.maxResultSize", "1g")
         return int(jvm.org.apache.spark.network.util.JavaUtils.byteStringAsBytes(text)) or None
 
-    def shared(self, value: T) -> SharedValue[T]:
-        return share(self._spark, value)
+    def broadcast_value(self, value: T) -> SharedValue[T]:
+        return share_with_tasks(self._spark, value)
 
-    def thread_jobs(self) -> Jobs:
-        return Jobs(self._context)
+    def create_job_tracker(self) -> SparkJobTracker:
+        return SparkJobTracker(self._context)
 
     def run_aggregation_job(
-        self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int
+        self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         assert isinstance(shards.kept, HandleRdd)
         return tree_sum(shards.kept.rdd.map(fn), plus, depth)
@@ -77,12 +77,12 @@ class SparkBackend(BaseSparkBackend):
 
     def slots(self) -> Slots:
         """Return the task slots under the default resource profile."""
-        return describe_slots(count_slots(self._context), self._context.getConf().get)
+        return describe_slots(count_task_slots(self._context), self._context.getConf().get)
 
     def poll_slot_count(self) -> int | None:
         return self.slots().tasks
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> SparkPeers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> SparkPeers:
         """Start one rank per shard in a single stage.
 
         If the ranks cannot all run where their shards are, each task rewrites its shard from the shuffle files.
@@ -90,14 +90,14 @@ class SparkBackend(BaseSparkBackend):
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, HandleRdd)
         rdd, local = shards.kept.rdd, self._context._jsc.sc().isLocal()
-        writes_shards = not local and (self._needs_rewrite(shards, rdd) or self._missed_shard)
+        writes_shards = not local and (self._needs_shard_rewrite(shards, rdd) or self._missed_shard)
         if writes_shards:
             shards.kept.renew()
         barrier = not is_dynamic(self._context.getConf().get)
-        task = RankTask(fn, self.driver_host, tuple(map(fingerprint, shards.handles)), barrier)
+        task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         return SparkPeers(rdd, task, writes_shards)
 
-    def _locate(self, rdd: RDD[Handle]) -> Counter[str | None]:
+    def _count_shards_by_executor(self, rdd: RDD[ShardHandle]) -> Counter[str | None]:
         """Count the cached shard handles by executor id, with None for lost handles."""
         context: Any = self._context
         storage, rdd_id = context._jvm.org.apache.spark.storage, rdd.id()
@@ -110,12 +110,12 @@ class SparkBackend(BaseSparkBackend):
         copies = (locations.apply(block) for block in blocks)
         return Counter(None if each.isEmpty() else each.head().rpartition("_")[2] for each in copies)
 
-    def _needs_rewrite(self, shards: Shards, rdd: RDD[Handle]) -> bool:
+    def _needs_shard_rewrite(self, shards: Shards, rdd: RDD[ShardHandle]) -> bool:
         """Rebuild lost shards, then return whether an executor holds more shards than it has slots."""
         try:
-            if None in (counts := self._locate(rdd)):  # an idle executor was released
+            if None in (counts := self._count_shards_by_executor(rdd)):  # an idle executor was released
                 self.rebuild_shards(shards, missing=False)
-                counts = self._locate(rdd)
+                counts = self._count_shards_by_executor(rdd)
             store = self._context._jsc.sc().statusStore()
             return any(name is None or count > store.executorSummary(name).maxTasks() for name, count in counts.items())
         except SPARK_ERRORS as error:  # these are internal APIs, which a vendor's Spark may change
@@ -133,13 +133,13 @@ def tree_sum(values: RDD[T], plus: Callable[[T, T], T], depth: int) -> T:
     keyed: RDD[Any] = values.mapPartitionsWithIndex(_with_index)
     while count > fan_in:
         count = math.ceil(count / fan_in)
-        keyed = keyed.map(functools.partial(_to_node, fan_in)).partitionBy(count, int)
-        keyed = keyed.mapPartitionsWithIndex(functools.partial(_add_node, plus))
-    parts: list[tuple[int, T]] = sorted(keyed.collect(), key=_index)
+        keyed = keyed.map(functools.partial(_key_by_parent_node, fan_in)).partitionBy(count, int)
+        keyed = keyed.mapPartitionsWithIndex(functools.partial(_sum_tree_node, plus))
+    parts: list[tuple[int, T]] = sorted(keyed.collect(), key=_get_partition_index)
     return functools.reduce(plus, (value for _, value in parts))
 
 
-def _index(item: tuple[int, Any]) -> int:
+def _get_partition_index(item: tuple[int, Any]) -> int:
     return item[0]
 
 
@@ -148,10 +148,10 @@ def _with_index(index: int, values: Iterable[T]) -> Iterator[tuple[int, T]]:
         yield index, value
 
 
-def _to_node(fan_in: int, item: tuple[int, T]) -> tuple[int, tuple[int, T]]:
+def _key_by_parent_node(fan_in: int, item: tuple[int, T]) -> tuple[int, tuple[int, T]]:
     return item[0] // fan_in, item
 
 
-def _add_node(plus: Callable[[T, T], T], node: int, items: Iterable[tuple[int, tuple[int, T]]]) -> Iterator[Any]:
-    ordered = sorted((item for _, item in items), key=_index)
+def _sum_tree_node(plus: Callable[[T, T], T], node: int, items: Iterable[tuple[int, tuple[int, T]]]) -> Iterator[Any]:
+    ordered = sorted((item for _, item in items), key=_get_partition_index)
     yield node, functools.reduce(plus, (value for _, value in ordered))

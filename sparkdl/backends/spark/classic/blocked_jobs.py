@@ -13,11 +13,11 @@ from weakref import WeakSet
 from py4j.protocol import Py4JError
 from pyspark import SparkContext
 
-from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
-from sparkdl.data.spark.session import add_tag
+from sparkdl.data.spark.session import add_job_tag
 
-__all__ = ["BlockedJobs"]
+__all__ = ["CallbackDeadlockWatcher"]
 
 log = logging.getLogger(__name__)
 
@@ -26,10 +26,10 @@ POLL_S = 1.0
 WAIT_S = 10.0  # a job with a free slot has started by then
 
 
-_watching: WeakSet[BlockedJobs] = WeakSet()  # one per running fit, kept alive by its thread
+_watching: WeakSet[CallbackDeadlockWatcher] = WeakSet()  # one per running fit, kept alive by its thread
 
 
-class BlockedJobs:
+class CallbackDeadlockWatcher:
     """Detects and cancels callbacks' Spark jobs that cannot start because the workers hold all task slots.
 
     It watches the jobs of the current thread until the event `over` is set.
@@ -38,17 +38,19 @@ class BlockedJobs:
     that are themselves waiting for a callback. With `dynamic` allocation, it also gets time for a new executor.
     """
 
-    def __init__(self, context: SparkContext, workers: Jobs, over: threading.Event, *, dynamic: bool = False) -> None:
+    def __init__(
+        self, context: SparkContext, workers: SparkJobTracker, over: threading.Event, *, dynamic: bool = False
+    ) -> None:
         self._context, self._workers, self._tag = context, workers, f"{TAG}{uuid.uuid4().hex}"
-        add_tag(context, self._tag)
+        add_job_tag(context, self._tag)
         for tag in context.getJobTags():
             if tag.startswith(TAG) and tag != self._tag:  # of an earlier fit
                 context.removeJobTag(tag)
         self._over, self._wait_s = over, WAIT_S + (SCALE_UP_S if dynamic else 0.0)
         _watching.add(self)
-        threading.Thread(target=self._watch, name="sparkdl-blocked-jobs", daemon=True).start()
+        threading.Thread(target=self._watch_for_deadlock, name="sparkdl-blocked-jobs", daemon=True).start()
 
-    def _watch(self) -> None:
+    def _watch_for_deadlock(self) -> None:
         since: float | None = None
         with suppress(Py4JError, OSError):  # the JVM has ended, and all jobs with it
             while not self._over.wait(POLL_S):

@@ -14,9 +14,9 @@ from py4j.protocol import Py4JError
 from pyspark import SparkContext
 from typing_extensions import Self
 
-from sparkdl.data.spark.session import add_tag
+from sparkdl.data.spark.session import add_job_tag
 
-__all__ = ["Jobs", "RunningTask"]
+__all__ = ["RunningTask", "SparkJobTracker"]
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ class RunningTask(NamedTuple):
         return f"worker {self.worker} (host {self.host}, executor {self.executor})"
 
 
-class Jobs:
+class SparkJobTracker:
     """A tracker for the Spark jobs that this thread starts while the context is open.
 
     Other threads may call its methods. They raise Py4JError or OSError if the JVM has exited.
@@ -45,7 +45,7 @@ class Jobs:
         self._tag = f"sparkdl-{uuid.uuid4().hex}"
 
     def __enter__(self) -> Self:
-        add_tag(self._context, self._tag)
+        add_job_tag(self._context, self._tag)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:

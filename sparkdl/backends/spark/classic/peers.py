@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from pyspark import RDD, InheritableThread
 
-from sparkdl.backends.spark.classic.blocked_jobs import BlockedJobs
-from sparkdl.backends.spark.classic.jobs import Jobs
+from sparkdl.backends.spark.classic.blocked_jobs import CallbackDeadlockWatcher
+from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.peers import PeerJob, RankTask
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.errors import TrainingError
 
@@ -19,13 +19,13 @@ __all__ = ["SparkPeers"]
 class SparkPeers(PeerJob):
     """A Spark job that runs one training rank per data shard, in a classic (non-Connect) session."""
 
-    def __init__(self, rdd: RDD[Handle], task: RankTask, writes_shards: bool) -> None:
+    def __init__(self, rdd: RDD[ShardHandle], task: RankTask, writes_shards: bool) -> None:
         super().__init__(task, writes_shards, InheritableThread)
-        self._context, self._jobs, self._size = rdd.context, Jobs(rdd.context), len(task.fingerprints)
+        self._context, self._jobs, self._size = rdd.context, SparkJobTracker(rdd.context), len(task.fingerprints)
         self._job = rdd.barrier().mapPartitions(task) if task.barrier else rdd.mapPartitions(task)
         self.start()
         # After start(), so that the job of the ranks does not inherit the tag for callback jobs.
-        BlockedJobs(self._context, self._jobs, self._finished, dynamic=not task.barrier)
+        CallbackDeadlockWatcher(self._context, self._jobs, self._finished, dynamic=not task.barrier)
 
     def running(self) -> bool:
         return self.count_tasks()[0] >= self._size

@@ -19,10 +19,10 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
-from sparkdl.backends.base import Member, Shards, Slots
+from sparkdl.backends.base import LaunchedRank, Shards, Slots
 from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
 from sparkdl.backends.spark.base import BaseSparkBackend
-from sparkdl.backends.spark.connect.jobs import ConnectJobs, ConnectPeers
+from sparkdl.backends.spark.connect.jobs import ConnectJobTracker, ConnectPeers
 from sparkdl.backends.spark.connect.values import (
     VALUES,
     ConnectValue,
@@ -31,16 +31,16 @@ from sparkdl.backends.spark.connect.values import (
     encode_value,
 )
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error
-from sparkdl.backends.spark.peers import RankTask, fingerprint
+from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.addresses import listen, local_address
-from sparkdl.data import Handle
+from sparkdl.data import ShardHandle
 from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.handles import HandleFrame, decode_handles
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import InvalidValueError
-from sparkdl.versions import check_connect
+from sparkdl.versions import check_connect_supported
 
 __all__ = ["ConnectBackend", "parse_size"]
 
@@ -63,7 +63,7 @@ class ConnectBackend(BaseSparkBackend):
     """Runs training jobs through Spark Connect, over a checkpointed DataFrame with one row per data shard."""
 
     def __init__(self, spark: SparkSession) -> None:
-        check_connect()
+        check_connect_supported()
         super().__init__(spark)
         self._enclosed: list[ConnectValue[Any]] = []
         self._uploaded_bytes = 0  # the server keeps artifacts until the session ends
@@ -73,7 +73,7 @@ class ConnectBackend(BaseSparkBackend):
         """The server's `spark.driver.maxResultSize` in bytes, or None if unlimited."""
         return parse_size(self._spark.conf.get("spark.driver.maxResultSize", "1g") or "1g") or None
 
-    def shared(self, value: T) -> ConnectValue[T]:
+    def broadcast_value(self, value: T) -> ConnectValue[T]:
         self._enclosed = [
             shared for shared in self._enclosed if shared.embedded_bytes
         ]  # a job may refer to all of them
@@ -89,20 +89,20 @@ class ConnectBackend(BaseSparkBackend):
         self._uploaded_bytes += reference.left
         return reference
 
-    def thread_jobs(self) -> ConnectJobs:
-        return ConnectJobs(self._spark)
+    def create_job_tracker(self) -> ConnectJobTracker:
+        return ConnectJobTracker(self._spark)
 
     def run_aggregation_job(
-        self, shards: SparkShards, fn: Callable[[Handle], T], plus: Callable[[T, T], T], depth: int
+        self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         """Run one tree aggregation job, in the same reduction order as a classic session."""
         assert isinstance(shards.kept, HandleFrame)
         count = len(shards.handles)
         fan_in = max(2, math.ceil(count ** (1 / depth)))
-        values = shards.kept.frame.mapInArrow(partial(_compute_leaves, fn, fan_in), VALUES)
+        values = shards.kept.frame.mapInArrow(partial(_compute_shard_results, fn, fan_in), VALUES)
         while count > fan_in:
             count = math.ceil(count / fan_in)
-            values = repartition_by_id(values, count, "node").mapInArrow(partial(_sum_node, plus, fan_in), VALUES)
+            values = repartition_by_id(values, count, "node").mapInArrow(partial(_sum_tree_node, plus, fan_in), VALUES)
         sums: list[T] = [value for _, value in decode_values(values.toArrow().to_batches())]
         return functools.reduce(plus, sums)
 
@@ -143,11 +143,11 @@ class ConnectBackend(BaseSparkBackend):
     def poll_slot_count(self) -> None:
         """Return None, because the probe job would wait for the slots that the ranks hold."""
 
-    def run_peers(self, shards: Shards, fn: Callable[[Member], None]) -> ConnectPeers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ConnectPeers:
         """Start one rank per shard in a single stage, after rebuilding any lost shards."""
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, HandleFrame)
-        jobs = self.thread_jobs()
+        jobs = self.create_job_tracker()
         try:
             with jobs:
                 shards.kept.collect()
@@ -156,7 +156,7 @@ class ConnectBackend(BaseSparkBackend):
                 raise translate_spark_error(e) from e
             self.rebuild_shards(shards, missing=True)
         barrier = not is_dynamic(self._spark.conf.get)
-        task = RankTask(fn, self.driver_host, tuple(map(fingerprint, shards.handles)), barrier)
+        task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         writes_shards = self._missed_shard and not barrier
         frame = shards.kept.written if writes_shards else shards.kept.frame
         return ConnectPeers(frame, task, writes_shards, jobs.reported)
@@ -200,15 +200,17 @@ def _run_indexed(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> I
             yield from encode_value(0, i, fn(i))
 
 
-def _compute_leaves(
-    fn: Callable[[Handle], T], fan_in: int, batches: Iterator[pa.RecordBatch]
+def _compute_shard_results(
+    fn: Callable[[ShardHandle], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Apply `fn` to each shard, and address the result to the shard's parent node in the tree."""
     for handle in decode_handles(batches):
         yield from encode_value(handle.part // fan_in, handle.part, fn(handle))
 
 
-def _sum_node(plus: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _sum_tree_node(
+    plus: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
     """Sum the inputs of one tree node, and address the result to its parent."""
     items = list(decode_values(batches))
     if items:

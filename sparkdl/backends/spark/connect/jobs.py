@@ -27,7 +27,7 @@ from sparkdl.data.spark.handles import decode_handles
 from sparkdl.errors import TrainingError
 from sparkdl.versions import add_note
 
-__all__ = ["ConnectJobs", "ConnectPeers"]
+__all__ = ["ConnectJobTracker", "ConnectPeers"]
 
 log = logging.getLogger(__name__)
 
@@ -39,8 +39,8 @@ START_S = 120.0  # time for a barrier stage to get all of its slots
 WAIT_S = 30.0  # a job of a callback with a free slot has started by then
 
 
-class ConnectJobs:
-    """A `ThreadJobs` tracker for Spark Connect.
+class ConnectJobTracker:
+    """A `JobTracker` tracker for Spark Connect.
 
     Attributes:
         reported: Whether the server has sent progress reports, which can be disabled.
@@ -55,7 +55,7 @@ class ConnectJobs:
     def __enter__(self) -> Self:
         self._thread = threading.get_ident()
         self._spark.addTag(self._tag)
-        self._spark.registerProgressHandler(self._progress)  # type: ignore[arg-type]
+        self._spark.registerProgressHandler(self._record_progress)  # type: ignore[arg-type]
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
@@ -64,7 +64,7 @@ class ConnectJobs:
 
     def stop_progress_reports(self) -> None:
         """Stop receiving progress reports. Any thread may call this."""
-        self._spark.removeProgressHandler(self._progress)  # type: ignore[arg-type]
+        self._spark.removeProgressHandler(self._record_progress)  # type: ignore[arg-type]
 
     def counts(self) -> tuple[int, int]:
         return self._counts
@@ -72,7 +72,7 @@ class ConnectJobs:
     def running(self) -> Sequence[object]:
         return ()
 
-    def expect(self) -> None:
+    def start_idle_timer(self) -> None:
         """Start the idle timer, which runs until a task starts."""
         self._idle_since = time.monotonic()
 
@@ -88,7 +88,7 @@ class ConnectJobs:
     def clear(self) -> None:
         """Do nothing: a client cannot replace hung executors, and Spark does so after two minutes."""
 
-    def _progress(self, stages: Any, inflight_tasks: int, operation_id: str | None, done: bool) -> None:
+    def _record_progress(self, stages: Any, inflight_tasks: int, operation_id: str | None, done: bool) -> None:
         """Record a progress report. PySpark calls this in the thread that waits for the job."""
         if threading.get_ident() != self._thread:
             return
@@ -97,7 +97,7 @@ class ConnectJobs:
         if done or inflight_tasks:
             self._idle_since = None
         elif self._idle_since is None:
-            self.expect()
+            self.start_idle_timer()
 
 
 class ConnectPeers(PeerJob):
@@ -112,12 +112,12 @@ class ConnectPeers(PeerJob):
         spark = frame.sparkSession
         for tag in [tag for tag in spark.getTags() if tag.startswith(CALLBACKS)]:
             spark.removeTag(tag)  # of an earlier fit
-        self._jobs, self._callbacks = ConnectJobs(spark), ConnectJobs(spark, CALLBACKS).__enter__()
+        self._jobs, self._callbacks = ConnectJobTracker(spark), ConnectJobTracker(spark, CALLBACKS).__enter__()
         self._job = frame.mapInArrow(partial(_run_task, task), VALUES, barrier=task.barrier)
         self._reported = reported
         self._late = self._blocked = False
         self.start()
-        threading.Thread(target=self._watch, name="sparkdl-blocked-jobs", daemon=True).start()
+        threading.Thread(target=self._watch_for_stalled_jobs, name="sparkdl-blocked-jobs", daemon=True).start()
 
     def count_tasks(self) -> tuple[int, int]:
         return self._jobs.counts()
@@ -133,14 +133,14 @@ class ConnectPeers(PeerJob):
         try:
             with self._jobs:
                 if self._reported:
-                    self._jobs.expect()
+                    self._jobs.start_idle_timer()
                 return [error for _, error in decode_values(self._job.toArrow().to_batches())]
         except SPARK_ERRORS as e:
             if self._late:
                 raise InsufficientSlotsError(NO_SLOTS) from e
             raise
 
-    def _watch(self) -> None:
+    def _watch_for_stalled_jobs(self) -> None:
         while not self._finished.wait(POLL_S):
             if self._barrier and self._jobs.idle_s() >= START_S:
                 self._late = True

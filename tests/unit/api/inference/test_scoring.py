@@ -18,7 +18,7 @@ from pyspark.sql import types as T
 
 from sparkdl.api import TrainedModel, fit
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
-from sparkdl.api.inference.session_zone import restore_session_zone
+from sparkdl.api.inference.session_zone import restore_session_time_zone
 from sparkdl.api.inference.spark import VECTOR
 from sparkdl.data import DataSpec
 from sparkdl.errors import DataError
@@ -243,7 +243,7 @@ def test_loading_and_predicting_do_not_import_spark(cities: TrainedModel, tmp_pa
 
 def test_session_zone_is_restored_around_a_clock_change() -> None:
     instants = pd.date_range("2024-03-09", "2024-03-11", freq="30min", tz="America/New_York")
-    batch = restore_session_zone(
+    batch = restore_session_time_zone(
         pa.record_batch({"t": pa.array(instants.tz_localize(None))}), ["t"], "America/New_York"
     )
     assert batch["t"].to_pylist() == list(instants)

@@ -13,8 +13,8 @@ from sparkdl.comm.transport.frames import (
     DTYPES,
     HEADER_BYTES,
     MAX_CONTROL_BYTES,
-    Control,
     ControlFrame,
+    ControlFrameKind,
     ControlReader,
     FrameError,
     Header,
@@ -57,9 +57,9 @@ class TestHeader:
 
 
 class TestControl:
-    @given(st.lists(st.tuples(st.sampled_from(Control), st.integers(-1, 99), st.text(max_size=50))), st.data())
+    @given(st.lists(st.tuples(st.sampled_from(ControlFrameKind), st.integers(-1, 99), st.text(max_size=50))), st.data())
     def test_frames_are_parsed_from_arbitrary_chunks(self, parts, data):
-        frames = [ControlFrame(k, c, text) if k is Control.ABORT else ControlFrame(k) for k, c, text in parts]
+        frames = [ControlFrame(k, c, text) if k is ControlFrameKind.ABORT else ControlFrame(k) for k, c, text in parts]
         stream = b"".join(frame.pack() for frame in frames)
         cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=5)))
         reader = ControlReader()
@@ -67,7 +67,7 @@ class TestControl:
         assert read == frames
 
     def test_long_abort_reason_is_truncated(self):
-        data = ControlFrame(Control.ABORT, 3, "ü" * 10_000).pack()
+        data = ControlFrame(ControlFrameKind.ABORT, 3, "ü" * 10_000).pack()
         assert len(data) == 3 + MAX_CONTROL_BYTES
         (frame,) = ControlReader().feed(data)
         assert frame.culprit == 3

@@ -66,7 +66,7 @@ def test_groups_on_one_host_reduce_in_shared_memory() -> None:
     def work(t: Transport) -> tuple[list[bytes], int, list[bytes]]:
         own = Metered(Subgroup(t, next(ranks for ranks in groups if t.rank in ranks)))
         layout = group_ranks_by_arena(own)
-        assert layout.members == (tuple(range(own.size)),)
+        assert layout.ranks_by_host == (tuple(range(own.size)),)
         before = own.sent_bytes
         first = sums(own)
         sent = own.sent_bytes - before

@@ -63,7 +63,7 @@ def test_ids_and_batches_do_not_depend_on_the_number_of_shards(tmp_path, parts):
         for step in range(plan.steps):
             seen = []
             for part, reader in enumerate(readers):
-                start = many.info.train_offset(part)
+                start = many.info.get_shard_start_row(part)
                 seen.append(reader.train_batch(plan.batches(start, start + reader.train_rows, 2)[step])[0])
             got = np.concatenate(seen)
             np.testing.assert_array_equal(np.sort(got, axis=0), np.sort(x[whole[step]], axis=0))
@@ -77,7 +77,7 @@ def test_cached_batches_equal_uncached_batches(tmp_path, monkeypatch):
             monkeypatch.setattr(reader_module, "KEPT_BYTES", most)
             reader = ShardReader(shards.handles[0], shards.info)
             actual.append([reader.train_batch(index), *reader.valid_chunks(50)])
-            assert (reader._cached_train is None) is (most == 0)
+            assert (reader._cached_train_rows is None) is (most == 0)
             reader.close()
     for kept, read in zip(*actual, strict=True):
         for a, b in zip(kept, read, strict=True):
@@ -235,7 +235,7 @@ def test_data_info_round_trips_through_json(tmp_path):
         info = shards.info
         again = DataInfo.from_json(json.loads(json.dumps(info.to_json())))
         assert replace(again, preprocess=info.preprocess) == info
-        assert [info.train_offset(p) for p in range(3)] == np.cumsum([0, *info.train_counts[:2]]).tolist()
+        assert [info.get_shard_start_row(p) for p in range(3)] == np.cumsum([0, *info.train_counts[:2]]).tolist()
         assert len(pickle.dumps(info)) < 3000
         assert info.scoring_spec == DataSpec(("x",), shape=(3,))
         assert info.evaluation_spec == DataSpec(("x",), "y", "id", shape=(3,), standardize_target=False)
@@ -395,7 +395,7 @@ def test_nullable_integers_survive(tmp_path):
     values = DataSpec(("y",), "z", handle_invalid="skip")
     with spool(ids.append_column("z", pa.array(range(5))), values, 1, tmp_path) as shards:
         handle = shards.handles[0]
-        with ShardReader(handle, shards.info)._train as shard:
+        with ShardReader(handle, shards.info)._train_shard as shard:
             assert sorted(shard.gather(np.arange(2)).x[:, 0].tolist()) == [5, big]
 
 

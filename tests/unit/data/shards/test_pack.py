@@ -21,17 +21,17 @@ from hypothesis import strategies as st
 from sparkdl.data import DataSpec, Placement, pack_features, resolve
 from sparkdl.data.shards.hashing import (
     assign_shards,
-    combine,
+    combine_hashes,
     hash_column,
     hash_rows,
     mix64,
-    prefix_with_key,
+    prefix_with_key_hash,
     validation_mask,
 )
 from sparkdl.data.shards.pack import pack_batches
-from sparkdl.data.shards.records import record
-from sparkdl.data.shards.wire import from_wire, to_wire
-from sparkdl.data.stats.dataset import Stats, format_row_errors
+from sparkdl.data.shards.records import parse_record_layout
+from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
+from sparkdl.data.stats.dataset import DatasetStats, format_row_errors
 from sparkdl.data.stats.moments import Moments
 from sparkdl.errors import DataError
 from tests.support.arrow_vectors import VECTOR, dense, sparse
@@ -55,7 +55,7 @@ def pack(data, spec=SPEC, parts=1, **options):
     batches = data if isinstance(data, list) else [data]
     blocks = list(pack_batches(batches, resolve(spec, batches[0].schema), to_placement(parts), **options))
     assert [b.note is None for b in blocks] == [True] * (len(blocks) - 1) + [False]
-    return blocks[:-1], Stats.from_json(blocks[-1].note)
+    return blocks[:-1], DatasetStats.from_json(blocks[-1].note)
 
 
 def arrays(blocks):
@@ -63,9 +63,9 @@ def arrays(blocks):
     parts = [b.rows for b in blocks]
     meta = {name: parts[0].schema.field(name).metadata for name in ("x", "y")}
     dtype = meta["x"][b"dtype"].decode()
-    packed = record(dtype)
+    packed = parse_record_layout(dtype)
     raw = b"".join(v for p in parts for v in p.column("x").to_pylist())
-    x = np.frombuffer(raw, dtype) if packed is None else packed.matrix(np.frombuffer(raw, packed.dtype))
+    x = np.frombuffer(raw, dtype) if packed is None else packed.unpack_matrix(np.frombuffer(raw, packed.dtype))
     y = [v for p in parts for v in p.column("y").to_pylist()]
     if isinstance(y[0], bytes):
         y = [np.frombuffer(v, meta["y"][b"dtype"].decode()).tolist() for v in y]
@@ -360,7 +360,7 @@ def test_minority_length_is_reported_even_in_the_first_row(name):
         data = batch(rows, kind)
         _, stats = pack(data.slice(0, 100), SPEC)
         stats.merge(pack(data.slice(100), SPEC, place=1)[1])
-        text = format_row_errors(Stats.from_json(stats.to_json()), resolve(SPEC, data.schema))
+        text = format_row_errors(DatasetStats.from_json(stats.to_json()), resolve(SPEC, data.schema))
         place = f"partition {odd // 100}, row {odd % 100}"
         assert re.search(rf"^column 'x': 199 samples have \d elements?, but 1 has \d \(first: {place}\)\. ", text)
         assert "data.shape" in text
@@ -565,7 +565,7 @@ def test_column_hashes_depend_on_values_only():
         hash_column(pa.array(large, pa.uint64())).tolist()
         == hash_column(pa.array(large, pa.decimal128(20, 0))).tolist()
     )
-    assert combine([np.uint64([1]), np.uint64([2])]) != combine([np.uint64([2]), np.uint64([1])])
+    assert combine_hashes([np.uint64([1]), np.uint64([2])]) != combine_hashes([np.uint64([2]), np.uint64([1])])
 
 
 @pytest.mark.parametrize("parts", [1, 2, 3, 7, 1000])
@@ -604,7 +604,7 @@ def test_rows_of_one_key_stay_together_and_in_a_fixed_order():
     h = np.concatenate([b.rows.column("h").to_numpy() for b in blocks])
     assert len(np.unique(h)) == 2000  # the content orders the rows of a key
     key, content = np.uint64([2**63 + 5]), np.uint64([7])
-    assert prefix_with_key(key, content).tolist() == [2**63 + 7]
+    assert prefix_with_key_hash(key, content).tolist() == [2**63 + 7]
 
 
 @pytest.mark.parametrize("idle", [0, 2])
@@ -658,8 +658,8 @@ def test_shuffle_serialization_round_trips(kind, values):
     data = batch([[v, v, 1] for v in values] * 3, pa.list_(kind), y=[f"label {i}" for i in range(3 * len(values))])
     (block,), _ = pack(data)
     for rows in (block.rows, block.rows.slice(1, 2)):
-        sent = to_wire(rows)
-        again = from_wire(pa.py_buffer(sent))
+        sent = serialize_rows(rows)
+        again = deserialize_rows(pa.py_buffer(sent))
         assert again.equals(rows)
         assert again.schema.equals(rows.schema, check_metadata=True)
 
@@ -667,7 +667,8 @@ def test_shuffle_serialization_round_trips(kind, values):
 def test_small_integers_are_narrowed_for_the_shuffle():
     noise = np.random.default_rng(0).integers(0, 256, (500, 1000))
     sizes = {
-        kind: len(to_wire(pack(batch(noise.tolist(), pa.list_(kind)))[0][0].rows)) for kind in (pa.int16(), pa.int64())
+        kind: len(serialize_rows(pack(batch(noise.tolist(), pa.list_(kind)))[0][0].rows))
+        for kind in (pa.int16(), pa.int64())
     }
     assert max(sizes.values()) < 1.1 * noise.size  # about one byte per incompressible value
 
@@ -757,7 +758,7 @@ def test_statistics_survive_json_and_add_up():
     _, a = pack(first, spec)
     _, b = pack(second, spec, place=1)
     a.merge(b)
-    for stats in (a, Stats.from_json(a.to_json())):
+    for stats in (a, DatasetStats.from_json(a.to_json())):
         assert (stats.rows, stats.dropped, stats.shapes) == (5, 2, {((1,), ())})
         assert (whole.rows, whole.dropped, whole.shapes) == (5, 2, {((1,), ())})
         assert list_problems(stats) == list_problems(whole) == {("x", "null"): 1, ("x", "NaN"): 1}

@@ -14,7 +14,7 @@ HASHES = np.random.default_rng(0).integers(0, 2**64, 1000, np.uint64)
 def test_idle_ranks_do_not_change_partitions() -> None:
     parts = assign_shards(HASHES, 3)
     for placement in (Placement.of(3), Placement.of(5, idle=2), Placement((2, None, 0, 1))):
-        assert (np.array(placement.parts, float)[placement.ranks_of(HASHES)] == parts).all()
+        assert (np.array(placement.parts, float)[placement.assign_rows_to_ranks(HASHES)] == parts).all()
 
 
 @pytest.mark.parametrize("parts", [(), (None,), (0, 2), (0, 0), (1,)])

@@ -11,11 +11,11 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Handle, Placement, Shard, ShardFile, ShardMissing, resolve
+from sparkdl.data import DataSpec, Placement, Shard, ShardFile, ShardHandle, ShardMissing, resolve
 from sparkdl.data.shards import shard as shard_module
 from sparkdl.data.shards.pack import PackedRows, pack_batches
-from sparkdl.data.shards.writer import PartWriter, ShardWriter
-from sparkdl.data.stats.dataset import Stats
+from sparkdl.data.shards.writer import ShardWriter, TrainValidWriter
+from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
 
 ROWS = 1000
@@ -221,19 +221,19 @@ def test_resident_memory_is_bounded(tmp_path, monkeypatch):
 
 def test_a_part_writer_makes_a_handle(tmp_path):
     _, parts = blocks()
-    note = Stats()
+    note = DatasetStats()
     note.rows = 7
-    with PartWriter(3, str(tmp_path)) as writer:
+    with TrainValidWriter(3, str(tmp_path)) as writer:
         for i, rows in enumerate(parts):
             writer.add(PackedRows(3, i % 4 == 0, rows))
         writer.add(PackedRows(3, False, None, note.to_json()))
         writer.add(PackedRows(3, False, None, note.to_json()))
         handle = writer.close()
-    assert isinstance(handle, Handle)
+    assert isinstance(handle, ShardHandle)
     assert handle.part == 3
     assert handle.train.rows == sum(p.num_rows for i, p in enumerate(parts) if i % 4)
     assert handle.train.rows + handle.valid.rows == ROWS
-    assert Stats.from_json(handle.stats).rows == 14
+    assert DatasetStats.from_json(handle.stats).rows == 14
     assert sorted(p.name for p in tmp_path.iterdir()) == sorted(Path(p.path).name for p in (handle.train, handle.valid))
     total = sum(int(p.column("h").to_numpy().sum(dtype=np.uint64)) for p in parts) % 2**64
     assert (handle.train.checksum + handle.valid.checksum) % 2**64 == total
@@ -241,7 +241,7 @@ def test_a_part_writer_makes_a_handle(tmp_path):
 
 def test_a_task_that_fails_leaves_nothing_behind(tmp_path):
     _, parts = blocks()
-    with pytest.raises(RuntimeError, match="lost"), PartWriter(0, str(tmp_path), 1) as writer:
+    with pytest.raises(RuntimeError, match="lost"), TrainValidWriter(0, str(tmp_path), 1) as writer:
         for rows in parts:
             writer.add(PackedRows(0, False, rows))
         raise RuntimeError("lost")
@@ -252,7 +252,7 @@ def test_retried_task_writes_a_new_file(tmp_path):
     _, parts = blocks()
     handles = []
     for _ in range(2):
-        with PartWriter(0, str(tmp_path)) as writer:
+        with TrainValidWriter(0, str(tmp_path)) as writer:
             for rows in parts:
                 writer.add(PackedRows(0, False, rows))
             handles.append(writer.close())
@@ -263,7 +263,7 @@ def test_retried_task_writes_a_new_file(tmp_path):
 @pytest.mark.skipif(sys.platform == "win32", reason="POSIX permissions")
 def test_files_are_private(tmp_path):
     folder = tmp_path / "mine"
-    PartWriter(0, str(folder))
+    TrainValidWriter(0, str(folder))
     assert folder.stat().st_mode & 0o077 == 0
 
 

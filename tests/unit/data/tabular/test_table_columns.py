@@ -29,10 +29,10 @@ from sparkdl.data import (
 )
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.data.shards.pack import pack_batches
-from sparkdl.data.stats.dataset import Stats
+from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.tabular.vocabulary import Counts, Vocabulary, hash_categories
+from sparkdl.data.tabular.vocabulary import ValueCounts, Vocabulary, hash_categories
 from sparkdl.errors import DataError
 
 RNG = np.random.default_rng(5)
@@ -210,10 +210,10 @@ def test_encoder_is_independent_of_partitioning(monkeypatch: pytest.MonkeyPatch)
     packing = resolve(spec, table.schema)
 
     def actual(pieces: list[pa.Table]) -> dict[str, Any]:
-        stats = Stats()
+        stats = DatasetStats()
         for place, piece in enumerate(pieces):
             note = next(b.note for b in pack_batches(piece.to_batches(), packing, Placement.of(2), place) if b.note)
-            stats.merge(Stats.from_json(note))
+            stats.merge(DatasetStats.from_json(note))
         assert stats.table is not None
         return TableEncoder.fit(packing.features.table, stats.table).to_json()
 
@@ -239,7 +239,7 @@ def test_dates_are_rejected_if_the_model_uses_the_hour(tmp_path: Path) -> None:
 
 def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sparkdl.data.tabular.vocabulary.MAX_VALUES", 100)
-    counts = Counts()
+    counts = ValueCounts()
     for start in range(0, 5000, 50):
         counts.add(pa.array([*range(start, start + 50), -1, -2]), np.array([*[1] * 50, 30, 20]))
     table = counts.table()
@@ -251,7 +251,7 @@ def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_growing_a_vocabulary_keeps_existing_indices() -> None:
     def counts(*values: str) -> pa.Table:
-        actual = Counts()
+        actual = ValueCounts()
         actual.add(pa.array(values), np.ones(len(values), int))
         return actual.table()
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, augment
 from sparkdl.data.vision.augment import AUGMENTATIONS, draw_row_uniforms
-from sparkdl.data.vision.decode import decode, unpack_image
+from sparkdl.data.vision.decode import decode_image, unpack_image
 from sparkdl.errors import DataError
 
 RNG = np.random.default_rng(0)
@@ -47,8 +47,8 @@ def test_images_of_16_bits_keep_the_upper_8() -> None:
     deep = RNG.integers(0, 1 << 16, (6, 8), np.uint16)
     for form in ("PNG", "TIFF"):
         file = encode(pytest.importorskip("PIL.Image").fromarray(deep), form)
-        assert np.array_equal(decode(file, None)[..., 0], deep >> 8)
-        assert np.array_equal(decode(file, 3), np.repeat((deep >> 8)[..., None], 3, axis=2))
+        assert np.array_equal(decode_image(file, None)[..., 0], deep >> 8)
+        assert np.array_equal(decode_image(file, 3), np.repeat((deep >> 8)[..., None], 3, axis=2))
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.int32])
@@ -56,24 +56,24 @@ def test_float_and_32_bit_images_are_rejected(dtype: Any) -> None:
     """Float and 32-bit pixels have no defined range to scale from."""
     file = encode(pytest.importorskip("PIL.Image").fromarray(np.ones((3, 3), dtype)), "TIFF")
     with pytest.raises(ValueError, match=r"cannot be decoded: pixels must have 8 or 16 bits; got Pillow mode [FI]"):
-        decode(file, 1)
+        decode_image(file, 1)
 
 
 def test_transparent_palette_becomes_rgba() -> None:
     image = pytest.importorskip("PIL.Image").fromarray(np.dstack([COLOUR // 64 * 64, np.full((6, 8), 128, np.uint8)]))
     file = encode(image.quantize())
-    assert decode(file, None).shape == (6, 8, 4)
-    assert np.array_equal(decode(file, 3), decode(file, None)[..., :3])
+    assert decode_image(file, None).shape == (6, 8, 4)
+    assert np.array_equal(decode_image(file, 3), decode_image(file, None)[..., :3])
 
 
 def test_invalid_image_error_shows_the_first_bytes() -> None:
     pytest.importorskip("PIL.Image")
     with pytest.raises(ValueError, match=r"^not an image file: it begins with b'\\x00garb'$"):
-        decode(b"\0garb", 3)
+        decode_image(b"\0garb", 3)
     with pytest.raises(ValueError, match=r"^not an image file: it begins with b'<html><head>'$"):
-        decode(b"<html><head><title>404", 3)
+        decode_image(b"<html><head><title>404", 3)
     with pytest.raises(ValueError, match="cannot be decoded: "):
-        decode(png(COLOUR)[:-30], 3)
+        decode_image(png(COLOUR)[:-30], 3)
 
 
 @pytest.mark.parametrize("channels", [1, 3, 4])
@@ -89,7 +89,7 @@ def test_structs_are_converted_and_resized_as_files_are() -> None:
         (None, (3, 4), "stretch"),
         (3, (3, 3), "crop"),
     ):
-        expected = decode(png(COLOUR), channels, size, resize)
+        expected = decode_image(png(COLOUR), channels, size, resize)
         assert np.array_equal(unpack_image(struct(COLOUR), channels, size, resize), expected)
 
 
@@ -109,14 +109,14 @@ def test_unconverted_struct_needs_no_pillow(monkeypatch: pytest.MonkeyPatch) -> 
 def test_images_are_stretched_or_cropped_to_a_size() -> None:
     flat = np.zeros((4, 8, 3), np.uint8)
     flat[:, :2], flat[:, 6:] = 255, 255  # bright at both ends, which a square crop of the middle leaves out
-    assert decode(png(flat), 3, (4, 4), "crop").max() == 0
-    stretched = decode(png(flat), 3, (4, 4), "stretch")
+    assert decode_image(png(flat), 3, (4, 4), "crop").max() == 0
+    stretched = decode_image(png(flat), 3, (4, 4), "stretch")
     assert stretched.shape == (4, 4, 3)
     assert stretched[:, 0].min() > 200
-    assert np.array_equal(decode(png(COLOUR), 3, (6, 8), "stretch"), COLOUR)
-    assert decode(png(COLOUR), 3, (4, 4), "none").shape == (6, 8, 3)
+    assert np.array_equal(decode_image(png(COLOUR), 3, (6, 8), "stretch"), COLOUR)
+    assert decode_image(png(COLOUR), 3, (4, 4), "none").shape == (6, 8, 3)
     even = np.repeat(np.repeat(COLOUR[:3, :4, :1], 2, 0), 2, 1)[..., 0]  # halved, each pixel lies within its own
-    halved = decode(png(even), 1, (3, 4), "stretch")[..., 0].astype(int)
+    halved = decode_image(png(even), 1, (3, 4), "stretch")[..., 0].astype(int)
     assert abs(halved.mean() - even.mean()) < 3
 
 

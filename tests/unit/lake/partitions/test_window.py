@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl.config import EvaluationConfig, WindowConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.manifest import Changes, Manifest, Partition
+from sparkdl.lake.partitions.manifest import Manifest, Partition, PartitionChanges
 from sparkdl.lake.partitions.values import normalize_value
 from sparkdl.lake.partitions.window import Window, plan_window
 
@@ -67,11 +67,11 @@ def test_partitions_are_ordered_by_type_and_unique() -> None:
 
 
 def test_diff_finds_new_changed_and_removed_partitions() -> None:
-    assert lake("abc").diff(None) == Changes(("1", "2", "3"), (), ())
-    assert lake("aXcd", until="4").diff(lake("ab c")) == Changes(("3",), ("2", "4"), ())
-    assert lake("a  d", until="4").diff(lake("abc  f")) == Changes(("4",), (), ("2", "3"))
-    assert lake("   d", since="3").diff(lake("abcd")) == Changes((), (), ("3",))
-    assert lake("aXcd").diff(replace(lake("abc"), kind="query")) == Changes(("4",), (), ())
+    assert lake("abc").diff(None) == PartitionChanges(("1", "2", "3"), (), ())
+    assert lake("aXcd", until="4").diff(lake("ab c")) == PartitionChanges(("3",), ("2", "4"), ())
+    assert lake("a  d", until="4").diff(lake("abc  f")) == PartitionChanges(("4",), (), ("2", "3"))
+    assert lake("   d", since="3").diff(lake("abcd")) == PartitionChanges((), (), ("3",))
+    assert lake("aXcd").diff(replace(lake("abc"), kind="query")) == PartitionChanges(("4",), (), ())
 
 
 def test_manifest_round_trips_through_json() -> None:
@@ -85,19 +85,19 @@ def test_child_manifest_extends_its_parent() -> None:
         lake("abc").with_row_counts({"1": 10, "2": 20, "3": 30}),
         lake("aX de").with_row_counts({"2": 21, "4": 40}),
     )
-    merged = parent.plus(seen, ["2", "4"])
+    merged = parent.with_partitions(seen, ["2", "4"])
     assert [(p.value, p.digest, p.rows) for p in merged.partitions] == [
         ("1", "a", 10), ("2", "X", 21), ("3", "c", 30), ("4", "d", 40),
     ]  # fmt: skip
-    again = merged.plus(lake("aX de"), ["2"])
+    again = merged.with_partitions(lake("aX de"), ["2"])
     assert again.partitions[1] == merged.partitions[1]  # the rows are known
     with pytest.raises(DataError, match="are not in the manifest: 9"):
-        parent.plus(seen, ["9"])
+        parent.with_partitions(seen, ["9"])
 
 
 def test_first_version_trains_on_all_but_the_holdout() -> None:
     assert plan(lake("abcde"), None) == Window(
-        ("1", "2", "3", "4"), ("1", "2", "3", "4"), (), ("5",), (), Changes(("1", "2", "3", "4", "5"))
+        ("1", "2", "3", "4"), ("1", "2", "3", "4"), (), ("5",), (), PartitionChanges(("1", "2", "3", "4", "5"))
     )
     assert plan(lake("abcde"), None, holdout=2, first=2).train == ("2", "3")
     assert plan(lake("abcde"), None, holdout=0).holdout == ("1", "2", "3", "4", "5")  # a share of their rows
@@ -117,7 +117,7 @@ def test_each_partition_is_trained_on_once_across_runs() -> None:
             continue
         assert not champion or not set(window.holdout) & set(champion.values)
         history.append(window.train)
-        champion = (champion or Manifest("files", "int")).plus(seen, window.train)
+        champion = (champion or Manifest("files", "int")).with_partitions(seen, window.train)
     assert history == [("1",), ("2",), ("3",), ("4",), ("3",), ("5", "6")]
 
 
@@ -135,7 +135,7 @@ def test_lookback_and_replay_use_trained_partitions() -> None:
 
 def test_partitions_before_the_first_window_are_ignored() -> None:
     first = plan(lake("abcdef"), None, first=2)
-    champion = Manifest("files", "int").plus(lake("abcdef"), first.train)
+    champion = Manifest("files", "int").with_partitions(lake("abcdef"), first.train)
     window = plan(lake("abcdefg"), champion, replay=0.5, first=2)
     assert (first.train, window.train, window.replay) == (("4", "5"), ("6",), ("4", "5"))
     late = plan(lake("abcdefg"), champion)  # where all days count, so does one that is older than the first
@@ -177,17 +177,17 @@ def test_window_handles_ten_thousand_partitions() -> None:
 
 
 def test_late_changed_and_deleted_partitions_are_reported_once() -> None:
-    champion = Manifest("files", "int").plus(lake("ab defg"), ("1", "2", "4", "5", "6"))
+    champion = Manifest("files", "int").with_partitions(lake("ab defg"), ("1", "2", "4", "5", "6"))
     seen = lake("aXc  fgh")
     window = plan(seen, champion)
-    assert window.notices == (
+    assert window.partition_warnings == (
         "partition 3 arrived late.",
         "partition 2 changed after it was trained on, and will be trained on again.",
         "each of 2 partitions (4 to 5) was deleted from the lake, but the production version was already trained on "
         "it.",
     )
-    heir = champion.plus(seen, window.train)
+    heir = champion.with_partitions(seen, window.train)
     assert [(p.value, p.gone) for p in heir.partitions if p.gone] == [("4", True), ("5", True)]
-    assert plan(lake("aXc  fghi"), heir).notices == ()
+    assert plan(lake("aXc  fghi"), heir).partition_warnings == ()
     assert plan(lake("aXcdefghi"), heir).changes.changed == ()  # they are back, as they were
-    assert not any(p.gone for p in heir.plus(lake("aXcdefghi"), ("7",)).partitions)
+    assert not any(p.gone for p in heir.with_partitions(lake("aXcdefghi"), ("7",)).partitions)

@@ -47,7 +47,7 @@ def state(registry: Registry) -> tuple[str | None, list[str]]:
 
 
 def registry_retire(registry: Registry) -> None:
-    registry.retire(keep=1)
+    registry.prune_versions(keep=1)
 
 
 @pytest.fixture(params=["disk", "object store", "files"])
@@ -88,9 +88,9 @@ def test_pruning_keeps_production_and_its_parent(registry: Registry) -> None:
     for _ in range(6):
         add_version(registry)
     registry.rollback("3")
-    assert registry.retire(keep=2) == ["000001", "000004"]
+    assert registry.prune_versions(keep=2) == ["000001", "000004"]
     assert state(registry) == ("000003", ["000002", "000003", "000005", "000006"])
-    assert registry.retire(keep=2) == []
+    assert registry.prune_versions(keep=2) == []
     assert add_version(registry).name == "000007"
 
 
@@ -165,7 +165,7 @@ def test_registry_is_consistent_after_a_crash_at_any_write(
         assert {*possible[0][1]} & {*possible[1][1]} <= {*recovered[1]} <= {*possible[0][1]} | {*possible[1][1]}
         # The next run carries on: what it does counts, and nothing half-written stays for long.
         newest = add_version(registry)
-        registry.retire(1)
+        registry.prune_versions(1)
         assert state(registry) == (newest.name, sorted([str(recovered[0]), newest.name]))
         assert {path.split("/")[3] for path in files.contents if "/versions/" in path} == {recovered[0], newest.name}
     assert ended >= 3

@@ -14,7 +14,12 @@ from sparkdl.config import Limits
 from sparkdl.config.retraining import ChecksConfig
 from sparkdl.lake.report.charts import draw_drift
 from sparkdl.lake.validation.checks import CheckReport, check_rows
-from sparkdl.lake.validation.distribution import CategoryCounts, NumberBuckets, choose_edges, population_stability
+from sparkdl.lake.validation.distribution import (
+    CategoryCounts,
+    NumericHistogram,
+    choose_bucket_edges,
+    population_stability,
+)
 from sparkdl.lake.validation.statistics import ColumnGroups, DataProfile, merge_profiles
 from sparkdl.storage.files import LocalFiles
 
@@ -58,25 +63,25 @@ def test_population_stability_matches_its_formula() -> None:
 
 
 def test_frequent_values_get_their_own_buckets() -> None:
-    assert choose_edges(np.array([3.0, 1.0, 1.0, 2.0])) == (1.0, 2.0)
-    assert choose_edges(np.array([5.0])) == choose_edges(np.array([np.nan])) == ()
+    assert choose_bucket_edges(np.array([3.0, 1.0, 1.0, 2.0])) == (1.0, 2.0)
+    assert choose_bucket_edges(np.array([5.0])) == choose_bucket_edges(np.array([np.nan])) == ()
     x = np.arange(1000.0)
-    assert np.bincount(np.searchsorted(choose_edges(x), x)).tolist() == [100] * 10
+    assert np.bincount(np.searchsorted(choose_bucket_edges(x), x)).tolist() == [100] * 10
     skewed = np.concatenate([np.zeros(900), np.linspace(0.01, 1, 100)])  # such as rain
-    assert choose_edges(skewed)[0] == 0.0
+    assert choose_bucket_edges(skewed)[0] == 0.0
     capped = np.concatenate([np.full(900, 10.0), np.linspace(0, 9.99, 100)])  # such as visibility
-    assert np.searchsorted(choose_edges(capped), [9.99, 10.0]).tolist() == [
-        len(choose_edges(capped)) - 1,
-        len(choose_edges(capped)),
+    assert np.searchsorted(choose_bucket_edges(capped), [9.99, 10.0]).tolist() == [
+        len(choose_bucket_edges(capped)) - 1,
+        len(choose_bucket_edges(capped)),
     ]
 
 
 def test_distributions_add_up() -> None:
-    a, b = NumberBuckets((1.0,), (2, 3), 1, 0.0, 5.0), NumberBuckets((1.0,), (1, 0), 0, -1.0, 1.0)
-    assert a.plus(b) == NumberBuckets((1.0,), (3, 3), 1, -1.0, 5.0)
+    a, b = NumericHistogram((1.0,), (2, 3), 1, 0.0, 5.0), NumericHistogram((1.0,), (1, 0), 0, -1.0, 1.0)
+    assert a.plus(b) == NumericHistogram((1.0,), (3, 3), 1, -1.0, 5.0)
     assert a.compared(b).names == ("to 1", "above 1", "missing")
-    assert NumberBuckets((), (3,), 0).compared(NumberBuckets((), (2,), 1)).names == ("present", "missing")
-    assert a.plus(NumberBuckets((1.0,), (0, 0), 4)) == NumberBuckets((1.0,), (2, 3), 5, 0.0, 5.0)
+    assert NumericHistogram((), (3,), 0).compared(NumericHistogram((), (2,), 1)).names == ("present", "missing")
+    assert a.plus(NumericHistogram((1.0,), (0, 0), 4)) == NumericHistogram((1.0,), (2, 3), 5, 0.0, 5.0)
     c = CategoryCounts({"a": 3, "b": 1}, 1).plus(CategoryCounts({"b": 4, "c": 1}, 2))
     assert c == CategoryCounts({"b": 5, "a": 3, "c": 1}, 3)
     assert c.unseen(CategoryCounts({"a": 1, "d": 2}, 0)) == {"d": 2}
@@ -91,12 +96,12 @@ def test_profile_is_independent_of_the_task_count(tasks: int) -> None:
     seen = make_profile(x, c, ["1", "1", "2", "2", "2", "2"], [5, -7, 9, 11, 13, 11], tasks)
     assert seen.rows == {"1": 2, "2": 4}
     assert seen.duplicate_fraction == pytest.approx(1 / 6)
-    result = seen.distributions({})
-    assert result["x"] == NumberBuckets((1.0, 2.0), (1.0, 3.0, 1.0), 1, 1.0, 40.0)
+    result = seen.build_histograms({})
+    assert result["x"] == NumericHistogram((1.0, 2.0), (1.0, 3.0, 1.0), 1, 1.0, 40.0)
     assert result["c"] == CategoryCounts({"a": 4, "b": 1}, 1)
-    assert result["list"] == NumberBuckets((), (6.0,), 0)
-    assert seen.outside("x", 1.0, 10.0) == pytest.approx(1 / 6)
-    assert seen.outside("x", 1.0, 40.0) == 0.0
+    assert result["list"] == NumericHistogram((), (6.0,), 0)
+    assert seen.estimate_out_of_range_fraction("x", 1.0, 10.0) == pytest.approx(1 / 6)
+    assert seen.estimate_out_of_range_fraction("x", 1.0, 40.0) == 0.0
 
 
 def test_unchanged_distribution_gives_no_warnings() -> None:

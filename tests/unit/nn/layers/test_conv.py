@@ -190,7 +190,11 @@ def test_empty_batch_gives_empty_results() -> None:
 
 def test_padded_batch_is_never_materialized(monkeypatch: pytest.MonkeyPatch) -> None:
     seen = []
-    monkeypatch.setattr(conv, "patch", lambda x, *rest, take=conv.patch: seen.append(take(x, *rest)) or seen[-1])
+    monkeypatch.setattr(
+        conv,
+        "extract_padded_patch",
+        lambda x, *rest, take=conv.extract_padded_patch: seen.append(take(x, *rest)) or seen[-1],
+    )
     monkeypatch.setattr(conv, "BLOCK_PIXELS", (1, 64))
     x = np.zeros((16, 8, 8, 2), np.float32)
     conv2d(x, np.zeros((3, 3, 2, 2), np.float32), Window((3, 3), pads=((1, 1), (1, 1))))

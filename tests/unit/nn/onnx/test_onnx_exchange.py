@@ -33,7 +33,7 @@ from sparkdl.nn import (
     ReLU,
     Sequential,
 )
-from sparkdl.nn.onnx import Imported, from_onnx, to_onnx
+from sparkdl.nn.onnx import ImportedNetwork, from_onnx, to_onnx
 from sparkdl.nn.onnx.common import import_onnx
 from sparkdl.nn.onnx.write import WALKERS
 from sparkdl.nn.zoo import ZOO
@@ -62,7 +62,7 @@ def count_operators(model: Any) -> Counter[str]:
     return Counter(node.op_type for node in model.graph.node)
 
 
-def check_round_trip(net: Layer, in_shape: Shape, x: Array) -> tuple[Any, Imported]:
+def check_round_trip(net: Layer, in_shape: Shape, x: Array) -> tuple[Any, ImportedNetwork]:
     model, vec = Model(net, AnyLoss(), in_shape), random_params(net, in_shape)
     written = to_onnx(model, vec)
     y = onnx_outputs(written, x)
@@ -98,7 +98,7 @@ def test_export_only_layers_match_onnx_runtime(case: LayerCase) -> None:
     x = case.make_x(RNG, (3, *case.in_shape)).astype(np.float32)
     inputs: Any = x
     if isinstance(case.in_shape, Inputs):
-        parts = case.in_shape.slices()
+        parts = case.in_shape.iter_column_slices()
         inputs = {p.name: x[:, at].reshape(3, *p.shape).astype(np.int64 if p.size else np.float32) for p, at in parts}
     close(onnx_outputs(to_onnx(model, vec), inputs), model.outputs(vec, x))
 

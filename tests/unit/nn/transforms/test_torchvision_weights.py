@@ -13,7 +13,7 @@ from safetensors.numpy import save_file
 from sparkdl._typing import Array
 from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Ctx, Layout, from_torchvision
-from sparkdl.nn.transforms.torchvision import is_torchvision, torchvision_names
+from sparkdl.nn.transforms.torchvision import is_torchvision_state_dict, map_torchvision_names
 from sparkdl.nn.zoo import ZOO
 from sparkdl.storage import LocalFiles
 from sparkdl.train import load_weights
@@ -90,8 +90,8 @@ def test_every_tensor_is_mapped(case: str) -> None:
     name, in_shape, shapes, options, tensors = CASES[case]
     layout, state = Layout(ZOO[name](in_shape, 10, **options).specs(in_shape)), state_of(shapes)
     assert len(state) == tensors
-    assert is_torchvision(state)
-    converted, names = from_torchvision(layout, state), torchvision_names(layout)
+    assert is_torchvision_state_dict(state)
+    converted, names = from_torchvision(layout, state), map_torchvision_names(layout)
     assert {key: a.shape for key, a in converted.items()} == layout.shapes()
     assert sorted(names.values()) == sorted(key for key in state if not key.endswith("num_batches_tracked"))
     for ours, theirs in names.items():
@@ -138,7 +138,7 @@ def test_mismatches_are_reported() -> None:
         from_torchvision(shallow, state_of(CASES["resnet34"][2]))
     other = layout_of("densenet121", 32)
     with pytest.raises(ValueError, match=r"concat_3/sequential_1/batch_norm_0 has no counterpart"):
-        torchvision_names(other)
+        map_torchvision_names(other)
 
 
 def test_config_can_start_from_state_dict(tmp_path: Path) -> None:

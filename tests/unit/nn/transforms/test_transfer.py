@@ -89,7 +89,7 @@ def test_frozen_parameters_are_excluded_from_flat_vector() -> None:
     np.testing.assert_array_equal(frozen.predict(vec, x), model.predict(params, x))
     assert "21 trainable parameters, " in nn.summary(frozen)
     assert " frozen" in nn.summary(frozen)
-    assert nn.parameter_table(frozen).count("frozen") == len(NAMES) - 2
+    assert nn.format_parameter_table(frozen).count("frozen") == len(NAMES) - 2
 
 
 def test_frozen_parameters_survive_training_and_thawing() -> None:
@@ -238,10 +238,10 @@ def test_matching_weights_are_loaded() -> None:
     report = nn.copy_matching_weights(model.layout, params, tensors, leave=["dense_7/b"], partial=True)
     assert report.reshaped == (("dense_9/W", (6, 3), (6, 10)),)
     assert (report.missing, report.unused) == (("conv2d_0/b", "dense_7/b"), ("old",))
-    assert set(report.taken) | set(report.left) == set(NAMES)
+    assert set(report.taken) | set(report.unloaded_names) == set(NAMES)
     for name, value in model.layout.views(params).items():
         kept = model.layout.views(before)[name]
-        assert np.array_equal(value, kept if name in report.left else np.full_like(kept, 9))
+        assert np.array_equal(value, kept if name in report.unloaded_names else np.full_like(kept, 9))
     assert str(report) == (
         f"{len(NAMES) - 3} of {len(NAMES)} parameters taken; of another shape: dense_9/W (6, 10), here (6, 3); "
         f"missing: conv2d_0/b, dense_7/b; unused: old"
@@ -252,7 +252,7 @@ def test_head_may_be_for_other_classes() -> None:
     model, params = model_of()
     other, theirs = model_of(nn.replace_head(NET, 8))
     report = nn.copy_matching_weights(model.layout, params, other.layout.views(theirs))
-    assert report.left == ("dense_9/W", "dense_9/b")
+    assert report.unloaded_names == ("dense_9/W", "dense_9/b")
     n = len(params) - 6 * 3 - 3 - 14  # all but the head and the statistics
     assert np.array_equal(params[:n], theirs[:n])
 
@@ -273,6 +273,6 @@ def test_torchvision_weights_load_for_other_classes() -> None:
         layout = nn.Layout(own.specs((224, 224, 3)))
         params = np.zeros(layout.size, np.float32)
         report = nn.copy_matching_weights(layout, params, state)
-        assert report.left == tuple(s.name for s in layout.trainable_segments[-left:])
+        assert report.unloaded_names == tuple(s.name for s in layout.trainable_segments[-left:])
         stem = state["conv1.weight"].transpose(2, 3, 1, 0)
         np.testing.assert_allclose(layout.views(params)["conv2d_0/W"], stem, rtol=1e-6)

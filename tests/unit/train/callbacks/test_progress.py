@@ -237,7 +237,7 @@ def test_last_epoch_is_always_shown(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_preparation_phases_are_shown() -> None:
     out = io.StringIO()
     with Progress(out) as progress:
-        progress.phase("reading the data")
+        progress.start_phase("reading the data")
         fit(progress, make_planned_run(), 1)
     assert out.getvalue().startswith("reading the data\nepoch 1/2  loss")
 
@@ -246,7 +246,7 @@ def test_terminal_shows_elapsed_phase_time() -> None:
     """The status line is cleared and its thread stopped, however the fit ends."""
     out, threads = Terminal(), threading.active_count()
     with pytest.raises(ValueError, match="no rows"), Progress(out) as progress:
-        progress.phase("reading the data")
+        progress.start_phase("reading the data")
         assert "reading the data  00:00" in out.getvalue()
         raise ValueError("no rows")
     assert out.getvalue().endswith(" \r")
@@ -260,7 +260,7 @@ def test_a_fit_in_another_thread_gets_one_line() -> None:
 
     def train() -> None:
         with Progress(out) as progress:
-            progress.phase("reading the data")
+            progress.start_phase("reading the data")
             fit(progress, run, 2)
 
     thread = threading.Thread(target=train)
@@ -294,9 +294,9 @@ def test_slow_phase_is_reported_in_logs(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(module, "TICK_S", 0.001)
     out, clock, threads = Lines(), Clock(monkeypatch), threading.active_count()
     with Progress(out, rare=True) as progress:
-        progress.phase("reading the data")
+        progress.start_phase("reading the data")
         clock.now += 9
-        progress.phase("starting the workers")
+        progress.start_phase("starting the workers")
         clock.now += 3
         assert out.written.wait(60)
     assert out.getvalue() == "starting the workers  0:00:03\n"

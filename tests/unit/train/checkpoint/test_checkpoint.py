@@ -142,7 +142,10 @@ def test_bit_flip_never_restores_a_wrong_state(tmp_path: Path) -> None:
             run = make_run()
             checkpoints(tmp_path).restore(run)
             right = runs[run.step]  # only the checksum was corrupted
-            assert (run.counters(), run.schedule_state) == (right.counters(), right.schedule_state)
+            assert (run.get_progress_counters(), run.schedule_state) == (
+                right.get_progress_counters(),
+                right.schedule_state,
+            )
             assert run.history == right.history
 
 

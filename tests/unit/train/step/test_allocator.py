@@ -11,7 +11,7 @@ from concurrent.futures import ProcessPoolExecutor
 import numpy as np
 import pytest
 
-from sparkdl.ops.scratch import scratch
+from sparkdl.ops.scratch import get_scratch_buffer
 from sparkdl.train.step import allocator as memory
 
 
@@ -48,19 +48,19 @@ def test_hold_avoids_page_faults_until_release() -> None:
 
 
 def test_hold_does_nothing_without_glibc(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "_glibc", lambda: None)
+    monkeypatch.setattr(memory, "_load_glibc", lambda: None)
     memory.retain_freed_memory()
     memory.release_freed_memory()
 
 
 def test_scratch_buffers_are_cached_per_name_and_thread() -> None:
-    first = scratch("test", (3, 4), np.float32)
+    first = get_scratch_buffer("test", (3, 4), np.float32)
     assert (first.shape, first.dtype) == ((3, 4), np.float32)
-    assert np.shares_memory(first, scratch("test", (5,), np.float64))
-    assert not np.shares_memory(first, scratch("other", (3, 4), np.float32))
-    assert scratch("test", (100,), np.float64).size == 100
+    assert np.shares_memory(first, get_scratch_buffer("test", (5,), np.float64))
+    assert not np.shares_memory(first, get_scratch_buffer("other", (3, 4), np.float32))
+    assert get_scratch_buffer("test", (100,), np.float64).size == 100
     found = []
-    thread = threading.Thread(target=lambda: found.append(scratch("test", (3, 4), np.float32)))
+    thread = threading.Thread(target=lambda: found.append(get_scratch_buffer("test", (3, 4), np.float32)))
     thread.start()
     thread.join()
-    assert not np.shares_memory(found[0], scratch("test", (3, 4), np.float32))
+    assert not np.shares_memory(found[0], get_scratch_buffer("test", (3, 4), np.float32))

@@ -15,7 +15,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import MSE, Dense, Flatten, Loss, Sequential, SoftmaxCrossEntropy
 from sparkdl.optim import SGD
 from sparkdl.train import Training
-from sparkdl.train.step.mixup import MixupCoefficients, draw_mixture
+from sparkdl.train.step.mixup import MixupCoefficients, draw_mixup_coefficients
 
 SPEC = DataSpec(("pixels",), "label", shape=(4, 5, 3), scale=1 / 255)
 RNG = np.random.default_rng(3)
@@ -52,7 +52,7 @@ def test_mixup_changes_the_model_deterministically() -> None:
 
 
 def test_mixup_interpolates_rows_with_partners() -> None:
-    of = draw_mixture(0.4, 0, 1, np.arange(10, 16))
+    of = draw_mixup_coefficients(0.4, 0, 1, np.arange(10, 16))
     assert sorted(of.partner) == list(range(6))
     assert (of.partner != np.arange(6)).all()
     assert ((of.share >= 0) & (of.share <= 1)).all()
@@ -61,14 +61,14 @@ def test_mixup_interpolates_rows_with_partners() -> None:
     assert mixed.dtype == np.float32
     for i, j in enumerate(of.partner):
         np.testing.assert_allclose(mixed[i], of.share[i] * x[i] + (1 - of.share[i]) * x[j], rtol=1e-6)
-    again = draw_mixture(0.4, 0, 1, np.arange(12, 16))
+    again = draw_mixup_coefficients(0.4, 0, 1, np.arange(12, 16))
     assert np.array_equal(again.share, of.share[2:])  # a row's own, whoever else is there
-    assert len(draw_mixture(0.4, 0, 1, np.arange(0)).share) == 0
-    assert draw_mixture(0.4, 0, 1, np.array([3])).partner.tolist() == [0]
+    assert len(draw_mixup_coefficients(0.4, 0, 1, np.arange(0)).share) == 0
+    assert draw_mixup_coefficients(0.4, 0, 1, np.array([3])).partner.tolist() == [0]
 
 
 def test_mixup_coefficients_follow_the_beta_distribution() -> None:
-    share = draw_mixture(0.5, 0, 0, np.arange(4000)).share
+    share = draw_mixup_coefficients(0.5, 0, 0, np.arange(4000)).share
     assert abs(share.mean() - 0.5) < 0.03
     assert abs(share.var() - 1 / 8) < 0.01  # 1 / (4 (2 alpha + 1))
 

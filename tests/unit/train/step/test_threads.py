@@ -15,7 +15,7 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.nn import CommunicationHooks, Ctx, Model
 from sparkdl.train.step import threads as threads_module
-from sparkdl.train.step.threads import Threads, cores
+from sparkdl.train.step.threads import Threads, get_worker_core_count
 
 RNG = np.random.default_rng(5)
 
@@ -235,4 +235,4 @@ def test_core_count_follows_omp_num_threads(text: str | None, count: int, monkey
         monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     else:
         monkeypatch.setenv("OMP_NUM_THREADS", text)
-    assert cores() == count
+    assert get_worker_core_count() == count
