@@ -59,7 +59,8 @@ def check() -> None:
     spark = spark_version()
     if spark is not None and not SPARK <= spark < FIRST_UNSUPPORTED_SPARK:
         raise MissingDependencyError(
-            f"sparkdl requires PySpark >={_format_version(SPARK)},<{_format_version(FIRST_UNSUPPORTED_SPARK)}, but {interpreter} has "
+            f"sparkdl requires PySpark >={_format_version(SPARK)},<{_format_version(FIRST_UNSUPPORTED_SPARK)}, "
+            f"but {interpreter} has "
             f"PySpark {_format_version(spark)}. Install a supported version."
         )
 

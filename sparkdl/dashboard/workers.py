@@ -60,7 +60,8 @@ class WorkerTimeline:
     def to_json(self, now: float, began: float) -> dict[str, Any] | None:
         """Summarize the usage per rank, or return None if no worker has reported yet.
 
-        "recent" and "total" come from `split_time_by_activity`. "steady" says whether the recent window excludes warm-up and is
+        "recent" and "total" come from `split_time_by_activity`.
+        "steady" says whether the recent window excludes warm-up and is
         long enough to diagnose. "cpu" holds recent CPU seconds. "course" has one digit per worker and interval, from 0
         (waiting) to 9 (busy); "course_times" holds the interval bounds in seconds since `began`.
         """

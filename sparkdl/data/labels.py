@@ -74,7 +74,8 @@ class LabelMap:
             raise DataError(f"class labels must be distinct; got {self.label_preview}.")
         if len(self.classes) < 2:
             raise DataError(
-                f"a classification needs at least two classes; the label column holds {self.label_preview or 'none'} only. "
+                f"a classification needs at least two classes; "
+                f"the label column holds {self.label_preview or 'none'} only. "
                 "Check the filter and the label column."
             )
 

@@ -1,7 +1,7 @@
 """Recover from a lost worker using the state of the surviving workers.
 
 The driver's latest state may be an epoch old. In some strategies the survivors hold a newer one. They send it to the
-driver before exiting (`WorkerSteps.get_recovery_state`), and `PeerStrategy.recover` builds the next launch's state from it.
+driver before exiting (`WorkerSteps.get_recovery_state`), and `PeerStrategy.recover` builds the restart state from it.
 """
 
 from __future__ import annotations

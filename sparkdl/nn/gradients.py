@@ -1,7 +1,8 @@
 """Gradient accumulators that are zeroed lazily.
 
 Zeroing a large gradient buffer and adding to it costs as much as an optimizer step, so a pass may start on
-uninitialized memory. Reading `g["W"]` zeroes the array on first access. `add` and `add_product_to_gradient` instead overwrite it
+uninitialized memory. Reading `g["W"]` zeroes the array on first access.
+`add` and `add_product_to_gradient` instead overwrite it
 with the first term, and skip the work for frozen parameters.
 """
 

@@ -46,7 +46,7 @@ class _Peer:
 
 
 class Heartbeat:
-    """Exchange heartbeats until `send_final_frame_and_stop` is called or a failure occurs, and relay that failure to all peers.
+    """Exchange heartbeats until the monitor is stopped or a failure occurs, and relay that failure to all peers.
 
     The heartbeat thread calls `on_change` whenever one of the attributes changes.
 

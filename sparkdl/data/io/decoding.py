@@ -88,8 +88,8 @@ def check_record_size(size: int, state: ReadState) -> None:
     """Raise DataError if an unfinished record already exceeds the size limit."""
     if size > MAX_RECORD_BYTES:
         raise DataError(
-            f"{state.format_location()}: a CSV row or JSON value must be at most {MAX_RECORD_BYTES >> 20} MiB. Check for an "
-            "unclosed quote, and write large JSON arrays with one object per line."
+            f"{state.format_location()}: a CSV row or JSON value must be at most {MAX_RECORD_BYTES >> 20} MiB. "
+            "Check for an unclosed quote, and write large JSON arrays with one object per line."
         )
 
 

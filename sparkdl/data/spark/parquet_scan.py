@@ -4,7 +4,7 @@ For wide data, Spark's conversion from columns to rows to Arrow dominates the in
 physical plan is a bare scan of local Parquet files, with no filter, computed column, cache, deletion vector or custom
 rule. Spark still lists and splits the files, so each partition has the same rows in the same order.
 
-The driver checks the file schemas first. If a task still cannot read a file, it raises `DirectReadError`, and the job is
+The driver checks the file schemas first. A task that still cannot read a file raises `DirectReadError`, and the job is
 repeated with Spark's reader.
 """
 

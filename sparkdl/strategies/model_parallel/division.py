@@ -196,8 +196,9 @@ class Partitioning:
         """The stage boundaries as layer indices. Raises ConfigError if the stages exceed the memory limit."""
         if self._feasible_stage_boundaries is None:
             raise ConfigError(
-                f"a worker would need {self.peak_memory_gb:.3g} GB for weights, gradients, optimizer and activations, and "
-                f"strategy.memory_gb allows {self.memory_gb:g}. Raise strategy.pipeline from {self.grid.pipeline}, "
+                f"a worker would need {self.peak_memory_gb:.3g} GB for weights, gradients, optimizer and "
+                f"activations, and strategy.memory_gb allows {self.memory_gb:g}. "
+                f"Raise strategy.pipeline from {self.grid.pipeline}, "
                 f"{'' if self.recompute else 'set strategy.recompute, '}or lower training.batch_size."
             )
         return self._feasible_stage_boundaries

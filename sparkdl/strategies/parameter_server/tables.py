@@ -30,8 +30,8 @@ UpdateOf = Callable[[Array, dict[str, Array], Sequence[Segment]], Update]
 class RowWiseSharding(ContiguousSharding):
     """Row-wise sharding over m servers: server k holds rows k, k + m, k + 2 m, ... of every parameter.
 
-    A pull returns the dense parameters, and `fetch_embedding_rows` returns embedding rows. `whole` is the working set of all rows, and
-    `nothing` is the empty working set.
+    A pull returns the dense parameters, and `fetch_embedding_rows` returns embedding rows.
+    `whole` is the working set of all rows, and `nothing` is the empty working set.
     """
 
     _client: EmbeddingClient
