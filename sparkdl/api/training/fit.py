@@ -187,9 +187,8 @@ def fit(
     data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
     data_spec, loss = resolve_targets(data, data_spec, resolve_loss(data_spec, loss))
     config = replace(config, loss=loss)
-    data_spec = config.spec(
-        to_tabular_spec(data, data_spec) if config.hyperparameter_preset else data_spec, valid is not None
-    )
+    has_preset = config.hyperparameter_preset is not None
+    data_spec = config.spec(to_tabular_spec(data, data_spec) if has_preset else data_spec, valid is not None)
     settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
     runtime = create_backend(data, workers, backend)
@@ -197,14 +196,11 @@ def fit(
     placement = build_shard_placement(strategy, training)
     with display, lock_checkpoint_folder(plan, runtime) as lock:
         Callbacks(display.callbacks).start_phase("reading the data")
-        start = find_starting_point(
-            plan, weights, settings, None if config.hyperparameter_preset else training.epochs, runtime
-        )
+        start = find_starting_point(plan, weights, settings, None if has_preset else training.epochs, runtime)
         options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
-        infer = (
-            start.is_from_scratch and config.detects_text and not isinstance(strategy, LBFGS)
-        )  # n-grams need dropout
+        # Hashed n-grams need dropout, which L-BFGS rejects.
+        infer = start.is_from_scratch and config.detects_text and not isinstance(strategy, LBFGS)
         options["refine"] = _build_text_spec_adapter(config, from_python(DataSpec, spec, "spec"), plan, infer)
         with materialize_shards(data, start.spec(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).partition_ranks)
