@@ -274,9 +274,14 @@ def _build_class_registry(
             raise ConfigError(
                 f"{where.key}: unknown kind {kind!r}. {format_suggestion(kind, sorted(classes), noun='kinds')}"
             )
-        for cls in _list_candidate_classes(module, qualname):
-            if _is_loadable_class(cls, base):
-                return cls
+        candidates = [cls for cls in _list_candidate_classes(module, qualname) if _is_loadable_class(cls, base)]
+        if not module and len(homes := {cls.__module__ for cls in candidates}) > 1:
+            raise ConfigError(
+                f"{where.key}: the custom class {name!r} is ambiguous; it is defined in {', '.join(sorted(homes))}. "
+                f"Pass the right class explicitly: load(path, {argument}={{{name!r}: YourClass}})."
+            )
+        if candidates:
+            return candidates[0]
         origin = {"": "", "__main__": " from a notebook or main script"}.get(module, f" from the module {module}")
         raise ConfigError(
             f"{where.key}: the custom class {name!r}{origin} is not defined in this process. Import or define it "

@@ -221,3 +221,10 @@ def test_legacy_custom_class_is_taken_from_list_or_from_defined_classes() -> Non
 def test_missing_legacy_loss_names_the_losses_argument() -> None:
     with pytest.raises(ValueError, match=r"load\(path, losses=\{'standardized'"):
         decode_loss({"kind": "standardized"}, legacy=True)
+
+
+def test_legacy_kind_defined_in_two_modules_is_rejected():
+    twins = [dataclass(frozen=True)(type("Homonym", (Scale,), {"__module__": module})) for module in (__name__, "json")]
+    with pytest.raises(ValueError, match=r"'homonym' is ambiguous; it is defined in json, .*layers="):
+        decode_layer({"kind": "homonym"}, legacy=True)
+    assert type(decode_layer({"kind": "homonym"}, twins[:1], legacy=True)) is twins[0]

@@ -41,7 +41,7 @@ def in_parts(g: Any, dW: nn.Array, db: nn.Array) -> None:
 
 
 @dataclass(frozen=True)
-class Affine(nn.Layer):
+class Projection(nn.Layer):
     """y = x W + b."""
 
     units: int
@@ -75,7 +75,7 @@ def gradient(middle: nn.Layer, batches: int = 2) -> nn.Array:
 
 @pytest.mark.parametrize("add", [in_place, into_all_entries, by_subtracting, by_numpy, in_parts])
 def test_every_way_of_adding_gives_the_gradient_of_the_built_in_layer(add: Callable[..., None]) -> None:
-    np.testing.assert_allclose(gradient(Affine(4, add)), gradient(nn.Dense(4)), rtol=1e-12, atol=1e-12)
+    np.testing.assert_allclose(gradient(Projection(4, add)), gradient(nn.Dense(4)), rtol=1e-12, atol=1e-12)
 
 
 def test_assigning_instead_of_accumulating_gradient_is_rejected() -> None:
@@ -83,7 +83,7 @@ def test_assigning_instead_of_accumulating_gradient_is_rejected() -> None:
         g["W"] = g["W"] + dW
 
     with pytest.raises(ValueError, match=r'g\["W"\] \+= '):
-        gradient(Affine(4, assign))
+        gradient(Projection(4, assign))
 
 
 def test_fit_trains_custom_layer() -> None:
@@ -91,18 +91,18 @@ def test_fit_trains_custom_layer() -> None:
     table = pa.table({"x": list(x), "positive": (x.sum(axis=1) > 0).astype(int)})
     training = sparkdl.Training(epochs=10, accumulate=2)
     spec = sparkdl.DataSpec(features=("x",), label="positive")
-    net = nn.Sequential([Affine(8), nn.Tanh(), Affine(2)])
+    net = nn.Sequential([Projection(8), nn.Tanh(), Projection(2)])
     model = sparkdl.fit(table, net, spec, training=training, optimizer=optim.Adam(lr=0.03), workers=2)
     assert model.evaluate(table)["accuracy"] > 0.95
 
 
 def flawed(**methods: Callable[..., Any]) -> nn.Layer:
-    """Create an Affine layer with some methods replaced."""
-    return type("Flawed", (Affine,), methods)(4)
+    """Create an Projection layer with some methods replaced."""
+    return type("Flawed", (Projection,), methods)(4)
 
 
 def test_check_layer_detects_wrong_shapes_and_gradients() -> None:
-    nn.check_layer(Affine(4), (3,))
+    nn.check_layer(Projection(4), (3,))
     nn.check_layer(nn.Sequential([nn.Conv2D(2, 3), nn.BatchNorm(), nn.Dropout(0.3), nn.Flatten()]), (5, 5, 3))
     with pytest.raises(ValueError, match=r"outputs of shape \(4, 4\); with 4 samples it must be \(4, 5\)"):
         nn.check_layer(flawed(out_shape=lambda self, in_shape: (5,)), (3,))
@@ -111,7 +111,7 @@ def test_check_layer_detects_wrong_shapes_and_gradients() -> None:
     with pytest.raises(ValueError, match="Gradient check failed for the input gradient dx"):
         nn.check_layer(flawed(backward=lambda self, p, cache, dy, g, ctx: 2 * dy @ p["W"].T), (3,))
     with pytest.raises(ValueError, match=r'Gradient check failed for g\["b"\]'):
-        nn.check_layer(Affine(4, lambda g, dW, db: in_place(g, dW, db / 4)), (3,))
+        nn.check_layer(Projection(4, lambda g, dW, db: in_place(g, dW, db / 4)), (3,))
 
 
 def test_pytorch_names_suggest_sparkdl_equivalents() -> None:
