@@ -80,8 +80,8 @@ class ShardReader:
     def close(self) -> None:
         """Unmap the shard files and drop cached rows."""
         for name in ("_train", "_valid"):
-            self.__dict__.pop(f"_cached{name}", None)
-            if (shard := self.__dict__.pop(name, None)) is not None:
+            self.__dict__.pop(f"_cached{name}_rows", None)
+            if (shard := self.__dict__.pop(f"{name}_shard", None)) is not None:
                 shard.close()
 
     @cached_property

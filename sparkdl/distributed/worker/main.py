@@ -199,6 +199,8 @@ class _Reporter(Callback):
             self._send_state(MessageKind.STATE, self._steps.reduce_metric_sums(loop.run.epoch_metrics), {})
         profile = None if loop.profile is None else loop.profile.to_dict()
         self._link.send(MessageKind.KERNELS, kernel_status()._asdict())
+        if self._link.usage is not None:  # a short fit ends before the first periodic report
+            self._link.send(MessageKind.USAGE, self._link.usage())
         self._link.send(MessageKind.END, {"profile": profile})
 
     def _send_state(self, kind: MessageKind, metrics: Array, data: dict[str, Any]) -> None:

@@ -385,16 +385,16 @@ class _SharedBuffers:
             target += total / uses
 
     def _redirect_buffers(self, g: Grads, buffers: set[str], uses: int, path: str) -> Grads:
-        reduction_depth: dict[str, Any] = {}
+        redirected: dict[str, Any] = {}
         for key, value in g.items():
             if isinstance(value, MutableMapping):
-                reduction_depth[key] = self._redirect_buffers(value, buffers, uses, f"{path}{key}/")
+                redirected[key] = self._redirect_buffers(value, buffers, uses, f"{path}{key}/")
             elif path + key in buffers:
-                reduction_depth[key] = np.zeros_like(value)
-                self.moved.append((value, reduction_depth[key], uses))
+                redirected[key] = np.zeros_like(value)
+                self.moved.append((value, redirected[key], uses))
             else:
-                reduction_depth[key] = value
-        return reduction_depth
+                redirected[key] = value
+        return redirected
 
 
 def _find_layer_owner(node: Node) -> str | None:
