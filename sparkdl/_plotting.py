@@ -34,7 +34,10 @@ def escape_label(value: object, max_length: int = 60) -> str:
 
 
 def save_figure(figure: Figure, path: str | os.PathLike[str] | IO[Any] | None, **options: Any) -> Figure:
-    """Write a figure to `path`, unless it is None, and return the figure. `options` are passed to `savefig`."""
+    """Write a figure to a file and return the figure.
+
+    Nothing is written if `path` is None. `options` are passed to matplotlib's `savefig`.
+    """
     if path is not None:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Glyph .* missing from|Matplotlib currently does not support")

@@ -21,11 +21,17 @@ PATH = "path"  # marks a string as a file or directory path: `Annotated[str, PAT
 
 
 class DefaultInt(int):
-    """An integer default that a model preset may override. Its type distinguishes it from a user's value."""
+    """Marks an integer as a default value rather than one that the user set.
+
+    A model's recommended settings (its preset) may replace such defaults.
+    """
 
 
 class DefaultFloat(float):
-    """A float default that a model preset may override. Its type distinguishes it from a user's value."""
+    """Marks a float as a default value rather than one that the user set.
+
+    A model's recommended settings (its preset) may replace such defaults.
+    """
 
 
 @dataclass(frozen=True)

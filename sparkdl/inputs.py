@@ -55,7 +55,7 @@ class Input:
 
 
 class Inputs(tuple[int, ...]):
-    """A sample shape `(width,)` that also records the named inputs within it.
+    """A shape tuple `(width,)` that also records which columns of a sample belong to which named network input.
 
     Args:
         parts: The inputs, in column order.
@@ -127,7 +127,10 @@ class Bags(NamedTuple):
         return cls(offsets, entries["index"].astype(np.intp), entries["weight"])
 
     def to_cells(self) -> Array:
-        """Pack the vectors into an object array (N,) of bytes, which can be a column of a sample array."""
+        """Serialize each sparse vector to one byte string, and return an object array (N,) of the byte strings.
+
+        The result fits in a single column of a batch's feature matrix.
+        """
         entries = np.empty(len(self.indices), BAG_ENTRY)
         entries["index"], entries["weight"] = self.indices, self.weights
         data, bounds = entries.tobytes(), (self.offsets * BAG_ENTRY.itemsize).tolist()

@@ -11,7 +11,15 @@ from sparkdl.errors import ConfigError
 
 
 def resolve_key(key: str, *, warn: bool = True) -> str:
-    """Return the current spelling of a dotted configuration key. Pass `warn=False` for keys from stored data."""
+    """Translate a configuration key that may be deprecated to its current name.
+
+    Args:
+        key: A dotted key, such as "training.backend".
+        warn: Whether to emit a DeprecationWarning for a renamed key. Pass False for keys from stored data.
+
+    Returns:
+        The current dotted key.
+    """
     path: list[str] = []
     for name in key.split("."):
         path.append(RENAMED_KEYS.get(".".join([*path, name]), name))
@@ -28,6 +36,9 @@ def upgrade_keys(config: Mapping[str, Any], section: str = "", *, warn: bool = T
         config: A parsed configuration, or one of its sections.
         section: Dotted name of the section, or "" for a whole configuration.
         warn: Whether to emit a DeprecationWarning for each replaced key.
+
+    Returns:
+        A new dict with the same values under their current keys.
 
     Raises:
         ConfigError: If a key is set under both its old and its new name.

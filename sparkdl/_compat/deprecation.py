@@ -14,7 +14,12 @@ from sparkdl.errors import InvalidTypeError
 
 
 def warn_deprecated(old: str, new: str) -> None:
-    """Warn that `old` is deprecated in favor of `new`, pointing at the first caller outside sparkdl."""
+    """Emit a DeprecationWarning that points at the first caller outside sparkdl.
+
+    Args:
+        old: The deprecated name or usage, as shown in the message.
+        new: The replacement to recommend.
+    """
     frame, level = sys._getframe(), 1
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("sparkdl", "importlib", "abc"):
         level += "importlib._bootstrap" not in frame.f_code.co_filename  # warnings.warn skips these frames itself
@@ -57,7 +62,10 @@ def adapt_calls(
 
 
 def _widen_signature(function: Callable[..., Any], renames: Mapping[str, str | None]) -> inspect.Signature:
-    """Build a signature to which old calls bind: it has `**deprecated`, and renamed parameters default to `...`."""
+    """Build a function signature that also accepts calls with deprecated keyword names.
+
+    The signature gains `**deprecated`, and required parameters that were renamed get the default `...`.
+    """
     signature = inspect.signature(function)
     parameters, optional = list(signature.parameters.values()), False
     for index, parameter in enumerate(parameters):
@@ -97,7 +105,10 @@ def _alias_inherited_fields(base: Any, renames: Mapping[str, str]) -> None:
 
 
 def alias_member(cls: type, old: str, new: str) -> None:
-    """Add `old` to a class as a deprecated name of its method, property or field `new`."""
+    """Add a deprecated alias for a renamed method, property or field to a class.
+
+    `old` is the deprecated name, and `new` is the current name.
+    """
     warn = functools.partial(warn_deprecated, f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
     target = inspect.getattr_static(cls, new, None)
     function: Any = getattr(target, "__func__", target)
@@ -132,7 +143,10 @@ def alias_member(cls: type, old: str, new: str) -> None:
 
 
 def _forward_overrides(cls: Any, old: str, new: str, warn: Callable[[], None]) -> None:
-    """Make subclasses that override the member `old` override `new` too, because sparkdl calls only `new`."""
+    """Keep subclasses working that override a method or property under its deprecated name (`old`).
+
+    The override is also installed under the current name (`new`), which is the only name that sparkdl calls.
+    """
     previous = vars(cls).get("__init_subclass__")
 
     def init_subclass(subclass: Any, /, **kwargs: Any) -> None:

@@ -45,7 +45,10 @@ _MODULES_WITH_ALIASES = {*_NAMES, *_SHIMS, *_MEMBERS, *_ARGUMENTS, *(path.rparti
 
 
 def install_aliases() -> None:
-    """Install the import hook, and add aliases to the modules that are already imported."""
+    """Install the import hook that keeps deprecated module paths and names working.
+
+    Modules that are already imported receive their deprecated names immediately.
+    """
     if not any(isinstance(finder, _AliasFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _AliasFinder())
         for path in _MODULES_WITH_ALIASES & sys.modules.keys():
@@ -53,12 +56,26 @@ def install_aliases() -> None:
 
 
 def list_public_names(module: ModuleType) -> list[str]:
-    """Return a module's `__all__` without deprecated aliases."""
+    """List a module's current public names.
+
+    Args:
+        module: An imported sparkdl module or package.
+
+    Returns:
+        The module's `__all__` without deprecated aliases.
+    """
     return [name for name in getattr(module, "__all__", ()) if name not in _NAMES.get(module.__name__, ())]
 
 
 def forward_attributes(package: str) -> Callable[[str], Any]:
-    """Build the `__getattr__` of a package that replaced a module of the same name."""
+    """Keep imports working for a module that was replaced by a package of the same name.
+
+    Args:
+        package: Dotted name of the package.
+
+    Returns:
+        A `__getattr__` function for the package, which looks names up in the original module's new location.
+    """
 
     def get_attribute(name: str) -> Any:
         if name == "__all__" or (name[:1] != "_" and importlib.util.find_spec(f"{package}.{name}") is None):

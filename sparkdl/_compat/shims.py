@@ -25,7 +25,10 @@ def digest(config: Any) -> str:
 
 
 def restore_exchange_hooks(cls: Any) -> Any:
-    """Expose the hooks of `Ctx.exchange` as the arguments and attributes `ready`, `sync` and `outer`."""
+    """Add the deprecated arguments and attributes `ready`, `sync` and `outer` to the layer context class `Ctx`.
+
+    They forward to the communication callbacks in `Ctx.exchange`.
+    """
 
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
         for old in EXCHANGE_HOOKS.keys() & kwargs.keys():
@@ -40,7 +43,10 @@ def restore_exchange_hooks(cls: Any) -> Any:
 
 
 def restore_config_digest(cls: Any) -> Any:
-    """Accept and ignore the `config` digest: checkpoints now compare the hyperparameters themselves."""
+    """Let a class accept the deprecated `config` argument, a hash of the configuration.
+
+    The hash has no effect, because checkpoints now compare the hyperparameters themselves.
+    """
     replacement = "the hyperparameters that fit() stores in checkpoints"
 
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
@@ -98,7 +104,7 @@ def restore_spare_shards(function: Callable[..., Any]) -> Any:
 
 
 def restore_handle_argument(cls: Any) -> Any:
-    """Let `ShardWorker` take a shard handle in place of a reader."""
+    """Let `ShardWorker` still accept a shard's file locations (`ShardHandle`) where it now takes a `ShardReader`."""
 
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
         data = import_module("sparkdl.data")
@@ -125,7 +131,11 @@ def restore_array_argument(function: Callable[..., Any]) -> Any:
 
 
 def _locate(args: list[Any], kwargs: dict[str, Any], position: int, name: str) -> tuple[Any, int | str]:
-    """Return the container and key of a call's argument. A missing argument is left for the callee to report."""
+    """Find an argument in a call, whether it was passed by position or by keyword.
+
+    Return `(args, position)` or `(kwargs, name)`, so that the caller can replace the value. If the argument is missing,
+    return a placeholder dict instead of `kwargs`.
+    """
     if position < len(args):
         return args, position
     return kwargs if name in kwargs else {name: None}, name

@@ -94,7 +94,8 @@ class TrainedModel:
                 lowest latency.
 
         Returns:
-            An array with one row per input row. Probabilities are in the order of `classes`. Skipped rows are NaN.
+            An array with one row per input row. Probabilities are in the order of `classes`. Invalid rows that the
+                model skips (see `tolerant`) are NaN.
 
         Raises:
             DataError: If a column is missing, a type or shape is wrong, or a row is invalid (see `tolerant`).
@@ -111,8 +112,8 @@ class TrainedModel:
             x: Input rows in any form that `predict` accepts.
 
         Returns:
-            Labels of shape (N,), with the type they had in training. Skipped rows are None. For tags or several
-            label columns, each entry lists the `targets` with a probability above 0.5.
+            Labels of shape (N,), with the type they had in training. Invalid rows that the model skips are None. For a
+                multi-label model, each entry is a list of the labels with a probability above 0.5.
 
         Raises:
             DataError: If the model is not a classifier, or the input is invalid.
@@ -124,14 +125,15 @@ class TrainedModel:
         return self._scorer.decode_labels(self.predict(x))
 
     def predict_top_k(self, x: Features, k: int = 5) -> tuple[Array, Array]:
-        """Predict the k most probable classes or tags of each row, best first.
+        """Predict the k most probable labels of each row, best first.
 
         Args:
             x: Input rows in any form that `predict` accepts.
             k: Number of labels per row. A model with fewer labels returns all of them.
 
         Returns:
-            Labels and their probabilities, each of shape (N, k). Skipped rows are None and NaN.
+            Labels and their probabilities, each of shape (N, k). A skipped invalid row has None labels and NaN
+                probabilities.
 
         Raises:
             ConfigError: If the model is not a classifier, or k is below 1.
@@ -181,7 +183,10 @@ class TrainedModel:
 
     @property
     def targets(self) -> tuple[Label, ...]:
-        """The quantile levels, tags or label columns, in prediction order. Empty for other models."""
+        """The name of each output of a quantile, multi-label or multi-target model. Empty for other models.
+
+        The names are quantile levels, class names or label column names, in the order of the predictions.
+        """
         return self._scorer.targets
 
     def transform(
@@ -255,7 +260,7 @@ class TrainedModel:
         return embeddings.embed(self._scorer, data, column, output_types)
 
     def get_encoder(self, column: str | None = None) -> Encoder:
-        """Return a column's pretrained encoder with its fine-tuned weights, to `encode` with or to `export`.
+        """Return the pretrained encoder of a text or image column, with the weights that this model uses.
 
         Args:
             column: Name of the column. It is optional if only one column has an encoder.

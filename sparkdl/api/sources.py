@@ -93,18 +93,20 @@ def materialize_shards(
     info: DataInfo | None = None,
     refine: Refine | None = None,
 ) -> Iterator[tuple[Backend, Shards]]:
-    """Materialize data as shards, yield them with their backend, and delete them on exit.
+    """Write the data to temporary files, one shard per worker, for the duration of a `with` block.
+
+    The context manager yields the execution backend and the shards.
 
     Args:
         data: Spark DataFrame, Arrow table, pandas DataFrame or path.
-        spec: Meaning of the columns.
+        spec: The feature and label columns and their preprocessing.
         valid: Separate validation data.
         labels: Classes of an existing model. By default they are learned from the data.
         preprocess: Preprocessing of an existing model. By default it is fitted to the data.
         workers: Number of shards. 0 means one per task slot or CPU.
         master: Backend for data that is not a Spark DataFrame.
         placement: Function from the number of workers to the assignment of rows to ranks.
-        info: Data description of an existing model, whose reader choices apply to paths.
+        info: Data description of an existing model. Files are parsed with that model's CSV options and column types.
         refine: Adapts the spec, given a function that detects free text and sparse vectors in the first rows.
 
     Raises:
@@ -187,7 +189,7 @@ def _detect_column_kinds(table: FileTable | pa.Table, names: Sequence[str], miss
 def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[pa.RecordBatch]:
     """Read a path, pandas DataFrame or Arrow table as batches for the model that `info` describes.
 
-    Text files are read with the model's column types and reader choices. `labelled` also reads the label and weight.
+    Text files are read with the model's column types and CSV options. `labelled` also reads the label and weight.
     """
     return _iterate_batches(_open_local_data(data, info.evaluation_spec if labelled else info.scoring_spec, info))
 

@@ -40,7 +40,7 @@ class BroadcastRef(Protocol[T_co]):
 
 
 class Shards(Protocol):
-    """The materialized training data, one shard per worker."""
+    """The training data after it has been written to files, split into one shard per worker."""
 
     @property
     def info(self) -> DataInfo: ...
@@ -51,10 +51,10 @@ class Shards(Protocol):
 
 
 class Slots(NamedTuple):
-    """The task slots of a backend.
+    """How many tasks a backend can run concurrently. A task slot is the capacity to run one Spark task.
 
     Attributes:
-        tasks: Number of tasks that can run at once now, or None if unlimited.
+        tasks: Number of tasks that can currently run concurrently, or None if unlimited.
         dynamic: Whether executors are allocated dynamically.
         within: Scope that all tasks share: the driver's "process", one "host", or only the "cluster".
         unreached: Driver address that executors failed to connect to, or "" if none is known to have failed.
@@ -71,7 +71,7 @@ class Slots(NamedTuple):
 
     @property
     def capacity(self) -> int | None:
-        """The most tasks that could run at once, after scaling up. None if there is no known limit."""
+        """The maximum number of concurrent tasks after the cluster has scaled up, or None if no limit is known."""
         return self.limit if self.dynamic else self.tasks
 
 
@@ -87,7 +87,7 @@ class AdaptiveTimeout:
         self._longest_s: float | None = None
 
     def learn(self, seconds: float) -> None:
-        """Record the time that passed until the next task of a job finished."""
+        """Record how many seconds a job waited for a task to finish. The longest wait determines the timeout."""
         self._longest_s = max(seconds, self._longest_s or 0.0)
 
     def get_timeout_s(self) -> float:
@@ -97,7 +97,13 @@ class AdaptiveTimeout:
 
 
 class GroupId(NamedTuple):
-    """The identity of a process group in one launch. Only the driver and that launch's workers know `secret`."""
+    """Identifies one process group. The ranks use these values to authenticate their connections.
+
+    Attributes:
+        job_id: Unique name of the process group.
+        attempt: Number of times that the workers have been restarted after a failure.
+        secret: Authentication key, known only to the driver and to the workers that it started together.
+    """
 
     job_id: str
     attempt: int
@@ -108,7 +114,13 @@ class GroupId(NamedTuple):
 
 
 class Endpoint(NamedTuple):
-    """A rank in a process group of `size`. It connects to `peers` (None: all) and to ranks that list it."""
+    """One member of a process group: its rank, the group's size and the ranks that it connects to.
+
+    Attributes:
+        rank: The member's rank in the group.
+        size: Number of ranks in the group.
+        peers: Ranks to connect to, or None for all. Two ranks are connected if either one lists the other.
+    """
 
     rank: int
     size: int
@@ -116,7 +128,7 @@ class Endpoint(NamedTuple):
 
 
 class LaunchedRank(Protocol):
-    """A running rank's view of its launch: its rank, the number of ranks and its shard."""
+    """The argument that a backend passes to each worker: its rank, the world size and its data shard."""
 
     @property
     def rank(self) -> int: ...
@@ -145,7 +157,7 @@ class LaunchedRank(Protocol):
 
 
 class LaunchHandle(Protocol):
-    """The driver's handle on a launched set of ranks."""
+    """Lets the driver poll, wait for or cancel the workers that `Backend.run_peers` started."""
 
     def running(self) -> bool:
         """Return whether all ranks are known to have started."""
@@ -178,7 +190,7 @@ class StartProgress(NamedTuple):
 
 @runtime_checkable
 class ScheduledLaunchHandle(LaunchHandle, Protocol):
-    """Launched ranks that have to get their slots from a cluster scheduler."""
+    """A `LaunchHandle` for workers that may have to wait until the cluster scheduler starts their tasks."""
 
     def start_progress(self) -> StartProgress | None:
         """Return the progress of the start, or None if all ranks start and connect together."""
@@ -198,10 +210,24 @@ class Backend(Protocol):
         """The maximum size of a job's results on the driver, or None if unlimited."""
 
     def files(self, path: str) -> Files:
-        """Return the file system with which the driver accesses `path`."""
+        """Return the file system with which the driver accesses `path`.
+
+        Args:
+            path: A local path or a URL.
+
+        Returns:
+            An object that reads, writes and lists files on that file system.
+        """
 
     def share(self, value: T) -> AbstractContextManager[BroadcastRef[T]]:
-        """Make `value` available to the workers until the returned context exits."""
+        """Make `value` available to the workers until the returned context exits.
+
+        Args:
+            value: The object that the workers need to read.
+
+        Returns:
+            A context manager that yields a reference. Workers read the object from its `value` attribute.
+        """
 
     def tree_aggregate(
         self,
@@ -235,10 +261,13 @@ class Backend(Protocol):
         """The host name or address at which workers reach the driver."""
 
     def slots(self) -> Slots:
-        """Return the current task slots."""
+        """Return a `Slots` record that says how many tasks the backend can currently run concurrently."""
 
     def poll_slot_count(self) -> int | None:
-        """Return the total slot count while ranks are running, or None if it cannot be queried then."""
+        """Return how many tasks the cluster can run concurrently, including the workers that are running.
+
+        Return None if the backend cannot determine this number during training.
+        """
 
     def rebuild_shards(self, shards: Shards, missing: bool = True) -> None:
         """Rebuild shards after a failure.
@@ -252,7 +281,7 @@ class Backend(Protocol):
         """
 
     def spread(self, shards: Shards, placement: Placement | int) -> Shards:
-        """Reshard the same rows for a new placement or shard count. The caller must delete the result.
+        """Split the same training rows into a new set of data shards. The caller must delete the new shards.
 
         Args:
             shards: The current data shards.

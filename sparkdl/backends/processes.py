@@ -60,12 +60,19 @@ class ProcessBackend(LocalBackend):
         return self._driver_host
 
     def slots(self) -> Slots:
-        """Return unlimited slots, since a process is started for every rank."""
+        """Report that any number of workers can run concurrently, since each gets a new process."""
         return Slots(None, within="host" if self._prepare is None else "cluster")  # it may switch namespaces
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
-        """Share `value` with the workers while the context is open. Large arrays become memory-mapped files."""
+        """Share `value` with the workers while the context is open. Large arrays become memory-mapped files.
+
+        Args:
+            value: The object that the workers need to read.
+
+        Returns:
+            A context manager that yields a reference. Workers read the object from its `value` attribute.
+        """
         if not isinstance(value, np.ndarray) or value.nbytes < IN_FILE_BYTES:
             with super().share(value) as held:
                 yield held
@@ -76,7 +83,15 @@ class ProcessBackend(LocalBackend):
             yield large
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
-        """Start `fn` in one process per shard, and return a handle without waiting."""
+        """Start one worker process per data shard, without waiting for the processes to finish.
+
+        Args:
+            shards: The training data, one shard per worker.
+            fn: Function that each worker runs. Its argument provides the rank and the data shard.
+
+        Returns:
+            An object with which to wait for the workers or cancel them.
+        """
         size = len(shards.handles)
         members = (_ProcessMember(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))
         return _Processes(members, fn, self._prepare)

@@ -18,7 +18,7 @@ def join_process_group(
     endpoint: Endpoint | None,
     driver_host: str,
 ) -> Transport:
-    """Join a process group over TCP or shared memory. See `Member.connect` for the arguments."""
+    """Join a process group over TCP or shared memory. See `LaunchedRank.connect` for the arguments."""
     rank, size, peers = endpoint or Endpoint(member.rank, member.size)
     return connect(
         rank,
@@ -33,6 +33,9 @@ def join_process_group(
 
 
 def route_to_driver(options: TransportOptions, driver_host: str) -> TransportOptions:
-    """Return options that listen on the interface routed to the driver, unless they already select one."""
+    """Return network options that make a worker listen on the network interface that leads to the driver.
+
+    Options that already specify an interface, subnet or route are returned unchanged.
+    """
     chosen = options.interface or options.cidr or options.route_to
     return options if chosen else replace(options, route_to=driver_host)

@@ -43,7 +43,7 @@ class LocalBackend:
     """Run workers as threads of this process.
 
     Args:
-        threads: Number of shards that tree aggregation processes at once.
+        threads: Number of data shards that `tree_aggregate` processes concurrently.
 
     Raises:
         ValueError: If `threads` is less than 1.
@@ -57,12 +57,26 @@ class LocalBackend:
         self.threads = threads
 
     def files(self, path: str) -> Files:
-        """Return the file system with which the driver accesses `path`."""
+        """Return the file system with which the driver accesses `path`.
+
+        Args:
+            path: A local path or a URL.
+
+        Returns:
+            An object that reads, writes and lists files on that file system.
+        """
         return open_files(path)
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
-        """Yield a reference to `value`, without copying it."""
+        """Yield a reference to `value`, without copying it.
+
+        Args:
+            value: The object that the workers need to read.
+
+        Returns:
+            A context manager that yields a reference. Workers read the object from its `value` attribute.
+        """
         yield _LocalValue(value)
 
     def tree_aggregate(
@@ -73,7 +87,18 @@ class LocalBackend:
         depth: int,
         pace: AdaptiveTimeout | None = None,
     ) -> T:
-        """Apply `fn` to every shard and combine the results in order. `depth` and `pace` are ignored."""
+        """Apply a function to every data shard in a thread pool, and combine the results in shard order.
+
+        Args:
+            shards: The training data, one shard per worker.
+            fn: Computes one shard's result, given a reference to the shard's files.
+            plus: Combines two results into one.
+            depth: Ignored, because the results are combined sequentially.
+            pace: Ignored, because threads have no timeout.
+
+        Returns:
+            The combined result of all shards.
+        """
         with ThreadPoolExecutor(self.threads) as pool:
             return functools.reduce(plus, pool.map(fn, shards.handles))
 
@@ -83,22 +108,38 @@ class LocalBackend:
         return "127.0.0.1"
 
     def slots(self) -> Slots:
-        """Return unlimited slots, since a thread is started for every rank."""
+        """Report that any number of workers can run concurrently, since each gets a new thread."""
         return Slots(None, within="process")
 
     def poll_slot_count(self) -> None:
-        """Return None, since local workers are never short of slots."""
+        """Return None, since the number of concurrent local workers is not limited."""
 
     def rebuild_shards(self, shards: Shards, missing: bool = True) -> None:
-        """Do nothing, since local shards are not lost when a worker fails."""
+        """Do nothing, since local data shards are not lost when a worker fails. Both arguments are ignored."""
 
     def spread(self, shards: Shards, placement: Placement | int) -> Shards:
-        """Read the data again and shard it for a new placement or shard count."""
+        """Read the training data again and split it into a new set of shards.
+
+        Args:
+            shards: The training data, one shard per worker.
+            placement: The new assignment of shards to ranks, or a number of shards.
+
+        Returns:
+            The new shards, which the caller must delete.
+        """
         assert isinstance(shards, LocalShards)
         return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
-        """Start `fn` in one thread per shard, and return a handle without waiting."""
+        """Start one worker thread per data shard, without waiting for the threads to finish.
+
+        Args:
+            shards: The training data, one shard per worker.
+            fn: Function that each worker runs. Its argument provides the rank and the data shard.
+
+        Returns:
+            An object with which to wait for the workers or cancel them.
+        """
         return _LocalPeers(shards.handles, fn)
 
 
@@ -135,7 +176,7 @@ class _LocalMember:
 
 
 class _LocalPeers:
-    """A launch that runs each rank in a thread."""
+    """Runs each rank in a thread, and lets the driver wait for or cancel the threads."""
 
     def __init__(self, handles: tuple[ShardHandle, ...], fn: Callable[[LaunchedRank], None]) -> None:
         self._groups = _ProcessGroupRegistry(len(handles))

@@ -67,12 +67,12 @@ class InferredConfig:
         return environment.from_string(template).render(vars(self) | redact({"options": dict(self.data.options)}))
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the parsed result of `to_toml`."""
+        """Return the inferred configuration as a dict of sections, with credentials masked."""
         return tomllib.loads(self.to_toml())
 
 
 def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None:
-    """Add the options that describe a training set. `required` applies to `--data` and `--label`."""
+    """Add the command-line options for training data. If `required`, `--data` and `--label` are mandatory."""
     parser.add_argument("--data", required=required, metavar="PATH", help="training data file or folder")
     parser.add_argument(
         "--label", required=required, action="append", metavar="COLUMN", help="column to predict; may be repeated"
@@ -89,7 +89,9 @@ def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None
 
 
 def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: DataConfig) -> InferredConfig:
-    """Choose the features and the task for `data.train`, honoring `--features`, `--exclude` and `--task`.
+    """Infer the feature columns and the task, such as classification or regression, from the training data.
+
+    The options `--features`, `--exclude` and `--task` override what is inferred.
 
     Raises:
         DataError: If a named column is missing, or no column can be used as a feature.

@@ -142,7 +142,10 @@ def import_allowed_modules(modules: Sequence[str]) -> None:
 
 
 def quiet_jvm_environment() -> dict[str, str]:
-    """Return environment variables that silence Spark's startup log, unless the user configured or requested it."""
+    """Return environment variables that silence Spark's startup log.
+
+    The log is left on if the user configured log4j or asked for verbose output.
+    """
     properties = Path(__file__).parent / "templates" / "log4j2.properties"
     current = os.environ.get("SPARK_SUBMIT_OPTS", "")
     verbose = logging.getLogger().isEnabledFor(logging.INFO)

@@ -100,13 +100,17 @@ def open_registry(place: str) -> Registry:
 
 
 def _needs_spark(path: str) -> bool:
-    """Return whether a URL needs Hadoop: for its connector, or for credentials in a site's Spark configuration."""
+    """Return whether a Spark session is needed to access a URL.
+
+    A session is needed if only Hadoop supports the URL's scheme, or if a Spark or Hadoop configuration on this machine
+    may hold the credentials.
+    """
     has_site_config = bool(os.environ.keys() & {"SPARK_HOME", "SPARK_CONF_DIR", "HADOOP_CONF_DIR"})
     return is_remote(path) and (has_site_config or path.partition(":")[0] not in OBJECT_SCHEMES)
 
 
 def _sync_mlflow(registry: Registry, version: Version, argument: str) -> None:
-    """Move MLflow's champion alias after a rollback, if the registry is mirrored there."""
+    """After a rollback, point MLflow's "champion" alias at the restored model version, if MLflow is configured."""
     configured = load(argument).registry if argument.endswith(".toml") else None
     uri = (configured and configured.mlflow) or (version.about.get("config") or {}).get("registry", {}).get("mlflow")
     if is_masked(uri):

@@ -49,7 +49,14 @@ class ConfigKey(NamedTuple):
 
 
 def list_config_keys(cls: type) -> dict[str, ConfigKey]:
-    """Return the configuration keys of a dataclass, in field order."""
+    """List the configuration keys that a dataclass accepts.
+
+    Args:
+        cls: The dataclass to inspect.
+
+    Returns:
+        A dict, in field order, from each key to its field's attribute path, annotation and whether it is required.
+    """
     return dict(_walk_fields(cls, (), "", None))
 
 
@@ -59,14 +66,27 @@ def get_field_default(field: Field[Any]) -> Any:
 
 
 def split_annotated(kind: Any) -> tuple[Any, tuple[Any, ...]]:
-    """Split `Annotated[X, *markers]` into `(X, markers)`. Any other annotation has no markers."""
+    """Separate a type from its `Annotated` metadata.
+
+    Args:
+        kind: Any type annotation.
+
+    Returns:
+        `(X, markers)` for `Annotated[X, *markers]`, and `(kind, ())` for any other annotation.
+    """
     return (kind.__origin__, kind.__metadata__) if get_origin(kind) is Annotated else (kind, ())
 
 
 def split_union(kind: Any) -> tuple[Any, ...]:
-    """Return the members of a union other than None, or `(kind,)` if the annotation is not a union.
+    """List the types in a union annotation, omitting None.
 
-    Members other than Literals inherit the union's `Annotated` markers.
+    If the union has `Annotated` metadata, every member except a Literal receives that metadata.
+
+    Args:
+        kind: Any type annotation.
+
+    Returns:
+        A tuple of the member types, or `(kind,)` if the annotation is not a union.
     """
     plain, markers = split_annotated(kind)
     if get_origin(plain) not in UNIONS:
@@ -76,9 +96,14 @@ def split_union(kind: Any) -> tuple[Any, ...]:
 
 
 def describe_type(kind: Any, *, python: bool = False) -> str:
-    """Describe a type annotation for an error message, such as "an integer >= 1".
+    """Describe the values that a type annotation allows, for an error message.
 
-    If `python` is true, use Python's type names instead of TOML's.
+    Args:
+        kind: The type annotation.
+        python: Whether to use Python's type names instead of TOML's.
+
+    Returns:
+        A phrase such as "an integer >= 1".
     """
     plain, markers = split_annotated(kind)
     origin, args = get_origin(plain), get_args(plain)

@@ -54,16 +54,30 @@ class ConfigLocation(NamedTuple):
         return "a dict" if self.python else "a table"
 
     def at(self, name: str | int) -> ConfigLocation:
-        """Return the location of a child key or list index."""
+        """Locate a value that is nested directly inside this one.
+
+        Args:
+            name: Key of a mapping entry, or index of a list item.
+
+        Returns:
+            A copy of this location with ".name" or "[index]" appended to its key.
+        """
         key = f"{self.key}[{name}]" if isinstance(name, int) else f"{self.key}.{name}".removeprefix(".")
         return self._replace(key=key)
 
     def error(self, text: str) -> ConfigError:
-        """Build a ConfigError whose message is the file name and the key, followed by `text`."""
+        """Build a ConfigError whose message starts with this location's file name and key.
+
+        Args:
+            text: The rest of the message, such as "must be positive."
+
+        Returns:
+            The error, for the caller to raise.
+        """
         return self._build_prefixed_error(f"{self.key} {text}")
 
     def build_value_error(self, rule: str, value: Any, hint: str = "") -> ConfigError:
-        """Build the error "KEY must be rule; got value.", followed by `hint`. Credentials are masked.
+        """Build a ConfigError of the form "KEY must be RULE; got VALUE.", with credentials masked.
 
         Args:
             rule: Description of the valid values.
@@ -79,18 +93,41 @@ class ConfigLocation(NamedTuple):
         return self.error(f"must be {rule}; got {format_value(masked, python=self.python)}.{hint}")
 
     def build_missing_key_error(self, rule: str) -> ConfigError:
-        """Build the error for a missing key. `rule` describes the expected value."""
+        """Build a ConfigError that says this location's key is required.
+
+        Args:
+            rule: Description of the expected value, such as "an integer".
+
+        Returns:
+            The error, for the caller to raise.
+        """
         return self.error(f"is required: {rule}.")
 
     def build_unknown_key_error(self, name: str, known: Iterable[str]) -> ConfigError:
-        """Build the error for the unknown child key `name`, suggesting the closest of the `known` keys."""
+        """Build a ConfigError for an unknown key in this section, suggesting the most similar valid key.
+
+        Args:
+            name: The unknown key, without its section prefix.
+            known: The keys that the section accepts.
+
+        Returns:
+            The error, for the caller to raise.
+        """
         keys = list(known)
         closest = find_closest_choice(name, keys, cutoff=SUGGESTION_CUTOFF)
         hint = f"did you mean {self.at(closest).key}?" if closest else f"valid keys: {', '.join(keys) or 'none'}."
         return self._build_prefixed_error(f"unknown key {self.at(name).key}; {hint}")
 
     def build_choice_error(self, options: Iterable[str], value: Any) -> ConfigError:
-        """Build the error for a value that is not among `options`, suggesting the closest option."""
+        """Build a ConfigError for a value that is not an allowed choice, suggesting the most similar choice.
+
+        Args:
+            options: The allowed values.
+            value: The rejected value.
+
+        Returns:
+            The error, for the caller to raise.
+        """
         choices = list(options)
         closest = find_closest_choice(str(value), choices, cutoff=SUGGESTION_CUTOFF)
         hint = f" Did you mean {format_value(closest, python=self.python)}?" if closest else ""
@@ -99,7 +136,13 @@ class ConfigLocation(NamedTuple):
     def wrap_error(self, error: Exception, keys: Iterable[str]) -> ConfigError:
         """Convert a constructor's exception to a ConfigError that names this file and key.
 
-        If the message starts with a field name listed in `keys`, that name is expanded to its full dotted key.
+        Args:
+            error: The exception that the constructor raised.
+            keys: The constructor's field names. A field name at the start of the message is expanded to its full dotted
+                key.
+
+        Returns:
+            The error, for the caller to raise.
         """
         text = str(error).removeprefix(f"{self.key}.")
         if text.partition(" ")[0].partition(".")[0] in keys or not self.key:
@@ -107,7 +150,14 @@ class ConfigLocation(NamedTuple):
         return self._build_prefixed_error(f"{self.key}: {error}" if self.python else f"[{self.key}] {error}")
 
     def check_nesting_depth(self, value: Any) -> None:
-        """Raise ConfigError if mappings and lists are nested more than MAX_CONFIG_DEPTH levels deep."""
+        """Check that a configuration value is not nested too deeply.
+
+        Args:
+            value: The mappings, lists and scalars at this location.
+
+        Raises:
+            ConfigError: If there are more than MAX_CONFIG_DEPTH levels of nesting.
+        """
         stack = [(value, self, 0)]
         while stack:
             item, where, depth = stack.pop()
@@ -135,6 +185,9 @@ class ConfigLocation(NamedTuple):
             tag: The key that names the class.
             known: Keys of the new class.
             old: Keys of the replaced class. None means all keys in the file's section.
+
+        Returns:
+            A copy of the section without the dropped keys.
         """
         original = self.overridden.get(self.key)
         if original is None or original.file.get(tag) == table.get(tag):
@@ -151,7 +204,15 @@ class ConfigLocation(NamedTuple):
 
 
 def resolve_path(path: str, folder: str) -> str:
-    """Resolve a relative path against `folder`. Absolute paths and URIs are returned unchanged."""
+    """Resolve a relative path against a base directory.
+
+    Args:
+        path: A relative path, absolute path or URI.
+        folder: Base directory for a relative path.
+
+    Returns:
+        The joined and normalized path. Absolute paths and URIs are returned unchanged.
+    """
     return path if os.path.isabs(path) or URI.match(path) else os.path.normpath(os.path.join(folder, path))
 
 
@@ -165,8 +226,11 @@ def format_value(value: Any, *, python: bool = False) -> str:
     """Format a value for a message in TOML or Python syntax, truncated and with credentials masked.
 
     Args:
-        value: The value to format.
+        value: A configuration value: a scalar, list or mapping.
         python: Whether to use Python syntax instead of TOML.
+
+    Returns:
+        A string of at most 80 characters.
     """
     value = redact(value)
     return _truncate_text(repr(value) if python else _format_toml(value))

@@ -56,11 +56,14 @@ class NamedVariants(NamedTuple):
     find_custom: Callable[[str, ConfigLocation], type] | None = None
 
     def infer_name(self, table: Mapping[str, Any], where: ConfigLocation) -> str:
-        """Return the default class name for a configuration section that does not name a class.
+        """Choose the class for a configuration section that does not name one.
 
         Args:
             table: Constructor arguments without a class name.
             where: Location for error messages.
+
+        Returns:
+            The name of the default class, such as "adam".
 
         Raises:
             ConfigError: If there is no default or the keys belong to other classes.
@@ -73,11 +76,14 @@ class NamedVariants(NamedTuple):
         return self.usual
 
     def find_class(self, name: object, where: ConfigLocation) -> type[Any]:
-        """Return the class with this name.
+        """Look up a class by the name that configurations use for it.
 
         Args:
-            name: The class's name in configurations.
+            name: A name such as "adam".
             where: Location for error messages.
+
+        Returns:
+            The registered class, or else the class that `find_custom` returns.
 
         Raises:
             ConfigError: If the name is unknown.
@@ -89,7 +95,17 @@ class NamedVariants(NamedTuple):
         raise where.at(self.tag).build_choice_error(self.classes, name)
 
     def find_name(self, cls: type) -> str:
-        """Return the name under which a class is written. Raise NotSerializableError if it has none."""
+        """Look up the name that identifies a class in configurations and saved models.
+
+        Args:
+            cls: The class of the object being serialized.
+
+        Returns:
+            The registered name, or "module:Class" for an unregistered dataclass if `find_custom` is set.
+
+        Raises:
+            NotSerializableError: If the class is neither registered nor an accepted custom dataclass.
+        """
         if name := next((name for name, known in self.classes.items() if known is cls), None):
             return name
         if self.find_custom is None:
@@ -101,7 +117,16 @@ class NamedVariants(NamedTuple):
         raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be written as data: {reason}.")
 
     def drop_stale_keys(self, name: str, arguments: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
-        """Drop the constructor arguments that no longer apply after a `--set` override selected another class."""
+        """Drop the constructor arguments that no longer apply after a `--set` override selected another class.
+
+        Args:
+            name: Name of the class that is now selected.
+            arguments: Constructor arguments after applying the overrides.
+            where: Location of the section, which also records its overrides.
+
+        Returns:
+            A copy of the arguments, without the file's keys that only the replaced class accepts.
+        """
         if where.key not in where.overridden:
             return dict(arguments)
         old = self.classes.get(str(where.overridden[where.key].file.get(self.tag)))
@@ -127,9 +152,9 @@ class Schema:
     """Converter between dataclasses and plain data (dicts, lists, numbers and strings).
 
     Args:
-        choices: How each abstract type is represented.
-        tagged: If given, field annotations are ignored and every nested mapping must name a class of this family.
-            Saved models use this form, because a custom layer's annotations may be inexact or unresolvable.
+        choices: For each base type, such as Optimizer, its subclasses by name or its custom conversion functions.
+        tagged: If given, field annotations are ignored and every nested mapping must name one of these classes. Saved
+            models use this form, because a custom layer's annotations may be inexact or unresolvable.
         omit_defaults: Whether `dump` leaves out fields that have their default value.
     """
 
@@ -182,7 +207,7 @@ class Schema:
         return self._construct_dataclass(cls, values, (), where)
 
     def convert(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
-        """Convert plain data to the annotation `kind`.
+        """Validate plain data, such as parsed TOML, and convert it to a given type.
 
         Args:
             kind: The target type annotation.
@@ -228,7 +253,10 @@ class Schema:
 
         Args:
             value: The object to convert.
-            kind: The object's type annotation, which selects its codec.
+            kind: The object's type annotation, which selects the conversion to use.
+
+        Returns:
+            Nested dicts, lists and scalars.
 
         Raises:
             NotSerializableError: If the object, or one nested in it, has no representation in this schema.

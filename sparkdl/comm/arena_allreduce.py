@@ -48,7 +48,10 @@ ARENA_BYTES = 24 << 20  # total size of a host's slots; a typical last-level cac
 
 @dataclass(frozen=True)
 class SharedMemoryAllreduce:
-    """Allreduce in shared memory within each host, using the schedule `between` across hosts."""
+    """An allreduce that uses shared memory within each host and messages between hosts.
+
+    `between` is the allreduce algorithm to use between hosts.
+    """
 
     between: CollectiveSchedule = rabenseifner_schedule
 
@@ -118,7 +121,10 @@ def zeros(t: Transport, count: int, dtype: np.dtype[Any], tag: int = 0) -> Array
 
 
 def matches_recursive_doubling(layout: Hosts) -> bool:
-    """Return whether shared-memory allreduce on this layout is bitwise identical to recursive doubling."""
+    """Return whether shared-memory allreduce gives bitwise the same result as recursive doubling.
+
+    The answer depends on `layout`, the assignment of ranks to hosts.
+    """
     sizes = {len(members) for members in layout.ranks_by_host}
     size, consecutive = (
         len(layout.groups),
@@ -171,7 +177,7 @@ class _PipelinedAllreduce:
         self.vectors: list[Array | None] = []
 
     def run(self) -> None:
-        """Run all rounds, with up to three in flight."""
+        """Allreduce the vector chunk by chunk, overlapping the copy, reduce and gather stages of three chunks."""
         rounds = len(self.parts)
         if len(self.arena.members) == 1:
             for a, b in self.parts:
@@ -188,7 +194,10 @@ class _PipelinedAllreduce:
                 self.arena.wait(TAKEN, self.first + rounds - 1, self.tag, self.vec)
 
     def _iter_rank_slices(self, i: int) -> Iterator[tuple[slice, slice]]:
-        """Yield the range that each rank reduces in round i, within the staging buffer and within the vector."""
+        """For chunk i of the vector, yield the elements that each rank reduces, as a pair of slices.
+
+        The first slice indexes the shared staging buffer, and the second indexes the whole vector.
+        """
         a, b = self.parts[i]
         bounds = chunk_bounds(b - a, self.leaders) + (b - a,) * (len(self.arena.members) - self.leaders)
         for c, d in pairwise(bounds):
@@ -212,7 +221,10 @@ class _PipelinedAllreduce:
         arena.post(COPIED, number)
 
     def _wait_for_copies(self, i: int) -> None:
-        """Wait for all ranks to finish copying round i. In round 0, also check that their calls match."""
+        """Wait until all ranks have copied chunk i of their vectors to shared memory.
+
+        For the first chunk, also check that all ranks passed the same message tag, dtype and length.
+        """
         number = self.first + i
         self.arena.wait(COPIED, number, self.tag, self.vec)
         if i == 0:
@@ -272,13 +284,19 @@ def _reduce_arrays(operands: list[Array], out: Array, op: Op) -> None:
 
 
 def _group_ranks_into_leaves(size: int) -> list[tuple[int, ...]]:
-    """Group the ranks into the leaves of the recursive doubling tree, pairing those beyond a power of two."""
+    """Group the ranks into the leaves of a balanced binary reduction tree.
+
+    The lowest ranks form pairs and the rest stay single, so that the number of leaves is a power of two.
+    """
     pairs = size - (1 << (size.bit_length() - 1))
     return [(2 * i, 2 * i + 1) for i in range(pairs)] + [(i,) for i in range(2 * pairs, size)]
 
 
 def _reduce_tree(operands: list[Array], leaves: list[tuple[int, ...]], parts: list[Array], fold: Any) -> Array:
-    """Reduce the leaves as a balanced binary tree and return the result, using `parts` as scratch buffers."""
+    """Reduce the ranks' arrays in the order of a balanced binary tree, and return the result.
+
+    Each entry of `leaves` holds one or two indices into `operands`. `parts` holds scratch buffers.
+    """
     if len(leaves) > 1:
         half = len(leaves) // 2
         left = _reduce_tree(operands, leaves[:half], parts, fold)

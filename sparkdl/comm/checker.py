@@ -42,7 +42,10 @@ class SymbolicSum(NamedTuple):
 
 
 class _SymbolicRank:
-    """One rank's progress through its schedule, and its symbolic vector."""
+    """One rank's state while a collective algorithm is verified.
+
+    It holds the rank's current step, and which ranks have contributed to each part of its vector.
+    """
 
     def __init__(self, rank: int, steps: Sequence[ScheduleStep], values: list[SymbolicSum]) -> None:
         self.rank, self.steps, self.values = rank, steps, values
@@ -66,9 +69,10 @@ class _SymbolicRank:
 
 
 class _SymbolicRun:
-    """Execute a schedule symbolically on all ranks, until it finishes or deadlocks.
+    """Runs a collective algorithm without real data, tracking which ranks contribute to each vector element.
 
-    Elements between adjacent `edges` are in the same messages, so one term represents them all.
+    The run ends when all ranks finish or deadlock. `edges` lists the indices at which messages start or end. The
+    elements between two adjacent indices are always sent together, so they are tracked as one.
     """
 
     def __init__(self, plans: Sequence[Sequence[ScheduleStep]], edges: Sequence[int]) -> None:
@@ -170,10 +174,13 @@ def _check_step(rank: int, number: int, step: ScheduleStep, size: int, count: in
 def run_symbolically(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] = ()
 ) -> tuple[list[list[SymbolicSum]], list[int]]:
-    """Execute a schedule symbolically on all ranks, without buffering.
+    """Run a collective algorithm without real data, tracking which ranks contribute to each vector element.
+
+    Sends are not buffered: each waits for its matching receive.
 
     Returns:
-        Each rank's final terms, one per interval, and the interval edges defined by the messages and `bounds`.
+        A pair (sums, edges). `edges` splits the vector at every message boundary and at `bounds`. `sums[r][i]`
+            describes what rank r finally holds in the i-th interval.
 
     Raises:
         ScheduleError: If the schedule is malformed or deadlocks.
@@ -224,7 +231,7 @@ def check_broadcast(schedule: CollectiveSchedule, size: int, count: int, segment
 def check_allgather(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
 ) -> None:
-    """Raise ScheduleError unless chunk r of rank r ends on all ranks."""
+    """Verify an allgather algorithm: raise ScheduleError unless every rank receives every other rank's chunk."""
     bounds = bounds or chunk_bounds(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
     _check_chunk_sources(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])

@@ -60,7 +60,7 @@ class AlgorithmChoice(NamedTuple):
 
 
 class MeasuredLinks(NamedTuple):
-    """The measured link costs and the constraints that an algorithm is chosen under.
+    """The measured network latencies and bandwidths, and other inputs for choosing an allreduce algorithm.
 
     Attributes:
         flat: Link cost while all ranks communicate.
@@ -122,7 +122,10 @@ def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int)
 
 
 def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[AlgorithmChoice, ...]:
-    """Choose an algorithm for each size range, from predicted times corrected by the benchmark `times`."""
+    """Choose the fastest allreduce algorithm for each range of vector sizes.
+
+    Predictions from the cost model are first corrected with the measured durations in `times`.
+    """
     far = EXTRAPOLATION_LIMIT * max((nbytes for timed in times.values() for nbytes in timed), default=0)
     corrections = _compute_cost_corrections(hosts, links, times, far)
     best = []
@@ -172,7 +175,10 @@ def _compute_cost_corrections(
 
 
 def _choose_segment_bytes(name: str, p: int, nbytes: int, link: LinkCost) -> int:
-    """Return an algorithm's segment size in bytes, rounded to a power of two so that similar sizes share it."""
+    """Return the size in bytes of the pieces into which an allreduce algorithm splits a vector.
+
+    The result is a power of two, so that vectors of similar length get the same piece size.
+    """
     if name != "chain":
         return SEGMENT_BYTES
     return 1 << round(math.log2(choose_best_segment_bytes(p, nbytes, link)))

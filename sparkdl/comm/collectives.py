@@ -217,7 +217,7 @@ def hierarchical_allreduce(
         vec: Contiguous vector (n,), overwritten with the result.
         hosts: The assignment of ranks to hosts.
         op: "sum", "mean" or "max".
-        leaders: Ranks per host that communicate with other hosts. Defaults to the size of the smallest host.
+        leaders: Ranks per host that communicate with other hosts. Defaults to the fewest ranks on any host.
         tag: Message tag, which must match on all ranks.
     """
     allreduce(t, vec, op, HierarchicalSchedule(hosts, leaders or hosts.max_leaders_per_host), tag=tag)

@@ -48,12 +48,20 @@ AllreduceCost = Callable[[int, float, LinkCost, float], float]
 
 
 def star_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """Predict the time of a star allreduce: 2 (p - 1)(alpha + n beta) + (p - 1) n gamma."""
+    """Predict the time of a star allreduce: 2 (p - 1)(alpha + n beta) + (p - 1) n gamma.
+
+    p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
+    transfer and to reduce one byte.
+    """
     return (p - 1) * (2 * (link.alpha + n * link.beta) + n * link.gamma)
 
 
 def tree_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """Predict the time of a tree allreduce: 2 ceil(log2 p)(alpha + n beta) + ceil(log2 p) n gamma."""
+    """Predict the time of a tree allreduce: 2 ceil(log2 p)(alpha + n beta) + ceil(log2 p) n gamma.
+
+    p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
+    transfer and to reduce one byte.
+    """
     return (p - 1).bit_length() * (2 * (link.alpha + n * link.beta) + n * link.gamma)
 
 
@@ -61,6 +69,9 @@ def recursive_doubling_cost(p: int, n: float, link: LinkCost, segment: float = 0
     """Predict the time of recursive doubling: log2 q (alpha + n beta + n gamma).
 
     q is the largest power of two <= p. If q < p, the extra ranks add one exchange.
+
+    p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
+    transfer and to reduce one byte.
     """
     return (p.bit_length() - 1) * (link.alpha + n * (link.beta + link.gamma)) + _estimate_non_power_of_two_cost(
         p, n, link
@@ -71,6 +82,9 @@ def rabenseifner_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> f
     """Predict the time of Rabenseifner's allreduce: 2 log2 q alpha + (q - 1) / q n (2 beta + gamma).
 
     q is the largest power of two <= p. If q < p, the extra ranks add one exchange.
+
+    p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
+    transfer and to reduce one byte.
     """
     rounds = p.bit_length() - 1
     core = 2 * rounds * link.alpha + (1 - 0.5**rounds) * n * (2 * link.beta + link.gamma)
@@ -78,7 +92,11 @@ def rabenseifner_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> f
 
 
 def ring_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
-    """Predict the time of a ring allreduce: 2 (p - 1) alpha + (p - 1) / p n (2 beta + gamma)."""
+    """Predict the time of a ring allreduce: 2 (p - 1) alpha + (p - 1) / p n (2 beta + gamma).
+
+    p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
+    transfer and to reduce one byte.
+    """
     return (p - 1) * (2 * link.alpha + n / p * (2 * link.beta + link.gamma))
 
 
@@ -89,16 +107,21 @@ def segmented_ring_cost(p: int, n: float, link: LinkCost, segment: float) -> flo
 
 
 def chain_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
-    """Predict the time of a chain allreduce: (p - 2 + s)(2 alpha + n / s (2 beta + gamma)) with s segments."""
+    """Predict the time of a chain allreduce: (p - 2 + s)(2 alpha + n / s (2 beta + gamma)) with s segments.
+
+    p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
+    transfer and to reduce one byte.
+    """
     s = max(1, -(-n // segment))
     return (p - 2 + s) * (2 * link.alpha + n / s * (2 * link.beta + link.gamma)) if p > 1 else 0.0
 
 
 def hierarchical_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCost, leaders: int = 1) -> float:
-    """Predict the time of a hierarchical allreduce.
+    """Predict the seconds that an allreduce takes when it runs first within hosts and then between them.
 
-    The largest host uses a tree, or a ring if it has several leaders. Between hosts, Rabenseifner's algorithm runs over
-    one link per host.
+    `leaders` is the number of ranks per host that communicate with other hosts. Within a host, a tree is assumed for
+    one leader and a ring for several. The host with the most ranks determines that time. Between hosts, Rabenseifner's
+    algorithm runs over one link per host.
     """
     k = max(map(len, hosts.ranks_by_host))
     inner = tree_cost(k, n, within) if leaders == 1 else ring_cost(k, n, within)
@@ -112,6 +135,8 @@ def shared_cost(arenas: Hosts, n: float, within: LinkCost, between: LinkCost, sh
     k ranks on a host take 3 alpha + n ((2 k - 1) / k c + (k - 1) / k gamma), with the measured copy cost c = 0.8 beta.
     A message is copied twice within beta, but mostly in cache. Short vectors take alpha + n (c + (k - 1) gamma).
     Between hosts, the time of Rabenseifner's algorithm is added.
+
+    alpha is the latency. beta and gamma are the seconds to transfer and to reduce one of the vector's n bytes.
     """
     k = max(map(len, arenas.ranks_by_host))
     if len(arenas.ranks_by_host) == 1 and short:
@@ -133,7 +158,7 @@ COSTS: dict[str, AllreduceCost] = {
 
 
 def choose_best_segment_bytes(p: int, n: float, link: LinkCost, least: float = 4096) -> float:
-    """Return the segment size in bytes, at least `least`, that minimizes `chain_cost`."""
+    """Return the message size in bytes that makes a pipelined chain allreduce fastest. `least` is a lower bound."""
     s = sqrt((p - 2) * n * (2 * link.beta + link.gamma) / (2 * link.alpha)) if p > 2 else 1.0
     return max(least, n / max(1.0, s))
 
@@ -178,6 +203,8 @@ class _SimulatedRank:
 
 
 class _Simulation:
+    """Simulates the messages of a collective operation to predict its duration."""
+
     def __init__(
         self, plans: list[tuple[ScheduleStep, ...]], itemsize: int, link: Callable[[int, int], LinkCost]
     ) -> None:

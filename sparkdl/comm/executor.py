@@ -35,7 +35,10 @@ class OpCode(Enum):
 
 
 class Instruction(NamedTuple):
-    """One operation on elements [start, stop) with a peer. `extra` is a scratch offset or a send's index."""
+    """One operation of a collective, such as sending the vector elements [start, stop) to a peer.
+
+    Depending on the operation, `extra` is an offset into the scratch buffer or the index of a send to wait for.
+    """
 
     act: OpCode
     peer: int
@@ -45,7 +48,7 @@ class Instruction(NamedTuple):
 
 
 class CompiledSchedule(NamedTuple):
-    """One rank's compiled schedule: its instructions and the number of scratch elements that they need."""
+    """The instructions that one rank executes in a collective, and the length of the scratch buffer they need."""
 
     instructions: tuple[Instruction, ...]
     scratch: int
@@ -53,7 +56,7 @@ class CompiledSchedule(NamedTuple):
 
 @lru_cache(maxsize=128)
 def compile_schedule(schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int) -> CompiledSchedule:
-    """Translate one rank's schedule into instructions.
+    """Translate one rank's part of a collective algorithm into a flat list of send, receive and wait instructions.
 
     A send is awaited only before its slice is overwritten, when too many sends are outstanding, or at the end. A slow
     peer therefore delays a rank only when the rank needs its data.
@@ -122,7 +125,10 @@ _scratch = _ScratchBuffer()
 
 
 def execute(t: Transport, program: CompiledSchedule, vec: Array, op: Op = "sum", tag: int = 0) -> None:
-    """Run this rank's compiled schedule on `vec`, in place. Add the failed operation to any CommError."""
+    """Run this rank's instructions for a collective on `vec`, in place.
+
+    If communication fails, the CommError says which operation failed.
+    """
     sends: list[Pending] = []
     scratch = _scratch.take(program.scratch, vec.dtype)
     try:

@@ -73,7 +73,10 @@ def time_candidates(
     candidates: Callable[[int], Sequence[AlgorithmCandidate]],
     budget_s: float,
 ) -> dict[str, dict[int, float]]:
-    """Benchmark the candidates at increasing sizes within `budget_s`. Return {name: {bytes: seconds}}."""
+    """Benchmark allreduce algorithms on increasingly long vectors, within a budget of `budget_s` seconds.
+
+    Return {algorithm name: {vector bytes: seconds}}.
+    """
     start, slowdown = time.perf_counter(), 1.0
     times: dict[str, dict[int, float]] = {}
     elapsed = 0.0

@@ -32,7 +32,10 @@ SPIN_S = 100e-6  # a few times the latency of a sleep and wake-up
 
 @dataclass(frozen=True)
 class _RankInfo:
-    """A rank's rendezvous record: its address, host and process, or its error and the rank at fault."""
+    """What a rank tells the others during connection setup.
+
+    This is its address, host and process id or, after a failure, the error and the rank that caused it.
+    """
 
     rank: int
     error: str = ""
@@ -111,7 +114,7 @@ def connect(
 def _exchange_addresses(
     rank: int, size: int, allgather: AllGather, options: TransportOptions, peers: Collection[int] | None
 ) -> tuple[socket.socket, list[_RankInfo]]:
-    """Open a listening socket and return it with the rendezvous records of all ranks."""
+    """Open a listening socket, and return it together with the addresses and host details of all ranks."""
     listener = None
     try:
         listener = listen(options)
@@ -140,7 +143,7 @@ def _exchange_addresses(
 
 
 def _allgather_rank_info(allgather: AllGather, info: _RankInfo, size: int) -> list[_RankInfo]:
-    """Allgather the rendezvous records in rank order. If one holds an error, all ranks raise it."""
+    """Gather every rank's connection details, in rank order. If any rank reports an error, all ranks raise it."""
     infos = sorted(
         (_RankInfo(**json.loads(text)) for text in allgather(json.dumps(asdict(info)))), key=lambda c: c.rank
     )

@@ -42,7 +42,10 @@ class Hosts:
 
     @property
     def max_leaders_per_host(self) -> int:
-        """The maximum number of leaders per host in a hierarchical allreduce: the size of the smallest host."""
+        """The fewest ranks on any host.
+
+        In a hierarchical allreduce, at most this many ranks per host (the leaders) communicate with other hosts.
+        """
         return min(map(len, self.ranks_by_host), default=0)
 
     @property

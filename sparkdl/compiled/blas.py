@@ -74,7 +74,7 @@ def single_threaded_blas() -> Iterator[None]:
 
 
 def warm_up_blas() -> None:
-    """Run one matrix multiplication to fault in the pages of OpenBLAS's packing buffer.
+    """Run one matrix multiplication, so that the OS maps the memory pages of OpenBLAS's internal work buffer.
 
     OpenBLAS prefetches past the data that it reads. Each prefetch into an untouched page walks the page tables, which
     makes narrow products up to three times slower. Concurrent threads each have their own buffer.

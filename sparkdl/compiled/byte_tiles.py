@@ -29,7 +29,9 @@ def get_int8_register_bytes() -> int:
 
 
 def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
-    """Build the intrinsic tile(a, b, c, d, e, count), which computes `rows` x 16 entries of an int8 product.
+    """Build a numba intrinsic that computes one block of `rows` x 16 entries of an int8 matrix product.
+
+    The intrinsic is called as tile(a, b, c, d, e, count) and computes:
 
         Y[c0 + t ct + f] = (S[t, f] - zero[t] totals[f]) step[t] scale[f] + bias[f]
         S[t, f] = sum_k A[a0 + t at + k] B[b0 + 64 (k // 4) + 4 f + k % 4], k < 16 count
@@ -53,7 +55,10 @@ def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
 
 
 class _TileEmitter:
-    """Emit LLVM IR for one int8 tile. `t` indexes its rows and `q` the registers that hold 16 columns."""
+    """Emits LLVM IR that computes one tile, a small block of the output, of an int8 matrix product.
+
+    In the methods, `t` indexes the tile's rows and `q` the SIMD registers that hold its 16 columns.
+    """
 
     def __init__(self, context: Any, builder: Any, signature: Any, rows: int) -> None:
         from llvmlite import ir

@@ -26,7 +26,9 @@ def has_avx512() -> bool:
 
 
 def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
-    """Build the intrinsic tile(a, b, c, d, (I, K), width), which computes `rows` x `vectors` vectors of a product.
+    """Build a numba intrinsic that computes one tile of a matrix product: an output block held in SIMD registers.
+
+    The intrinsic is called as tile(a, b, c, d, (I, K), width) and computes:
 
         C[c0 + t ct + f] = sum_ik A[a0 + t at + i ai + k ak] B[b0 + i bi + k bk + f] + D[d0 + t dt + f]
 
@@ -56,7 +58,9 @@ def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise:
 
 
 def make_block_copy(turned: bool) -> Callable[..., None]:
-    """Build the intrinsic square(a, b), which copies or transposes a square block that is one vector wide.
+    """Build a numba intrinsic that copies or transposes a square matrix block as wide as one SIMD vector.
+
+    The intrinsic is called as square(a, b) and computes:
 
         B[b0 + k bk + i] = A[a0 + k ak + i], or if `turned` A[a0 + i ak + k]
 
@@ -165,7 +169,10 @@ class _VectorEmitter:
 
 
 class _TileEmitter(_VectorEmitter):
-    """Emit LLVM IR for one matrix multiplication tile. `t` indexes its rows and `q` its vectors."""
+    """Emits LLVM IR that computes one tile, a small block of the output, of a matrix product.
+
+    In the methods, `t` indexes the tile's rows and `q` the SIMD vectors within a row.
+    """
 
     def __init__(
         self, context: Any, builder: Any, signature: Any, rows: int, vectors: int, whole: bool, lanewise: bool
@@ -210,7 +217,10 @@ class _TileEmitter(_VectorEmitter):
             self._store_vector(total, pc, self._emit_vector_offset(row, q), masks[q])
 
     def _load_left_operands(self, line: Any, step: Any, masks: list[Any]) -> list[Any]:
-        """Load a row's left operands: one vector per accumulator if lanewise, otherwise one broadcast scalar."""
+        """Emit loads of the left matrix's values for one output row.
+
+        An element-wise product loads one SIMD vector per accumulator. A matrix product broadcasts a single scalar.
+        """
         if self.lanewise:
             return [self._load_vector(line, self._emit_vector_offset(step, q), mask) for q, mask in enumerate(masks)]
         return [self._broadcast_scalar(self.builder.load(self.builder.gep(line, [step])), self.vector)] * self.vectors
@@ -219,7 +229,7 @@ class _TileEmitter(_VectorEmitter):
         return self.builder.add(start, self.index(q * self.lanes))
 
     def _build_lane_mask(self, width: Any, q: int) -> Any:
-        """Build the mask of the lanes of vector `q` that are within `width`."""
+        """Build the SIMD mask for a row's q-th vector, which disables the columns at or beyond `width`."""
         indices = self.ir.VectorType(self.index, self.lanes)
         lanes = self.ir.Constant(indices, [q * self.lanes + lane for lane in range(self.lanes)])
         return self.builder.icmp_signed("<", lanes, self._broadcast_scalar(width, indices))

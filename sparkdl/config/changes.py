@@ -34,7 +34,7 @@ SECTIONS: Mapping[str, Any] = {
 def apply_overrides(
     section: str, value: Any, keys: Mapping[str, Any], source: str = "settings", *, python: bool = False
 ) -> Any:
-    """Return a copy of a section's object with some keys overridden.
+    """Return a copy of a configuration object, such as an optimizer, with some of its settings replaced.
 
     Args:
         section: Section name, such as "optimizer".

@@ -64,7 +64,10 @@ class ModelConfig:
 
     @property
     def builder_arguments(self) -> dict[str, Any]:
-        """The builder's keyword arguments, including defaults. Empty for a list of layers."""
+        """Keyword arguments, including defaults, of the function that builds the network.
+
+        Empty if the network is given as a list of layers.
+        """
         return (
             {}
             if self.layers
@@ -72,11 +75,14 @@ class ModelConfig:
         )
 
     def net(self, in_shape: Shape, classes: int) -> Layer:
-        """Build the network.
+        """Build the network that this [model] section describes.
 
         Args:
             in_shape: Shape of one sample.
             classes: Number of classes or regression outputs.
+
+        Returns:
+            The network as a single Layer.
 
         Raises:
             ConfigError: If the builder rejects its arguments or does not return a Layer.

@@ -155,12 +155,28 @@ def to_dict(config: Config) -> dict[str, Any]:
     """Convert a configuration, including defaults, to the plain data that `from_dict` accepts.
 
     The result contains any credentials. Pass it through `sparkdl.credentials.redact` before storing or printing it.
+
+    Args:
+        config: A validated configuration, as returned by `load` or `from_dict`.
+
+    Returns:
+        Nested dicts with the structure of the TOML file.
     """
     return SCHEMA.dump(config)  # type: ignore[no-any-return]
 
 
 def load_links(path: str | Path) -> LinksConfig:
-    """Read measured network link parameters from a TOML or JSON file. Raise ConfigError if it is invalid."""
+    """Read measured network latency and bandwidth for the cluster simulator.
+
+    Args:
+        path: A TOML file, or a JSON file if the name ends in ".json".
+
+    Returns:
+        The link between hosts and, if the file has one, the link within a host.
+
+    Raises:
+        ConfigError: If the file is unreadable or invalid.
+    """
     table = _parse_file(path, "JSON" if str(path).endswith(".json") else "TOML")
     check_format_version(table, LINKS_FORMAT_VERSION, str(path), error=ConfigError)
     table.pop("format_version", None)

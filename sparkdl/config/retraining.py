@@ -70,7 +70,9 @@ class LakeConfig:
 
 @dataclass(frozen=True)
 class WindowConfig:
-    """The `[window]` section: older data to train on in addition to new and changed partitions.
+    """The `[window]` section: how much previously seen data each retraining run uses besides new and changed data.
+
+    A partition here is the table's rows for one value of `lake.partition`, typically one day.
 
     Args:
         lookback: Number of recent partitions to train on again in full.
@@ -87,7 +89,7 @@ class WindowConfig:
 
 @dataclass(frozen=True)
 class Limits:
-    """Thresholds for one data check.
+    """Warning and failure thresholds for one data quality check that runs before retraining.
 
     Args:
         warn: Values above this add a warning to the run record. None disables the warning.
@@ -107,9 +109,9 @@ class Limits:
 
 @dataclass(frozen=True)
 class ChecksConfig:
-    """The `[checks]` section: data quality and drift checks on new partitions.
+    """The `[checks]` section: data quality and drift checks on new table partitions, before retraining.
 
-    The reference for comparisons is the training data of the production version.
+    New data is compared with the training data of the model version that is in production.
 
     Args:
         min_rows: Minimum total number of new rows. Fewer stop the run.
@@ -136,11 +138,11 @@ class ChecksConfig:
 
 @dataclass(frozen=True)
 class EvaluationConfig:
-    """The `[evaluation]` section: the rules for promoting a new version to production.
+    """The `[evaluation]` section: the rules for promoting a retrained model version to production.
 
     Args:
-        holdout: Number of latest partitions to evaluate both versions on. A later run trains on them. With 0, the
-            held-out rows of the new partitions are used.
+        holdout: Number of latest partitions to evaluate the new and production versions on. A later run trains on them.
+            With 0, the held-out rows of the new partitions are used.
         holdout_fraction: Fraction of each partition's rows, chosen by hash, that is never trained on.
         metric: Metric to compare. Defaults to log loss for classification and mean squared error for regression.
         margin: How much worse the new version's metric may be.

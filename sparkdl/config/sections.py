@@ -251,7 +251,7 @@ class TuneConfig:
         workers: Number of workers per trial.
         timeout_s: Time in seconds after which a trial counts as failed.
         ensemble: Number of best trials whose predictions the final model averages.
-        folder: Directory for the search journal, from which an interrupted search resumes.
+        folder: Directory for the log of trials, from which an interrupted search resumes.
     """
 
     space: Space = field(default_factory=Space)
@@ -307,9 +307,15 @@ class Config:
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
     def chosen(self, section: str) -> Any:
-        """Return a section's object if the user configured it, or None if a model preset may choose it.
+        """Return what the user configured for a section, as opposed to its defaults.
 
-        For an optimizer or schedule without a `name`, return a dict of the given keys, which override the preset's.
+        Args:
+            section: Section name, such as "optimizer".
+
+        Returns:
+            The section's object, or None if the user left the section unset, so that the model's recommended settings
+            may apply. For an optimizer or schedule without a `name`, the result is a dict of only the keys that the
+            user set.
         """
         value, default = getattr(self, section), getattr(Config(self.data, lake=self.lake), section)
         keys = [key.partition(".")[2] for key in self.given if key.startswith(f"{section}.")]

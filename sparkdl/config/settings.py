@@ -73,10 +73,13 @@ MAX_DIFFERENCES = 8
 
 
 def flatten_settings(**sections: Any) -> Settings:
-    """Flatten the hyperparameters that affect the result to JSON values by dotted configuration key.
+    """Collect the hyperparameters that affect the training result in one flat dict.
 
     Args:
         sections: Objects by section name, such as `optimizer=Adam()`.
+
+    Returns:
+        JSON-serializable values by dotted configuration key, such as "optimizer.lr".
     """
     entries = (entry for name, value in sections.items() for entry in _flatten_to_dotted_keys(name, value))
     return {
@@ -85,10 +88,10 @@ def flatten_settings(**sections: Any) -> Settings:
 
 
 def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
-    """Describe the first few hyperparameters that differ, as "KEY was OLD, is NEW".
+    """List the first few differences between a checkpoint's hyperparameters (`old`) and the current ones (`new`).
 
-    If an object changed its type, only its name is reported. Keys missing from `old` are ignored, because they were
-    added by a later release.
+    Each message reads "KEY was OLD, is NEW". If a class changed, such as the optimizer, its arguments are not compared.
+    Keys that the checkpoint lacks are normally ignored, because a later release added them.
     """
     if not old:
         return []

@@ -25,7 +25,7 @@ LOCAL = "127.0.0.1"
 
 
 class DashboardRegistry:
-    """The fits of this process, keyed by number, and one HTTP server per requested address."""
+    """Holds this process's training runs for the dashboard, and the HTTP servers that display them."""
 
     def __init__(self) -> None:
         self.fits: dict[int, Collector] = {}
@@ -34,7 +34,7 @@ class DashboardRegistry:
         self._cached: tuple[Any, float, bytes] | None = None
 
     def add(self, fit: Collector) -> None:
-        """Add a fit to the dashboard."""
+        """Add a training run to the dashboard, dropping the oldest finished runs if there are too many."""
         with self._lock:
             self.fits[fit.number] = fit
             for number, old in [*self.fits.items()]:
@@ -75,7 +75,10 @@ class DashboardRegistry:
         return None
 
     def _encode_data(self, query: Mapping[str, str]) -> bytes:
-        """Serialize `data(query)` as JSON, cached for `CACHE_S` seconds or until a fit changes status."""
+        """Return the dashboard data for a browser request as JSON bytes.
+
+        The result is cached for `CACHE_S` seconds, or until a training run changes status.
+        """
         with self._lock:
             statuses = tuple(fit.status for fit in self.fits.values())
         key, now = (query.get("fit"), query.get("known"), statuses), time.monotonic()

@@ -147,7 +147,7 @@ class Collector(Callback):
         self._record_final_status("failed", f"{type(error).__name__}: {error}")
 
     def kept(self) -> dict[str, Any] | None:
-        """Return the final record to attach to the trained model, or None if building it fails."""
+        """Return the dashboard data to store with the trained model, or None if building the data fails."""
         try:
             return self.to_json()
         except Exception as e:
@@ -155,7 +155,10 @@ class Collector(Callback):
             return None
 
     def to_json(self, about: bool = True) -> dict[str, Any]:
-        """Return the current record as a JSON object. If `about` is false, omit the static metadata."""
+        """Return the training run's current dashboard data as a JSON-compatible dict.
+
+        With `about=False`, omit the description of the network, data and hyperparameters.
+        """
         with self._lock:
             seconds = self._elapsed()
             if self._run is not None:

@@ -22,7 +22,7 @@ class Diagnostic(NamedTuple):
 
 
 def diagnose(record: Mapping[str, Any]) -> list[Diagnostic]:
-    """Return the performance warnings for a dashboard record, most important first."""
+    """Return performance warnings, such as slow workers, from a run's dashboard data, most important first."""
     return [*_diagnose_workers(record.get("workers"))]
 
 

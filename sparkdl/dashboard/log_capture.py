@@ -17,7 +17,11 @@ LogEntry = tuple[float, str, str]
 
 
 class WarningHandler(logging.Handler):
-    """Routes each warning to the fit on the same thread. Warnings from sparkdl's helper threads go to all fits."""
+    """A logging handler that forwards warnings to the dashboard.
+
+    A warning goes to the training run on the thread that logged it. Warnings from sparkdl's background threads go to
+    all runs.
+    """
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)

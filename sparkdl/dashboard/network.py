@@ -33,7 +33,10 @@ def describe_network(model: Model) -> list[dict[str, Any]]:
 
 
 class _GraphBuilder:
-    """Accumulates the layer graph. Containers nested `depth` deep count as one layer; None expands all."""
+    """Builds the graph of a model's layers for the dashboard.
+
+    A container layer at nesting level `depth` is shown as a single node. With `depth=None`, all are expanded.
+    """
 
     def __init__(self, depth: int | None) -> None:
         self.layers: list[dict[str, Any]] = []
@@ -55,7 +58,10 @@ class _GraphBuilder:
         return len(self.layers) - 1
 
     def add_layer(self, layer: Layer, shape: Shape, path: str, sources: Sequence[int], depth: int) -> tuple[int, ...]:
-        """Append a layer fed by the nodes `sources`, expanding containers. Return the output node indices."""
+        """Add a layer and its sublayers to the graph, and return the indices of its output nodes.
+
+        `sources` holds the indices of the nodes that supply the layer's inputs.
+        """
         if not isinstance(layer, Container) or depth == self._depth:
             cost = layer.cost(shape)
             label = path or config_name_of(type(layer))

@@ -33,7 +33,11 @@ class StepSeries:
         self._low, self._high = math.inf, -math.inf
 
     def add(self, step: int, time: float, logs: Mapping[str, float], rows: float, seconds: float) -> None:
-        """Record a step that processed `rows` rows in `seconds` and ended `time` seconds into the fit."""
+        """Record the metrics of one training step.
+
+        `rows` is the number of samples in the step and `seconds` is its duration. `time` is the number of seconds since
+        training began.
+        """
         loss = logs["loss"]
         self._count += 1
         self._loss += loss

@@ -37,7 +37,9 @@ Find = Callable[[str, dict[str, str]], ResponseBody | None]  # (path, query) -> 
 
 
 class PageServer:
-    """Serves GET requests with `find(path, query)` from a daemon thread.
+    """The dashboard's HTTP server, which answers GET requests on a daemon thread.
+
+    The callback `find(path, query)` supplies the body of each response.
 
     Requests must carry `token` in the query unless the server listens on loopback and the Host header names loopback.
     Checking the header prevents DNS rebinding.

@@ -27,7 +27,9 @@ class _UsageSnapshot(NamedTuple):
 
 
 class WorkerTimeline:
-    """Snapshots of worker usage: up to `capacity` over the whole fit, plus a recent sliding window.
+    """A history of how each worker spent its time, such as on loading data, computing and communicating.
+
+    It keeps up to `capacity` snapshots over the whole training run, plus a sliding window of recent snapshots.
 
     All times come from `time.monotonic`.
     """
@@ -58,12 +60,14 @@ class WorkerTimeline:
             self._timeline, self._interval = self._timeline[::2], 2 * self._interval
 
     def to_json(self, now: float, began: float) -> dict[str, Any] | None:
-        """Summarize the usage per rank, or return None if no worker has reported yet.
+        """Summarize how each rank spent its time as a dict, or return None if no worker has reported yet.
 
-        "recent" and "total" come from `split_time_by_activity`.
-        "steady" says whether the recent window excludes warm-up and is
-        long enough to diagnose. "cpu" holds recent CPU seconds. "course" has one digit per worker and interval, from 0
-        (waiting) to 9 (busy); "course_times" holds the interval bounds in seconds since `began`.
+        The keys include:
+            recent, total: Seconds per activity, in the recent time window and overall.
+            steady: Whether the recent window excludes warm-up and is long enough to diagnose.
+            cpu: CPU seconds in the recent window.
+            course: One digit per worker and time interval, from 0 (waiting) to 9 (busy).
+            course_times: The bounds of those intervals, in seconds since `began`.
         """
         table = self._table
         if table is None or not table.spent[:, :CPU].any():

@@ -77,12 +77,12 @@ class DataInfo:
 
     @property
     def max_batch_rows(self) -> int | None:
-        """Maximum number of rows to preprocess at once. None if there is no text, image or sparse vector column."""
+        """Maximum rows per preprocessing batch, or None if there is no text, image or sparse vector column."""
         return max_batch_rows(self.preprocess.columns) if isinstance(self.preprocess, TableEncoder) else None
 
     @property
     def scoring_spec(self) -> DataSpec:
-        """The spec for reading features to predict on, with the shape and column kinds fixed as in training."""
+        """The DataSpec for reading features for prediction, with the sample shape and column encodings of training."""
         spec = self.spec.for_scoring()
         if isinstance(self.preprocess, TableEncoder):
             return replace(spec, columns=self.preprocess.kinds, numbers=None)
@@ -106,10 +106,11 @@ class DataInfo:
         """Check the column types of new data against the training data.
 
         Args:
-            packing: `scoring_spec` or `evaluation_spec`, resolved against the schema of the new data.
+            packing: How the new data's columns are read and stored, as returned by `resolve` for `scoring_spec` or
+                `evaluation_spec`.
 
         Returns:
-            The packing, adjusted to convert each column to its type in training.
+            The same settings, adjusted to convert each column to its type in training.
 
         Raises:
             DataError: If a column cannot be converted.
@@ -117,7 +118,14 @@ class DataInfo:
         return match_training_types(packing, self.preprocess)
 
     def get_shard_start_row(self, part: int) -> int:
-        """Return the global index of a shard's first training row. `part` is the shard index."""
+        """Find the global index of a shard's first training row.
+
+        Args:
+            part: Index of the shard.
+
+        Returns:
+            The total number of training rows in all earlier shards.
+        """
         return sum(self.train_counts[:part])
 
     def to_json(self) -> dict[str, Any]:
@@ -141,7 +149,14 @@ class DataInfo:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> DataInfo:
-        """Rebuild the data description from the output of `to_json`."""
+        """Rebuild the data description from its saved form.
+
+        Args:
+            data: A dict that `to_json` returned.
+
+        Returns:
+            The restored data description.
+        """
         spec: dict[str, Any] = {key: tuple(v) if isinstance(v, list) else v for key, v in data["spec"].items()}
         spec["columns"] = {name: kind_from_json(kind) for name, kind in spec.get("columns", {}).items()}
         spec["entries"] = {name: tuple(entries) for name, entries in spec.get("entries", {}).items()}

@@ -81,7 +81,17 @@ class LabelMap:
 
     @classmethod
     def fit(cls, labels: Iterable[Label]) -> LabelMap:
-        """Create a map from the sorted distinct values of `labels`."""
+        """Assign class indices to the distinct labels, in sorted order.
+
+        Args:
+            labels: Label values of one type. They may repeat.
+
+        Returns:
+            The mapping between labels and class indices.
+
+        Raises:
+            DataError: If there are fewer than two distinct labels.
+        """
         return cls(tuple(sorted(set(labels))))
 
     @property
@@ -123,10 +133,13 @@ class LabelMap:
         return index
 
     def extend(self, labels: Mapping[Any, int]) -> LabelMap:
-        """Return the map to use for new data, with new classes appended if `grows` is set.
+        """Check the labels of new data, and append unknown labels as new classes if `grows` is true.
 
         Args:
             labels: Row count of each label in the new data.
+
+        Returns:
+            A label map that covers the new data. Existing classes keep their indices.
 
         Raises:
             DataError: If a label has the wrong type, or is new and `grows` is false.
@@ -139,7 +152,14 @@ class LabelMap:
         return LabelMap((*self.classes, *(self.type(label) for label in new)))
 
     def decode(self, index: Array) -> Array:
-        """Convert class indices (N,) to labels (N,) of dtype int64, float64, bool, or object for strings."""
+        """Convert class indices to the original labels.
+
+        Args:
+            index: Class indices, shape (N,).
+
+        Returns:
+            Labels (N,) of dtype int64, float64 or bool, or of dtype object for strings.
+        """
         table = np.array(self.classes, object if self.type is str else self.type)
         labels: Array = table[np.asarray(index)]
         return labels
@@ -150,7 +170,14 @@ class LabelMap:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> LabelMap:
-        """Rebuild a label map from the output of `to_json`."""
+        """Rebuild the label map from its saved form.
+
+        Args:
+            data: A dict that `to_json` returned.
+
+        Returns:
+            The restored label map.
+        """
         make = {kind.__name__: kind for kind in TYPE_NAMES}[data["type"]]
         return cls(tuple(make(c) for c in data["classes"]))
 
@@ -177,7 +204,10 @@ class LabelMap:
         return np.where(known[index] == raw, index, -1)
 
     def _look_up_floats(self, raw: Array) -> Array:
-        """Look up float labels among integer classes exactly, so that no float matches 2**53 + 1."""
+        """Return the class index of each float label when the classes are integers, or -1 if there is no match.
+
+        Values are compared as integers, so that rounding cannot cause a false match above 2**53.
+        """
         whole = (np.rint(raw) == raw) & (np.abs(raw) < 2.0**63)
         index = self._look_up_numbers(np.where(whole, raw, 0.0).astype(np.int64))
         return np.where(whole, index, -1)

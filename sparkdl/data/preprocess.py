@@ -18,7 +18,9 @@ MAX_FLOAT32_MEAN = 16  # in standard deviations; up to this mean, float32 keeps 
 
 @dataclass(frozen=True, eq=False)
 class Preprocess:
-    """Computes `(x * scale - mean) / std`, in float64 where `dtype` would lose precision.
+    """Scales and standardizes numeric features as `(x * scale - mean) / std`.
+
+    The computation uses float64 if the result dtype would lose precision.
 
     Args:
         dtype: Dtype of the result.
@@ -39,8 +41,11 @@ class Preprocess:
         Args:
             dtype: Dtype of the result.
             scale: Factor applied before standardization.
-            moments: Moments of the unscaled training rows.
+            moments: Accumulated sums and sums of squares of the unscaled training rows.
             shape: Shape of one sample.
+
+        Returns:
+            A transform that holds the mean and standard deviation of the scaled training rows.
         """
         mean, std = moments.mean_std()
         std = abs(scale) * std
@@ -56,7 +61,14 @@ class Preprocess:
         )
 
     def __call__(self, x: Array) -> Array:
-        """Transform x (N, *shape) and cast it to `dtype`. `x` is never modified, but may be returned itself."""
+        """Scale and standardize a batch of features.
+
+        Args:
+            x: Features (N, *shape). The array is never modified.
+
+        Returns:
+            An array of the same shape in the configured dtype. This may be `x` itself if nothing needs to change.
+        """
         work_dtype = np.result_type(x.dtype, np.float64 if self._needs_float64 else self.dtype)
         if self.scale != 1.0:
             x = np.multiply(x, work_dtype.type(self.scale), dtype=work_dtype)
@@ -75,7 +87,14 @@ class Preprocess:
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Preprocess:
-        """Rebuild the transform from the output of `to_json`."""
+        """Rebuild the transform from its saved form.
+
+        Args:
+            data: A dict that `to_json` returned.
+
+        Returns:
+            The restored transform.
+        """
         mean, std = (
             None if data[name] is None else np.array(data[name], np.float64).reshape(data["shape"])
             for name in ("mean", "std")

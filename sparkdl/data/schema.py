@@ -95,7 +95,9 @@ class StorageField:
 
 @dataclass(frozen=True)
 class PackingSpec:
-    """A DataSpec resolved against a schema, which tells a task how to convert rows to fixed-size arrays.
+    """Describes how feature and label columns are read and converted to fixed-size arrays for storage.
+
+    `resolve` creates it from a DataSpec and the data's Arrow schema.
 
     Attributes:
         spec: The original spec.
@@ -109,7 +111,7 @@ class PackingSpec:
 
     @property
     def validation_spec(self) -> DataSpec:
-        """The spec for a separate validation set, with the column kinds fixed to those of this dataset."""
+        """The DataSpec for a separate validation set, which encodes each column in the same way as this dataset."""
         if not self.features.table:
             return self.spec
         return replace(self.spec, columns={column.name: column.kind for column in self.features.table}, numbers=None)
@@ -119,11 +121,11 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
     """Validate a spec against a schema and choose how features and label are stored.
 
     Args:
-        spec: Meaning of the columns.
+        spec: Names the feature, label and weight columns and their preprocessing.
         schema: Arrow schema of the data.
 
     Returns:
-        The packing to pass to `pack_features`.
+        The storage dtypes and shapes of the features and label, to pass to `pack_features`.
 
     Raises:
         DataError: If a column is missing, duplicated or has an unsupported type.

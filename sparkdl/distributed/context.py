@@ -79,7 +79,10 @@ class WorkerContext:
         return True
 
     def stop_if_requested(self, stop_requests: float) -> None:
-        """Stop the run if the allreduced `stop_requests` is nonzero, so all ranks stop after the same step."""
+        """Stop training if any rank has requested a stop.
+
+        `stop_requests` is the number of requests summed over all ranks, so all ranks stop after the same step.
+        """
         if stop_requests:
             self.run.stop(self.stop_request or "the driver asked for it")
 
@@ -110,10 +113,10 @@ class WorkerSteps(Steps):
         return {}
 
     def partition_state(self) -> Mapping[str, Array]:
-        """Return the error-feedback residuals of this rank's model partition.
+        """Return the accumulated gradient compression errors of the parameters that this rank stores.
 
-        Each vector has one entry per trainable parameter of the partition. Ranks send them directly to the driver, and
-        find them stacked in `WorkerContext.own` after a restart.
+        Each vector has one entry per trainable parameter on this rank. Ranks send the vectors directly to the driver.
+        After a restart, `WorkerContext.own` holds the stacked vectors.
         """
         return {}
 

@@ -66,7 +66,10 @@ class SurvivorStates:
         return max(self.counters, key=lambda rank: (self.counters[rank]["step"], -rank))
 
     def count(self, run: TrainState) -> None:
-        """Set `run` to the counters of the most advanced rank and to the survivors' summed epoch metrics."""
+        """Restore the training progress in `run` from the ranks that survived a failure, in place.
+
+        The step counters come from the rank with the most steps. The epoch metrics are summed over all survivors.
+        """
         epoch_start = run.step - run.step_in_epoch
         run.restore_counters(self.counters[self.most_advanced_rank])
         run.step_in_epoch = run.step - epoch_start  # an interrupted step may have made its update

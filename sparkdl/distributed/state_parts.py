@@ -51,7 +51,7 @@ WHOLE = ParameterSlice(())
 
 @dataclass(frozen=True)
 class ModelPart:
-    """The model partition that a rank holds.
+    """The subset of the model's parameters that one rank stores.
 
     Attributes:
         own: Layout of the rank's flat vector.
@@ -64,14 +64,14 @@ class ModelPart:
     slices: Mapping[str, ParameterSlice] = field(default_factory=dict)
 
     def take(self, whole: Array) -> Array:
-        """Copy this partition out of a full parameter or optimizer state vector."""
+        """Return a copy of this rank's entries of the full model's parameter or optimizer state vector."""
         own = mapped_zeros((self._count_values(whole),), whole.dtype)
         for local, full in self._iter_matching_views(own, whole):
             local[...] = full
         return own
 
     def put(self, own: Array, whole: Array) -> None:
-        """Write this partition into the full vector, in place."""
+        """Write this rank's entries into the full model's parameter or optimizer state vector, in place."""
         if own.shape != (self._count_values(whole),) or own.dtype != whole.dtype:
             raise TrainingError(
                 f"A worker's model partition must have {self._count_values(whole):,} {whole.dtype} values; "
@@ -94,9 +94,13 @@ class ModelPart:
 
 @dataclass(frozen=True)
 class StatePartitioning:
-    """The partitioning of the training state: rank r holds `parts[of_rank[r]]`, possibly as one of several replicas.
+    """Describes which parameters, with their optimizer state, each rank stores.
 
-    The error-feedback residuals of rank r go into row `rows[r]` of the full residual array, without overlap.
+    Attributes:
+        parts: The distinct subsets of the model's parameters.
+        of_rank: For each rank, the index of its subset in `parts`. Data-parallel replicas have the same index.
+        rows: For each rank, the row of the driver's array that receives the rank's error-feedback residuals. Ranks that
+            share a row write to different columns.
     """
 
     parts: tuple[ModelPart, ...]
@@ -104,7 +108,7 @@ class StatePartitioning:
     rows: tuple[int, ...] = ()
 
     def take(self, part: int, arrays: Mapping[str, Array]) -> Iterator[tuple[str, Array]]:
-        """Yield (name, array) pairs of a `StateSnapshot`, reduced to one partition."""
+        """Yield a training state's (name, array) pairs, keeping only the parameters in `self.parts[part]`."""
         partition = self.parts[part]
         for name, a in arrays.items():
             if is_partitioned(name):

@@ -212,7 +212,7 @@ def _format_hosts(hosts: Iterable[str]) -> str:
 
 
 def _format_probe_result(value: Any) -> str:
-    """Format the value of a probe, or its error message."""
+    """Format a value measured on a host, or the error message if the measurement failed."""
     return str(value[0] if isinstance(value, tuple) else value)
 
 

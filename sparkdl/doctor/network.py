@@ -39,7 +39,10 @@ TIME = struct.Struct("!d")
 
 
 class NetworkProbeConfig(NamedTuple):
-    """Parameters sent to each of the `size` probe tasks. They wait up to `start_timeout_s` for one another."""
+    """The settings sent to each Spark task of the cluster's network test.
+
+    `size` is the number of tasks. They wait up to `start_timeout_s` seconds for one another.
+    """
 
     driver: tuple[str, int]
     secret: bytes
@@ -74,7 +77,10 @@ class NetworkProbeResult(NamedTuple):
 
 @contextmanager
 def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -> Iterator[NetworkProbeConfig]:
-    """Run the driver's side of the probe: send each client the time, then serve one allgather over `size` tasks."""
+    """Run the driver's server for the cluster's network test, and yield the settings that tasks connect with.
+
+    The server sends its clock time to each client, and relays allgather messages among the `size` tasks.
+    """
     secret, barrier, messages = secrets.token_bytes(32), threading.Barrier(size), [""] * size
 
     class Handler(socketserver.StreamRequestHandler):
@@ -105,7 +111,10 @@ def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -
 
 
 def probe_network(setup: NetworkProbeConfig, numbers: Iterable[int]) -> Iterator[NetworkProbeResult]:
-    """Run the probes of one task and yield its measurements. The task's partition holds only its rank."""
+    """Measure clock skew, compute speed and network speed in one Spark task, and yield the result.
+
+    `numbers` is the task's input, whose only element is the task's rank.
+    """
     (rank,), host = numbers, socket.gethostname()
     try:
         trial = NetworkProbeResult(host, "", _measure_clock_skew(setup.driver), 0.0)
@@ -156,7 +165,7 @@ def _measure_gflops() -> float:
 
 
 def _measure_links(setup: NetworkProbeConfig, rank: int, trial: NetworkProbeResult) -> NetworkProbeResult:
-    """Connect to the other tasks and return `trial` with the link measurements added."""
+    """Connect to the other Spark tasks, and return this task's results with latency and bandwidth added."""
     size, allgather = setup.size, partial(_allgather, setup, rank)
     options = replace(setup.options, connect_timeout_s=CONNECT_S, timeout_s=CONNECT_S, operation_timeout_s=CONNECT_S)
     try:

@@ -97,7 +97,10 @@ def run_network_probe(context: SparkContext, count: int, options: TransportOptio
 
 
 def wait_for_slots(backend: SparkBackend, wanted: int) -> Slots:
-    """Wait until `wanted` task slots exist or executors stop registering, and return the slots."""
+    """Wait until the cluster can run `wanted` Spark tasks concurrently, or until no more executors register.
+
+    Return a description of the cluster's task capacity at that time.
+    """
     start = changed = time.monotonic()
     slots = backend.slots()
     while slots.within == "cluster" and not slots.dynamic and (slots.tasks or 0) < (wanted or float("inf")):

@@ -55,7 +55,9 @@ UNSUPPORTED_COLUMNS = {
 
 @dataclass(frozen=True)
 class DeltaOutput:
-    """Writer for one partition of a Delta table. Executors write the files, and the driver commits them at once.
+    """Writer for one partition of a Delta table, such as the rows of one day.
+
+    Executors write the data files. The driver then commits all files in a single transaction.
 
     Attributes:
         path: Location of the table, which is created if necessary.
@@ -74,7 +76,7 @@ class DeltaOutput:
     options: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     def is_up_to_date(self) -> bool:
-        """Return whether the partition was already written from the same `source`."""
+        """Return whether the table's partition was already written from the same model and input data."""
         with translate_errors(f"Cannot open {self.path}"):
             table = self._open_table()
             if table is None or table.transaction_version(self._app_id) != self._app_version:
@@ -82,7 +84,9 @@ class DeltaOutput:
             return bool(table.file_uris(file_pruning_predicate=self._partition_filter))
 
     def write(self, rows: DataFrame) -> int:
-        """Replace the partition with `rows` and return their number. With no rows, leave the table unchanged.
+        """Overwrite the table's partition with a DataFrame, and return the number of rows written.
+
+        An empty DataFrame leaves the table unchanged.
 
         Raises:
             ConfigError: If the path holds other files, or the table uses an unsupported feature.
@@ -126,7 +130,7 @@ class DeltaOutput:
         return [(self.column, "=", self.value)]
 
     def _open_filesystem(self) -> fs.FileSystem:
-        """Open the table's folder with the same client and credentials as its log."""
+        """Return a file system for the Delta table's folder, with the credentials used for its transaction log."""
         import_deltalake()
         from deltalake.fs import DeltaStorageHandler
 
@@ -136,7 +140,7 @@ class DeltaOutput:
         return fs.PyFileSystem(DeltaStorageHandler(self._location, dict(self.options)))
 
     def _open_table(self) -> Any:
-        """Open the latest version and check that it can be written. Return None if there is no table yet."""
+        """Open the Delta table and check that sparkdl can write to it. Return None if it does not exist yet."""
         deltalake, filesystem = import_deltalake(), self._open_filesystem()
         try:
             table = deltalake.DeltaTable(self._location, storage_options=dict(self.options))
@@ -163,7 +167,10 @@ class DeltaOutput:
         return table
 
     def _write_file(self, folder: str, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Write one task's rows to a Parquet file. The last input column names the constraint that a row violates."""
+        """Write one Spark task's rows to a Parquet file in the Delta table.
+
+        The last input column is not data. It names the table constraint that the row violates, if any.
+        """
         first = next((batch for batch in batches if batch.num_rows), None)
         if first is None:
             return

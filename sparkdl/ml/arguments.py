@@ -120,7 +120,10 @@ def _choose_strategy(values: Mapping[str, Any]) -> Any:
 
 
 def _choose_loss(loss: Loss | None, default: Loss | None) -> Loss | None:
-    """Return the loss after checking that it suits the estimator. Only the regressor has a `default`."""
+    """Return the user's loss or the estimator's default. Raise ConfigError if the loss is for the wrong task.
+
+    `default` is None for the classifier and a regression loss for the regressor.
+    """
     if loss is None:
         return default
     classifies = loss.target == "classes" or loss.from_logits
@@ -170,7 +173,10 @@ def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], fu
 
 
 def _is_sparse(df: DataFrame, spec: DataSpec, initial: Any) -> bool:
-    """Return whether the feature is a wide sparse vector that is embedded. An initial model keeps its own encoding."""
+    """Return whether the feature column holds wide sparse vectors that should go through an embedding layer.
+
+    When fine-tuning the model `initial`, the result is False if that model read the vectors as dense arrays.
+    """
     if spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or not detect_column_kinds(df, spec.features):
         return False
     model = load(initial) if isinstance(initial, str) else getattr(initial, "trained", initial)

@@ -59,7 +59,7 @@ class _ClassifierParams(Params):
         return self.getOrDefault(self.topK)
 
     def getIndexByLabel(self) -> bool:
-        """Return the value of `indexByLabel`."""
+        """Return whether position k of the probability vector belongs to integer label k."""
         return self.getOrDefault(self.indexByLabel)
 
     def getPredictedLabelCol(self) -> str:
@@ -76,7 +76,8 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
 
     Args:
         featuresCol: A vector, array or image column, or a list of raw columns.
-        labelCol: Column of numeric, string or boolean labels or of tag lists, or a list of 0/1 columns.
+        labelCol: Column of numeric, string or boolean labels. For multi-label classification, either a column of string
+            lists ("tags") or a list of 0/1 columns.
         predictionCol: Output column for the label, or its index if it is not numeric. An empty name omits an output.
         probabilityCol: Output column for the class probabilities.
         rawPredictionCol: Output column for the centered logits.
@@ -157,7 +158,11 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         self.setParams(**self._input_kwargs)
 
     def setParams(self, **params: Any) -> Self:
-        """Set any of the constructor's params and return this estimator. None leaves a param unchanged."""
+        """Set any of the constructor's params and return this estimator. None leaves a param unchanged.
+
+        Args:
+            **params: New values, named as in the constructor.
+        """
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
     def create_model(self) -> tuple[NeuralNetworkClassificationModel, None]:
@@ -190,23 +195,50 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
         return len(self.labels)
 
     def predictRaw(self, value: Vector) -> Vector:
-        """Return the centered logits for the feature vector `value`, in the order of `labels`."""
+        """Compute the centered logits for a single row.
+
+        Args:
+            value: The row's feature vector.
+
+        Returns:
+            One logit per class, in the order of `labels`.
+        """
         return DenseVector(self._score_vector(value, "raw"))
 
     def predictProbability(self, value: Vector) -> Vector:
-        """Return the class probabilities for the feature vector `value`, in the order of `labels`."""
+        """Compute the class probabilities for a single row.
+
+        Args:
+            value: The row's feature vector.
+
+        Returns:
+            One probability per class, in the order of `labels`.
+        """
         return DenseVector(self._score_vector(value, "probability"))
 
     def setPredictedLabelCol(self, value: str) -> Self:
-        """Set `predictedLabelCol` and return this model."""
+        """Set `predictedLabelCol` and return this model.
+
+        Args:
+            value: Name of the output column for predicted string or boolean labels.
+        """
         return self._set(predictedLabelCol=value)
 
     def setTopK(self, value: int) -> Self:
-        """Set `topK` and return this model."""
+        """Set `topK` and return this model.
+
+        Args:
+            value: Number of most probable labels to output per row. 0 omits the top-k columns.
+        """
         return self._set(topK=value)
 
     def setIndexByLabel(self, value: bool) -> Self:
-        """Set `indexByLabel` and return this model."""
+        """Set `indexByLabel` and return this model.
+
+        Args:
+            value: If true, `probability[k]` belongs to integer label k. If false, only labels seen in training have an
+                entry.
+        """
         return self._set(indexByLabel=value)
 
     @property

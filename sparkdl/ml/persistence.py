@@ -137,5 +137,8 @@ class StageReader(MLReader[Any], Generic[S]):
 
 
 def _get_session_or_context(spark: Any) -> Any:
-    """Return the argument for Spark ML's metadata functions, which accept a session only from Spark 4 on."""
+    """Return the SparkSession under Spark Connect, and the SparkContext otherwise.
+
+    Spark ML's metadata functions accept a session only from Spark 4 on.
+    """
     return spark if is_connect_session(spark) else spark.sparkContext

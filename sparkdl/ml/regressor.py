@@ -26,7 +26,8 @@ __all__ = ["NeuralNetworkRegressionModel", "NeuralNetworkRegressor"]
 class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressionModel"]):
     """Spark ML estimator that trains a neural network to predict a number or a vector.
 
-    Params and errors are the same as for `NeuralNetworkClassifier`, except for those about classes and these three.
+    It takes the params of `NeuralNetworkClassifier` that are not specific to classification, and raises the same
+    errors. The params below differ in meaning.
 
     Args:
         labelCol: Column of numeric, array or vector targets, or a list of numeric columns.
@@ -76,7 +77,11 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         self.setParams(**self._input_kwargs)
 
     def setParams(self, **params: Any) -> Self:
-        """Set any of the constructor's params and return this estimator. None leaves a param unchanged."""
+        """Set any of the constructor's params and return this estimator. None leaves a param unchanged.
+
+        Args:
+            **params: New values, named as in the constructor.
+        """
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
     def create_model(self) -> tuple[NeuralNetworkRegressionModel, MSE]:

@@ -106,11 +106,19 @@ class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetwo
         self.setParams(**{name: value for name, value in self._input_kwargs.items() if name != "estimator"})
 
     def setParams(self, **params: Any) -> Self:
-        """Set any constructor param except `estimator` and return this search. None leaves a param unchanged."""
+        """Set any constructor param except `estimator` and return this search. None leaves a param unchanged.
+
+        Args:
+            **params: New values, named as in the constructor.
+        """
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
     def copy(self, extra: dict[Param[Any], Any] | None = None) -> Self:
-        """Return a copy of the search and its estimator. `extra` may override params of either."""
+        """Return a copy of the search and its estimator.
+
+        Args:
+            extra: Param values to override in the copied search or estimator.
+        """
         new = super().copy({param: value for param, value in (extra or {}).items() if param.parent == self.uid})
         new.estimator = None if self.estimator is None else self.estimator.copy(extra)
         return new
@@ -151,7 +159,11 @@ class NeuralNetworkSearchModel(_SearchParams, PersistentStage, Model):
         self.bestModel, self.trials, self.bestSettings = bestModel, list(trials), str(bestSettings)
 
     def copy(self, extra: dict[Param[Any], Any] | None = None) -> Self:
-        """Return a copy of this stage and its best model. `extra` may override params of either."""
+        """Return a copy of this pipeline stage and its best model.
+
+        Args:
+            extra: Param values to override in the copied stage or model.
+        """
         new = super().copy({param: value for param, value in (extra or {}).items() if param.parent == self.uid})
         new.bestModel = None if self.bestModel is None else self.bestModel.copy(extra)
         return new

@@ -48,7 +48,7 @@ class PersistentStage(MLReadable[Any], MLWritable):
 
 
 class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
-    """Base class of the classifier and the regressor. Several threads may call `fit` at once."""
+    """Base class of the classifier and the regressor. Several threads may call `fit` concurrently."""
 
     @abstractmethod
     def create_model(self) -> tuple[Any, Loss | None]:
@@ -113,11 +113,19 @@ class NetworkModel(NetworkParams, PersistentStage):
         return len(shape.parts) if isinstance(shape, Inputs) else math.prod(shape)
 
     def setAttributionsCol(self, value: str) -> Self:
-        """Set `attributionsCol` and return this model."""
+        """Set `attributionsCol` and return this model.
+
+        Args:
+            value: Name of the output column that maps each feature to its contribution to the prediction.
+        """
         return self._set(attributionsCol=value)
 
     def setAttributionTarget(self, value: str | float) -> Self:
-        """Set `attributionTarget` and return this model."""
+        """Set `attributionTarget` and return this model.
+
+        Args:
+            value: The class, label column or quantile whose prediction the attributions explain.
+        """
         return self._set(attributionTarget=value)
 
     def evaluate(self, dataset: DataFrame) -> dict[str, Any]:

@@ -28,15 +28,36 @@ class Cost:
     parameters: int = 0
 
     def then(self, other: Cost) -> Cost:
-        """Return the cost of running this computation and then `other`; depths add up."""
+        """Combine the costs of two computations that run one after the other.
+
+        Args:
+            other: Cost of the second computation.
+
+        Returns:
+            A cost in which every field is the sum of both, including the critical path length `depth`.
+        """
         return self._add_with_depth(other, self.depth + other.depth)
 
     def in_parallel_with(self, other: Cost) -> Cost:
-        """Return the cost of running this computation in parallel with `other`; the larger depth applies."""
+        """Combine the costs of two independent computations that can run in parallel.
+
+        Args:
+            other: Cost of the second computation.
+
+        Returns:
+            A cost with the longer of the two critical paths (`depth`). All other fields are summed.
+        """
         return self._add_with_depth(other, max(self.depth, other.depth))
 
     def repeat_in_parallel(self, n: int) -> Cost:
-        """Return the cost of running `n` copies of this computation in parallel."""
+        """Return the cost of running `n` copies of this computation in parallel.
+
+        Args:
+            n: Number of independent copies.
+
+        Returns:
+            A cost with the same critical path length (`depth`). All other fields are multiplied by `n`.
+        """
         return Cost(n * self.madds, n * self.work, self.depth, n * self.moved, n * self.parameters)
 
     def _add_with_depth(self, other: Cost, depth: int) -> Cost:

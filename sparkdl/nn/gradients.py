@@ -114,12 +114,18 @@ def zero_untouched_gradients(g: Grads) -> None:
 
 
 def get_accumulator(g: Grads, name: str) -> Any:
-    """Return a parameter's gradient accumulator without zeroing it, so that the first term can overwrite it."""
+    """Return a parameter's gradient accumulator without zeroing its memory.
+
+    The first gradient can then be written directly, instead of being added to zeros.
+    """
     return g.places[name] if isinstance(g, Gradients) else _wrap_accumulator(g[name], fresh=False)
 
 
 def needs_gradient(g: Grads, *names: str) -> bool:
-    """Return whether any of the named parameters needs a gradient. With no names, check all of `g`."""
+    """Return whether any of the named parameters needs a gradient.
+
+    If no names are given, check every parameter in the layer's gradient dict `g`.
+    """
     accumulators = [get_accumulator(g, name) for name in names or g]
     return any(
         needs_gradient(each) if isinstance(each, Gradients) else not isinstance(each, FrozenAccumulator)

@@ -158,7 +158,11 @@ class Ones:
 
 @dataclass(frozen=True)
 class Constant:
-    """Initializer that fills a parameter with `value`."""
+    """Initializer that fills a parameter with `value`.
+
+    Args:
+        value: The number that every element starts with.
+    """
 
     value: float
 
@@ -168,7 +172,11 @@ class Constant:
 
 @dataclass(frozen=True)
 class RandomNormal:
-    """Normal initializer with mean 0 and the fixed standard deviation `std`."""
+    """Normal initializer with mean 0 and the fixed standard deviation `std`.
+
+    Args:
+        std: Standard deviation. It must be finite and at least 0.
+    """
 
     std: float = 0.05
 
@@ -180,7 +188,16 @@ class RandomNormal:
         return self.rows(rng, 0, shape)
 
     def rows(self, rng: np.random.Generator, start: int, shape: Shape) -> Array:
-        """Draw initial values for some rows of a large parameter. The first row's index, `start`, is ignored."""
+        """Draw initial values for consecutive rows of a parameter, so that a large one can be filled in chunks.
+
+        Args:
+            rng: Random generator to draw the values from.
+            start: Index of the chunk's first row. It does not affect this initializer.
+            shape: Shape of the chunk.
+
+        Returns:
+            A float64 array of that shape.
+        """
         return self.std * rng.standard_normal(shape)
 
 

@@ -76,7 +76,10 @@ class TensorParallelOps(Protocol):
         """All-gather the rows of all workers: (n, ...) -> (N, ...)."""
 
     def sum_rows(self, terms: Array) -> Array:
-        """Reduce-scatter: sum `terms` (N, ...) over workers and return the local rows. Overwrites `terms`."""
+        """Sum an array (N, ...) over all workers and return the rows of this worker's samples (reduce-scatter).
+
+        The input array `terms` is overwritten.
+        """
 
     def to_rows(self, y: Array, width: int) -> Array:
         """Convert activations from sharded by feature (N, ..., k) to sharded by sample (n, ..., width)."""
@@ -126,14 +129,29 @@ class Ctx:
     keep: bool = True
 
     def child(self, name: str, dx: bool = True) -> Ctx:
-        """Return the context for the sublayer `name`. `dx` says whether its input gradient is needed."""
+        """Derive the context that a container passes to one of its sublayers.
+
+        Args:
+            name: Name of the sublayer in its container, such as `dense_0`.
+            dx: Whether the sublayer must compute its input gradient.
+
+        Returns:
+            The sublayer's context. This context is not modified.
+        """
         path = self.path
         if self.clock is not None or self.exchange.ready is not None:
             path = f"{path}/{name}" if path else name
         return self if (path, dx) == (self.path, self.dx) else replace(self, path=path, dx=dx)
 
     def span(self, name: str) -> AbstractContextManager[None]:
-        """Return a context manager that times its block as "name/path". It does nothing if profiling is off."""
+        """Time a `with` block for the profiler.
+
+        Args:
+            name: Label of the measurement. The current layer's path is appended, as in "name/dense_0".
+
+        Returns:
+            A context manager, which does nothing if profiling is off.
+        """
         if self.clock is None:
             return nullcontext()
         return self.clock.span(f"{name}/{self.path}" if self.path else name)
@@ -172,10 +190,27 @@ class Layer(ABC):
 
     @abstractmethod
     def out_shape(self, in_shape: Shape) -> Shape:
-        """Return the shape of one output sample. Raise ValueError if `in_shape` is not supported."""
+        """Infer the layer's output shape from its input shape.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            Shape of one output sample, without the batch axis.
+
+        Raises:
+            ValueError: If the layer does not support `in_shape`.
+        """
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        """Declare the layer's parameters by name. Containers prefix the names with "sublayer/"."""
+        """Declare the layer's parameters by name. Containers prefix the names with "sublayer/".
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            A mapping from each parameter's name to its `ParamSpec`.
+        """
         return {}
 
     @abstractmethod
@@ -210,18 +245,38 @@ class Layer(ABC):
         """
 
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        """Map each embedding table of this layer to the positions in a flattened sample that index its rows.
+        """Declare which input columns the layer uses as embedding indices, to enable sparse updates.
 
-        This enables sparse updates. The layer must use those positions only as indices. The default is no tables.
+        The layer must not use these columns in any other way.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            A mapping from each embedding table's name to column positions in a flattened sample. Empty by default.
         """
         return {}
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return the forward cost per sample. The default assumes one operation per output element."""
+        """Return the forward cost per sample. The default assumes one operation per output element.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         return add_memory_cost(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
 
     def madds(self, in_shape: Shape) -> int:
-        """Return the multiply-adds per sample in the forward pass, excluding element-wise operations."""
+        """Return the multiply-adds per sample in the forward pass, excluding element-wise operations.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The number of multiply-adds, which equals `cost(in_shape).madds`.
+        """
         return self.cost(in_shape).madds
 
 

@@ -20,7 +20,15 @@ __all__ = ["Constants", "Layout", "Segment", "has_frozen_parameter"]
 
 
 class Segment(NamedTuple):
-    """The position of one parameter in the flat vector: `vec[start:stop].reshape(shape)`."""
+    """The position of one parameter in the flat vector: `vec[start:stop].reshape(shape)`.
+
+    Args:
+        name: The parameter's path, such as `dense_0/W`.
+        start: Index of its first element in the vector.
+        stop: One past the index of its last element.
+        shape: Shape of the parameter array.
+        trainable: False for a buffer, such as BatchNorm's running statistics.
+    """
 
     name: str
     start: int
@@ -95,7 +103,14 @@ class Layout:
         self._specs = dict(ordered)
 
     def with_row_counts(self, rows: Mapping[str, int]) -> Layout:
-        """Return a layout with resized parameters. `rows` maps a parameter's name to its new row count."""
+        """Change the length of the first axis of some parameters, such as embedding tables.
+
+        Args:
+            rows: The new number of rows, by parameter name. Other parameters keep their shapes.
+
+        Returns:
+            A new layout.
+        """
         specs = {
             name: spec._replace(shape=(rows[name], *spec.shape[1:])) if name in rows else spec
             for name, spec in self._specs.items()
@@ -108,11 +123,25 @@ class Layout:
         return self.size + sum(int(value.size) for value in self.constants.values())
 
     def views(self, vec: Array) -> dict[str, Array]:
-        """Return each parameter as a view of `vec`, by name. `vec` must have at least `size` elements."""
+        """Split a flat vector into one array per parameter, without copying.
+
+        Args:
+            vec: A flat parameter or gradient vector with at least `size` elements.
+
+        Returns:
+            A dict from parameter name to a view of `vec`. Frozen parameters are not included.
+        """
         return {s.name: vec[s.start : s.stop].reshape(s.shape) for s in self.segments}
 
     def tree(self, vec: Array) -> dict[str, Any]:
-        """Return the views of `vec` and the constants, nested by layer (`tree["dense_0"]["W"]`)."""
+        """Arrange a flat vector as nested dicts of parameter arrays, without copying.
+
+        Args:
+            vec: A flat parameter or gradient vector with at least `size` elements.
+
+        Returns:
+            Views of `vec` and the frozen parameters, nested by layer, as in `tree["dense_0"]["W"]`.
+        """
         root = _ParamTree()
         for s in self.segments:
             root.put(s.name, vec[s.start : s.stop].reshape(s.shape))
@@ -121,7 +150,15 @@ class Layout:
         return root
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
-        """Create a flat vector with every parameter drawn from its initializer, in segment order."""
+        """Draw every parameter from its initializer, in the order of the flat vector.
+
+        Args:
+            rng: Random generator to draw the values from.
+            dtype: Floating-point type of the parameters.
+
+        Returns:
+            A new parameter vector of shape (size,).
+        """
         vec = np.empty(self.size, dtype)
         for name, view in self.views(vec).items():
             initialize_in_place(view, self._specs[name].init, rng)
@@ -138,7 +175,7 @@ class _ParamTree(dict[str, Any]):
     constants: frozenset[str] = frozenset()
 
     def put(self, name: str, value: Array) -> _ParamTree:
-        """Store a value under a slash-separated path, and return the node that holds it."""
+        """Store a parameter under a path such as "dense_0/W", and return the innermost dict on that path."""
         *path, leaf = name.split("/")
         node = self
         for part in path:

@@ -37,7 +37,13 @@ NON_AVX512_FACTOR = (
 
 
 class BatchTotals(NamedTuple):
-    """Totals of one batch: weighted loss, sample weight and row count. Means are taken after summing over workers."""
+    """Sums over one batch. The mean loss is computed after these sums are added up over all workers.
+
+    Args:
+        loss: Sum of the per-sample losses, each multiplied by its sample weight.
+        weight: Sum of the sample weights, by which the loss is divided.
+        rows: Number of samples.
+    """
 
     loss: float
     weight: float
@@ -93,21 +99,43 @@ class Model:
 
     @cached_property
     def out_shape(self) -> Shape:
-        """Shape of one sample's output z."""
+        """Shape of the network's raw output for one sample, without the batch axis."""
         return self.net.out_shape(self.in_shape)
 
     def with_embedding_rows(self, rows: Mapping[str, int]) -> Model:
-        """Return a copy with resized embedding tables, for sparse updates. `rows` maps table names to row counts."""
+        """Resize embedding tables in the parameter layout, so that a sparse update can use only some rows.
+
+        Args:
+            rows: The new number of rows, by parameter name of the embedding table.
+
+        Returns:
+            A copy of the model with the same network and a different `layout`.
+        """
         model = copy.copy(self)
         vars(model)["layout"] = self.layout.with_row_counts(rows)  # the other cached properties stay valid
         return model
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
-        """Return a randomly initialized flat parameter vector of shape (layout.size,)."""
+        """Draw initial values for the model's parameters.
+
+        Args:
+            rng: Random generator to draw the values from.
+            dtype: Floating-point type of the parameters.
+
+        Returns:
+            A flat parameter vector of shape (layout.size,).
+        """
         return self.layout.init(rng, dtype)
 
     def inference_chunk_rows(self, dtype: DTypeLike) -> int:
-        """Return the inference chunk size for `dtype`: 1,024 rows, or fewer if activations are large."""
+        """Choose how many samples each forward pass processes during inference.
+
+        Args:
+            dtype: Floating-point type of the parameters.
+
+        Returns:
+            The number of samples: 1,024, or fewer if the inputs or activations are large.
+        """
         max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
         factor = NON_AVX512_FACTOR if enabled(dtype) and not has_avx512() else 1
         cached_rows = max(MIN_CHUNK_ROWS, factor * max_values // max(self._activations_per_sample, 1))
@@ -120,7 +148,18 @@ class Model:
         return cost.moved - cost.parameters
 
     def outputs(self, params: Array, x: Array) -> Array:
-        """Compute raw outputs (N, *out_shape), such as logits, for x (N, *in_shape) in evaluation mode."""
+        """Run the network in evaluation mode.
+
+        Args:
+            params: Flat parameter vector of shape (layout.size,).
+            x: Inputs of shape (N, *in_shape).
+
+        Returns:
+            The raw outputs (N, *out_shape), such as logits, in the dtype of `params`.
+
+        Raises:
+            ValueError: If x does not have the shape (N, *in_shape).
+        """
         self._check_input(x)
         p, ctx = self.layout.tree(params), Ctx(keep=False)
         z = np.empty((len(x), *self.out_shape), params.dtype)
@@ -131,11 +170,30 @@ class Model:
         return z
 
     def cast_input(self, x: Array, dtype: DTypeLike) -> Array:
-        """Cast `x` to `dtype`. Tabular inputs are left unchanged, since a cast could round category indices."""
+        """Cast `x` to `dtype`. Tabular inputs are left unchanged, since a cast could round category indices.
+
+        Args:
+            x: Inputs of shape (N, *in_shape).
+            dtype: Floating-point type of the parameters.
+
+        Returns:
+            The converted array, or `x` itself if no cast is needed.
+        """
         return x if isinstance(self.in_shape, Inputs) else x.astype(dtype, copy=False)
 
     def predict(self, params: Array, x: Array) -> Array:
-        """Return class probabilities or regression values for x (N, *in_shape)."""
+        """Run the network in evaluation mode and convert its raw outputs to predictions.
+
+        Args:
+            params: Flat parameter vector of shape (layout.size,).
+            x: Inputs of shape (N, *in_shape).
+
+        Returns:
+            An array of class probabilities or regression values, with one row per sample.
+
+        Raises:
+            ValueError: If x does not have the shape (N, *in_shape).
+        """
         return self.loss.link(self.outputs(params, x))
 
     def accumulate(
@@ -178,7 +236,19 @@ class Model:
         return BatchTotals(loss, weight, len(x)), z
 
     def forward(self, params: Array, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        """Return the raw outputs (N, *out_shape) for x (N, *in_shape), and the cache for `backward`."""
+        """Run the network's forward pass on one batch.
+
+        Args:
+            params: Flat parameter vector of shape (layout.size,).
+            x: Inputs of shape (N, *in_shape).
+            ctx: Options of this pass, such as training mode and the random generator.
+
+        Returns:
+            The raw outputs (N, *out_shape), and a cache of the values that `backward` needs.
+
+        Raises:
+            ValueError: If x does not have the shape (N, *in_shape).
+        """
         self._check_input(x)
         return run_forward(self.net, self.layout.tree(params), self.cast_input(x, params.dtype), ctx)
 

@@ -63,7 +63,14 @@ def summary(model: Model, cost: bool = False) -> DisplayText:
 
 
 def format_parameter_table(model: Model) -> DisplayText:
-    """Format a table of each parameter's name, shape, size and trainability. Frozen parameters come last."""
+    """Format a table of each parameter's name, shape, size and trainability. Frozen parameters come last.
+
+    Args:
+        model: The model whose parameters are listed.
+
+    Returns:
+        The table as a multi-line string.
+    """
     layout = model.layout
     rows: list[Row] = [
         (s.name, _format_shape(s.shape), f"{s.stop - s.start:,}", "yes" if s.trainable else "no")

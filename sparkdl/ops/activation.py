@@ -44,7 +44,7 @@ def relu(x: Array, out: Array | None = None) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def relu_grad(y: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy where y > 0, else 0: at the kink the derivative is taken as 0."""
+    """Compute the ReLU gradient from the output y: dx = dy where y > 0, else 0. The derivative at x = 0 is 0."""
     return dy * (y > 0)
 
 

@@ -25,7 +25,10 @@ BLOCK_ELEMENTS = 1 << 16  # scores in one block
 
 
 def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array) -> Array:
-    """Write the attention output to `out` (N, h, T, d) and return the attention weights P (N, h, T, S)."""
+    """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d).
+
+    Return the attention probabilities (N, h, T, S) of the T queries over the S keys.
+    """
     P, d = np.empty((*q.shape[:3], k.shape[2]), q.dtype), q.shape[3]
     future = np.triu(np.ones(P.shape[2:], bool), 1) if causal else None
     for rows in _iter_batch_slices(P):
@@ -69,7 +72,10 @@ def to_probabilities(S: Array, scale: float) -> None:
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def scores_grad(S: Array, P: Array, scale: float) -> None:
-    """Backpropagate through the softmax with output P, in place: S <- scale P (S - <S, P>)."""
+    """Backpropagate through the attention softmax in place: S <- scale P (S - <S, P>).
+
+    P holds the attention probabilities. S holds their gradient on entry, and the gradient of the scores on return.
+    """
     S -= np.einsum("nhqk,nhqk->nhq", S, P)[..., None]
     S *= P
     S *= scale

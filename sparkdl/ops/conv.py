@@ -145,7 +145,10 @@ def _split_channel_groups(a: Array, groups: int) -> Array:
 
 
 def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
-    """Yield each output block's index into (N, OH) and its padded input patch (n, h, w, C)."""
+    """Split a convolution's output into blocks, and yield each block's position and the input that it reads.
+
+    The position is an (image slice, row slice) pair. The input is a padded region (n, h, w, C).
+    """
     low, high = BLOCK_PIXELS
     pixels = min(max(BLOCK_ELEMENTS // (math.prod(win.kernel) * x.shape[3]), low), high)
     for block in iter_output_blocks(out_shape, pixels):
@@ -153,9 +156,10 @@ def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Blo
 
 
 def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tuple[Block, Array]]:
-    """Yield each output block's index into (N, OH) and its im2row matrix (groups, T, kh*kw*C/groups).
+    """Split a convolution's output into blocks, and yield each block's position and its unfolded input.
 
-    The matrix's memory is reused for the next block.
+    The position is an (image slice, row slice) pair. The unfolded input (groups, T, kh*kw*C/groups) has one row per
+    sliding window. Its memory is reused for the next block.
     """
     buffer = np.empty(0, x.dtype)
     for block, seen in _iter_patches(x, out_shape, win):
@@ -168,7 +172,10 @@ def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tu
 
 @dispatch_to("sparkdl.ops.fast.conv")
 def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Array:
-    """Build the im2row matrix (groups, T, kh*kw*C/groups) of a patch (n, h, w, C), in `buffer` if needed."""
+    """Unfold an image region (n, h, w, C) into one matrix row per sliding window (im2row).
+
+    The result has the shape (groups, T, kh*kw*C/groups) for T windows. If a copy is needed, it is made in `buffer`.
+    """
     views = view_sliding_windows(seen, win)
     n, oh, ow, kh, kw, c = views.shape
     pixels, k = n * oh * ow, c // groups

@@ -59,6 +59,9 @@ def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> A
 
 
 def _iter_windows(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
-    """Yield each output block's index into (N, OH) and a view of its windows (n, oh, ow, kh, kw, C)."""
+    """Split a convolution's output into blocks, and yield each block's position and its input windows.
+
+    The position is an (image slice, row slice) pair. The windows are a view of shape (n, oh, ow, kh, kw, C).
+    """
     for block in iter_output_blocks(out_shape, BLOCK_ELEMENTS // x.shape[3]):
         yield block, view_sliding_windows(extract_padded_patch(x, block, win, out_shape[2]), win)

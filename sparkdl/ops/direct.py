@@ -120,6 +120,9 @@ def _iter_tap_inputs(inputs: Array, out: Shape, win: Window) -> Iterator[Array]:
 
 
 def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:
-    """Yield each output block's index into (N, OH) and its contiguous padded input patch."""
+    """Split a convolution's output into blocks, and yield each block's position and the input that it reads.
+
+    The position is an (image slice, row slice) pair. The input region is padded and contiguous.
+    """
     for block in iter_output_blocks(out_shape, max(1, BLOCK_ELEMENTS // x.shape[3])):
         yield block, np.ascontiguousarray(extract_padded_patch(x, block, win, out_shape[2]))

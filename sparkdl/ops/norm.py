@@ -132,7 +132,10 @@ def widen_rows(x: Array) -> Array:
 
 
 def tile_channels(v: Array, wide: Array) -> Array:
-    """Repeat a per-channel vector (C,) r times, to match the dtype and shape of rows of r pixels (..., r C)."""
+    """Repeat a per-channel vector (C,) so that it broadcasts against rows that hold r pixels each (..., r C).
+
+    The result has the dtype of the rows.
+    """
     row = np.empty((wide.shape[-1] // len(v), len(v)), wide.dtype)
     row[...] = v  # three times faster than np.tile, which matters for small layers
     return row.reshape(-1)

@@ -11,7 +11,10 @@ __all__ = ["StridePhase", "list_stride_phases"]
 
 
 class StridePhase(NamedTuple):
-    """The stride-1 convolution that computes dx[start::stride] along one axis from a subset of the filter taps."""
+    """One part of a strided convolution's input gradient: the positions dx[start::stride] along one axis.
+
+    Each such part is a stride-1 convolution of the output gradient with a subset of the filter's elements.
+    """
 
     start: int
     taps: slice
@@ -20,7 +23,11 @@ class StridePhase(NamedTuple):
 
 
 def list_stride_phases(size: Pair, out: Pair, win: Window) -> tuple[list[StridePhase], list[StridePhase]]:
-    """Return the non-empty stride phases of the rows and columns, for input size (H, W) and output size (OH, OW)."""
+    """Split a strided convolution's input gradient into stride-1 convolutions, one per offset within the stride.
+
+    Return the non-empty `StridePhase` objects of the rows and of the columns. The input has the size (H, W) and the
+    output (OH, OW).
+    """
     rows, cols = (
         _list_axis_stride_phases(*axis)
         for axis in zip(size, out, win.kernel, win.stride, win.dilation, win.pads, strict=True)
@@ -31,7 +38,9 @@ def list_stride_phases(size: Pair, out: Pair, win: Window) -> tuple[list[StrideP
 def _list_axis_stride_phases(
     size: int, out: int, kernel: int, stride: int, dilation: int, pads: Pair
 ) -> list[StridePhase]:
-    """Return the non-empty stride phases of one axis.
+    """Split a strided convolution's input gradient along one axis into non-empty stride-1 convolutions.
+
+    There is at most one per offset within the stride. Below, a tap is one element of the filter.
 
     Tap i of output h reads position r = h * stride - pad + i * dilation. For the r = start + m * stride these are the
     taps i = first + t * step, at h = m + shift - t * spread: a convolution over m with the taps in reverse.

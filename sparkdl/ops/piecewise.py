@@ -21,7 +21,11 @@ __all__ = ["piecewise", "piecewise_grad"]
 
 @dispatch_to("sparkdl.ops.fast.piecewise")
 def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:  # noqa: E741  # as in the formula
-    """Embed numeric features, given as bin positions and standardized values (N, J), into vectors (N, J, D)."""
+    """Compute the piecewise-linear embeddings (N, J, D) of J numeric features.
+
+    Each feature is given as a standardized value and as a position: its bin index plus the fraction within that bin.
+    Both arrays have the shape (N, J).
+    """
     features, rows, dim = w.shape
     at, f = _locate_bins(position, rows, w.dtype)
     prefix = np.zeros_like(w)  # sum_{m<b} w_m, from 0 for the first bin
@@ -37,7 +41,10 @@ def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.piecewise")
 def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> tuple[Array, Array, Array]:
-    """Return the parameter gradients dw, dv and dl for dy (N, J, D), summed over the batch."""
+    """Compute the parameter gradients of a piecewise-linear embedding from the output gradient dy (N, J, D).
+
+    Return the gradients of the per-bin vectors w, the bias v and the linear term l, summed over the batch.
+    """
     rows, features, dim = len(dy), dy.shape[1], dy.shape[2]
     at, f = _locate_bins(position, bins + 1, dy.dtype)
     flat = dy.reshape(rows * features, dim)

@@ -31,7 +31,10 @@ __all__ = [
 
 
 def rnn(G: Array, U: Array, h0: Array, keep: Array | None) -> Array:
-    """Run h_t = tanh(G_t + h_{t-1} U) and return all states (T + 1, N, H) (Elman 1990)."""
+    """Run h_t = tanh(G_t + h_{t-1} U) and return all states (T + 1, N, H) (Elman 1990).
+
+    On entry, G holds the input projections x_t W + b of all T steps. U holds the recurrent weights.
+    """
     h, a = _allocate_states(G, h0), np.empty_like(h0)
     for t in range(len(G)):
         matmul(h[t], U, a)
@@ -42,7 +45,10 @@ def rnn(G: Array, U: Array, h0: Array, keep: Array | None) -> Array:
 
 
 def rnn_grad(h: Array, U: Array, dy: Array, dh: Array, keep: Array | None) -> tuple[Array, Array]:
-    """Backpropagate output gradients dy (T, N, H) and the final state's gradient dh. Return dG and dh_0."""
+    """Backpropagate output gradients dy (T, N, H) and the final state's gradient dh. Return dG and dh_0.
+
+    dG is the gradient of the input projections x_t W + b. The suffix _0 marks an initial state.
+    """
     dG, U_transposed = 1 - h[1:] * h[1:], np.ascontiguousarray(U.T)
     dh = dh.copy()
     for t in reversed(range(len(dG))):
@@ -59,6 +65,8 @@ def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> tuple[
 
     G_t + h_{t-1} U is split into the sigmoid gates o, i, f and the tanh gate g, in this order. Then c_t = f c_{t-1} + i
     g and h_t = o tanh(c_t) (Hochreiter & Schmidhuber 1997; Gers et al. 2000).
+
+    On entry, G holds the input projections x_t W + b of all T steps. U holds the recurrent weights.
     """
     h, c, squashed = _allocate_states(G, h0), _allocate_states(G, c0), np.empty((len(G), *h0.shape), h0.dtype)
     a = np.empty((len(h0), U.shape[1]), h0.dtype)
@@ -91,7 +99,10 @@ def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Ar
 def lstm_grad(
     gates: Array, U: Array, c: Array, squashed: Array, dy: Array, dh: Array, dc: Array, keep: Array | None
 ) -> tuple[Array, Array, Array]:
-    """Backpropagate dy (T, N, H) and the final states' gradients through an LSTM. Return dG, dh_0 and dc_0."""
+    """Backpropagate dy (T, N, H) and the final states' gradients through an LSTM. Return dG, dh_0 and dc_0.
+
+    dG is the gradient of the input projections x_t W + b. The suffix _0 marks an initial state.
+    """
     dG, U_transposed = np.empty(gates.shape, gates.dtype), np.ascontiguousarray(U.T)
     dh, dc = dh.copy(), dc.copy()
     for t in reversed(range(len(dG))):
@@ -106,7 +117,11 @@ def lstm_grad(
 
 @dispatch_to("sparkdl.ops.fast.recurrent")
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> None:
-    """Backpropagate one LSTM step in place: write dG (N, 4 H) and move dc (N, H) to the previous step."""
+    """Backpropagate through one LSTM time step, in place.
+
+    Write the gradient of the gates' pre-activations to dG (N, 4 H). Replace the cell state's gradient dc (N, H) by the
+    gradient of the previous cell state.
+    """
     units = dh.shape[1]
     dc_from_h = squashed * squashed  # dh/dc = o (1 - tanh(c)^2)
     np.subtract(1, dc_from_h, out=dc_from_h)
@@ -125,6 +140,8 @@ def gru(G: Array, U: Array, b: Array | None, h0: Array, keep: Array | None) -> t
 
     r and z are sigmoids of their slices of G_t + h_{t-1} U. In the third slice, q = h_{t-1} U + b and n = tanh(G_t + r
     q). Then h_t = (1 - z) n + z h_{t-1} (Cho et al. 2014, with the reset gate applied after the product).
+
+    On entry, G holds the input projections x_t W + b of all T steps. U holds the recurrent weights.
     """
     units = h0.shape[1]
     h, q = _allocate_states(G, h0), np.empty((len(G), *h0.shape), h0.dtype)
@@ -138,7 +155,10 @@ def gru(G: Array, U: Array, b: Array | None, h0: Array, keep: Array | None) -> t
 
 @dispatch_to("sparkdl.ops.fast.recurrent")
 def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> None:
-    """Run one GRU step in place: overwrite G (N, 3 H) with the gates, and write `q` and `new_h` (N, H)."""
+    """Run one GRU time step in place, replacing the input projections G (N, 3 H) by the gate values.
+
+    Write the next hidden state to `new_h` (N, H), and the candidate gate's recurrent term to `q` (N, H).
+    """
     units = h.shape[1]
     sigmoids = G[:, : 2 * units]
     sigmoids += a[:, : 2 * units]

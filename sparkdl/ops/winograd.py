@@ -114,7 +114,11 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
 
 
 def _filter_grad_in_chunks(V: Array, dM: Array, matrix: Array) -> Array:
-    """Compute dW = G^T (V^T dM) G (3, 3, C, F) in channel chunks, for V (a^2, T, C) and dM (a^2, T, F)."""
+    """Compute the filter gradient (3, 3, C, F) of a Winograd convolution, a few channels at a time.
+
+    dW = G^T (V^T dM) G, where V (a^2, T, C) holds the T transformed input tiles of size a x a, dM (a^2, T, F) the
+    transformed output gradients, and G is the constant filter transform.
+    """
     planes, _, c = V.shape
     f = dM.shape[2]
     dW = np.empty((3, 3, c, f), dM.dtype)
@@ -155,22 +159,29 @@ def _iter_channel_chunks(channels: int, elements: int) -> Iterator[slice]:
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def transform_filters(W: Array, G: Array) -> Array:
-    """Compute U = G W G^T (a^2, C, F) for W (3, 3, C, F). The next call in this thread may overwrite U."""
+    """Apply the Winograd transform U = G W G^T to the filters W (3, 3, C, F).
+
+    Return U (a^2, C, F), for input tiles of size a x a. The next call in this thread may overwrite U.
+    """
     return _transform_2d(G, W)
 
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def transform_filter_grads(dU: Array, G: Array) -> Array:
-    """Compute the filter gradient dW = G^T dU G: dU (a^2, C, F) -> dW (3, 3, C, F)."""
+    """Convert the gradient of Winograd-transformed filters to the gradient of the original 3x3 filters.
+
+    dW = G^T dU G maps dU (a^2, C, F) to dW (3, 3, C, F), where G is the constant filter transform.
+    """
     a, (c, f) = len(G), dU.shape[1:]
     return _transform_2d(G.T, dU.reshape(a, a, c, f)).reshape(3, 3, c, f)
 
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> None:
-    """Write the transform B^T d B of each input tile d in a block to `planes`. A row has `cols` tiles.
+    """Apply the Winograd input transform B^T d B to each a x a tile d of a block of images.
 
-    planes (a^2, T C + ...), where T runs over the block's images, rows of tiles and columns.
+    `cols` is the number of tiles per row. The results are written to `planes` (a^2, T C + ...), where the T tiles are
+    ordered by image, row and column.
     """
     a, c = m + 2, x.shape[3]
     tiled = Window((a, a), (m, m), (1, 1), win.pads)
@@ -181,7 +192,10 @@ def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Arr
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def transform_outputs(planes: Array, y: Array, b: Array, m: int) -> None:
-    """Write A^T M A + b for each tile M in `planes` to y (n, OH, OW, F), cropping at the image edge."""
+    """Convert Winograd-domain products to output pixels and add the bias, writing to y (n, OH, OW, F).
+
+    Each tile M in the buffer `planes` becomes A^T M A + b. Pixels beyond the image edge are dropped.
+    """
     n, oh, ow, f = y.shape
     a, rows, cols = m + 2, -(-oh // m), -(-ow // m)
     M = planes[:, : n * rows * cols * f].reshape(a, a, n * rows * cols, f)
@@ -192,7 +206,10 @@ def transform_outputs(planes: Array, y: Array, b: Array, m: int) -> None:
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def transform_output_grads(dy: Array, planes: Array, m: int) -> None:
-    """Write A dy A^T for each tile of dy (n, OH, OW, F) to `planes`, zero-padding at the image edge."""
+    """Transform the output gradient dy (n, OH, OW, F) to the Winograd domain, writing to the buffer `planes`.
+
+    Each tile becomes A dy A^T. Tiles that cross the image edge are padded with zeros.
+    """
     n, oh, ow, f = dy.shape
     rows, cols = -(-oh // m), -(-ow // m)
     whole = np.zeros((n, m * rows, m * cols, f), dy.dtype)
@@ -221,7 +238,7 @@ class _TileBuffers:
             yield (images, rows), (images.stop - images.start) * (rows.stop - rows.start) * self.shape[2]
 
     def get_buffer_views(self, tiles: int) -> list[Array]:
-        """Return views V (a^2, T, C) and M (a^2, T, F) of the buffers for T = `tiles`."""
+        """Return buffer views for the Winograd-transformed inputs (a^2, T, C) and outputs (a^2, T, F) of T tiles."""
         pairs = zip(self.buffers, self.widths, strict=True)
         return [buffer[:, : tiles * width].reshape(len(buffer), tiles, width) for buffer, width in pairs]
 
@@ -233,7 +250,10 @@ def _view_output_block(y: Array, block: Block, m: int) -> Array:
 
 
 def _transform_2d(T: Array, d: Array) -> Array:
-    """Compute T d T^T over the first two axes: T (r, q), d (q, q, ...) -> (r * r, ...)."""
+    """Apply a Winograd transform matrix T to the first two axes of d, computing T d T^T.
+
+    Shapes: T (r, q), d (q, q, ...) -> (r * r, ...).
+    """
     r, q = T.shape
     rest = d.shape[2:]
     first = T @ d.reshape(q, q * math.prod(rest))

@@ -19,7 +19,10 @@ __all__ = ["Adam", "AdamW", "Nadam", "adam_direction", "update_moments"]
 
 @dispatch_to("sparkdl.optim.fast")
 def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> None:
-    """Update m <- beta1 m + (1 - beta1) g and v <- beta2 v + (1 - beta2) g^2 in place. `s` is scratch."""
+    """Update Adam's moving averages of the gradient (m) and the squared gradient (v), in place.
+
+    m <- beta1 m + (1 - beta1) g and v <- beta2 v + (1 - beta2) g^2. `s` is a temporary buffer.
+    """
     np.multiply(g, 1.0 - beta1, out=s)
     m *= beta1
     m += s
@@ -33,7 +36,10 @@ def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: 
 def adam_direction(
     m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float
 ) -> None:
-    """Write scale mhat / (sqrt(vhat) + eps) into out; mhat = m / (1 - beta1^t), vhat = v / (1 - beta2^t)."""
+    """Write Adam's update direction, `scale * mhat / (sqrt(vhat) + eps)`, to `out`.
+
+    mhat = m / (1 - beta1^t) and vhat = v / (1 - beta2^t) are the bias-corrected moments at step t.
+    """
     # The corrections are scalars: sqrt(vhat) + eps = (sqrt(v) + eps c) / c, where c = sqrt(1 - beta2^t).
     c = math.sqrt(1.0 - beta2**t)
     np.sqrt(v, out=out)

@@ -48,7 +48,7 @@ def iter_block_slices(start: int, stop: int) -> Iterator[slice]:
 
 
 def allocate_scratch(vec: Array) -> Array:
-    """Allocate a scratch buffer for one block of `vec`."""
+    """Allocate a temporary array for processing the vector `vec` in cache-sized blocks."""
     return np.empty(min(BLOCK, vec.size), vec.dtype)
 
 
@@ -58,9 +58,10 @@ def iter_tensor_spans(
     excluded: Callable[[Segment], bool],
     rate: Callable[[Segment], float] = lambda segment: 1.0,
 ) -> Iterator[ParameterSpan]:
-    """Yield one span per parameter tensor within the first `size` elements. `segments` must be sorted.
+    """Yield each parameter tensor's index range in the flat vector, together with its optimizer options.
 
-    Segments beyond `size`, such as buffers, are skipped. A gap between segments becomes a span with default options.
+    `segments` gives the tensors' positions and must be sorted. Tensors beyond the first `size` elements, such as
+    buffers, are skipped. A gap between tensors becomes a range with default options.
     """
     at = 0
     for s in segments:
@@ -75,7 +76,7 @@ def iter_tensor_spans(
 
 
 def merge_spans(spans: Iterable[ParameterSpan]) -> Iterator[ParameterSpan]:
-    """Merge adjacent spans that have the same options."""
+    """Merge adjacent ranges of the parameter vector that have the same weight decay and learning rate options."""
     for options, group in groupby(spans, key=lambda span: span[2:]):
         joined: Sequence[ParameterSpan] = tuple(group)
         yield ParameterSpan(joined[0].start, joined[-1].stop, *options)

@@ -34,7 +34,10 @@ class CurvatureHistory(NamedTuple):
     rho: Array
 
     def append(self, s: Array, y: Array) -> None:
-        """Replace the oldest pair in place, unless the new pair would make the Hessian estimate indefinite."""
+        """Record a weight change and its gradient change for L-BFGS, replacing the oldest such pair in place.
+
+        The new pair is skipped if it would make the Hessian estimate indefinite.
+        """
         curvature = deterministic_dot(s, y)
         if curvature > 1e-10 * deterministic_dot(y, y) > 0:
             for rows, row in zip(self, (s, y, 1 / curvature), strict=True):
@@ -42,7 +45,10 @@ class CurvatureHistory(NamedTuple):
                 rows[-1] = row
 
     def compute_direction(self, gradient: Array) -> Array:
-        """Compute -H g by the two-loop recursion. Without history, return steepest descent of length at most 1."""
+        """Compute the L-BFGS search direction -H g, where H estimates the inverse Hessian (two-loop recursion).
+
+        If the history is empty, return the negative gradient, scaled to a norm of at most 1.
+        """
         direction = -gradient
         pairs = [(s, y, float(rho)) for s, y, rho in zip(*self, strict=True) if rho]
         if not pairs:
@@ -59,7 +65,7 @@ class CurvatureHistory(NamedTuple):
 
 
 class LinePoint(NamedTuple):
-    """A step size with the objective's value and directional derivative there."""
+    """One trial of a line search: a step size, and the objective's value and slope at that step size."""
 
     step: float
     value: float

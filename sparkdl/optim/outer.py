@@ -58,7 +58,15 @@ class OuterOptimizer(ABC):
 
     @abstractmethod
     def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
-        """Apply the subclass's update formula in place. Takes the same arguments as `step`."""
+        """Update the shared weights and the state in place. Subclasses implement their formula here.
+
+        Args:
+            params: The weights (n,) that the workers started the averaging round with.
+            mean: The average (n,) of the workers' weights after the round. May be overwritten.
+            state: The state created by `init`.
+            lr: Learning rate of the local steps.
+            workers: Number of workers.
+        """
 
 
 @dataclass(frozen=True)

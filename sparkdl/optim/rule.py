@@ -107,7 +107,7 @@ class ElementwiseRule(Rule):
         Args:
             w: Weights (n,).
             g: Gradient (n,). May be overwritten.
-            slots: The matching blocks of the state vectors.
+            slots: The optimizer state for these weights, such as Adam's first and second moments.
             s: Scratch buffer (n,).
             lr: Learning rate.
             t: Step number, starting at 1.

@@ -58,7 +58,10 @@ class SGD(ElementwiseRule):
 
 @dispatch_to("sparkdl.optim.fast")
 def momentum(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> None:
-    """Apply one SGD step with momentum `mu` to `w` and `velocity` in place. May overwrite `g` and `s`."""
+    """Apply one step of SGD with momentum, updating the weights `w` and their `velocity` in place.
+
+    `mu` is the momentum factor. The gradient `g` and the temporary buffer `s` may be overwritten.
+    """
     velocity *= mu
     velocity += g
     if nesterov:

@@ -21,7 +21,7 @@ class ClusterConditions(NamedTuple):
         links: Link speeds between hosts and within a host.
         per_host: Workers per host.
         source: A description of where the values come from.
-        slots: The most tasks that can run at once, or None if there is no known limit.
+        slots: Maximum number of concurrent Spark tasks, or None if there is no known limit.
         dynamic: Whether dynamic allocation is on.
         cpus: Cores per task.
         job_s: Duration of an empty Spark job, in seconds.
@@ -40,7 +40,10 @@ class ClusterConditions(NamedTuple):
 
 
 def build_conditions_from_config(config: Config, task: FitSpec) -> ClusterConditions:
-    """Build conditions from the [simulate] section, measuring compute time locally unless it is configured."""
+    """Describe a cluster's network and compute speed from the [simulate] configuration section.
+
+    If the section gives no compute time, that time is measured on this machine.
+    """
     settings = config.simulate
     given = settings.compute_s
     links = LinksConfig(settings.link) if settings.link_file is None else load_links(settings.link_file)

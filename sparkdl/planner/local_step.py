@@ -64,7 +64,9 @@ class StepTime(NamedTuple):
 
 
 def measure_step(task: FitSpec, rows: int) -> StepTime:
-    """Measure the median time of a local step with `rows` samples, including batching and metrics.
+    """Measure one worker's median time for a training step with a batch of `rows` samples.
+
+    The time includes batching and metrics.
 
     Raises:
         ConfigError: If the network does not accept random inputs.
@@ -104,7 +106,7 @@ def measure_step(task: FitSpec, rows: int) -> StepTime:
 
 
 def measure_layers(task: FitSpec, rows: int) -> StepTime:
-    """Measure a local step one layer at a time, for a `Sequential` model that does not fit in memory."""
+    """Time a training step one layer at a time, for a `Sequential` model that does not fit in memory."""
     model, rng, dtype = task.model, np.random.default_rng(0), np.dtype(task.training.dtype)
     ctx, seconds, update_s = Ctx(train=True, rng=rng), dict[str, float](), 0.0
     assert isinstance(model.net, Sequential)
@@ -185,7 +187,7 @@ def _needs_more_steps(laps: int, spent_s: float) -> bool:
 
 
 def _split_time_by_layer(profile: Profile, gradient_s: float) -> dict[str, float]:
-    """Split `gradient_s` among the top-level layers in proportion to their profiled times."""
+    """Divide the total forward and backward time among the top-level layers, in proportion to profiled times."""
     seconds: dict[str, float] = {}
     for path, phases in profile.layers().items():
         name = path.partition("/")[0]
@@ -195,7 +197,7 @@ def _split_time_by_layer(profile: Profile, gradient_s: float) -> dict[str, float
 
 
 class _SyntheticShardReader(ShardReader):
-    """A shard reader with random 0/1 features, which are also valid token and category ids."""
+    """A source of random training batches for benchmarks. Features are 0 or 1, so they are also valid token ids."""
 
     def __init__(self, task: FitSpec, rng: np.random.Generator) -> None:
         rows, model = task.info.train_rows, task.model

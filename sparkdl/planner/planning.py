@@ -264,7 +264,10 @@ def _explain_memory_shortage(
 
 
 def _supported_strategies(configured: Strategy, task: FitSpec) -> dict[str, Strategy]:
-    """Return the data-parallel strategies that support the fit's options. The configured one keeps its settings."""
+    """Return the data-parallel strategies that are compatible with the training options, by name.
+
+    The strategy that the user configured keeps its settings. The others use their defaults.
+    """
     strategies = {}
     for name in MODES:
         strategy = configured if type(configured) is STRATEGIES[name] else STRATEGIES[name]()
@@ -292,7 +295,9 @@ def _choose_worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -
 def _recommend_strategy_and_workers(
     rows: Mapping[str, Sequence[ScalingEstimate]], slots: int | None
 ) -> tuple[str, int]:
-    """Pick the fastest strategy that fits the slots, and the fewest workers that come close to its best time.
+    """Return the name of the fastest strategy, and the fewest workers that come close to its best time.
+
+    `slots`, the number of Spark tasks that can run concurrently, limits the worker count.
 
     Model parallelism is recommended only if the model does not fit one worker.
     """

@@ -43,8 +43,9 @@ class ScalingEstimate(NamedTuple):
         local_step_s: Mean compute time per worker and step.
         steps_per_s: Mean steps per second of one worker.
         samples_per_s: Throughput of all workers.
-        efficiency: Throughput relative to linear scaling from one worker. That worker takes the whole batch if compute
-            time is measured, and the same local step otherwise.
+        efficiency: Throughput relative to linear scaling from one worker. If compute time is measured, the single
+            worker is timed on the whole global batch. Otherwise its step time is the same as that of each simulated
+            worker.
         sent_mb: Megabytes (10^6 bytes) sent per worker and step.
         staleness_mean: Mean gradient staleness, in updates.
         staleness_max: Maximum gradient staleness.
@@ -91,7 +92,10 @@ def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[
 def simulate_worker_counts(
     conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: Sequence[int]
 ) -> Iterator[ScalingEstimate]:
-    """Yield a simulation result for each worker count. Workers beyond `virtual_workers` count as idle."""
+    """Yield a simulation result for each worker count.
+
+    If `training.virtual_workers` is set, at most that many workers compute, and the others count as idle.
+    """
     for size in workers:
         busy = min(size, task.training.virtual_workers or size)
         row = _simulate_worker_count(conditions, name, config, task, busy)
@@ -215,7 +219,10 @@ def _run_simulation(
 
 
 def _count_repeats(settings: SimulateConfig, workers: int) -> int:
-    """Return the factor by which to lengthen a random simulation, so that small clusters get enough samples."""
+    """Return the factor by which to multiply the number of simulated steps.
+
+    If compute times are random, a small cluster needs more steps to give a stable average.
+    """
     random = settings.compute.distribution != "constant" or settings.compute.pause > 0
     return max(1, SAMPLED_WORKERS // workers) if random else 1
 

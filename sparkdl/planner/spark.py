@@ -48,7 +48,9 @@ DOCTOR = "Run `sparkdl doctor` on the cluster for a diagnosis"
 
 
 def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> ClusterConditions:
-    """Benchmark the cluster with one task per free slot. With one host, inter-host links come from [simulate].
+    """Measure a cluster's compute and network speed, with as many Spark tasks as can start concurrently.
+
+    If the cluster has one host, the network speed between hosts is taken from the [simulate] section.
 
     Raises:
         TrainingError: If tasks cannot run or cannot reach each other.

@@ -29,7 +29,10 @@ class PipelineSplitEstimate(NamedTuple):
 def simulate_pipeline_splits(
     conditions: ClusterConditions, config: Config, task: FitSpec, workers: Sequence[int]
 ) -> Iterator[PipelineSplitEstimate]:
-    """Yield the fastest pipeline split for each worker count, skipping counts for which no split fits."""
+    """For each worker count, yield the fastest number of pipeline stages and its simulation result.
+
+    Worker counts with no feasible division of the model into stages are skipped.
+    """
     base = config.strategy if isinstance(config.strategy, ModelParallel) else ModelParallel()
     free = conditions.memory_bytes
     if free is not None and not base.memory_gb:

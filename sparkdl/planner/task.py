@@ -20,10 +20,10 @@ __all__ = ["build_planning_task"]
 
 
 def build_planning_task(config: Config, data: Any = None) -> FitSpec:
-    """Build the single-worker fit specification for a configuration.
+    """Build the model, optimizer and training settings that the planner benchmarks on one worker.
 
-    `data`, by default `data.train`, is read only if `data.shape` and `data.classes` do not determine the model.
-    Otherwise the row counts in the result are placeholders.
+    The training data is read only if the settings `data.shape` and `data.classes` do not determine the model. If it is
+    not read, the row counts in the result are placeholders. The `data` argument overrides `data.train`.
 
     Raises:
         ConfigError: If the network does not fit the data.

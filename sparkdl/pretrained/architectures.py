@@ -40,9 +40,10 @@ VIT_BLOCK = BERT_BLOCK | {
 
 
 class TensorMapping(NamedTuple):
-    """The mapping from Hugging Face tensors to one sparkdl parameter: concatenate `sources`, transpose by `axes`.
+    """Describes how to build one sparkdl parameter from the tensors of a Hugging Face checkpoint.
 
-    `shape` is the shape after these two steps, if the parameter itself has another one.
+    The tensors named in `sources` are concatenated and then transposed to the axis order `axes`. `shape` is the shape
+    of that result. It is set only if it differs from the parameter's shape.
     """
 
     parameter: str
@@ -52,7 +53,10 @@ class TensorMapping(NamedTuple):
 
 
 class Architecture(NamedTuple):
-    """A model family. `prefix` starts the encoder's tensor names in checkpoints that also have a task head."""
+    """A supported family of Hugging Face models, such as BERT.
+
+    In a checkpoint that also has a task head, the names of the encoder's tensors begin with `prefix`.
+    """
 
     model_class: str
     prefix: str

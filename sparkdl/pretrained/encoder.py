@@ -135,7 +135,7 @@ class Encoder:
         return y
 
     def layer(self, tune: str) -> TextEncoder | ImageEncoder:
-        """Return the network in the form that is fine-tuned.
+        """Return the encoder's network as a layer for fine-tuning.
 
         Args:
             tune: "lora" adds adapters of rank 8. "full" and "frozen" leave the network unchanged.
@@ -173,7 +173,10 @@ class Encoder:
         return replace(self, weights=merge_adapters(weights))
 
     def without_weights(self) -> Encoder:
-        """Return a small copy that can only preprocess, for a model that holds the fine-tuned weights itself."""
+        """Return a copy of the encoder without its weights, which can only preprocess texts or images.
+
+        A fine-tuned model stores this small copy, because the weights are already among the model's parameters.
+        """
         return replace(self, weights={})
 
     def export(self, path: str | os.PathLike[str], overwrite: bool = False) -> None:

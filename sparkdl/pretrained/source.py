@@ -116,9 +116,10 @@ class ModelSource:
 
     @cached_property
     def _hub_file_listing(self) -> dict[str, Any]:
-        """The model's Hub commit and file names, cached so that a model loaded once also loads offline.
+        """The model's commit and file names on the Hugging Face Hub, cached for later offline use.
 
-        A failed download cannot tell that a file is absent, since mirrors of the Hub answer in different ways.
+        This listing decides whether a file exists. Download errors cannot decide that, because mirrors of the Hub
+        report missing files in different ways.
         """
         hub, constants = import_optional_module("huggingface_hub"), import_optional_module("huggingface_hub.constants")
         key = quote(f"{self.name}@{self._requested or 'main'}", safe="")

@@ -20,7 +20,7 @@ FILTERS = {"bilinear": 2, "bicubic": 3}
 
 
 def convert_config(config: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the equivalent config.json and preprocessor_config.json of transformers."""
+    """Convert a timm configuration to the config.json and preprocessor_config.json that `transformers` uses."""
     (block, depths), inputs = RESNETS[config["architecture"]], config["pretrained_cfg"]
     widths = [(64 if block == "basic" else 256) << stage for stage in range(4)]
     model = {"model_type": "resnet", "layer_type": block, "depths": depths, "hidden_sizes": widths}

@@ -47,7 +47,7 @@ class Trial(NamedTuple):
 
     @property
     def key(self) -> tuple[int, float]:
-        """The pair (trial number, fraction of the total epochs), which identifies one training stage of a trial."""
+        """The pair (trial number, fraction of the total epochs), which identifies a trial's result and checkpoint."""
         return self.number, self.share
 
 
@@ -93,7 +93,9 @@ class SearchProblem:
         return self.space.values(number, self.create_rng(DRAW).random(len(self.space.distributions)).tolist())
 
     def values(self, number: int) -> Values:
-        """Return a trial's sampled hyperparameters, or an empty dict if it is trial 0 and runs the baseline.
+        """Return a trial's sampled hyperparameters.
+
+        If the user's configuration is complete, trial 0 runs it unchanged and gets an empty dict.
 
         Args:
             number: Trial number, counted from 0.
@@ -104,7 +106,11 @@ class SearchProblem:
         return {} if self.as_given and number == 0 else self.draw(number)
 
     def create_rng(self, *purpose: int) -> np.random.Generator:
-        """Create a random generator from the search seed. Different `purpose` integers give independent streams."""
+        """Create a NumPy random generator from the search seed.
+
+        Args:
+            *purpose: Integers appended to the seed. Different values give independent random streams.
+        """
         return np.random.default_rng((self.seed, *purpose))
 
 

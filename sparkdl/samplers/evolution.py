@@ -40,7 +40,7 @@ class Evolution:
     and the oldest member leaves. A mutation changes a layer or resamples one key of the search space.
 
     Trial n picks its parent from trials n - population to n - population / 2. This limits concurrency to about half the
-    population, and makes the result independent of the number of slots.
+    population, and makes the result independent of the number of concurrent trials.
 
     Args:
         trials: Number of trials.
@@ -58,7 +58,17 @@ class Evolution:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Return the function that proposes the next mutation. Raise ValueError for a non-sequential network."""
+        """Start an evolutionary architecture search.
+
+        Args:
+            problem: The search space, the random seed and the layers of the initial network.
+
+        Returns:
+            A function that takes the finished and running trials and returns the next trial, or None if none can start.
+
+        Raises:
+            ValueError: If the network is not a sequential list of layers.
+        """
         if not problem.layers:
             raise InvalidValueError(
                 "Evolution needs a network that is a list of layers. Use a Sequential or a zoo model such as mlp."

@@ -24,9 +24,10 @@ __all__ = ["SuccessiveHalving"]
 class SuccessiveHalving:
     """Asynchronous successive halving, or ASHA (Li et al. 2018, arXiv:1810.05934).
 
-    Each trial first trains for `reduction ** (1 - rungs)` of its epochs. When a slot is free, a trial in the top `1 /
-    reduction` of its rung is promoted; if there is none, a new trial starts. Trial 0 is the baseline configuration. The
-    defaults cost about 11 full trainings, and about 5 trials run to the end.
+    Trials train with increasing epoch budgets, called rungs. The first rung is `reduction**(1-rungs)` of the epochs.
+    Whenever a worker is free, a trial in the best `1/reduction` of its rung continues to the next rung. If no trial
+    qualifies, a new one starts. Trial 0 is the baseline configuration. The defaults cost about 11 full trainings, and
+    about 5 trials run to the end.
 
     Args:
         trials: Number of trials.
@@ -43,11 +44,18 @@ class SuccessiveHalving:
 
     @property
     def rung_epoch_fractions(self) -> tuple[float, ...]:
-        """The fraction of the total epochs that a trial has trained at the end of each rung."""
+        """The training budget of each successive halving round (rung), as a fraction of the total epochs."""
         return tuple(float(self.reduction) ** (rung + 1 - self.rungs) for rung in range(self.rungs))
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Return the function that promotes a trial or starts a new one."""
+        """Start a successive halving search.
+
+        Args:
+            problem: The search space and the random seed.
+
+        Returns:
+            A function that takes the finished and running trials and returns the next trial, or None if none can start.
+        """
 
         def next_trial(finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
             promoted = self._find_trial_to_promote(finished, running, last=False)
@@ -63,7 +71,9 @@ class SuccessiveHalving:
     def _find_trial_to_promote(
         self, finished: Sequence[FinishedTrial], running: Collection[Trial], last: bool
     ) -> Trial | None:
-        """Find a trial to promote, starting from the highest rung.
+        """Find a trial that ranks well enough to continue to the next epoch budget (rung), or return None.
+
+        The trials that have trained longest are considered first.
 
         If `last` is set, no new trials remain, so each rung promotes at least its best trial.
         """

@@ -28,7 +28,14 @@ class RandomSearch:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Return the function that samples the next trial."""
+        """Start a random search.
+
+        Args:
+            problem: The search space and the random seed.
+
+        Returns:
+            A function that takes the finished and running trials and returns the next trial, or None if none can start.
+        """
 
         def next_trial(finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
             number = find_unused_trial_number(self.trials, finished, running)
@@ -51,7 +58,17 @@ class GridSearch:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Return the function that proposes the next grid point. Raise ConfigError if the grid is too large."""
+        """Start a grid search.
+
+        Args:
+            problem: The search space and the random seed.
+
+        Returns:
+            A function that takes the finished and running trials and returns the next trial, or None if none can start.
+
+        Raises:
+            ConfigError: If the grid has too many points.
+        """
         space = problem.space.distributions
         axes = [distribution.spread(self.points) for distribution in space.values()]
         check_limit("The number of grid points in tune.space", math.prod(map(len, axes)), MAX_TRIALS)

@@ -48,7 +48,18 @@ class OptunaSearch:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Create the study and return the function that asks it for trials. Requires Optuna."""
+        """Start a search by creating or loading the Optuna study.
+
+        Args:
+            problem: The search space and the random seed.
+
+        Returns:
+            A function that takes the finished and running trials and returns the next trial, or None if none can start.
+
+        Raises:
+            MissingDependencyError: If Optuna is not installed.
+            ValueError: If the sampler's name or options are invalid.
+        """
         try:
             import optuna
         except ImportError as e:

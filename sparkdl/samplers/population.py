@@ -24,7 +24,7 @@ class PopulationBased:
 
     After each round, the worst members copy the weights, optimizer state and hyperparameters of one of the best, then
     perturb the continuous hyperparameters. Integers and choices may define the architecture, so they are copied
-    unchanged. Rounds are synchronous, which makes the result independent of the number of slots.
+    unchanged. Rounds are synchronous, which makes the result independent of the number of concurrent trials.
 
     Args:
         members: Population size.
@@ -42,7 +42,14 @@ class PopulationBased:
         check_fields(self)
 
     def begin(self, problem: SearchProblem) -> NextTrial:
-        """Start the search, and return a function that chooses which population member trains next."""
+        """Start population-based training.
+
+        Args:
+            problem: The search space and the random seed.
+
+        Returns:
+            A function that takes the finished and running trials and returns the next trial, or None if none can start.
+        """
         return partial(self._propose_trial, problem)
 
     def _propose_trial(

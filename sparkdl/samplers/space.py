@@ -23,11 +23,17 @@ class Distribution(ABC):
 
     @abstractmethod
     def at(self, u: float) -> Any:
-        """Return the value at the quantile `u` in [0, 1)."""
+        """Return the hyperparameter value at a quantile of the distribution (the inverse CDF).
+
+        Args:
+            u: Quantile in [0, 1).
+        """
 
     @abstractmethod
     def spread(self, points: int) -> tuple[Any, ...]:
-        """Return distinct grid values: all choices, or up to `points` values of a range with its bounds.
+        """Return the distinct values that a grid search tries for this hyperparameter.
+
+        A list of choices gives all its values. A range gives up to `points` values from its lower to its upper bound.
 
         Args:
             points: Maximum number of values to take from a range.
@@ -192,10 +198,14 @@ class Space:
         return cls({key: v if isinstance(v, Distribution) else OneOf(tuple(v)) for key, v in values.items()})
 
     def values(self, number: int, shift: Sequence[float]) -> dict[str, Any]:
-        """Return the values of trial `number` from a low-discrepancy sequence.
+        """Return a trial's hyperparameter values by key, drawn from a low-discrepancy sequence.
 
         The points are multiples of the square roots of primes modulo 1 (Richtmyer 1951), which cover the space more
-        evenly than random draws. `shift` holds one offset in [0, 1) per key.
+        evenly than random draws.
+
+        Args:
+            number: Trial number, which is the position in the sequence.
+            shift: One offset in [0, 1) per hyperparameter, which randomizes the sequence.
         """
         quantiles = (
             (start + number * root) % 1.0 for start, root in zip(shift, _iter_prime_square_roots(), strict=False)

@@ -45,7 +45,7 @@ class SimulatedOutcome(NamedTuple):
         worker_steps: Total local steps of all workers.
         seconds: The time that those steps took.
         sent_bytes: Mean bytes sent per worker and local step.
-        staleness: For each update, the number of updates that its weights had missed.
+        staleness: For each update, how many updates behind the model parameters were that it was computed from.
         waiting_s: Mean time per local step that a worker waited for others.
     """
 
@@ -61,7 +61,7 @@ class ComputePerUpdate(NamedTuple):
 
     Attributes:
         rows: Samples per forward and backward pass.
-        number: Number of passes, in units of the whole network.
+        number: Number of passes. A pass through half of the network counts as 0.5.
         updated: Fraction of the parameters that this worker's optimizer updates.
     """
 

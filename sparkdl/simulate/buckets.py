@@ -25,7 +25,10 @@ BACKWARD_FRACTION = 2 / 3  # the backward pass computes two gradients per forwar
 
 @dataclass(frozen=True)
 class BucketedSum:
-    """A simulated allreduce in sequential buckets of equal size. `steps` are the collectives for one bucket."""
+    """A simulated allreduce that splits the gradient into equal buckets and reduces them one after another.
+
+    `steps` lists the collective operations that reduce one bucket.
+    """
 
     ranks: int
     steps: Sequence[CollectiveStep]
@@ -52,7 +55,10 @@ class BucketedSum:
         return cls(setting.cluster.workers, [Collective(algorithm, setting.cluster, nbytes / buckets)], buckets)
 
     def finish(self, ends: Array, backward_s: Array) -> Array:
-        """Return each rank's finish time (P,), given the end time and the duration of its backward pass."""
+        """Return the time at which each rank finishes an allreduce that overlaps the backward pass.
+
+        `ends` holds the time at which each rank's backward pass ends, and `backward_s` holds its duration.
+        """
         busy = 0.0
         for left in range(self.buckets - 1, 0, -1):
             busy = max(busy, float((ends - backward_s * left / self.buckets).max())) + self._seconds_per_bucket
@@ -75,7 +81,10 @@ class BucketedSum:
 
 
 def tune_bucket_size(setting: SimulationInputs, mode: Callable[[float], SimulatedMode]) -> SimulatedMode:
-    """Simulate `mode(bucket_bytes)` briefly for each candidate bucket size, and return the fastest variant."""
+    """Simulate a few steps with each gradient bucket size, and return the strategy with the fastest size.
+
+    `mode` is a function that builds the simulated strategy for a bucket size in bytes.
+    """
     trial = setting._replace(steps=TRIAL_STEPS)
     tried = [mode(nbytes) for nbytes in BUCKET_SIZES if not nbytes or nbytes < setting.nbytes]
     return min(tried, key=lambda each: each.run(trial._replace(rng=np.random.default_rng(0))).seconds)

@@ -23,9 +23,9 @@ class Cluster:
 
     Args:
         workers: Number of ranks.
-        link: Link cost between hosts.
+        link: Latency and per-byte times of messages between hosts.
         per_host: Number of consecutive ranks on each host.
-        within: Link cost within a host. Defaults to `link`.
+        within: Latency and per-byte times of messages within a host. Defaults to `link`.
     """
 
     workers: int = field(metadata=COUNT)
@@ -42,7 +42,15 @@ class Cluster:
         return tuple(rank // self.per_host for rank in range(self.workers))
 
     def get_link_cost(self, a: int, b: int) -> LinkCost:
-        """Return the cost of the link between ranks `a` and `b`."""
+        """Look up the network speed between two ranks.
+
+        Args:
+            a: The sending rank.
+            b: The receiving rank.
+
+        Returns:
+            The latency and per-byte times, which depend on whether the ranks share a host.
+        """
         return self.within if self.within and a // self.per_host == b // self.per_host else self.link
 
 

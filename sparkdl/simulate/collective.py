@@ -41,18 +41,21 @@ class CollectiveStep(Protocol):
     """A simulated collective operation. `sent_bytes` is the mean traffic per rank."""
 
     def finish(self, starts: Array) -> Array:
-        """Return each rank's finish time (P,), given its start time (P,)."""
+        """Return the time at which each rank finishes the collective, given an array of the ranks' start times."""
 
     @property
     def sent_bytes(self) -> float: ...
 
 
 class TimedSchedule:
-    """A simulated collective schedule over `count` elements of `itemsize` bytes.
+    """Simulates the duration of a collective operation on `count` elements of `itemsize` bytes.
 
-    Schedules that do not run in lockstep are slow to simulate. Above MAX_EXACT_MESSAGES, the mean duration of the first
-    few runs is reused. Above MAX_SIMULATED_MESSAGES, `formula` is used if given; it is exact for ranks that start
-    together. `rotational` means that rank r acts like rank 0 with all peers shifted by r.
+    Simulation is slow unless all ranks send and receive in lockstep, so there are two shortcuts. With more than
+    `MAX_EXACT_MESSAGES` messages, the mean duration of the first few runs is reused. With more than
+    `MAX_SIMULATED_MESSAGES`, the closed-form estimate `formula` is used if given. That estimate is exact for ranks that
+    start together.
+
+    Set `rotational` if every rank r acts like rank 0 with all peer numbers shifted by r.
     """
 
     def __init__(

@@ -23,19 +23,21 @@ class SimulatedMessage(NamedTuple):
 def simulate_message_delivery(
     messages: Sequence[Sequence[SimulatedMessage]], cluster: Cluster, starts: Array
 ) -> list[float]:
-    """Return each rank's finish time, given its start time and the list of messages that it sends.
+    """Simulate point-to-point messages between ranks, and return the time at which each rank finishes.
 
-    The network model is that of `sparkdl.simulate.ports`. A blocked message does not delay its sender's other messages.
-    Competing messages are served by their position in the senders' lists, and are reduced in order of arrival.
+    Each rank and host can send one message and receive one message at a time. A blocked message does not delay its
+    sender's other messages. When messages compete, the one that is earlier in its sender's list goes first. Receivers
+    reduce messages in order of arrival.
     """
     return _DeliverySimulation(messages, cluster, starts).run()
 
 
 class _DeliverySimulation:
-    """The event loop that delivers unordered messages through the ports of ranks and hosts.
+    """A discrete-event simulation of network messages that may be delivered in any order.
 
-    Ports are numbered in the order rank out, rank in, host out, host in. A message queues at a busy port, and only the
-    head of each queue is in the event heap, so long queues stay cheap.
+    Each rank and host has a send port and a receive port, and a port carries one message at a time. Ports are numbered
+    in the order rank send, rank receive, host send, host receive. Messages queue at a busy port. Only the first message
+    of each queue is in the event heap, so long queues stay cheap.
     """
 
     def __init__(self, messages: Sequence[Sequence[SimulatedMessage]], cluster: Cluster, starts: Array) -> None:
@@ -93,7 +95,7 @@ class _DeliverySimulation:
             heapq.heappush(queue, (position, number))
 
     def _schedule_next(self, port: int, now: float) -> None:
-        """Move the next message in a port's queue to the event heap."""
+        """Schedule a simulation event for the next message that waits at a network port."""
         if queue := self.queues[port]:
             position, number = heapq.heappop(queue)
             heapq.heappush(self.events, (max(now, self.free[port]), position, number, port))

@@ -28,7 +28,10 @@ def direct_reduce_scatter(rank: int, size: int, count: int, segment: int) -> Ite
 
 
 def message_bytes(setting: SimulationInputs, compressor: Compressor) -> tuple[float, float]:
-    """Return the sizes in bytes of a rank's gradient message and of the uncompressed remainder."""
+    """Return two sizes in bytes: a rank's gradient message, and the non-trainable values sent beside it.
+
+    Without compression, the first size covers the whole model and the second is 0.
+    """
     size = setting.trainable_parameter_count
     if isinstance(compressor, Uncompressed):
         return setting.nbytes, 0.0
@@ -38,7 +41,7 @@ def message_bytes(setting: SimulationInputs, compressor: Compressor) -> tuple[fl
 def build_reduction_collectives(
     setting: SimulationInputs, algorithm: str, compressor: Compressor, share: float = 1.0
 ) -> list[CollectiveStep]:
-    """Return the simulated collectives that sum the fraction `share` of the gradient across ranks."""
+    """Return the simulated collectives that sum a gradient across ranks. `share` is the fraction of it to sum."""
     cluster, size = setting.cluster, setting.cluster.workers
     if isinstance(compressor, Uncompressed) or size == 1:
         return [Collective(algorithm, cluster, setting.nbytes * share)]

@@ -78,12 +78,14 @@ class SimulatedGossip(SimulatedMode):
 
 @dataclass(frozen=True)
 class SimulatedAsyncGossip(SimulatedMode):
-    """Simulated asynchronous gossip, in which passive workers keep training during exchanges.
+    """Simulated asynchronous gossip, in which pairs of workers average their models.
+
+    Active workers start the exchanges. Passive workers answer them and keep training meanwhile.
 
     Active workers that pick the same peer share its bandwidth and its reduction time.
 
     Args:
-        pairs: The choice of peers.
+        pairs: The rule that decides which workers are active and draws their partners.
         period: Local steps between an active worker's exchanges.
     """
 

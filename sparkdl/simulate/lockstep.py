@@ -30,7 +30,10 @@ ROTATIONAL: tuple[CollectiveSchedule, ...] = (ring_schedule, segmented_ring_sche
 
 
 class VectorizedScheduleStep(NamedTuple):
-    """One schedule step for all ranks: arrays of targets, sources, transfer times and reduction times."""
+    """One round of a collective, in which every rank sends one message and receives one.
+
+    The arrays hold each rank's destination, source, transfer time and reduction time.
+    """
 
     to: Array
     source: Array
@@ -39,7 +42,7 @@ class VectorizedScheduleStep(NamedTuple):
 
 
 def compute_finish_times(rows: Sequence[VectorizedScheduleStep], starts: Array) -> Array:
-    """Return each rank's finish time (P,) after the given lockstep steps, given its start time (P,)."""
+    """Return the time at which each rank finishes a sequence of communication rounds, given its start time."""
     free = starts
     for row in rows:
         sent = np.maximum(free, free[row.to]) + row.seconds
@@ -50,7 +53,11 @@ def compute_finish_times(rows: Sequence[VectorizedScheduleStep], starts: Array) 
 def vectorize_symmetric_schedule(
     schedule: CollectiveSchedule, count: int, segment: int, itemsize: float, cluster: Cluster
 ) -> list[VectorizedScheduleStep]:
-    """Vectorize a rotation-symmetric schedule from rank 0's steps. `count` must be a multiple of the ranks."""
+    """Convert a collective's rounds to arrays over all ranks, using only the messages of rank 0.
+
+    Every rank r must act like rank 0 with its peers shifted by r, as in a ring. The element count must be a multiple of
+    the number of ranks.
+    """
     ranks = np.arange(cluster.workers)
 
     @cache
@@ -76,7 +83,11 @@ def build_shift_step(shift: int, nbytes: float, cluster: Cluster) -> VectorizedS
 def vectorize_schedule(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster
 ) -> list[VectorizedScheduleStep] | None:
-    """Vectorize a schedule. Return None if the ranks are not in lockstep or compete for a host's link."""
+    """Convert each round of a collective to arrays over all ranks, for fast simulation.
+
+    Return None unless every rank sends and receives exactly one message per round, without competing for its host's
+    network link.
+    """
     if len({len(steps) for steps in plans}) != 1:
         return None
     rows = []

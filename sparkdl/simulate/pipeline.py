@@ -22,7 +22,7 @@ MIN_MICROBATCH_ROWS = 8  # minimum microbatch size when the count is chosen auto
 
 @dataclass(frozen=True)
 class SimulatedPipeline(SimulatedMode):
-    """Simulated pipeline parallelism, with replicas of `stages` x `slices` workers.
+    """Simulated pipeline parallelism. Each replica of the model is spread over `stages` * `slices` workers.
 
     If stage s takes t_s per microbatch, M microbatches take (M - 1) max t_s + sum t_s. Each step also allreduces the
     gradients across replicas, and a few scalars twice. Workers beyond the last complete replica are idle.
@@ -63,7 +63,16 @@ class SimulatedPipeline(SimulatedMode):
         return replace(self, microbatches=self.microbatches or max(1, min(self._max_microbatches(workers), fitting)))
 
     def describe_compute_per_update(self, workers: int, rows: float) -> ComputePerUpdate:
-        """Describe one worker's compute per update: it runs every microbatch through its part of the model."""
+        """Describe one worker's compute per update: it runs every microbatch through its part of the model.
+
+        Args:
+            workers: Number of workers.
+            rows: The global batch size divided by `workers`.
+
+        Returns:
+            The microbatch size, the equivalent number of whole-model passes, and the worker's fraction of the
+                parameters.
+        """
         parts, count = (
             self._count_stages_and_replica_workers(workers)[1],
             self.for_batch_size(workers, rows).microbatches,
@@ -81,7 +90,10 @@ class SimulatedPipeline(SimulatedMode):
         return self.microbatches or (1 if self.asynchronous or stages == 1 else MICROBATCHES_PER_STAGE) * stages
 
     def _minibatch_seconds(self, own_s: Array, stages: int, count: int, message_s: float) -> Array:
-        """Return each replica's minibatch time (R,), given the compute time `own_s` of its average stage."""
+        """Return the seconds that each model replica needs to pass one minibatch through its pipeline.
+
+        `own_s` holds each replica's mean compute time per stage.
+        """
         loads = np.array(self.loads) if len(self.loads) == stages else np.ones(stages)
         times = np.multiply.outer(own_s / count, loads / (loads.mean() or 1.0))  # per microbatch and stage
         pace = np.maximum(times.max(axis=1), message_s)

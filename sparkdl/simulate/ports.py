@@ -18,7 +18,7 @@ __all__ = ["PortAvailability", "finish_times"]
 
 
 class PortAvailability:
-    """The times at which the send and receive ports of each rank and host become free."""
+    """Tracks when each simulated rank and host is next free to send and to receive a message."""
 
     def __init__(self, cluster: Cluster, starts: Array) -> None:
         self.cluster, self.hosts = cluster, cluster.hosts
@@ -35,7 +35,7 @@ class PortAvailability:
         return start
 
     def reserve_for_message(self, a: int, b: int, start: float, nbytes: float, reduced: bool) -> None:
-        """Occupy the ports for a message from rank a to rank b that begins at time `start`."""
+        """Mark the sender `a` and the receiver `b` as busy for the duration of a message that begins at `start`."""
         alpha, beta, gamma = self.cluster.get_link_cost(a, b)
         end = start + alpha + nbytes * beta
         self.out[a] = end
@@ -47,12 +47,12 @@ class PortAvailability:
 def finish_times(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
 ) -> list[float]:
-    """Return the time at which each rank finishes its schedule steps, given its start time (P,)."""
+    """Simulate each rank's sends and receives in a collective, and return the time at which each rank finishes."""
     return _ScheduleSimulation(plans, itemsize, cluster, starts).run()
 
 
 class _ScheduleSimulation:
-    """The event loop that simulates one schedule, always sending the message that can start earliest."""
+    """A discrete-event simulation of one collective, which always sends the message that can start earliest."""
 
     def __init__(
         self, plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array

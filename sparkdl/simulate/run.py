@@ -45,7 +45,12 @@ class Staleness(NamedTuple):
 
 
 class SimulationReport(NamedTuple):
-    """The throughput and the gradient staleness of a simulated training run."""
+    """The throughput and the gradient staleness of a simulated training run.
+
+    Attributes:
+        throughput: Training speed, scaling efficiency and network traffic.
+        staleness: How many updates behind the model parameters were when gradients were computed.
+    """
 
     throughput: Throughput
     staleness: Staleness

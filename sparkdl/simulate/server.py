@@ -27,8 +27,10 @@ COMPUTED, PUSHED, REQUESTED, PULLED = range(4)  # event types
 class SimulatedServers(SimulatedMode):
     """Simulated sharded parameter servers, whose bandwidth is shared equally among concurrent messages.
 
-    With m servers, a push of n bytes occupies the servers for alpha + n (beta + gamma) / m and the worker for m alpha +
-    n beta. A pull costs the same without gamma, plus alpha for the request.
+    A push sends a gradient to the servers, and a pull fetches the parameters. Let alpha be the latency, beta the
+    transfer time per byte and gamma the reduction time per byte. With m servers, a push of n bytes occupies the servers
+    for alpha + n (beta + gamma) / m and the worker for m alpha + n beta. A pull costs the same without gamma, plus
+    alpha for the request.
 
     Args:
         consistency: "bsp" (synchronous), "ssp" (bounded staleness) or "async".
@@ -73,10 +75,10 @@ class SimulatedServers(SimulatedMode):
 
 
 class _SharedLink:
-    """One direction of the servers' bandwidth, modeled as a processor-sharing queue.
+    """The simulated incoming or outgoing bandwidth of the parameter servers, shared equally by all transfers.
 
-    A message needs `busy_s` of virtual time, which runs at 1 / k of real time while k messages are in flight. It also
-    needs at least `least_s` of real time on its worker's link.
+    A message alone takes `busy_s` seconds. While k messages are in flight, each advances k times more slowly. A message
+    never takes less than `least_s` seconds, the limit set by its worker's own link.
     """
 
     def __init__(self, busy_s: float, least_s: float, servers: int) -> None:
@@ -85,7 +87,7 @@ class _SharedLink:
         self.in_flight: list[tuple[float, int, float]] = []  # virtual end, worker (or NOBODY), end at its own port
 
     def send(self, now: float, rank: int, share: float = 1.0) -> None:
-        """Start transferring the fraction `share` of a worker's message."""
+        """Start a simulated transfer for a worker. `share` is the fraction of a full message to transfer."""
         self._advance_virtual_time(now)
         heapq.heappush(self.in_flight, (self.virtual + share * self.busy_s, rank, now + share * self.least_s))
 
@@ -116,14 +118,17 @@ class _SharedLink:
 
 
 class _BspGate:
-    """Synchronous (BSP) consistency: each update uses the first `needed` pushes."""
+    """Decides when the workers of a synchronous parameter server may continue.
+
+    Each update uses the first `needed` gradients that arrive. Later ones are dropped.
+    """
 
     def __init__(self, needed: int) -> None:
         self.needed, self.round, self.waiting = needed, 0, list[int]()
         self.at: dict[int, int] = {}  # the round whose weights a worker has
 
     def push(self, rank: int) -> tuple[bool, list[int]]:
-        """Record a push. Return whether it is used, and the ranks that may now pull."""
+        """Record a worker's gradient. Return whether it is used, and the ranks that may now fetch parameters."""
         if self.at.get(rank, 0) < self.round:
             self.at[rank] = self.round
             return False, [rank]
@@ -137,7 +142,10 @@ class _BspGate:
 
 
 class _SspGate:
-    """Stale-synchronous (SSP) consistency: a worker may be up to `lead` pushes ahead of the slowest."""
+    """Decides when the workers of a stale-synchronous (SSP) parameter server may continue.
+
+    A worker may send up to `lead` more gradients than the slowest worker.
+    """
 
     def __init__(self, size: int, lead: float) -> None:
         self.lead, self.slowest = lead, 0
@@ -146,7 +154,7 @@ class _SspGate:
         self.waiting: dict[float, list[int]] = {}  # keyed by the clock that the slowest worker must reach
 
     def push(self, rank: int) -> tuple[bool, list[int]]:
-        """Record a push. Return True, because no push is dropped, and the ranks that may now pull."""
+        """Record a worker's gradient. Return True (it is always used) and the ranks that may now fetch parameters."""
         clock = self.clocks[rank] + 1
         self.clocks[rank] = clock
         if clock == len(self.at_clock):

@@ -83,9 +83,9 @@ class SimulatedAveraging(SimulatedMode):
 class SimulatedThroughDriver(SimulatedMode):
     """Simulated training in which each round is a Spark job: a broadcast and a tree aggregation.
 
-    Broadcasting n bytes takes l (alpha + b beta) + (n - b) beta, with l = ceil(log2(1 + hosts)) and b = min(n, 4 MiB).
-    Each tree level is a stage in which a node receives ceil(workers^(1/depth)) vectors, each in alpha + n (beta + 1 /
-    bytes_per_s).
+    Let alpha be the network latency and beta the transfer time per byte. Broadcasting n bytes takes l (alpha + b beta)
+    + (n - b) beta, with l = ceil(log2(1 + hosts)) and b = min(n, 4 MiB). Each tree level is a stage in which a node
+    receives ceil(workers^(1/depth)) vectors, each in alpha + n (beta + 1 / bytes_per_s).
 
     Args:
         stage_s: Scheduling overhead of one Spark stage, in seconds.

@@ -22,7 +22,9 @@ __all__ = ["ArrowFiles"]
 
 
 class ArrowFiles:
-    """`Files` implementation for a PyArrow file system. `create` is not exclusive, and logs a warning about that.
+    """Implements the `Files` storage interface with a PyArrow file system.
+
+    `create` logs a warning, because two concurrent callers may both succeed in creating the same file.
 
     Args:
         store: URL that every path starts with, such as "s3a://bucket".

@@ -70,13 +70,40 @@ class Files(Protocol):
     """
 
     def read_bytes(self, path: str) -> bytes:
-        """Return the contents of the file at `path`. Raise an OSError if it is not a regular file."""
+        """Read a whole file into memory.
+
+        Args:
+            path: Path or URL of the file.
+
+        Returns:
+            The file's contents.
+
+        Raises:
+            OSError: If the path is missing or is not a regular file.
+        """
 
     def size(self, path: str) -> int:
-        """Return the size in bytes of the file at `path`. Raise an OSError if it is not a regular file."""
+        """Look up the size of a file.
+
+        Args:
+            path: Path or URL of the file.
+
+        Returns:
+            The size in bytes.
+
+        Raises:
+            OSError: If the path is missing or is not a regular file.
+        """
 
     def room(self, path: str) -> int:
-        """Return the free space in bytes on the file system of `path`, which need not exist yet."""
+        """Look up the free space on a file system.
+
+        Args:
+            path: Any path on the file system. The path need not exist yet.
+
+        Returns:
+            The free space in bytes.
+        """
 
     def create(self, path: str, data: bytes) -> bool:
         """Create a small file exclusively, so that only one of several concurrent callers succeeds.
@@ -90,19 +117,46 @@ class Files(Protocol):
         """
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        """Atomically create or replace the file at `path`, creating missing parent folders."""
+        """Atomically create or replace a file.
+
+        Args:
+            path: File to write. Missing parent folders are created.
+            data: The file's complete new contents.
+        """
 
     def exists(self, path: str) -> bool:
-        """Return whether a file or folder exists at `path`."""
+        """Check whether a file or folder exists.
+
+        Args:
+            path: Path or URL to look up.
+
+        Returns:
+            True if there is a file or folder at the path.
+        """
 
     def listdir(self, path: str) -> list[str]:
-        """Return the sorted names of the entries in the folder at `path`."""
+        """List the files and folders directly inside a folder.
+
+        Args:
+            path: Path or URL of the folder.
+
+        Returns:
+            The sorted entry names, without the folder's path.
+        """
 
     def mkdirs(self, path: str) -> None:
-        """Create the folder at `path` and its parents, unless they exist."""
+        """Create a folder and any missing parent folders.
+
+        Args:
+            path: Folder to create. An existing folder is not an error.
+        """
 
     def delete(self, path: str) -> None:
-        """Delete a file, or a folder with its contents. Do nothing if `path` does not exist."""
+        """Delete a file, or a folder with its contents.
+
+        Args:
+            path: File or folder to delete. A missing path is not an error.
+        """
 
     def rename(self, source: str, target: str) -> None:
         """Move a file or folder.
@@ -197,7 +251,7 @@ def list_folder(files: Files, path: str) -> list[str]:
 
 @functools.cache
 def warn_unsafe_locks(root: str, fix: str) -> None:
-    """Warn, once per file system, that files cannot be created exclusively there."""
+    """Warn, once per file system, that lock files are unreliable there because it lacks atomic create-if-absent."""
     log.warning(
         "Conditional writes are not available on %s, so two jobs that start together may both get a lock. %s, or make "
         "sure that only one job runs at a time.",

@@ -69,9 +69,10 @@ def replace_folder(files: Files, path: str) -> Iterator[str]:
 
 
 def find_published_folder(files: Files, path: str, names: Collection[str]) -> str:
-    """Find the complete copy of a folder, which must contain the entries `names`.
+    """Return the path of a complete copy of a folder, meaning one that contains all entries in `names`.
 
-    This is `path` itself, unless a writer crashed while replacing it. Then it is the backup of the old folder.
+    Normally this is `path`. If a writer crashed while replacing the folder, the backup of the previous contents is
+    returned instead. If no copy is complete, `path` is returned.
     """
     path = path.rstrip("/")
     if _contains_all_entries(files, path, names):
@@ -85,7 +86,10 @@ def find_published_folder(files: Files, path: str, names: Collection[str]) -> st
 
 @contextmanager
 def _stage_folder(files: Files, path: str) -> Iterator[str]:
-    """Yield a temporary path, move it to `path` on success, and delete leftovers of earlier writers."""
+    """Yield a temporary path to write to, and rename it to `path` if the context exits without an error.
+
+    Temporary folders left by earlier writes are then deleted.
+    """
     staging = _build_hidden_sibling_path(path, f"new-{secrets.token_hex(4)}")
     try:
         yield staging
@@ -96,7 +100,10 @@ def _stage_folder(files: Files, path: str) -> Iterator[str]:
 
 
 def _write_if_new(files: ObjectFiles, path: str, contents: Mapping[str, bytes]) -> bool:
-    """Write a folder in place if there is nothing to replace, which avoids copying every object."""
+    """Write files directly to an object store folder if it does not exist yet. Return whether they were written.
+
+    This avoids renaming a temporary folder, which would copy every object.
+    """
     parent, folder = posixpath.split(path)
     siblings = list_folder(files, parent)
     if folder in siblings or any(_match_temporary_folder(folder, entry) for entry in siblings):
@@ -139,7 +146,11 @@ def _contains_all_entries(files: Files, path: str, names: Collection[str]) -> bo
 
 
 def _list_leftovers(files: Files, path: str) -> list[tuple[str | None, str]]:
-    """List the temporary siblings of `path` as (kind, path). The kind is "new", "old", or None for old releases."""
+    """List the temporary folders that earlier writes left next to `path`, as (kind, path) pairs.
+
+    The kind is "new" for an unfinished write, "old" for a backup of replaced contents, or None if an earlier sparkdl
+    release created the folder.
+    """
     folder, name = posixpath.split(path)
     matches = (_match_temporary_folder(name, entry) for entry in list_folder(files, folder or "."))
     return [(match[1], posixpath.join(folder, match[0])) for match in matches if match]

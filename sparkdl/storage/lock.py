@@ -84,7 +84,11 @@ class Lock:
         return self
 
     def _remove_stale(self, stale: _LockState) -> None:
-        """Delete an expired lock file. A second lock keeps a slower job from deleting the next owner's file."""
+        """Delete an expired lock file, unless it has changed since it was read.
+
+        A second lock guards the deletion. Without it, two jobs could both see the expired file, and the slower job
+        could delete the lock that the faster job has just acquired.
+        """
         with Lock(self.files, f"{self.path}.lock", self.what, 2 * LEASE_S):
             if self._read_state() == stale:
                 log.warning(

@@ -29,7 +29,14 @@ class Auto:
     """
 
     def placement(self, workers: int) -> Placement:
-        """Return the assignment of rows to workers: one shard each."""
+        """Return the assignment of rows to workers: one shard each.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The data shard that each rank reads, if any.
+        """
         return Placement.of(workers)
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
@@ -52,11 +59,24 @@ class Auto:
         return strategy, workers
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Run `loop` over `shards` with the strategy that suits the backend's current slots."""
+        """Train by allreduce or by tree aggregation, whichever suits the backend's current capacity.
+
+        Args:
+            loop: The training loop, whose state is updated in place.
+            shards: The training data, one shard per worker.
+            backend: Runs the workers, as threads, processes or Spark tasks.
+        """
         self.plan(len(shards.handles), backend.slots())[0].train(loop, shards, backend)
 
     def simulated(self, workers: int) -> SimulatedMode:
-        """Return the simulator's model of allreduce on `workers` workers."""
+        """Return the simulator's model of allreduce on `workers` workers.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         return AllReduce().simulated(workers)
 
 

@@ -47,7 +47,14 @@ class DistBelief(ModelParallel):
     damping: Damping = "staleness"
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create one rank's pipeline stage and connect it to the servers of its partition."""
+        """Create one rank's pipeline stage and connect it to the servers that store the stage's parameters.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         servers = ParameterServer(self.consistency, self.staleness, damping=self.damping, factors=False)
         division = self._partition_model(context.task, context.comm.size)
         steps: _ReplicaSteps
@@ -60,7 +67,7 @@ class DistBelief(ModelParallel):
 
 
 class _ReplicaSteps(WorkerSteps):
-    """Training steps of a rank that computes one model partition and pushes to that partition's servers."""
+    """Training steps of a rank that runs part of the model and sends its gradients to parameter servers."""
 
     def connect(self, division: Partitioning, servers: ParameterServer) -> None:
         """Connect to the adjacent stages and to the parameter servers. Collective."""

@@ -41,11 +41,26 @@ class Hogwild(PeerStrategy):
     """
 
     def simulated(self, workers: int) -> SimulatedMode:
-        """Return the simulator's model of shared-memory training."""
+        """Return the simulator's model of shared-memory training.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         return SimulatedSharedMemory()
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
-        """Restore `run` from the surviving workers, which still map the latest weights. Always returns True."""
+        """Restore the latest shared-memory weights from the workers that survived a failure. Always succeeds.
+
+        Args:
+            run: The driver's training state, which is updated in place.
+            survivors: The step counters and arrays that the surviving workers sent to the driver.
+
+        Returns:
+            Whether the training state was restored.
+        """
         survivors.count(run)
         run.params[...] = survivors.arrays[survivors.most_advanced_rank]["params"]
         for name in set(survivors.names()) - {"params"}:
@@ -53,7 +68,14 @@ class Hogwild(PeerStrategy):
         return True
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the Hogwild training step for the rank of `context`."""
+        """Create the Hogwild training step for the rank of `context`.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         return _HogwildSteps(context)
 
 

@@ -75,11 +75,25 @@ class PeerStrategy(ABC):
 
     @abstractmethod
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the training step implementation for the rank of `context`. All ranks call this together."""
+        """Create the training step implementation for the rank of `context`. All ranks call this together.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
 
     @abstractmethod
     def simulated(self, workers: int) -> SimulatedMode:
-        """Return the simulator's model of this strategy on `workers` workers."""
+        """Return the simulator's model of this strategy on `workers` workers.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
 
     def check(self, task: FitSpec, workers: int) -> None:  # noqa: B027  # an optional hook
         """Validate the fit before the first launch, raising ConfigError if this strategy cannot run it.
@@ -99,15 +113,37 @@ class PeerStrategy(ABC):
         return None
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
-        """Update `run` in place from the workers that survived a failure, and return whether that was done."""
+        """Restore the training state from the workers that survived a failure. By default, do nothing.
+
+        Args:
+            run: The driver's training state, which is updated in place.
+            survivors: The step counters and arrays that the surviving workers sent to the driver.
+
+        Returns:
+            Whether the training state was restored.
+        """
         return False
 
     def max_workers_for_slots(self, slots: int) -> int:
-        """Return the largest usable worker count for `slots` task slots, or 0 if there are too few."""
+        """Return the largest usable worker count for `slots` task slots, or 0 if there are too few.
+
+        Args:
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The number of workers to start, or 0 if the cluster is too small.
+        """
         return slots
 
     def placement(self, workers: int) -> Placement:
-        """Return the assignment of rows to workers. By default, every worker gets one shard."""
+        """Return the assignment of rows to workers. By default, every worker gets one shard.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The data shard that each rank reads, if any.
+        """
         return Placement.of(workers)
 
     def create_fallback(self) -> Any:
@@ -115,7 +151,7 @@ class PeerStrategy(ABC):
         return TreeAggregate()
 
     def describe_fallback_changes(self) -> list[str]:
-        """List the features whose loss would change the result after a fallback to tree aggregation."""
+        """List the features that affect the trained weights and that a fallback to tree aggregation would drop."""
         return [f"the {type(self).__name__} algorithm and all of its options"]
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:

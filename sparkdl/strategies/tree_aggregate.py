@@ -67,24 +67,58 @@ class TreeAggregate:
         check_fields(self)
 
     def placement(self, workers: int) -> Placement:
-        """Give every worker one data shard. See `Strategy.placement`."""
+        """Give every worker one data shard. See `Strategy.placement`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The data shard that each rank reads, if any.
+        """
         return Placement.of(workers)
 
     def plan(self, workers: int, slots: Slots) -> tuple[TreeAggregate, int]:
-        """Accept any number of task slots, because tasks need not run concurrently. See `Strategy.plan`."""
+        """Return this strategy and the worker count unchanged, because the tasks need not run concurrently.
+
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The strategy to train with and the number of workers (0 lets the backend choose).
+        """
         return self, workers
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Describe tree aggregation to the performance simulator. See `Strategy.simulated`."""
+        """Describe tree aggregation to the performance simulator. See `Strategy.simulated`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         return simulate.SimulatedThroughDriver(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Train with one backend job per step and per validation pass. See `Strategy.train`."""
+        """Train with one backend job per step and per validation pass. See `Strategy.train`.
+
+        Args:
+            loop: The training loop, whose state is updated in place.
+            shards: The training data, one shard per worker.
+            backend: Runs the workers, as threads, processes or Spark tasks.
+        """
         with loop.fit_context():
             self.continue_training(loop, shards, backend)
 
     def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Run the remaining epochs of a fit that another strategy started, without restarting callbacks."""
+        """Run the remaining epochs of a fit that another strategy started, without restarting callbacks.
+
+        Args:
+            loop: The training loop, whose state is updated in place.
+            shards: The training data, one shard per worker.
+            backend: Runs the workers, as threads, processes or Spark tasks.
+        """
         task, run = loop.task, loop.run
         parts, nbytes = len(shards.handles), StepVector.length(task.model.layout) * run.params.itemsize
         if task.training.virtual_workers is not None:

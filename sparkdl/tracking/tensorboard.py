@@ -44,7 +44,11 @@ class TensorBoard(Tracker):
         self._last_written = 0.0
 
     def begin(self, run: TrainState) -> None:
-        """Create the log directory. Raise ConfigError if that fails or tensorboardX is not installed."""
+        """Create the log directory. Raise ConfigError if that fails or tensorboardX is not installed.
+
+        Args:
+            run: The current training state.
+        """
         try:
             import tensorboardX  # noqa: F401
         except ImportError as e:
@@ -58,23 +62,42 @@ class TensorBoard(Tracker):
         self.path, self._writer, self._last_written = None, None, 0.0
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
-        """Write the step's metrics, at most once per `interval_s`."""
+        """Write the step's metrics, at most once per `interval_s`.
+
+        Args:
+            run: The current training state.
+            logs: The step's loss, lr, grad_norm and samples_per_s.
+        """
         if time.monotonic() - self._last_written >= self.interval_s:
             self._write({f"update/{name}": value for name, value in logs.items()}, run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
-        """Write the epoch's numeric metrics."""
+        """Write the epoch's numeric metrics.
+
+        Args:
+            run: The current training state.
+            logs: The epoch's metrics by name.
+        """
         metrics = {name: value for name, value in logs.items() if name not in ("epoch", "step")}
         self._write({_format_tag(name, metrics): value for name, value in metrics.items()}, run)
         self._writer.flush()
 
     def end(self, run: TrainState) -> None:
-        """Close the event file."""
+        """Close the event file.
+
+        Args:
+            run: The current training state.
+        """
         if self._writer is not None:
             self._writer.close()
 
     def failed(self, run: TrainState, error: BaseException) -> None:
-        """Close the event file after a failed fit."""
+        """Close the event file after a failed fit.
+
+        Args:
+            run: The current training state.
+            error: The exception that ended training.
+        """
         self.end(run)
 
     def state(self) -> dict[str, Any]:
@@ -82,12 +105,21 @@ class TensorBoard(Tracker):
         return {"path": self.path}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore the fit's subfolder from a checkpoint, if it is inside `folder`."""
+        """Restore the fit's subfolder from a checkpoint, if it is inside `folder`.
+
+        Args:
+            state: The dict that this callback's `state` method returned for the checkpoint.
+        """
         path = state.get("path")
         self.path = path if path and os.path.dirname(path) == os.path.abspath(self.folder) else None
 
     def log_final_results(self, figures: Mapping[str, Any], model: TrainedModel) -> None:
-        """Write the final metrics as text, because they belong to no training step."""
+        """Write the final metrics as text, because they belong to no training step.
+
+        Args:
+            figures: Final metrics by name, such as `test.accuracy`.
+            model: The trained model, which this tracker does not store.
+        """
         if self.path is not None:
             rows = "\n".join(f"| {name} | {value:.6g} |" for name, value in figures.items() if _is_finite_number(value))
             with self._open(0) as writer:
@@ -107,7 +139,9 @@ class TensorBoard(Tracker):
                 self._writer.add_scalar(name, value, run.step)
 
     def _open(self, step: int) -> Any:
-        """Open an event file that hides any points logged from `step` on before the fit was resumed.
+        """Open a new event file and return its SummaryWriter.
+
+        If `step` is above 0, TensorBoard hides the points that an interrupted run logged at or after that step.
 
         TensorBoard reads files in name order. The default names only have a resolution of seconds, hence the suffix.
         """

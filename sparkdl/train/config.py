@@ -166,11 +166,15 @@ class FitSpec:
 
     @property
     def steps_per_epoch(self) -> int:
-        """Updates per epoch; the last one of an epoch may sum fewer minibatches."""
+        """Number of optimizer steps per epoch. With gradient accumulation, the last step may have fewer minibatches."""
         return -(-self.plan.steps // self.training.accumulate)
 
     def rows_in_update(self, index: int) -> int:
-        """Return the number of rows in update `index` of an epoch, summed over all workers."""
+        """Return the number of rows that one optimizer step processes, summed over all workers.
+
+        Args:
+            index: Position of the step in the epoch, counted from 0.
+        """
         plan, k = self.plan, self.training.accumulate
         ends = (min(i * k, plan.steps) * plan.batch_size for i in (index, index + 1))
         start, stop = (min(end, plan.rows) for end in ends)

@@ -64,7 +64,11 @@ class Loop:
             raise ConfigError(f"schedule.monitor must name a metric; got {watched!r}. Available: {', '.join(metrics)}.")
 
     def span(self, name: str) -> AbstractContextManager[None]:
-        """Return a context manager that times the phase `name` if profiling is enabled."""
+        """Return a context manager that times the phase `name` if profiling is enabled.
+
+        Args:
+            name: Label of the phase in the profile, such as "evaluate".
+        """
         return nullcontext() if self.profile is None else self.profile.span(name)
 
     @contextmanager
@@ -85,7 +89,7 @@ class Loop:
             self.callbacks.end(self.run)
 
     def fit(self, steps: Steps) -> None:
-        """Train with `steps` from the current state until the last epoch or a stop request.
+        """Train from the current state until the last epoch or a stop request.
 
         Args:
             steps: The strategy's implementation of training steps and validation.

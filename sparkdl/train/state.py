@@ -101,7 +101,11 @@ class TrainState:
         return {name: getattr(self, name) for name in COUNTERS}
 
     def restore_counters(self, counters: Mapping[str, Any]) -> None:
-        """Set the progress counters from the result of `counters`."""
+        """Set the progress counters, such as epoch and step.
+
+        Args:
+            counters: Values by name, as returned by `get_progress_counters`.
+        """
         for name in COUNTERS:
             setattr(self, name, counters[name])
 
@@ -118,8 +122,8 @@ class TrainState:
         """Load a snapshot, overwriting parameters and optimizer state in place.
 
         Args:
-            state: The snapshot. Its other arrays are adopted without copying. A partial snapshot changes only the
-                embedding rows that it contains.
+            state: A snapshot from `state()`. Its metric and strategy arrays are used without copying. A partial
+                snapshot changes only the embedding rows that it contains.
 
         Raises:
             KeyError: If the snapshot is incomplete.
@@ -140,7 +144,11 @@ class TrainState:
         self.strategy_state = {**values["strategy"], **select_by_prefix("strategy/", arrays)}
 
     def mark_rows_changed(self, rows: Array | None) -> None:
-        """Mark rows of the sparse embedding tables as changed. None marks all rows."""
+        """Mark rows of the sparse embedding tables as changed, for the next incremental checkpoint.
+
+        Args:
+            rows: Row indices, numbered as if all tables were concatenated. None marks all rows.
+        """
         if self.marks is not None:
             self.marks.add(rows)
 

@@ -33,18 +33,21 @@ class Step(NamedTuple):
 class Steps(ABC):
     """The strategy-specific part of training: running updates and validation across the workers.
 
-    If each worker runs its own loop, training metric sums stay local until `totals` reduces them.
+    If each worker runs its own loop, training metric sums stay local until `reduce_metric_sums` reduces them.
     """
 
     @abstractmethod
     def step(self, epoch: int, index: int) -> Step:
-        """Run update `index` of `epoch`, and any following updates that the strategy groups with it.
+        """Run one optimizer step, or several consecutive steps if the strategy runs them as a group.
 
         Parameters, optimizer state and the step counter change in place.
 
         Args:
             epoch: Epoch number, counted from 0.
             index: Position of the update in the epoch.
+
+        Returns:
+            The loss and metric sums, and the number of optimizer steps made.
         """
 
     @abstractmethod

@@ -80,8 +80,8 @@ def apply_update(
     Args:
         task: Model, optimizer and hyperparameters.
         run: Training state.
-        sums: Sums over all workers. They are overwritten.
-        mean: The mean gradient, or its range `own`, if it is already computed.
+        sums: Gradient, buffer and loss sums over all workers. They are overwritten.
+        mean: Mean gradient of the parameters to update, if it is already computed.
         own: Range of parameters to update. Defaults to all.
 
     Returns:

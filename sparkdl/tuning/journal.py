@@ -41,7 +41,7 @@ class TrialRecord:
         last: The metric's value in the last epoch.
         epochs: Number of epochs completed.
         total: Number of epochs in a full training.
-        seconds: Duration of this stage.
+        seconds: Training time since the trial started or last resumed.
         figures: All metrics of the best epoch.
         error: The error message if the trial failed.
     """
@@ -104,7 +104,10 @@ class Journal:
         self._files.write_bytes(posixpath.join(self._folder, SEARCH), encode_checksummed_json(text, nan=True))
 
     def state(self, source: tuple[int, float] | None) -> StateFiles | None:
-        """Read a trial's checkpoint files, or return None if there are none. `source` is the trial's key."""
+        """Read a trial's checkpoint as a dict from file name to bytes, or return None if there is none.
+
+        `source` identifies the checkpoint as (trial number, fraction of the total epochs).
+        """
         return None if source is None else self._read_folder(STATES, source)
 
     def save_best(self, trial: Trial, contents: Mapping[str, bytes]) -> None:

@@ -96,7 +96,7 @@ class SearchResult:
 
 
 def format_trial_line(record: TrialRecord) -> str:
-    """Format the progress line for a finished trial stage."""
+    """Format a trial's score, epochs, duration and hyperparameters as one line of progress output."""
     values = "  ".join(f"{key} {_format_cell(value)}" for key, value in record.trial.values.items()) or "baseline"
     if record.error is not None:
         return f"trial {record.trial.number}  failed: {record.error}  {values}"

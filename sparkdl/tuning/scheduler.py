@@ -26,7 +26,7 @@ POLL_S = 0.2  # short, so that the main thread handles signals promptly
 
 
 class TrialScheduler:
-    """Runs trials on one thread per slot until the sampler is exhausted.
+    """Runs hyperparameter trials concurrently, each on a thread, until the search algorithm proposes no more.
 
     A failed trial is recorded and the search continues, unless the backend itself is gone.
 

@@ -97,13 +97,13 @@ def search(
         workers: Number of workers per trial. With one worker, the whole dataset must fit on each host's disk.
         backend: For data that is not a Spark DataFrame, whether to run on "threads" or on local "processes".
         timeout_s: Time in seconds after which a trial counts as failed.
-        folder: Directory for the journal, from which an interrupted search resumes.
+        folder: Directory for trial results and checkpoints, from which an interrupted search resumes.
         ensemble: Number of best trials whose predictions the returned model averages.
         valid: Separate validation data.
         classes: All labels in index order, if the data may lack some.
         weights: Model directory or safetensors file with initial weights for every trial.
         freeze: Glob patterns of parameters that are not trained.
-        on_trial: Called with the record of each finished trial stage. By default, progress is printed.
+        on_trial: Called with a `TrialRecord` whenever a trial ends or pauses. By default, progress is printed.
         **settings: Further arguments of `fit`: loss, optimizer, schedule, training, strategy, metrics, callbacks and
             scale_lr.
 
@@ -196,7 +196,7 @@ def run_search(
         weights: Model directory or safetensors file with initial weights for every trial.
         freeze: Glob patterns of parameters that are not trained.
         master: For data that is not a Spark DataFrame, whether to run on "threads" or on local "processes".
-        on_trial: Called with the record of each finished trial stage. By default, progress is printed.
+        on_trial: Called with a `TrialRecord` whenever a trial ends or pauses. By default, progress is printed.
         on_interrupt: Whether Ctrl-C should "return" the trials so far or "raise" Interrupted.
 
     Returns:
@@ -264,7 +264,11 @@ def _resolve_settings(data: TrainingData, settings: TrialSettings, tune: TuneCon
 
 
 def _keep_defaults_version(settings: TrialSettings, known: DataInfo | None, stored: Mapping[str, Any]) -> TrialSettings:
-    """Use the defaults of the search being resumed, whose settings are `stored`, or of the model being fine-tuned."""
+    """Return the trial settings pinned to the version of the default hyperparameters that was used before.
+
+    A resumed search takes the version from its saved settings, `stored`. Otherwise the version comes from `known`, the
+    data description of the model being fine-tuned, if there is one.
+    """
     spec = settings.data if known is None else known.spec
     version = stored.get("data.defaults_version", 1) if stored else spec.defaults_version
     return replace(settings, data=replace(settings.data, defaults_version=version))

@@ -35,10 +35,10 @@ class TrialSettings:
     Args:
         data: The columns and their preprocessing.
         model: A ModelConfig, a layer, or a builder function `(in_shape, classes) -> Layer`.
-        loss: The loss.
+        loss: Loss function to train with.
         optimizer: An optimizer, or a dict of overrides for the preset's optimizer.
         schedule: A learning rate schedule, or a dict of overrides for the preset's schedule.
-        training: The [training] section.
+        training: Epochs, batch size, metrics and the other options of the [training] configuration section.
         strategy: The distributed strategy for trials with several workers.
         callbacks: Callbacks in addition to those configured in `training`.
     """
@@ -66,7 +66,19 @@ class TrialSettings:
         scale_lr: bool = False,
         **rules: Any,
     ) -> TrialSettings:
-        """Build the settings from `fit`-style arguments. `rules` holds the optimizer and the schedule."""
+        """Build a trial's training configuration from arguments in the forms that `fit` accepts.
+
+        Args:
+            spec: The feature and label columns and their preprocessing.
+            net: A layer, a list of layers, a builder function or a model zoo entry.
+            loss: Loss object, name or dict.
+            training: Epochs, batch size and other hyperparameters.
+            strategy: How training is distributed. Defaults to `Auto`.
+            metrics: Metrics to report in addition to the loss.
+            callbacks: Training callbacks to run in every trial.
+            scale_lr: Whether to multiply the learning rate by the number of workers.
+            **rules: `optimizer` and `schedule`, each as an object, name or dict.
+        """
         model: Any = Sequential(net) if isinstance(net, list) else net
         model = (
             ModelConfig("tabular", args=net.args)
@@ -89,7 +101,11 @@ class TrialSettings:
 
     @classmethod
     def from_config(cls, config: Config) -> TrialSettings:
-        """Build the settings from a loaded configuration."""
+        """Build a trial's training configuration from a configuration file's contents.
+
+        Args:
+            config: The parsed file. Its `model.weights` and `model.freeze` are not copied.
+        """
         chosen = {name: config.chosen(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
         return cls(config.data.spec, model, **chosen, training=config.training, strategy=config.strategy)
@@ -118,7 +134,7 @@ class TrialSettings:
         """Validate a search space against these settings.
 
         Args:
-            space: The search space.
+            space: Candidate values or ranges by hyperparameter key.
 
         Raises:
             ConfigError: If a key is unknown, or any choice or range bound is invalid.

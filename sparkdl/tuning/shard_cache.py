@@ -24,7 +24,9 @@ TrainingData: TypeAlias = "DataFrame | pd.DataFrame | pa.Table | str | os.PathLi
 
 
 class ShardCache:
-    """Context manager that materializes a dataset once for each distinct preprocessing and placement.
+    """Context manager that writes a dataset to shard files and shares the files between trials.
+
+    The data is written once for each distinct preprocessing and assignment of rows to workers.
 
     Args:
         data: Training data, in any form that `fit` accepts.

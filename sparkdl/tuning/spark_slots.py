@@ -105,7 +105,7 @@ class SparkSlots:
             return self._parts[train.path]
 
     def _delete_shard_copies(self, folders: set[str]) -> None:
-        """Delete the shard copies on the hosts that tasks reach. Spark deletes the rest at executor exit."""
+        """Run Spark tasks that delete their host's copy of the data. Spark removes other copies at executor exit."""
         if self._backend.is_running:
             self._backend.run_tasks(partial(_remove_folders, folders), self.count)
 
@@ -125,7 +125,10 @@ def _run_trial(shared: Any, parts: Parts, _: int) -> TrialOutcome:
 
 
 def localize_shard(handle: ShardHandle, parts: Sequence[Any]) -> ShardHandle:
-    """Return a handle to this host's copy of a shard, writing missing files from the broadcast chunks."""
+    """Make a data shard available on this host, and return its description with local file paths.
+
+    Missing files are written from `parts`, the broadcast chunks of their contents.
+    """
     start, pieces = 0, list[ShardFile]()
     for piece in (handle.train, handle.valid):
         count = -(-piece.bytes // PART_BYTES)

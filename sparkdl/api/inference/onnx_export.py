@@ -54,7 +54,7 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
 
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
-    """Describe each ONNX input's dtype and encoding, and the class labels, for the companion file."""
+    """Build the JSON metadata saved beside an ONNX model: each input's dtype and encoding, and the classes."""
     inputs = {name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_dtypes(data, input_dtype).items()}
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
@@ -91,7 +91,7 @@ def _describe_feature(feature: Feature) -> dict[str, Any]:
 
 
 def _choose_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
-    """Return the dtype of each input. "auto" uses float64 only if float32 would blur the column's values."""
+    """Choose the dtype of each ONNX input. "auto" uses float64 only where float32 loses too much precision."""
     preprocess, names = data.preprocess, data.spec.features
     dtypes, lossy = dict.fromkeys(names, "float32"), dict[str, bool]()
     if isinstance(preprocess, TableEncoder):
@@ -153,7 +153,7 @@ def _emit_feature(w: GraphWriter, feature: Feature, dtype: str) -> ExportedTenso
 
 
 class _NumericColumn:
-    """Emits the input and preprocessing of one numeric column, computing in the input's dtype."""
+    """Builds the ONNX input and the preprocessing nodes of one numeric column, in the input's dtype."""
 
     def __init__(self, w: GraphWriter, name: str, shape: Shape, dtype: str) -> None:
         self.w, self.dtype = w, dtype
@@ -166,7 +166,7 @@ class _NumericColumn:
         return self.w.concatenate([self._fill_missing(self._standardize(self.x, feature), 0.0), present])
 
     def encode_number(self, feature: NumberFeature) -> ExportedTensor:
-        """Emit the imputation and scaling of a scalar column."""
+        """Add ONNX nodes that fill in the missing values of a scalar column and then scale or bin the column."""
         scale = cast(Number, feature.column.kind).scale
         if scale == "bins":
             z = self._emit_operator("Clip", self._standardize(self.x, feature), *feature.range)

@@ -48,10 +48,14 @@ class SupportsExplain(Protocol):
 
     @property
     def features(self) -> Mapping[str, slice]:
-        """Slice of an encoded row for each of the F features."""
+        """Mapping from each feature's name to the slice of the network input that holds that feature."""
 
     def explain(self, scorer: Scorer, x: Array) -> Array:
-        """Return (N, F + 1): the attributions of encoded rows, followed by the baseline prediction."""
+        """Compute feature attributions for N preprocessed rows with F features.
+
+        Returns:
+            An array (N, F + 1). The last column is the prediction for the baseline row that the rows are compared with.
+        """
 
 
 @dataclass(frozen=True)
@@ -93,7 +97,7 @@ class OutputColumns:
 
     @property
     def baseline(self) -> str:
-        """Column for the baseline prediction that the attributions start from."""
+        """Name of the output column for the baseline prediction, to which the feature attributions are relative."""
         return self.attributions and f"{self.attributions}_baseline"
 
 
@@ -131,7 +135,7 @@ class Scorer:
 
     @property
     def targets(self) -> tuple[Label, ...]:
-        """The quantile levels, tags or label columns that the predictions stand for. Empty for other models."""
+        """The name of each output of a quantile, multi-label or multi-target model. Empty for other models."""
         spec, loss = self.data.spec, unwrap_loss(self.model.loss)
         if isinstance(loss, Quantile):
             return loss.levels
@@ -140,7 +144,7 @@ class Scorer:
 
     @property
     def output_labels(self) -> tuple[Label, ...]:
-        """The classes or targets, or else the indices of the predicted values."""
+        """A label for each predicted value: its class, its target name, or its index if it has neither."""
         return self.classes or self.targets or tuple(range(math.prod(self.prediction_shape)))
 
     @property
@@ -178,7 +182,7 @@ class Scorer:
 
     @property
     def vocabulary_slices(self) -> dict[str, slice]:
-        """Position in an encoded row of each categorical feature that has a vocabulary."""
+        """Mapping from each categorical feature's name to its slice of the network input. Omits hashed features."""
         encoder = self.data.preprocess
         if not isinstance(encoder, TableEncoder):
             return {}
@@ -189,7 +193,7 @@ class Scorer:
         }
 
     def score(self, batch: pa.RecordBatch) -> pa.StructArray:
-        """Compute the columns of `arrow_schema` for one batch. They are null for invalid rows."""
+        """Score one Arrow batch and return a struct array with a field per output column. Invalid rows get nulls."""
         (scored,) = self.score_batches([batch], split=False)
         return scored
 
@@ -215,11 +219,11 @@ class Scorer:
         return self.map_rows(self.predict_encoded, table)
 
     def predict_array(self, x: Array) -> Array:
-        """Like `predict`, for a numeric array with one sample per row."""
+        """Predict probabilities or regression values for a numeric array with one raw sample per row."""
         return self.map_rows(self.predict_encoded, x)
 
     def predict_encoded(self, x: Array) -> Array:
-        """Like `predict`, for network inputs that are already encoded."""
+        """Predict probabilities or regression values for inputs that are already preprocessed."""
         return self.model.loss.link(self._run_network(x))
 
     def map_rows(self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array) -> Array:
@@ -260,7 +264,10 @@ class Scorer:
         return labels, probabilities
 
     def decode_tags(self, y: Array) -> Array:
-        """List the targets with a probability above 0.5 for each row (N,), with None for invalid rows."""
+        """Convert multi-label probabilities to a list of predicted labels per row, using a threshold of 0.5.
+
+        The result is an object array (N,), with None for invalid rows.
+        """
         names = np.array(self.targets, object)
         return np.fromiter((None if np.isnan(p).any() else names[p > 0.5].tolist() for p in y), object, len(y))
 
@@ -276,7 +283,9 @@ class Scorer:
     def pack_labelled_rows(
         self, batch: pa.RecordBatch, spec: DataSpec | None = None, start: int = 0
     ) -> LabelledRows | None:
-        """Validate and pack labelled rows as training does, or return None if no row is valid.
+        """Validate an Arrow batch and convert its features, labels and sample weights to NumPy arrays.
+
+        Return None if no row is valid.
 
         `spec` defaults to the model's evaluation spec. `start` is the number of the first row in error messages.
         """
@@ -285,7 +294,7 @@ class Scorer:
         )
 
     def forward(self, x: Array) -> Array:
-        """Preprocess packed features and return the network outputs (N, *out_shape)."""
+        """Preprocess a NumPy array of raw feature values and return the network outputs (N, *out_shape)."""
         return self._run_network(self.data.preprocess(x))
 
     def find_unseen_categories(self, x: Array) -> dict[str, Array]:
@@ -431,7 +440,10 @@ def _scatter_columns(values: Array, positions: Array, fill: float) -> Array:
 
 
 def _drop_nan_rows(z: Array, valid: Array) -> tuple[Array, Array]:
-    """Return the network outputs without rows that contain NaN, and a mask that marks those rows as invalid."""
+    """Remove the rows that contain NaN from the network outputs `z`.
+
+    Return the remaining outputs, and a copy of the mask `valid` in which the removed rows are False.
+    """
     keep = ~np.isnan(z).any(axis=tuple(range(1, z.ndim)))
     valid = valid.copy()
     valid[valid] = keep
@@ -439,7 +451,7 @@ def _drop_nan_rows(z: Array, valid: Array) -> tuple[Array, Array]:
 
 
 def _list_flagged_names(masks: dict[str, Array], rows: int) -> pa.Array:
-    """For each row, list the names whose mask is true."""
+    """Turn one boolean row mask per name into an Arrow column that lists, per row, the names marked True."""
     flags = np.array(list(masks.values()), bool).reshape(len(masks), rows).T
     offsets = np.append(0, flags.sum(axis=1).cumsum()).astype(np.int32)
     return pa.ListArray.from_arrays(offsets, pa.array(list(masks), pa.string()).take(np.nonzero(flags)[1]))

@@ -36,7 +36,10 @@ LOCAL_TIME = re.compile(r"(19|20)\d\d-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d{1,6})?)?
 
 
 class RowEncoder:
-    """Encodes a dict with one value per feature exactly as `Scorer` would. Threads may share an instance."""
+    """Converts one row, given as a dict, to a network input with low latency.
+
+    The result equals that of batch preprocessing. Threads may share an instance.
+    """
 
     def __init__(self, info: DataInfo) -> None:
         self._info = info
@@ -45,7 +48,10 @@ class RowEncoder:
         self._columns = [ColumnEncoder(info, feature).specialize() for feature in features if self._supported]
 
     def encode(self, row: Mapping[str, Any]) -> Array | None:
-        """Return the network input (1, *shape), or None if the batch path must handle `row`."""
+        """Convert a dict of feature values to a network input (1, *shape).
+
+        Return None if the row is invalid or unsupported. The caller must then use the slower batch preprocessing.
+        """
         if not self._supported or not any(isinstance(value, SCALARS) for value in row.values()):
             return None
         if not all(name in row for name in self._info.spec.features):
@@ -59,14 +65,14 @@ class RowEncoder:
             return None
 
     def _encode_numbers(self, values: list[Any]) -> Array | None:
-        """Encode the row of a model whose numeric columns form one array."""
+        """Preprocess one row of an all-numeric model. Return None unless each input is a plain int or float."""
         if len(values) != math.prod(self._info.shape) or not all(map(_is_plain_number, values)):
             return None
         return self._info.preprocess(np.array(values, np.float64).reshape(1, *self._info.shape))
 
 
 class ColumnEncoder:
-    """Encodes Python values of one tabular feature."""
+    """Converts raw Python values of one feature column to the numbers that the network reads."""
 
     def __init__(self, info: DataInfo, feature: Feature) -> None:
         self._feature, self._name = feature, feature.column.name
@@ -76,7 +82,7 @@ class ColumnEncoder:
         self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
 
     def encode_batch(self, values: Sequence[Any]) -> Array:
-        """Encode N values as (N, width) through the batch path, or raise DataError."""
+        """Preprocess N raw values into network inputs (N, width). Raise DataError if a value is invalid."""
         column = pa.array(values, from_pandas=True)
         batch = pa.record_batch([column], [self._name])
         if column.type not in self._packings:
@@ -96,7 +102,7 @@ class ColumnEncoder:
         return self._encode_time if isinstance(feature, TimeFeature) else self._encode_cached
 
     def _encode_number(self, value: Any) -> Sequence[float]:
-        """Scalar version of `NumberFeature.encode`, with the same operations in the same order."""
+        """Scale or bin a single numeric value, with exactly the same result as batch preprocessing."""
         if not _is_plain_number(value):
             return self._encode_cached(None if isinstance(value, float) and math.isnan(value) else value)
         feature, x = cast(NumberFeature, self._feature), float(value)

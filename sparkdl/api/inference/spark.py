@@ -95,7 +95,10 @@ def match_column_names(columns: Sequence[str], wanted: Iterable[str], case_sensi
 def select_inputs(
     df: DataFrame, info: DataInfo, names: Sequence[str], renamed: Mapping[str, str] | None = None
 ) -> DataFrame:
-    """Return a DataFrame in which the columns `names` are spelled as in training, and check their ML attributes."""
+    """Rename a DataFrame's input columns to the names that they had in training.
+
+    Also check that their Spark ML metadata, such as StringIndexer labels, matches the training data.
+    """
     sources = _find_source_columns(df, names, renamed)
     if any(name != source for name, source in sources.items()):
         df = df.select(*(quote_column(source).alias(name) for name, source in sources.items()))

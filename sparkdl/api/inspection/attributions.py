@@ -48,13 +48,15 @@ class Attributions:
 
 @dataclass(frozen=True, eq=False)
 class Explainer:
-    """Computes attributions for encoded rows. All rows use the same orders, so batching does not affect them.
+    """Estimates Shapley values by changing a baseline row into the explained row, one feature at a time.
+
+    All rows use the same feature permutations, so the result does not depend on how rows are batched.
 
     Attributes:
         features: Slice of an encoded row for each of the F features.
         baseline: The encoded baseline row (1, width).
         output: Index of the prediction to explain, or None for each row's most probable label.
-        ranks: For each of P orders, the step at which each feature leaves the baseline (P, F).
+        ranks: Position of each feature in each of the P permutations, with shape (P, F).
     """
 
     features: Mapping[str, slice]
@@ -70,7 +72,7 @@ class Explainer:
         target: Label | None = None,
         permutations: int = PERMUTATIONS,
     ) -> Explainer:
-        """Validate the arguments of `TrainedModel.explain`, or raise ConfigError."""
+        """Build an explainer from the arguments of `TrainedModel.explain`. Raise ConfigError if one is invalid."""
         features, values = locate_features(scorer.data, "Attribution"), {} if baseline is None else dict(baseline)
         if permutations < 1 or len(features) > MAX_FEATURES:
             raise ConfigError(
@@ -86,7 +88,11 @@ class Explainer:
         return cls(features, encoded, _find_output(scorer, target), _draw_ranks(len(features), permutations))
 
     def explain(self, scorer: Scorer, x: Array) -> Array:
-        """Return (N, F + 1): the attributions of encoded rows (N, width), followed by the baseline prediction."""
+        """Estimate the Shapley values of N preprocessed rows with F features.
+
+        Returns:
+            An array (N, F + 1). The last column is the prediction for the baseline row.
+        """
         count = len(self.features)
         step, result = max(1, scorer.chunk_rows // (count + 1)), np.zeros((len(x), count + 1))
         widths = [at.stop - at.start for at in self.features.values()]
@@ -102,7 +108,10 @@ class Explainer:
 
 
 def locate_features(info: DataInfo, purpose: str) -> dict[str, slice]:
-    """Map each feature name to its slice of an encoded row. `purpose` names the caller in the error for images."""
+    """Map each feature name to the slice of the network input that holds that feature.
+
+    Raise ConfigError for multidimensional samples such as images. `purpose` names the operation in that error.
+    """
     if isinstance(info.shape, Inputs):
         return {part.name: at for part, at in info.shape.iter_column_slices()}
     names = info.spec.features
@@ -114,7 +123,10 @@ def locate_features(info: DataInfo, purpose: str) -> dict[str, slice]:
 
 
 def _draw_ranks(features: int, permutations: int) -> Array:
-    """Return all orders if there are at most `permutations`, or else random orders paired with their reverses."""
+    """Return up to `permutations` orderings of the features, one per row of the result.
+
+    All orderings are used if there are few enough. Otherwise, random ones are paired with their reverses.
+    """
     if math.factorial(features) <= permutations:
         return np.array(list(itertools.permutations(range(features))))
     ranks = np.random.default_rng(0).random(((permutations + 1) // 2, features)).argsort()
@@ -151,7 +163,10 @@ def _encode_baseline(info: DataInfo, names: list[str], values: Mapping[str, Any]
 
 
 def _choose_typical(feature: Feature) -> Any:
-    """Return a number's imputation value or the most frequent category. Other features are missing (None)."""
+    """Choose a feature's default value in the baseline row of an attribution.
+
+    Numeric features use their imputation value, categorical features their most frequent value, and others None.
+    """
     if isinstance(feature, CategoryFeature) and feature.vocabulary and type(feature.column.kind) is Category:
         return next(iter(feature.vocabulary.values[:1].to_pylist()), None)
     return feature.fill if isinstance(feature, NumberFeature) else None

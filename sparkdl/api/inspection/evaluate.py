@@ -41,7 +41,9 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
 def aggregate_rows(
     scorer: Scorer, data: Dataset, reducer: ShardReducer, size: int, workers: int = 0
 ) -> tuple[Array, int]:
-    """Apply `reducer` to each shard. Rows arrive in hash order, which is effectively random.
+    """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
+
+    The reducer receives the rows in a pseudo-random order.
 
     Returns:
         The sum (size,) of the results, and the number of rows excluded because their label is not a known class.

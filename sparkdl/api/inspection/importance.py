@@ -121,7 +121,10 @@ def _sum_shuffled_metrics(
     shard: int,
     batches: Batches,
 ) -> Array:
-    """Accumulate one shard's metric sums: first unshuffled, then for each column and repeat."""
+    """Compute one data shard's metric sums for permutation importance, as one flat array.
+
+    The sums for the unchanged rows come first, followed by those for each shuffle of each feature.
+    """
     acc, seen = np.zeros((1 + len(columns) * repeats, metrics.size)), 0
     quota = math.ceil(rows / len(scorer.data.train_counts))
     for x, y, w in batches:

@@ -49,7 +49,10 @@ class FitDisplay:
         self._stack.__exit__(*error)  # type: ignore[arg-type]
 
     def _open_dashboard(self, host: str, port: int) -> str:
-        """Start the dashboard and return the line with its URL: once per process, or once per fit in a notebook."""
+        """Start the dashboard server and return a line of text with its URL, or "" if nothing should be printed.
+
+        The URL is shown once per process, or once per fit in a notebook.
+        """
         board.add(self.collector)
         url, new = board.serve(host, port)
         show_url = new or (in_notebook() and threading.current_thread() is threading.main_thread())

@@ -59,7 +59,10 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, chosen: FitComponents) 
 
 
 def list_freeze_patterns(net: Layer, in_shape: Shape) -> list[str]:
-    """Return the `freeze` patterns for the base weights under LoRA and for pretrained BatchNorm statistics."""
+    """List glob patterns for the pretrained encoder parameters that stay fixed during fine-tuning.
+
+    The patterns match the base weights of encoders that use LoRA, and BatchNorm running statistics.
+    """
     patterns = []
     for prefix, (_, layer, shape) in find_encoders(net, in_shape).items():
         specs, inside = layer.specs(shape), f"{glob.escape(prefix)}*"

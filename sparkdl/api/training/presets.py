@@ -57,7 +57,10 @@ class TabularRecipe:
     args: Mapping[str, Any] = field(default_factory=dict)
 
     def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
-        """Default to quantile bins for numeric features and, without other validation data, a 15 % holdout."""
+        """Return a copy of the data spec with the tabular preset's defaults filled in.
+
+        Numeric features are binned by quantile. If there is no other validation data, 15 % of the rows are held out.
+        """
         current = spec.defaults_version > 1
         spec = _fill_defaults(spec, CATEGORY_DEFAULTS) if current else spec
         bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=current)
@@ -65,7 +68,10 @@ class TabularRecipe:
         return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
 
     def net(self, info: DataInfo, known: Settings | None = None) -> Callable[[Shape, int], Layer]:
-        """Return a function that builds the network. A warm start reuses the layer sizes stored in `known`."""
+        """Return a function that builds the tabular network with layer sizes that suit the data.
+
+        When resuming or fine-tuning, `known` is the saved network's configuration, whose layer sizes are kept.
+        """
         sizes = self.choose_network_arguments(info)
         return partial(tabular, **(sizes if known is None else {**sizes, **_infer_layer_sizes(known), **self.args}))
 
@@ -96,8 +102,9 @@ class TabularRecipe:
     def monitor(self, loss: Loss | None, *, version: int = 2) -> str:
         """Return the name of the validation metric that selects the best epoch or trial.
 
-        It is the loss of the ensemble's mean prediction where a metric computes that. The validation loss averages over
-        members and rises as soon as individual members overfit, so it serves only for other losses and class weights.
+        The tabular network is an ensemble, so a metric of its averaged prediction is preferred, such as "val_log_loss".
+        The fallback is "val_loss", which rises as soon as single members overfit. The fallback applies if the loss has
+        class weights or no matching metric.
         """
         metric = _find_loss_metric(loss or SoftmaxCrossEntropy(), version)
         return (
@@ -113,7 +120,10 @@ class TabularRecipe:
 
 
 def _find_loss_metric(loss: Loss, version: int) -> Metric | None:
-    """Return the metric that evaluates `loss` on predictions, or None. Version 1 falls back to log loss or MSE."""
+    """Return the metric that computes the training loss from final predictions, or None if there is none.
+
+    `version` is the version of the preset's defaults. Version 1 returns log loss or MSE instead of None.
+    """
     metric = find_metric_for_loss(loss)
     if type(loss) in (SoftmaxCrossEntropy, MSE) or (version == 1 and metric in (None, LogLoss())):
         return LogLoss() if loss.target == "classes" else MeanSquaredError()
@@ -143,7 +153,10 @@ def inherit_defaults(spec: DataSpec, stored: DataSpec) -> DataSpec:
 
 
 def find_legacy_target_scale(net: Settings) -> TargetScale | None:
-    """Return the target mean and standard deviation that old `tabular` networks kept in their last layer."""
+    """Read the target mean and standard deviation from a `tabular` network saved by an earlier release.
+
+    Such networks kept both values in their last layer. Return None for any other network.
+    """
     kinds = _locate_layers(net)
     if not {"affine", "members"} <= kinds.keys():
         return None

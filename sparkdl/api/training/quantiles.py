@@ -28,7 +28,10 @@ EDGES = 1e-8 * np.sinh(np.linspace(-40, 40, 8001))  # in standard deviations; ne
 
 
 def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, backend: Backend) -> TrainedModel:
-    """Return a quantile model with calibrated offsets. Any other model is returned unchanged."""
+    """Shift a quantile regression model's predictions to reach the nominal coverage on the validation rows.
+
+    Return the calibrated model. Any other kind of model is returned unchanged.
+    """
     model, inner, rows = trained.model, unwrap_loss(trained.model.loss), task.info.valid_rows
     if not (isinstance(inner, Quantile) and inner.calibrate and rows) or trained.stop_reason == INTERRUPTED:
         return trained

@@ -100,7 +100,10 @@ class FitSettings:
 
     @property
     def chosen(self) -> FitComponents:
-        """The loss, optimizer and other components known before reading data. None is left for the preset to fill."""
+        """The loss, optimizer, schedule, training options and callbacks, as far as known before reading the data.
+
+        A component is None if the network's hyperparameter preset will choose it from the data.
+        """
         return self._user_components if self.hyperparameter_preset else self._apply_defaults(self._user_components)
 
     @property
@@ -122,7 +125,7 @@ class FitSettings:
 
     @property
     def weight_affecting_components(self) -> dict[str, Any]:
-        """The components that affect the trained weights, by configuration section."""
+        """The loss, optimizer, schedule and training options, as a dict keyed by configuration section name."""
         sections = self.chosen._asdict() | (self._overrides if self.hyperparameter_preset else {})
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
@@ -191,7 +194,9 @@ class FitSettings:
 
 
 def resolve_component(section: str, value: Any, source: str = "fit") -> Any:
-    """Convert a name or dict to the object of a configuration section. Objects are returned unchanged.
+    """Convert a name or dict, such as "adam", to the optimizer, loss or other object that it describes.
+
+    A value that is already such an object is returned unchanged.
 
     An optimizer or schedule dict without a name is validated and returned as is, to be applied to the default later.
 

@@ -153,7 +153,7 @@ def _fill_text_defaults(chosen: FitComponents, info: DataInfo, lr: float) -> Fit
 
 
 def _scale_lr(info: DataInfo) -> float:
-    """Return the learning rate factor for the number of classes. Regression counts as two."""
+    """Return a learning rate multiplier that grows with the class count, up to 1. Regression counts as 2 classes."""
     return math.sqrt(min(1.0, (2 if info.labels is None else len(info.labels.classes)) / MANY_CLASSES))
 
 
@@ -166,7 +166,7 @@ def _build_shallow_network(in_shape: Shape, outputs: int, hidden: int = 0) -> nn
 
 
 def _list_column_layers(info: DataInfo) -> dict[str, nn.Layer]:
-    """Return the input layer of each column that `TableEmbedding` cannot read."""
+    """Map the name of each sparse or fine-tuned column to the embedding bag or encoder layer that reads it."""
     parts = info.shape.parts if isinstance(info.shape, Inputs) else ()
     bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in parts if part.sparse}
     tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)

@@ -58,11 +58,11 @@ class BaseSparkBackend(ABC):
 
     @abstractmethod
     def slots(self) -> Slots:
-        """Return the current task slots."""
+        """Return a `Slots` record that says how many Spark tasks can currently run concurrently."""
 
     @abstractmethod
     def poll_slot_count(self) -> int | None:
-        """Return the total slot count while ranks are running, or None if it cannot be queried then."""
+        """Return the cluster's number of Spark task slots, or None if that cannot be queried during training."""
 
     @abstractmethod
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
@@ -139,7 +139,7 @@ class BaseSparkBackend(ABC):
                 shards.rebuild()
 
     def spread(self, shards: Shards, placement: Placement | int) -> SparkShards:
-        """Read the data again and shard it for a new placement or shard count."""
+        """Read the training data again and split it into new shards, given a shard count or a rank assignment."""
         assert isinstance(shards, SparkShards)
         with translate_spark_errors():
             return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
@@ -150,7 +150,7 @@ def _describe_timeout(watch: JobWatchdog) -> str:
 
 
 def _call_then_freeze_gc(fn: Callable[[ShardHandle], T], handle: ShardHandle) -> T:
-    """Return fn(handle), then exclude newly imported modules from garbage collection."""
+    """Call `fn` on a data shard and return the result, excluding imported modules from later GC passes."""
     value = fn(handle)
     exclude_modules_from_gc()
     return value

@@ -40,7 +40,7 @@ def translate_spark_error(error: Exception) -> Exception:
 
 
 def is_missing_shard(error: Exception) -> bool:
-    """Return whether a job failed because a task could not find its shard or the shard's handle."""
+    """Return whether a Spark job failed because a data shard, or Spark's cached reference to one, was lost."""
     return _was_raised(ShardMissing, error) or "Checkpoint block" in str(error)
 
 

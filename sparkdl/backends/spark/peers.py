@@ -58,7 +58,10 @@ class RankTask:
     barrier: bool
 
     def __call__(self, handles: Iterable[ShardHandle]) -> Iterator[TrainingError]:
-        """Run the rank. In an ordinary stage, yield its error instead of raising, so that Spark does not retry it."""
+        """Run one training rank inside a Spark task.
+
+        Outside a barrier stage, an error is yielded instead of raised, so that Spark does not retry the task.
+        """
         context = TaskContext.get()
         assert context is not None
         try:
@@ -78,10 +81,11 @@ class RankTask:
 
 
 class PeerJob(ABC):
-    """A Spark job of ranks, run in a background thread. Implements `ScheduledLaunchHandle`.
+    """A Spark job with one task per training rank, which the driver submits from a background thread.
 
-    The tasks run over the persisted shard handles, whose cached blocks place each task next to its shard. With
-    `writes_shards`, each task instead writes its shard first, wherever it got a slot.
+    The job runs over cached references to the data shards, so Spark schedules each task on the executor that stores its
+    shard. If `writes_shards` is true, each task instead writes its shard on whichever executor runs the task. This
+    class implements `ScheduledLaunchHandle`.
     """
 
     def __init__(self, task: RankTask, writes_shards: bool, thread: type[threading.Thread] = threading.Thread) -> None:

@@ -33,7 +33,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the plan, and plot it if requested."""
+    """Print the predicted epoch times and the recommended strategy and worker count. Plot them if requested."""
     overrides = [*args.set, *([f"simulate.link_file={args.links}"] if args.links else [])]
     config = load(args.conf, overrides, args.allow_code)
     hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)

@@ -67,7 +67,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Stage the files, run spark-submit and return its exit code."""
+    """Write the files to ship to a temporary folder, run spark-submit and return its exit code."""
     staging, keep = Path(tempfile.mkdtemp(prefix="sparkdl-submit-")), False
     try:
         command = build_command(args, staging)

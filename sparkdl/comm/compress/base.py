@@ -67,7 +67,16 @@ class Compressor(ABC):
 
     @abstractmethod
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
-        """Create the compressor's own state arrays, without the residual. Takes the same arguments as `init`."""
+        """Create the state that the compression algorithm keeps between steps, apart from error feedback.
+
+        Args:
+            size: Number of elements in the vector.
+            dtype: float32 or float64.
+            segments: The position and shape of each tensor in the vector.
+
+        Returns:
+            State arrays by name. The dict is empty for a stateless algorithm.
+        """
 
     @abstractmethod
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
@@ -193,7 +202,8 @@ class Summable(Compressor):
             reduce: Sums an array across ranks in place. May be called several times.
 
         Returns:
-            This rank's message and the message of the sum, which decodes to NaN if the sum is not finite.
+            Two uint8 arrays: this rank's compressed vector and the compressed sum. The second decodes to NaN if the sum
+                is not finite.
         """
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:

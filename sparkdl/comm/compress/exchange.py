@@ -55,7 +55,7 @@ def create_message_rng(compressor: Compressor, seed: int, step: int, rank: int) 
     """Create the random generator for compressing one message.
 
     Args:
-        compressor: The compressor.
+        compressor: The compression method, which determines whether all ranks draw the same numbers.
         seed: The run's seed.
         step: The training step.
         rank: This rank. Ignored for `Summable` compressors, which need the same numbers on all ranks.
@@ -80,12 +80,12 @@ def compressed_allreduce(
     """Sum a vector across ranks with compression, in place. The result is identical on all ranks.
 
     With error feedback, the results of all calls plus the final residuals equal the sum of all inputs. If any rank's
-    vector is not finite, the whole result is NaN and no residual changes; without compression, only the affected
-    elements are.
+    vector is not finite, the whole result is NaN and no residual changes. Without compression, only the affected
+    elements become non-finite.
 
     Args:
         t: This rank's transport.
-        compressor: The compressor.
+        compressor: The compression method, such as `TopK()`.
         vec: The vector (n,). It must not contain values that need to be exact, such as counts.
         state: This rank's compressor state, updated in place.
         seed: The run's seed.

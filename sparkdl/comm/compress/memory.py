@@ -37,7 +37,7 @@ class Memory(ABC):
 
     @abstractmethod
     def add_residual(self, vec: Array, state: CompressorState) -> Array:
-        """Add the residual to a gradient, without modifying either.
+        """Add the compression error left over from earlier steps to a gradient, without modifying either.
 
         Args:
             vec: The new gradient (n,).
@@ -49,11 +49,11 @@ class Memory(ABC):
 
     @abstractmethod
     def keep(self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState) -> None:
-        """Store the new residual after a message has been sent.
+        """Store the part of a gradient that compression dropped (the residual), to send it in a later step.
 
         Args:
-            vec: The gradient that was passed to `due`.
-            due: The vector that `due` returned.
+            vec: The gradient that was passed to `add_residual`.
+            due: The vector that `add_residual` returned.
             subtract: Subtracts the decoded message from its argument, in place.
             state: The state to update in place.
         """

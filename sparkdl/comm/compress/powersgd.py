@@ -53,7 +53,17 @@ class PowerSGD(Summable):
         return ErrorFeedback()
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
-        """Create the state: "matrices" lists each (start, rows, columns, rank), and "q" concatenates all Q^T."""
+        """Choose the gradient matrices to compress, and initialize their low-rank factors Q randomly.
+
+        Args:
+            size: Number of elements in the vector.
+            dtype: float32 or float64.
+            segments: The position and shape of each tensor in the vector.
+
+        Returns:
+            A dict of two flat arrays. "matrices" holds each matrix's (start, rows, columns, rank), and "q" holds all
+                the transposed factors.
+        """
         matrices = list(self._select_matrices(size, segments))
         # A fixed seed gives all ranks the same initial Q.
         q = np.random.default_rng(1905_13727).standard_normal(sum(m.rank * m.columns for m in matrices))
@@ -137,7 +147,10 @@ def _uncompressed_ranges(size: int, matrices: Sequence[_MatrixLayout]) -> list[t
 
 
 def _normalize_rows(q: Array) -> Array:
-    """Scale each row of Q^T to a maximum of 1, so that P has the gradient's magnitude and not its square."""
+    """Scale each row of a low-rank factor to a maximum absolute value of 1.
+
+    Multiplying the gradient by this factor then keeps the gradient's magnitude instead of squaring it.
+    """
     largest = np.abs(q).max(axis=1, keepdims=True, initial=0)
     unit: Array = np.divide(q, largest, out=np.zeros_like(q), where=largest > 0)
     return unit

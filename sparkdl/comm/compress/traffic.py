@@ -45,7 +45,7 @@ def break_even(
     therefore only saves traffic at ratios below 1 / P.
 
     Args:
-        compressor: The compressor.
+        compressor: The compression method, such as `TopK()`.
         size: Number of elements in the vector.
         itemsize: Bytes per element.
         ranks: Number of ranks.

@@ -14,11 +14,11 @@ __all__ = ["Neighbours", "Topology", "build_directed_neighbours", "build_undirec
 class Neighbours(NamedTuple):
     """One rank's neighbors in one gossip step, without duplicates or the rank itself.
 
-    Sorting by distance staggers the traffic, so that ranks do not all send to the same receiver at once.
+    Sorting by distance staggers the traffic, so that ranks do not all send to the same receiver simultaneously.
 
     Attributes:
-        targets: The ranks to send to, by increasing distance ahead.
-        sources: The ranks to receive from, by increasing distance behind.
+        targets: The ranks to send to, sorted by the distance (peer - rank) mod size.
+        sources: The ranks to receive from, sorted by the distance (rank - peer) mod size.
     """
 
     targets: tuple[int, ...]
@@ -53,6 +53,6 @@ def build_directed_neighbours(rank: int, size: int, targets: Iterable[int], sour
 
 
 def build_undirected_neighbours(rank: int, size: int, peers: Iterable[int]) -> Neighbours:
-    """Build neighbor lists in which each peer is both a target and a source."""
+    """Build a rank's gossip neighbor lists so that it both sends to and receives from each peer."""
     both = tuple(peers)
     return build_directed_neighbours(rank, size, both, both)

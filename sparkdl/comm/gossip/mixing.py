@@ -95,10 +95,10 @@ def push_sum_mix(t: Transport, topology: Topology, vec: Array, weight: float, st
 
 
 def compressed_mix_init(compressor: Compressor, vec: Array, segments: Sequence[Segment] = ()) -> CompressorState:
-    """Create the state for `compressed_mix`.
+    """Create one rank's initial state for gossip averaging with compression (`compressed_mix`).
 
     Args:
-        compressor: The compressor.
+        compressor: The compression method, such as `TopK()`.
         vec: A vector with the size and dtype to mix.
         segments: The position and shape of each tensor in the vector.
 
@@ -128,7 +128,7 @@ def compressed_mix(
     Args:
         t: This rank's transport.
         topology: A static communication graph.
-        compressor: The compressor.
+        compressor: The compression method, such as `TopK()`.
         vec: Contiguous vector (n,), overwritten with the result.
         state: The state from `compressed_mix_init`, updated in place.
         seed: The run's seed.

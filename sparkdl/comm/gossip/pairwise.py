@@ -38,31 +38,49 @@ class Bipartite:
         check_fields(self)
 
     def active(self, rank: int) -> bool:
-        """Return True if `rank` starts exchanges, and False if it serves them."""
+        """Return whether a rank starts gossip exchanges.
+
+        Args:
+            rank: Index of a worker.
+
+        Returns:
+            True for even ranks, which start exchanges. False for odd ranks, which only answer.
+        """
         return rank % 2 == 0
 
     def peers(self, rank: int, size: int) -> range:
-        """Return the possible partners of `rank` among `size` ranks: all ranks of the opposite parity."""
+        """List the ranks with which a rank may average its model.
+
+        Args:
+            rank: Index of a worker.
+            size: Number of ranks.
+
+        Returns:
+            All odd ranks for an even rank, and all even ranks for an odd rank.
+        """
         return range(1 if self.active(rank) else 0, size, 2)
 
     def peer(self, step: int, rank: int, size: int) -> int | None:
-        """Draw the partner of an active `rank` for the given step. Return None if there is no other rank.
+        """Draw the random partner with which a rank averages its model in the given step.
 
         Args:
             step: Step number, which seeds the draw.
             rank: The rank that starts the exchange.
             size: Number of ranks.
+
+        Returns:
+            The partner's rank, or None if there is no other rank.
         """
         peers = self.peers(rank, size)
         return peers[int(np.random.default_rng((self.seed, step, rank)).integers(len(peers)))] if peers else None
 
 
 def request_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> None:
-    """Start an exchange with a passive rank and average the two vectors, in place.
+    """Ask a peer for its vector and average it with this rank's vector, in place.
 
     Args:
         t: This rank's transport.
-        peer: The passive rank.
+        peer: The rank to contact, which must call `serve_average`.
         vec: Contiguous vector (n,), overwritten with the result.
         lock: Guards `vec` against other threads.
         tag: Message tag, which must match on all ranks.
@@ -81,11 +99,11 @@ def request_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, t
 
 
 def serve_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
-    """Wait for one request from an active rank and average the two vectors, in place.
+    """Wait for one request from a peer, and average its vector with this rank's vector, in place.
 
     Args:
         t: This rank's transport.
-        peer: The active rank.
+        peer: The rank that calls `request_average`.
         vec: Contiguous vector (n,), overwritten with the result.
         lock: Guards `vec` against other threads.
         tag: Message tag, which must match on all ranks.
@@ -107,11 +125,11 @@ def serve_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag
 
 
 def end_requests(t: Transport, peer: int, tag: int = 0) -> None:
-    """Notify a passive rank that this rank will send no more requests.
+    """Notify a peer that this rank will send no more requests to average vectors.
 
     Args:
         t: This rank's transport.
-        peer: The passive rank.
+        peer: The rank that answers this rank's requests with `serve_average`.
         tag: Message tag, which must match on all ranks.
     """
     t.isend(peer, tag, np.array([DONE])).wait()

@@ -128,7 +128,9 @@ class RandomPairs(Topology):
 
 @dataclass(frozen=True)
 class RandomOut(Topology):
-    """A topology in which each rank sends to random peers. It is unbalanced, so it requires push-sum.
+    """A gossip topology in which each rank sends to random peers.
+
+    A rank may receive more or fewer messages than it sends, so averaging requires the push-sum algorithm.
 
     Args:
         out: Number of targets per rank and step.

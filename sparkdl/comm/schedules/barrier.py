@@ -12,8 +12,11 @@ __all__ = ["dissemination_schedule"]
 def dissemination_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's barrier steps: in round k it sends to rank + 2^k and receives from rank - 2^k.
 
-    The vector needs two dummy elements, one to send and one to receive into. See `CollectiveSchedule` for the
-    arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Ignored. The vector must have two dummy elements, one to send and one to receive into.
+        segment: Ignored.
     """
     distance = 1
     while distance < size:

@@ -67,7 +67,9 @@ class ScheduleStep(NamedTuple):
 
 
 class CollectiveSchedule(Hashable, Protocol):
-    """A function that yields one rank's steps. It must be pure and hashable, because results are cached.
+    """A collective algorithm, written as a function that yields one rank's sends and receives step by step.
+
+    The function must be pure and hashable, because its results are cached.
 
     Args:
         rank: The rank whose steps to yield.
@@ -113,10 +115,17 @@ def split_range(start: int, stop: int, segment: int) -> list[tuple[int, int]]:
 def materialize_steps(
     schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int
 ) -> tuple[ScheduleStep, ...]:
-    """Evaluate a schedule for one rank. The other arguments are passed to `schedule`.
+    """List the sends and receives that one rank performs in a collective.
+
+    Args:
+        schedule: The collective algorithm, such as `ring_schedule`.
+        rank: The rank whose steps to list.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Maximum elements per message, for pipelined algorithms.
 
     Returns:
-        The rank's steps, without empty messages.
+        The rank's steps in order, without empty messages.
     """
     steps = []
     for step in schedule(rank, size, count, segment):
@@ -130,7 +139,15 @@ def materialize_steps(
 
 
 def offset_steps(steps: Iterator[ScheduleStep], offset: int) -> Iterator[ScheduleStep]:
-    """Yield the given schedule steps with `offset` added to every element index."""
+    """Shift the messages of a collective so that they apply to a later part of the vector.
+
+    Args:
+        steps: One rank's sends and receives.
+        offset: Number to add to every element index.
+
+    Yields:
+        Each step with its index ranges shifted.
+    """
     for sends, recvs in steps:
         yield ScheduleStep(
             tuple(Send(peer, a + offset, b + offset) for peer, a, b in sends),
@@ -172,6 +189,13 @@ class RerootedSchedule:
     root: int
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
+        """Yield one rank's sends and receives in this collective, step by step.
+
+        Args:
+            rank: The rank whose sends and receives to yield.
+            size: Number of ranks.
+            count: Number of elements in the vector.
+            segment: Maximum elements per message, for pipelined algorithms.
+        """
         members = [(self.root + i) % size for i in range(size)]
         return group_schedule(members, self.schedule, rank, count, segment)

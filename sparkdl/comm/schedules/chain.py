@@ -13,7 +13,10 @@ __all__ = ["chain_broadcast", "chain_reduce", "chain_schedule"]
 def _iter_relay_steps(
     source: int | None, target: int | None, count: int, segment: int, how: ReceiveMode
 ) -> Iterator[ScheduleStep]:
-    """Yield steps that forward segments from `source` to `target`. Either is None at an end of the chain."""
+    """Yield the steps in which a rank receives a vector piece by piece and forwards each piece along a chain.
+
+    `source` is the previous rank, or None for the first. `target` is the next rank, or None for the last.
+    """
     parts = split_range(0, count, segment)
     recvs = [(Recv(source, a, b, how),) for a, b in parts] if source is not None else []
     sends: list[tuple[Send, ...]] = [(Send(target, a, b),) for a, b in parts] if target is not None else []
@@ -26,7 +29,11 @@ def _iter_relay_steps(
 def chain_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a pipelined reduce from the last rank down to rank 0.
 
-    See `CollectiveSchedule` for the arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Maximum elements per message.
     """
     source, target = (rank + 1 if rank + 1 < size else None), (rank - 1 if rank else None)
     return _iter_relay_steps(source, target, count, segment, "reduce")
@@ -35,7 +42,11 @@ def chain_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[Sch
 def chain_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a pipelined broadcast from rank 0 up to the last rank.
 
-    See `CollectiveSchedule` for the arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Maximum elements per message.
     """
     source, target = (rank - 1 if rank else None), (rank + 1 if rank + 1 < size else None)
     return _iter_relay_steps(source, target, count, segment, "copy")
@@ -44,7 +55,11 @@ def chain_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[
 def chain_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a chain allreduce: a pipelined reduce, then a pipelined broadcast.
 
-    See `CollectiveSchedule` for the arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Maximum elements per message.
     """
     yield from chain_reduce(rank, size, count, segment)
     yield from chain_broadcast(rank, size, count, segment)

@@ -31,7 +31,14 @@ class FoldedRanks:
     core: CollectiveSchedule
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
+        """Yield one rank's sends and receives in this collective, step by step.
+
+        Args:
+            rank: The rank whose sends and receives to yield.
+            size: Number of ranks.
+            count: Number of elements in the vector.
+            segment: Maximum elements per message, for pipelined algorithms.
+        """
         folded = 2 * (size - (1 << (size.bit_length() - 1)))
         if rank < folded and rank % 2 == 0:
             yield ScheduleStep(sends=(Send(rank + 1, 0, count),))

@@ -26,7 +26,7 @@ class HierarchicalSchedule:
         between: The allreduce schedule among the leaders of a slice.
 
     Raises:
-        ValueError: If `leaders` exceeds the size of the smallest host.
+        ValueError: If `leaders` exceeds the number of ranks on any host.
     """
 
     hosts: Hosts
@@ -41,7 +41,14 @@ class HierarchicalSchedule:
             )
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
+        """Yield one rank's sends and receives in this collective, step by step.
+
+        Args:
+            rank: The rank whose sends and receives to yield.
+            size: Number of ranks.
+            count: Number of elements in the vector.
+            segment: Maximum elements per message, for pipelined algorithms.
+        """
         if size != len(self.hosts.groups):
             raise InvalidValueError(f"hosts must describe all {size} ranks; got {len(self.hosts.groups)}")
         host = self.hosts.get_colocated_ranks(rank)

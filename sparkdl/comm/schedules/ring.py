@@ -25,7 +25,14 @@ class RingReduceScatter:
     bounds: tuple[int, ...] | None = None
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
+        """Yield one rank's sends and receives in this collective, step by step.
+
+        Args:
+            rank: The rank whose sends and receives to yield.
+            size: Number of ranks.
+            count: Number of elements in the vector.
+            segment: Ignored, because this algorithm is not pipelined.
+        """
         bounds = self.bounds or chunk_bounds(count, size)
         right, left = (rank + 1) % size, (rank - 1) % size
         # Chunk r - 1 - s leaves right while r - 2 - s arrives from left, so they never alias.
@@ -46,7 +53,14 @@ class RingAllgather:
     bounds: tuple[int, ...] | None = None
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        """Yield the steps that `rank` executes. See `CollectiveSchedule` for the arguments."""
+        """Yield one rank's sends and receives in this collective, step by step.
+
+        Args:
+            rank: The rank whose sends and receives to yield.
+            size: Number of ranks.
+            count: Number of elements in the vector.
+            segment: Ignored, because this algorithm is not pipelined.
+        """
         bounds = self.bounds or chunk_bounds(count, size)
         right, left = (rank + 1) % size, (rank - 1) % size
         for s in range(size - 1):
@@ -59,7 +73,11 @@ class RingAllgather:
 def ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a ring allreduce, which sends 2 (size - 1) / size of the vector per rank.
 
-    See `CollectiveSchedule` for the arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Ignored, because this algorithm is not pipelined.
     """
     yield from RingReduceScatter()(rank, size, count, segment)
     yield from RingAllgather()(rank, size, count, segment)
@@ -69,7 +87,13 @@ def segmented_ring_schedule(rank: int, size: int, count: int, segment: int) -> I
     """Yield a rank's steps for a ring allreduce that overlaps sending and receiving.
 
     Every chunk is split into the same number of segments, at least two, so a segment arrives at least two steps before
-    it is forwarded. See `CollectiveSchedule` for the arguments.
+    it is forwarded.
+
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Maximum elements per message.
     """
     bounds = chunk_bounds(count, size)
     parts = max(2, -(-count // (size * max(segment, 1))))

@@ -12,7 +12,11 @@ __all__ = ["star_schedule"]
 def star_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for an allreduce through rank 0, which takes 2 (size - 1) messages.
 
-    See `CollectiveSchedule` for the arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Ignored, because this algorithm is not pipelined.
     """
     if rank == 0:
         yield ScheduleStep(recvs=tuple(Recv(peer, 0, count, "reduce") for peer in range(1, size)))

@@ -12,7 +12,13 @@ __all__ = ["tree_broadcast", "tree_reduce", "tree_schedule"]
 def tree_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a binomial tree reduce onto rank 0.
 
-    In round k, ranks that are odd multiples of 2^k send to rank - 2^k. See `CollectiveSchedule` for the arguments.
+    In round k, ranks that are odd multiples of 2^k send to rank - 2^k.
+
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Ignored, because this algorithm is not pipelined.
     """
     bit = 1
     while bit < size:
@@ -27,7 +33,11 @@ def tree_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[Sche
 def tree_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a binomial tree broadcast from rank 0.
 
-    See `CollectiveSchedule` for the arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Ignored, because this algorithm is not pipelined.
     """
     # Clearing a rank's lowest set bit gives its parent. Setting one of the lower bits gives a child.
     lowest = rank & -rank if rank else 1 << (size - 1).bit_length()
@@ -43,7 +53,11 @@ def tree_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[S
 def tree_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
     """Yield a rank's steps for a tree allreduce: a reduce onto rank 0, then a broadcast.
 
-    See `CollectiveSchedule` for the arguments.
+    Args:
+        rank: The rank whose sends and receives to yield.
+        size: Number of ranks.
+        count: Number of elements in the vector.
+        segment: Ignored, because this algorithm is not pipelined.
     """
     yield from tree_reduce(rank, size, count, segment)
     yield from tree_broadcast(rank, size, count, segment)

@@ -54,7 +54,7 @@ def arena_bytes(members: int, slot_bytes: int) -> int:
 
 
 def vector_mapping_bytes(members: int, nbytes: int) -> int:
-    """Return the size of a mapping with a header page and one page-aligned vector of `nbytes` per member."""
+    """Return the bytes of shared memory needed for a header page and one page-aligned vector per rank."""
     return _PAGE + members * _round_to_pages(nbytes)
 
 
@@ -81,11 +81,11 @@ class ArenaBarrier:
 
     @property
     def peer(self) -> int:
-        """The transport rank of the first member that has not finished the stage."""
+        """The global rank of the first process that has not reached this barrier."""
         return self.arena.peers[self._next]
 
     def step(self) -> bool:
-        """Poll the members' counters and return whether more members have finished."""
+        """Poll the barrier and return whether more ranks have reached it since the last poll."""
         before = self._next
         words = self.arena.words
         while self._next < len(self._counters) and words[self._counters[self._next]] >= self._want:
@@ -112,13 +112,13 @@ class Arena:
         rank: This rank's index in the transport.
         ranks: Transport ranks of the process group.
         wake: Wake-up function of each transport rank that can share memory with this one.
-        complete: Waits for an `Arrival`.
+        complete: Function that blocks until all ranks have reached an `ArenaBarrier`.
         mismatch: Builds the error for a member that is in another collective.
 
     Attributes:
-        members: Group ranks that share the arena, including this one. Before `join`, the candidates.
+        members: Group ranks that share this memory, including this rank. Before `join`, those that might share it.
         peers: Transport ranks of the members.
-        layout: All group ranks by arena, once they have agreed on it.
+        layout: Which ranks of the group share memory with each other, once all have agreed on that.
         round: Number of the next round.
     """
 
@@ -159,14 +159,17 @@ class Arena:
         self._slots = [views[i : i + SLOTS] for i in range(0, size * SLOTS, SLOTS)]
 
     def add_vectors(self, memory: mmap.mmap, nbytes: int) -> Array:
-        """Register a shared mapping of `vector_mapping_bytes` and return this member's vector in it."""
+        """Register a shared-memory region that holds one vector per rank, and return this rank's vector as bytes.
+
+        The region must have the size that `vector_mapping_bytes` returns.
+        """
         whole, stride = np.frombuffer(memory, np.uint8), _round_to_pages(nbytes)
         starts = range(_PAGE, _PAGE + len(self.members) * stride, stride)
         self._vectors.append([whole[start : start + nbytes] for start in starts])
         return self._vectors[-1][self.index]
 
     def find(self, vec: Array) -> tuple[int, int]:
-        """Return (index, byte offset) of the registered vector that contains `vec`, or (-1, 0) if none does."""
+        """Locate an array in shared memory. Return (allocation index, byte offset), or (-1, 0) if not shared."""
         at = vec.__array_interface__["data"][0]
         for number, vectors in enumerate(self._vectors):
             start = at - vectors[self.index].__array_interface__["data"][0]
@@ -179,15 +182,21 @@ class Arena:
         return [(i * _LINES + stage) * _STEP for i in range(len(self.members))]
 
     def get_round_buffer(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
-        """Return the buffer that member `index` uses in round `number`."""
+        """Return the shared-memory staging buffer that a rank uses in a given allreduce round.
+
+        `index` is the rank's position among those that share the memory, and `number` identifies the round.
+        """
         return self._slots[index][number % SLOTS].view(dtype)
 
     def wait(self, stage: int, number: int, tag: int, vec: Array) -> None:
-        """Block until all members have finished a stage of round `number`. `tag` and `vec` label errors."""
+        """Block until all ranks that share this memory have finished the given stage of an allreduce round.
+
+        `number` identifies the round. `tag` and `vec` are used only in error messages.
+        """
         self._complete(ArenaBarrier(self, stage, number), tag, vec)
 
     def post(self, stage: int, number: int) -> None:
-        """Announce that this member has finished this stage of a round, and wake the members that wait for it."""
+        """Record that this rank has finished a stage of an allreduce round, and wake the ranks waiting for that."""
         words, index = self.words, self.index
         words[(index * _LINES + stage) * _STEP] = number + 1
         awaited = 1 + index * (TAKEN + 1) + stage
@@ -198,9 +207,10 @@ class Arena:
             self._wake[self.peers[sleeper]]()
 
     def publish_header(self, number: int, tag: int, vec: Array) -> bool:
-        """Publish a collective's message header for the other ranks to verify. Return whether `vec` is shared.
+        """Write this rank's message tag, dtype and vector length to shared memory for other ranks to verify.
 
-        Call this before marking the COPIED stage as finished.
+        Return whether `vec` itself is in shared memory. Call this before marking the allreduce's copy stage as
+        finished.
         """
         self.begun = Header.of(number, tag, vec)
         location = self.find(vec)
@@ -210,9 +220,10 @@ class Arena:
         return location[0] >= 0
 
     def verify_headers(self, number: int, tag: int, vec: Array) -> list[Array | None]:
-        """Verify the members' headers and return each member's vector, or None if it is not in shared memory.
+        """Check that all ranks sharing this memory called allreduce with the same tag, dtype and length.
 
-        Call this after the COPIED stage of the first round. It raises MessageMismatch if the headers differ.
+        Return a list of the ranks' vectors, with None for each vector that is not in shared memory. Raise
+        MessageMismatch if the calls differ. Call this after the copy stage of the first round.
         """
         expected, lines = self.begun.pack(), self._get_control_byte_view()
         vectors: list[Array | None] = []
@@ -236,7 +247,7 @@ class Arena:
             pass
 
     def mark_waiting(self) -> None:
-        """Publish that this member is blocked in a collective and will send no messages until it ends."""
+        """Publish that this rank is blocked in a collective and will send no messages until it ends."""
         if len(self.words):
             self.words[(self.index * _LINES + _WAITING) * _STEP] = self.round
 

@@ -48,7 +48,10 @@ class HandshakeRejected(SparkdlError):
 
 
 class ConnectionId(NamedTuple):
-    """A connection with a peer: stream 0 carries control frames, the others data."""
+    """Identifies one TCP connection by peer rank and stream index.
+
+    Stream 0 carries control messages, such as heartbeats. The other streams carry data.
+    """
 
     peer: int
     stream: int

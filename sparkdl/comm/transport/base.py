@@ -52,8 +52,9 @@ class Transport(ABC):
     with the same tag, dtype and length; anything else raises MessageMismatch. This lets bytes go directly into the
     output array without buffering.
 
-    `isend` returns at once, and later `recv`, `recv_reduce` and `wait` calls advance it. Two ranks can therefore send
-    each other large messages and then receive, but they deadlock until the timeout if both wait before receiving.
+    `isend` returns immediately, and the send progresses during later `recv`, `recv_reduce` and `wait` calls. Two ranks
+    can therefore send each other large messages and then receive, but they deadlock until the timeout if both wait
+    before receiving.
 
     Failures raise CommError, after which the transport is unusable and the output array is undefined.
 
@@ -81,7 +82,7 @@ class Transport(ABC):
             buf: Array (count,), which must not change until the send completes.
 
         Returns:
-            A handle to wait on.
+            An object whose `wait()` method blocks until the send is complete.
         """
 
     @abstractmethod
@@ -114,24 +115,40 @@ class Transport(ABC):
             timeout_s: Maximum wait. By default, wait for as long as all peers are alive. Pending sends keep advancing.
 
         Returns:
-            The ready peer, or None on timeout. A peer that has left also counts as ready; receiving from it raises.
+            The rank of the sender, or None on timeout. A peer that has disconnected is also returned, and receiving
+                from that peer raises CommError.
         """
 
     @abstractmethod
     def subgroup_arena(self, ranks: Sequence[int]) -> Arena | None:
-        """Return the shared-memory arena of the subgroup `ranks`, which must include this rank, if there is one."""
+        """Return the shared memory (arena) that a subset of the ranks uses for collectives.
+
+        Args:
+            ranks: The ranks of the subset, which must include this rank.
+
+        Returns:
+            This rank's view of the memory, or None if the transport does not support shared memory.
+        """
 
     @abstractmethod
     def abort(self, reason: str) -> None:
-        """Tell all peers that this rank has failed and why, and close the transport."""
+        """Tell all peers that this rank has failed and why, and close the transport.
+
+        Args:
+            reason: Description of the failure, for the error that the peers raise.
+        """
 
     @abstractmethod
     def interrupt(self, reason: str) -> None:
-        """Make the current and all later operations fail, and send `reason` to the peers. Thread-safe."""
+        """Make the current and all later operations fail, and send `reason` to the peers. Thread-safe.
+
+        Args:
+            reason: Why communication is being stopped, for the error messages.
+        """
 
     @abstractmethod
     def close(self) -> None:
-        """Leave without an error, and release sockets, threads and memory. May be called more than once."""
+        """Disconnect from the peers normally, and release sockets, threads and memory. Safe to call repeatedly."""
 
     def __enter__(self) -> Self:
         return self

@@ -66,11 +66,14 @@ class Channel(ABC):
     @property
     @abstractmethod
     def readable(self) -> bool:
-        """Whether a new message has started to arrive or the peer has left."""
+        """Whether a new message has started to arrive or the peer has disconnected."""
 
     @abstractmethod
     def watch(self, poller: select.poll, reading: bool) -> bool:
-        """Register for write readiness and, if `reading`, read readiness. Return False if already ready."""
+        """Prepare to sleep on `poller` until this channel can send or, if `reading` is true, receive.
+
+        Return False if the channel is already ready, in which case the caller must not sleep.
+        """
 
     @abstractmethod
     def close(self) -> None:

@@ -42,9 +42,10 @@ Connected = tuple[ConnectionId, SharedMemoryChannel | None]
 
 
 class Connector:
-    """Connect a rank to the peers in `addresses`. After `run`, the connections are in `streams` and `memory`.
+    """Opens and authenticates the connections from one rank to its peers.
 
-    Peers in `sharing` use shared memory for data, and TCP only if that cannot be set up.
+    After `run`, the attribute `streams` holds the TCP connections and `memory` holds the shared-memory channels. Peers
+    listed in `sharing` exchange data through shared memory, or over TCP if that cannot be set up.
     """
 
     def __init__(

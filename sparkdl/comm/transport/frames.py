@@ -69,7 +69,10 @@ class Header(NamedTuple):
 
 
 def check_buffer(rank: int, size: int, peer: int, buf: Array, *, write: bool) -> None:
-    """Raise ValueError unless `peer` is another rank and `buf` can be sent or, with `write`, received into."""
+    """Validate the peer rank and the array of a send or receive, raising ValueError if either is unsuitable.
+
+    Pass `write=True` for a receive, which also requires a writable array.
+    """
     if not 0 <= peer < size or peer == rank:
         raise InvalidValueError(f"peer must be another rank of 0..{size - 1}; rank {rank} named {peer}")
     if buf.dtype not in _CODES or buf.ndim != 1 or not buf.flags.c_contiguous:
@@ -89,7 +92,7 @@ def describe_operation(verb: str, peer: int, tag: int, buf: Array) -> str:
 
 
 class ControlFrameKind(IntEnum):
-    """Kinds of control frames: this rank is alive, leaves without an error, or leaves because of a failure."""
+    """The types of control message between ranks: heartbeat, normal disconnect, and abort after a failure."""
 
     HEARTBEAT = 1
     LEAVE = 2
@@ -97,7 +100,10 @@ class ControlFrameKind(IntEnum):
 
 
 class ControlFrame(NamedTuple):
-    """A control frame. For ABORT, `culprit` is the rank that failed first and `text` is the reason."""
+    """A heartbeat, disconnect or abort message between ranks.
+
+    In an abort message, `culprit` is the rank that failed first and `text` is the reason.
+    """
 
     kind: ControlFrameKind
     culprit: int = -1

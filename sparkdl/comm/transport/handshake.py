@@ -95,8 +95,9 @@ class Handshake(Generic[T]):
 class HandshakeEventLoop(Generic[T]):
     """An event loop for the handshakes of incoming and outgoing connections.
 
-    Unauthenticated connections are capped. To make room, it prefers to evict those without a valid greeting, then those
-    from the busiest address, oldest first. A real rank greets immediately, so idle connections cannot lock it out.
+    The number of unauthenticated connections is limited. To make room, the loop first closes connections that have sent
+    no valid opening message. It prefers the oldest ones from the address with the most connections. A real rank sends
+    its opening message immediately, so idle connections cannot lock it out.
 
     Args:
         name: Name of this end in log messages.
@@ -175,7 +176,7 @@ class HandshakeEventLoop(Generic[T]):
             self._advance_handshake(handshake, ended)  # its greeting may be there
 
     def _evict_pending_connections(self, ended: list[Handshake[T]]) -> bool:
-        """Evict the connections least likely to come from a rank. Return False if none can be evicted."""
+        """Close the unauthenticated connections least likely to be from this job. Return False if there are none."""
         unknown = [each for each in self._open if each.connection is None and each.received < AUTHENTICATED]
         unknown = [each for each in unknown if not each.received] or unknown
         if not unknown:

@@ -46,7 +46,7 @@ class _Peer:
 
 
 class Heartbeat:
-    """Exchange heartbeats until the monitor is stopped or a failure occurs, and relay that failure to all peers.
+    """Detects failed peers by exchanging heartbeats on a background thread, and reports failures to all peers.
 
     The heartbeat thread calls `on_change` whenever one of the attributes changes.
 
@@ -73,7 +73,10 @@ class Heartbeat:
         self._thread.start()
 
     def reason(self, peer: int, timeout_s: float) -> CommError | None:
-        """Wait up to `timeout_s` for the failure behind a closed data channel. Return None if none is reported."""
+        """Return the error that explains why a peer's data connection closed.
+
+        Wait up to `timeout_s` seconds for a failure to be reported, and return None if there is no report.
+        """
         deadline = time.monotonic() + timeout_s
         while self.failure is None and peer not in self.left and (remaining_s := deadline - time.monotonic()) > 0:
             self._changed.wait(remaining_s)
@@ -86,7 +89,10 @@ class Heartbeat:
         self._stop.set()
 
     def send_final_frame_and_stop(self, last: ControlFrame) -> None:
-        """Send a last frame to all peers, unless a failure has been sent, close the connections and end the thread."""
+        """Send a final control message to all peers, close the connections and stop the heartbeat thread.
+
+        The message is skipped if the peers were already notified of a failure.
+        """
         if self._last is None:
             self._last = last
         self._stop.set()

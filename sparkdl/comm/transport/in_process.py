@@ -88,7 +88,10 @@ class _Group:
 
 
 class InProcessTransport(Transport):
-    """One rank of an `in_process_group`. A send is complete when the receiver has copied it: nothing is buffered."""
+    """A transport between ranks that are threads of one process.
+
+    Messages are not buffered, so a send completes only when the receiver has copied the data.
+    """
 
     def __init__(self, group: _Group, rank: int, options: TransportOptions) -> None:
         self.rank, self.size, self.timeout_s = rank, group.size, options.timeout_s
@@ -140,7 +143,7 @@ class InProcessTransport(Transport):
             self._group.leave(self.rank)
 
     def wait_for(self, peer: int, message: _Message) -> None:
-        """Return when peer has copied the message."""
+        """Block until the receiving rank has copied a message that this rank sent."""
         pair, header = self._group.pairs[self.rank, peer], message.header
         while pair.acknowledged <= header.sequence:
             self._validate_operation("isend", peer, header.tag, message.buf)

@@ -83,7 +83,9 @@ def accept_memory(wake_event: WakeEvent) -> Sharing:
 
 
 def shared_zeros(t: Transport, nbytes: int, tag: int = 0) -> Array | None:
-    """Allocate zeroed bytes (nbytes,) that all ranks share, or return None on all ranks. This is a collective call.
+    """Allocate a zeroed uint8 array in memory that all ranks share. All ranks must call this together.
+
+    If the memory cannot be shared, every rank gets None.
 
     A temporary file is used if the ranks cannot share an anonymous memory file. /dev/shm is never used.
     """
@@ -95,7 +97,10 @@ def shared_zeros(t: Transport, nbytes: int, tag: int = 0) -> Array | None:
 def map_shared_memory(
     t: Transport, members: Sequence[int], size: int, tag: int, *, on_disk: bool = False
 ) -> mmap.mmap | None:
-    """Map `size` bytes into all `members`, which call this together. If any of them fails, all get None."""
+    """Create a memory mapping of `size` bytes that is shared by the ranks listed in `members`.
+
+    These ranks must call this together. If any of them fails, all get None.
+    """
     first, *others = members
     record = struct.Struct(f"<{4096 if on_disk else 32}s{_TOKEN_BYTES}s")  # path of the file, token
     success = np.ones(1, np.uint8)
@@ -124,7 +129,10 @@ def map_shared_memory(
 
 
 def _create_file(stack: ExitStack, size: int, token: bytes, on_disk: bool) -> tuple[str, mmap.mmap | None]:
-    """Return the path and mapping (None on failure) of a new file that others can open until `stack` closes."""
+    """Create a memory-mapped file and return (path, mapping). The mapping is None on failure.
+
+    Other processes can open the path until the ExitStack `stack` closes.
+    """
     if not on_disk:
         descriptor, memory = _create_anonymous_memory(size, token)
         if memory is not None:

@@ -38,9 +38,10 @@ REASON_S = 1.0  # how long the reason for a closed data channel may take to arri
 
 
 class Mesh(Transport):
-    """A transport with a channel to each peer, driven by the caller's thread; `connect` creates one.
+    """A transport with a direct TCP or shared-memory connection to each peer. Create one with `connect`.
 
-    It owns its channels, control connections and wake event. spin_s: how long a waiting rank polls before it sleeps.
+    Data is transferred on the calling thread. A waiting rank polls for `spin_s` seconds before it sleeps. The transport
+    takes ownership of the connections and the wake-up event passed to it.
     """
 
     def __init__(
@@ -156,7 +157,7 @@ class Mesh(Transport):
         return wait
 
     def wait_for_transfer(self, transfer: Transfer, wait: _BlockingOperation) -> None:
-        """Advance a transfer and all pending sends until the transfer is done, sleeping while they are blocked."""
+        """Block until a send or receive is complete. Other pending sends keep progressing meanwhile."""
         self._check_open()
         while not transfer.done:
             try:
@@ -210,9 +211,10 @@ class Mesh(Transport):
                     self._wake_event.clear()
 
     def _check_peer(self, transfer: Transfer, wait: _BlockingOperation) -> bool:
-        """Raise CommError if the peer has left or is in a different operation.
+        """Raise CommError if the peer has disconnected or is blocked in a different operation.
 
-        The peer may have sent data just before, so the transfer is polled once more first. Return whether it advanced.
+        The peer may have sent data just before, so the transfer is polled once more before raising. Return whether that
+        poll made progress.
         """
         if wait.arrival is None:
             if wait.verb == "isend" or not any(
@@ -287,7 +289,7 @@ class _BlockingOperation:
 
 
 class _PendingSend:
-    """A pending send on a `Mesh`."""
+    """A non-blocking send in progress over TCP or shared memory. `wait` blocks until it is complete."""
 
     __slots__ = ("_mesh", "_transfer", "_wait")
 

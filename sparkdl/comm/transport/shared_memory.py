@@ -33,9 +33,10 @@ _HEAD, _TAIL, _ASLEEP, _CLOSED = range(0, 8 * _STEP, 2 * _STEP)  # words of side
 
 
 class SharedMemoryChannel(Channel):
-    """A channel to one peer over shared `memory`, with `side` 0 at one end and 1 at the other.
+    """A two-way connection to one peer through ring buffers in shared memory.
 
-    It takes ownership of the mapping and of `wake_end`, the write end of the peer's wake event.
+    One process passes `side=0` and the other `side=1`. `wake_end` is the descriptor of a pipe that wakes the peer. The
+    channel takes ownership of that descriptor and of the memory mapping.
     """
 
     def __init__(self, memory: mmap.mmap, side: int, wake_end: int) -> None:
@@ -64,11 +65,11 @@ class SharedMemoryChannel(Channel):
         return self._reader
 
     def peek(self) -> UnexpectedMessage | None:
-        """Describe a waiting message for which no receive has started, or return None."""
+        """Return an error that describes an incoming message for which no receive has started, or None."""
         return self._reader.peek()
 
     def wake(self) -> None:
-        """Set the peer's wake event."""
+        """Wake the peer process if it is sleeping while it waits for this rank."""
         self._page.wake()
 
     @property
@@ -90,7 +91,10 @@ class SharedMemoryChannel(Channel):
 
 
 class _ControlPage:
-    """The control page, which holds the ring counters and each side's asleep and closed flags."""
+    """The shared-memory page through which two processes coordinate their ring buffers.
+
+    It holds the read and write positions, and flags that say whether each process is asleep or has disconnected.
+    """
 
     def __init__(self, words: memoryview, side: int, wake_end: int) -> None:
         self._page, self._wake_end = words, wake_end
@@ -105,7 +109,7 @@ class _ControlPage:
         return bool(self._page[_CLOSED + self._peers])
 
     def publish(self, word: int, value: int) -> None:
-        """Store a counter and wake the peer if it sleeps."""
+        """Write a ring buffer position or a flag to shared memory, and wake the peer if it is asleep."""
         self._page[word] = value
         with self._fence:
             asleep = self._page[_ASLEEP + self._peers]
@@ -117,7 +121,10 @@ class _ControlPage:
         set_event(self._wake_end)
 
     def sleep(self) -> None:
-        """Ask to be woken; the counters must be checked once more before sleeping."""
+        """Set the flag that asks the peer to wake this process.
+
+        To avoid missing a wake-up, the caller must check the ring buffers again before it sleeps.
+        """
         self._page[_ASLEEP + self._mine] = 1
         with self._fence:
             pass

@@ -60,7 +60,8 @@ class Stream(ABC):
     def wait(self, events: int, timeout_s: float) -> None:
         """Wait until the socket is ready for one of the selector events, or raise TimeoutError.
 
-        The wait is split into intervals, so that a suspension of this process uses up only one of them.
+        The timeout is split into several short waits. If this process is suspended, only one of those waits expires, so
+        the pause does not use up the whole timeout.
         """
         if not any(self._poll_socket(events, timeout_s / PARTS) for _ in range(PARTS)):
             raise _StreamTimeout(f"the peer did not respond within {max(timeout_s, 0):.3g} s")
@@ -71,11 +72,11 @@ class Stream(ABC):
 
     @abstractmethod
     def read(self, *views: memoryview) -> int:
-        """Read the available bytes into the views in order, and return their number."""
+        """Read the available bytes into the given buffers in order, and return the number of bytes read."""
 
     @abstractmethod
     def write(self, *views: memoryview) -> int:
-        """Write as much of the views as the socket accepts, and return the number of bytes."""
+        """Write as many bytes from the given buffers as the socket accepts, and return the number written."""
 
     def _poll_socket(self, events: int, timeout_s: float) -> bool:
         poller = select.poll()  # unlike select(), takes descriptors of any number
@@ -90,7 +91,7 @@ class Stream(ABC):
 
 
 class PlainStream(Stream):
-    """Plain TCP: header and payload take one system call in each direction."""
+    """An unencrypted TCP stream. A message's header and payload are sent or received in one system call."""
 
     def advance_connection_setup(self) -> int:
         self._check_connected()

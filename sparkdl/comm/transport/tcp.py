@@ -104,7 +104,7 @@ class _OutgoingMessage:
 
 
 class _Frame:
-    """The unsent rest of a header and its payload."""
+    """The header and payload bytes of a message that have not yet been written to the socket."""
 
     __slots__ = ("header", "payload", "task")
 

@@ -120,7 +120,10 @@ def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
 
 
 def _find_units(body: Sequence[list[str]]) -> list[str]:
-    """Return the words of the first row, if it has no number in any column that is numeric in the other rows."""
+    """Detect a row of units, such as "kg", directly below a CSV header.
+
+    Return that row's words in the columns that are otherwise numeric. Return an empty list if the row looks like data.
+    """
 
     def is_number(cell: str) -> bool:
         return re.match(NUMBER, cell.strip().replace(",", "")) is not None

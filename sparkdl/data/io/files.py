@@ -145,11 +145,14 @@ def open_files(
     Args:
         path: File, folder, object-store URL or `DataFiles`.
         spec: Data spec for training. It restricts the types of the columns that it describes.
-        info: Data description of a trained model, whose column types and reader choices apply.
-        like: Training files whose reader choices apply, when opening validation or test files.
+        info: Data description of a trained model, whose column types and reader options apply.
+        like: Training files whose reader options and detected formats are reused when opening validation or test files.
         columns: Columns to keep. Absent ones are ignored. Defaults to all.
         expect: Further column names that help to find a CSV header.
         text: Further columns that stay strings.
+
+    Returns:
+        The files with their common schema. Call `batches()` on the result to read the rows.
 
     Raises:
         DataError: If a file is missing, malformed or ambiguous.

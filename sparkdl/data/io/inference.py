@@ -109,12 +109,12 @@ def assign_column_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role
 
 @dataclass(frozen=True)
 class TypeInference:
-    """Profiles, types and converts the columns of text files.
+    """Infers the column types of CSV and JSON files, and converts their values to those types.
 
     Args:
         options: Reader options.
-        roles: Role of each known column.
-        default_role: Role of all other columns.
+        roles: How each known column is used, such as "number", "time" or "text". This limits the formats to try.
+        default_role: The use that is assumed for columns absent from `roles`.
         label: Name of the label column, whose text is normalized.
         missing: Missing-value markers in addition to the built-in ones.
     """
@@ -126,7 +126,10 @@ class TypeInference:
     missing: tuple[str, ...] = ()
 
     def profile_column(self, name: str, column: pa.Array, quoted: bool) -> ColumnProfile:
-        """Find the formats that fit one block of a column. `quoted` says that its strings are JSON strings."""
+        """Find the number, date and boolean formats that can parse every value in a batch of one column.
+
+        `quoted` is true if the values were quoted strings in a JSON file.
+        """
         role = self.roles.get(name, self.default_role)
         if pa.types.is_nested(column.type):
             return ColumnProfile({PLAIN: column.type}, all_quoted=False)
@@ -201,7 +204,7 @@ class TypeInference:
         return types
 
     def convert(self, name: str, column: pa.Array, target: ColumnType) -> pa.Array | None:
-        """Convert one block of a column to its chosen type. Return None if it does not fit."""
+        """Convert a batch of one column's values to the inferred type. Return None if a value cannot be parsed."""
         arrow_type, value_format = target
         if column.null_count == len(column):
             return pa.nulls(len(column), arrow_type)

@@ -92,6 +92,7 @@ def parse_times(texts: pa.Array, zone: str) -> pa.Array:
 
 
 def _fill_booleans_as_numbers(numbers: pa.Array, texts: pa.Array) -> pa.Array:
+    """Fill nulls in the parsed numbers with 1 where the original text is "true", and with 0 where it is "false"."""
     if numbers.null_count == texts.null_count:
         return numbers
     return pc.coalesce(numbers, pc.index_in(pc.ascii_lower(texts), pa.array(["false", "true"])).cast(numbers.type))

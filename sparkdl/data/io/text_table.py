@@ -107,9 +107,10 @@ class TextReader:
             self.inference = TypeInference(self.options, roles, "unused", spec.label_name or None, spec.missing)
 
     def scan(self, split: FileSplit, layout: TextFileLayout | None) -> ScanResult:
-        """Validate part of a text file, and find the value formats that match each column.
+        """Validate part of a text file, and find the number, date and boolean formats that match each column.
 
-        Without a `layout`, the part must begin at the start of the file.
+        `layout` describes the file's encoding, separator and header. If `layout` is None, these are detected, and the
+        part must begin at the start of the file.
         """
         result, complete = (
             ScanResult(ReadState(split.path), layout or TextFileLayout()),
@@ -189,7 +190,10 @@ class TextReader:
         return pa.int64() if self.format == "json" and pa.types.is_integer(leaf) else leaf
 
     def _detect_layout(self, chunks: Iterator[bytes], state: ReadState) -> tuple[TextFileLayout, Iterator[bytes]]:
-        """Detect the layout from the first block. Also return all decoded blocks, including the first."""
+        """Detect a file's encoding, separator and header from its first block of bytes.
+
+        Return the detected settings and an iterator over all blocks as UTF-8, including the first block.
+        """
         options, first = self.options, next(chunks, b"")
         if first.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"PAR1\x15")):
             raise DataError(
@@ -259,7 +263,7 @@ def _ends_with_totals_row(batch: pa.RecordBatch) -> bool:
 
 @dataclass(frozen=True)
 class TextTable:
-    """Scanned text files: the layout of each file and the type of each column."""
+    """CSV or JSON files that are ready to read, with each file's detected syntax and each column's inferred type."""
 
     reader: TextReader
     layouts: Mapping[str, TextFileLayout]
@@ -272,7 +276,10 @@ class TextTable:
         return pa.schema([(name, column.arrow_type) for name, column in self.types.items()])
 
     def read(self, split: FileSplit, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        """Yield the named columns of a split in their inferred types, omitting those that the split lacks."""
+        """Parse part of a text file, and yield batches of the named columns in their inferred types.
+
+        Columns that are absent from this part of the file are omitted.
+        """
         layout, state = self.layouts[split.path], ReadState(split.path)
         for batch in self.reader.parse(decode_blocks(split.chunks, layout, state), layout, state, split.at_start):
             present = set(batch.schema.names)

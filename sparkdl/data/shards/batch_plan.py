@@ -23,7 +23,7 @@ SHUFFLE = 2  # random stream ID, used in the seed (seed, stream, epoch, stratum)
 
 @dataclass(frozen=True)
 class BatchPlan:
-    """The minibatches of every epoch, identical for any number of workers.
+    """Decides which training rows form each minibatch of each epoch, independently of the number of workers.
 
     Args:
         rows: Total number of training rows.

@@ -55,7 +55,7 @@ class OccurrenceCounter:
 class DuplicateSplitter:
     """Splits duplicate rows between training and validation according to `valid_fraction`.
 
-    Duplicates have the same hash, so they all arrive at one shard with the same provisional split. They are
+    Duplicates have the same hash, so they all reach one shard, initially on the same side of the split. They are
     interchangeable, so the result does not depend on their arrival order.
 
     Attributes:

@@ -139,10 +139,10 @@ def compute_split_position(h: Array) -> Array:
 
 
 def validation_mask(h: Array, fraction: float, before: Array | None = None) -> Array:
-    """Return a deterministic mask (N,) that selects about `fraction` of the rows or keys for validation.
+    """Return a deterministic mask (N,) that selects about `fraction` of the rows or group keys for validation.
 
-    `before` (N,) counts the earlier duplicates of each row. Each duplicate is shifted by `fraction` * 2**64, modulo
-    2**64, so n * fraction of n duplicates are selected, rounded up or down.
+    h (N,) holds the row hashes. If `before` (N,) gives the number of earlier duplicates of each row, duplicates are
+    split in the same proportion: of n identical rows, n * fraction are selected, rounded up or down.
     """
     position, share = compute_split_position(h), np.uint64(int(fraction * 2.0**64))
     if before is not None:

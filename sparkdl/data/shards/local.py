@@ -30,9 +30,10 @@ class LocalShards:
     """Training shards on local disk. As a context manager, it deletes them on exit.
 
     Attributes:
-        handles: One handle per shard, in rank order.
+        handles: File locations and statistics of each shard, in rank order.
         info: Description of the data.
-        over: Function that reshards the data for another placement. Set by callers that can reread the source.
+        over: Function that reshards the data for another assignment of rows to ranks. Set by callers that can reread
+            the source.
     """
 
     over: Callable[[Placement], LocalShards]
@@ -66,8 +67,8 @@ def write_local_shards(
 
     Args:
         batches: Training data.
-        spec: Meaning of the columns.
-        shards: Number of shards, or a placement if some ranks read no data.
+        spec: Names the feature, label and weight columns and their preprocessing.
+        shards: Number of shards, or a `Placement` that says which ranks read data.
         folder: Parent of the new shard folder.
         valid: Separate validation data.
         labels: Classes of an existing model. By default they are learned from the data.

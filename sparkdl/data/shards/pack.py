@@ -49,7 +49,11 @@ class PackedRows(NamedTuple):
 
 
 class LabelledRows(NamedTuple):
-    """The M valid rows of a batch, their hashes `h` (M,), and the mask `usable` (N,) that selects them."""
+    """The M usable rows of a batch of N labeled rows.
+
+    `rows` holds their features, targets and sample weights, and `h` (M,) their hashes. The mask `usable` (N,) marks
+    their positions in the original batch.
+    """
 
     rows: StoredRows
     h: Array
@@ -63,7 +67,9 @@ def pack_batches(
     place: int = 0,
     valid: bool | None = None,
 ) -> Iterator[PackedRows]:
-    """Validate and pack rows into blocks, holding one input batch and about FLUSH_BYTES in memory.
+    """Validate rows, convert them to the shard storage format and group them into blocks by destination shard.
+
+    Only one input batch and about FLUSH_BYTES of output are held in memory.
 
     Args:
         batches: Input rows.
@@ -96,7 +102,7 @@ def pack_batches(
 
 
 def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> tuple[Array, Array]:
-    """Validate and pack the features of a batch for prediction.
+    """Validate the feature columns of an Arrow batch and convert them to a NumPy array for prediction.
 
     Args:
         batch: N input rows.
@@ -128,7 +134,10 @@ def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -
 
 
 def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> LabelledRows | None:
-    """Pack features, label and weight in batch order, like `pack_features`. Return None if no row is valid."""
+    """Validate a batch and convert its features, labels and sample weights to NumPy arrays, in row order.
+
+    Return None if no row is usable.
+    """
     packer = _RowPacker(packing, 0, valid=True)  # validation rows add no statistics
     packer.stats.rows = start
     packed = packer.pack(batch)
@@ -154,7 +163,7 @@ class _RowPacker:
 
     @property
     def rows_per_slice(self) -> int:
-        """Number of rows to pack at once, about FLUSH_BYTES of features."""
+        """Number of rows to convert per call, chosen so that their features take at most about FLUSH_BYTES."""
         if self.features.shape is None:
             return 1 if self.features.kind == "image" else FIRST_ROWS
         rows = max(1, FLUSH_BYTES // self.features.row_bytes)

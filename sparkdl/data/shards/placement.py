@@ -16,7 +16,10 @@ __all__ = ["Placement"]
 
 @dataclass(frozen=True)
 class Placement:
-    """Assigns each hash partition of the data to exactly one rank.
+    """Decides which worker rank reads which rows.
+
+    Rows are divided by their hash into P data partitions, which are unrelated to the input's Spark partitions. Exactly
+    one rank reads each data partition.
 
     Args:
         parts: Partition index for each rank, or None for a rank that reads no data, such as a parameter server.
@@ -36,30 +39,54 @@ class Placement:
 
     @classmethod
     def of(cls, ranks: int, idle: int = 0, ranges: int | None = None) -> Placement:
-        """Assign one data partition to each rank that reads data.
+        """Divide the data among the ranks in rank order, optionally leaving the first ranks without data.
 
-        `ranks` is the total number of ranks, and `idle` the number of leading ranks that read no data.
+        Args:
+            ranks: Total number of ranks.
+            idle: Number of leading ranks that read no data, such as parameter servers.
+            ranges: Number of equal row hash ranges to distribute. Defaults to one per rank that reads data.
+
+        Returns:
+            The assignment of rows to ranks.
+
+        Raises:
+            ValueError: If no rank is left to read data.
         """
         return cls((*[None] * idle, *range(ranks - idle)), ranges)
 
     @cached_property
     def partition_ranks(self) -> Array:
-        """The rank that reads each partition, shape (P,)."""
+        """The ranks (P,) that read data, ordered by the range of row hashes that each rank reads."""
         pairs = [(part, rank) for rank, part in enumerate(self.parts) if part is not None]
         return np.array([rank for _, rank in sorted(pairs)], np.int64)
 
     def assign_rows_to_ranks(self, h: Array) -> Array:
-        """Return the rank (N,) that reads each row, given the row hashes h (N,)."""
+        """Find the worker rank that reads each row.
+
+        Args:
+            h: Row hashes, uint64 of shape (N,).
+
+        Returns:
+            Ranks, int64 of shape (N,).
+        """
         return self._rank_by_hash_range[assign_shards(h, len(self._rank_by_hash_range))]
 
     def get_hash_ranges(self, rank: int) -> list[int]:
-        """Return the indices of the hash ranges that `rank` reads."""
+        """List the ranges of row hashes whose rows one worker reads.
+
+        Args:
+            rank: The worker's rank.
+
+        Returns:
+            Ascending indices among the equal ranges into which all hashes are divided. Empty if the worker reads no
+            data.
+        """
         indices: list[int] = np.flatnonzero(self._rank_by_hash_range == rank).tolist()
         return indices
 
     @property
     def largest_partition_fraction(self) -> float:
-        """The fraction of all hash ranges that is in the largest partition."""
+        """The expected fraction of all rows that goes to the worker with the most data."""
         return float(np.bincount(self._rank_by_hash_range).max() / len(self._rank_by_hash_range))
 
     @cached_property

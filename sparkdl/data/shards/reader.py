@@ -29,7 +29,7 @@ class ShardReader:
     (N,) or is None. Files are memory-mapped on first use, which can raise `ShardMissing`.
 
     Args:
-        handle: The shard's files.
+        handle: Locations and row counts of the shard's training and validation files.
         info: Description of the data, including its preprocessing.
     """
 
@@ -38,11 +38,14 @@ class ShardReader:
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
 
     def train_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
-        """Return a batch (x, y, w) of training rows.
+        """Read and preprocess selected training rows.
 
         Args:
             index: Row indices within the shard.
-            change: Augmentation applied to the stored features before preprocessing.
+            change: Optional augmentation function, applied to the stored features before preprocessing.
+
+        Returns:
+            The features, targets and sample weights (x, y, w). w is None if the data has no weight column.
         """
         if not len(index):
             return self._make_empty_batch()
@@ -52,15 +55,25 @@ class ShardReader:
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
 
     def train_chunks(self, rows: int) -> Iterator[Batch]:
-        """Yield all training rows as batches (x, y, w) in a fixed order. `rows` is the maximum batch size."""
+        """Read all training rows of the shard in a fixed order.
+
+        Args:
+            rows: Maximum number of rows per batch.
+
+        Returns:
+            An iterator over batches of preprocessed features, targets and sample weights (x, y, w).
+        """
         return map(self._preprocess, self._train_shard.chunks(rows))
 
     def valid_chunks(self, rows: int, among: slice = slice(None)) -> Iterator[Batch]:
-        """Yield batches (x, y, w) of validation rows in a fixed order.
+        """Read validation rows of the shard in a fixed order.
 
         Args:
             rows: Maximum number of rows per batch.
             among: Slice of the shard's validation rows to read.
+
+        Yields:
+            Batches of preprocessed features, targets and sample weights (x, y, w).
         """
         start, stop, _ = among.indices(self.valid_rows)
         for offset in range(start, stop, rows):
@@ -69,7 +82,15 @@ class ShardReader:
             yield self._preprocess(self._valid_shard.gather(index)) if cached is None else _take_rows(cached, index)
 
     def slice_by_hash_range(self, count: int) -> list[tuple[slice, slice]]:
-        """Divide the row hash space into `count` equal ranges. Return each range's training and validation slices."""
+        """Divide the shard's rows into groups by their row hash.
+
+        Args:
+            count: Number of equal ranges into which all possible 64-bit hashes are divided.
+
+        Returns:
+            For each range, a slice of this shard's training rows and a slice of its validation rows. Slices may be
+            empty.
+        """
         bounds = [
             np.searchsorted(assign_shards(s.hashes, count), np.arange(count + 1))
             for s in (self._train_shard, self._valid_shard)
@@ -101,7 +122,7 @@ class ShardReader:
         return self._preprocess_small_shard(self._valid_shard, self.handle.valid.bytes)
 
     def _preprocess_small_shard(self, shard: Shard, file_bytes: int) -> Batch | None:
-        """Preprocess a small shard all at once, to avoid repeating the work for every batch."""
+        """Preprocess all rows of a shard for caching across epochs. Return None if the shard is empty or too large."""
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)
         has_bags = any(part.sparse for part in getattr(info.shape, "parts", ()))

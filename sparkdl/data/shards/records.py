@@ -13,7 +13,10 @@ __all__ = ["RecordLayout", "format_column_dtypes", "parse_record_layout"]
 
 
 class RecordLayout:
-    """The packed layout of D numeric columns. Its structured `dtype` has one subarray field per column dtype."""
+    """Describes how D numeric columns of mixed dtypes are stored as one NumPy structured record per row.
+
+    Columns of the same dtype share one subarray field of the record.
+    """
 
     def __init__(self, types: Sequence[str]) -> None:
         by_dtype = {name: [i for i, t in enumerate(types) if t == name] for name in dict.fromkeys(types)}
@@ -23,7 +26,7 @@ class RecordLayout:
         self._positions = np.argsort(np.concatenate([np.array(indices) for indices in by_dtype.values()]))
 
     def columns(self, rows: Array) -> list[Array]:
-        """Return a view (N,) of each column of packed rows, in the original column order."""
+        """Split a structured array (N,) into one view (N,) per numeric column, in the original column order."""
         packed = [rows[name][:, j] for name in self.dtype.names or () for j in range(self.dtype[name].shape[0])]
         return [packed[position] for position in self._positions]
 
@@ -36,7 +39,7 @@ class RecordLayout:
 
 @lru_cache(maxsize=64)
 def parse_record_layout(dtype: str) -> RecordLayout | None:
-    """Return the layout for a comma-separated list of dtypes, or None for a single dtype."""
+    """Build the structured row format for column dtypes such as "int32,float32". Return None for a single dtype."""
     return RecordLayout(dtype.split(",")) if "," in dtype else None
 
 

@@ -29,7 +29,7 @@ RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each a
 
 
 class ShardMissing(SparkdlError):
-    """A shard file is absent or does not match its handle, so the shard must be rebuilt."""
+    """A worker's data file is absent, unreadable or has the wrong row count or checksum, so it must be rewritten."""
 
 
 class ShardFile(NamedTuple):
@@ -49,7 +49,7 @@ class ShardFile(NamedTuple):
 
 
 class ShardHandle(NamedTuple):
-    """A reference to one worker's shard.
+    """The file locations and statistics of one shard, which is one worker's share of the dataset.
 
     Attributes:
         part: Shard index.
@@ -78,7 +78,7 @@ class Shard:
     A shard may be larger than memory: above RESIDENT_BYTES, only one record batch is resident at a time.
 
     Args:
-        piece: The file to open.
+        piece: Path, row count and checksum of the file to open.
 
     Raises:
         ShardMissing: If the file is absent or its checksum does not match.
@@ -103,7 +103,17 @@ class Shard:
 
     @classmethod
     def open(cls, piece: ShardFile) -> Shard:
-        """Memory-map a shard file. Raise ShardMissing if the file is absent or its checksum does not match."""
+        """Memory-map a shard file.
+
+        Args:
+            piece: Path, row count and checksum of the file.
+
+        Returns:
+            The open shard, which can be used as a context manager.
+
+        Raises:
+            ShardMissing: If the file is absent or its checksum does not match.
+        """
         return cls(piece)
 
     @property
@@ -113,7 +123,14 @@ class Shard:
         return h
 
     def gather(self, index: Array) -> StoredRows:
-        """Copy the rows at the given indices (N,) out of the file."""
+        """Copy selected rows out of the file.
+
+        Args:
+            index: Row indices (N,) within this shard.
+
+        Returns:
+            The features, targets and sample weights of the rows, before preprocessing.
+        """
         if not self._batches:
             return StoredRows(np.empty(0), np.empty(0), None)
         position = self._order[index].astype(np.int64)
@@ -131,7 +148,14 @@ class Shard:
         return StoredRows(attach_payloads(x, out.get("v")), out["y"], out.get("w"))
 
     def chunks(self, rows: int) -> Iterator[StoredRows]:
-        """Yield all rows in chunks of size `rows`, sorted by hash so that the order is reproducible."""
+        """Read all rows in batches, sorted by row hash so that the order is reproducible.
+
+        Args:
+            rows: Maximum number of rows per batch.
+
+        Yields:
+            The features, targets and sample weights of each batch, before preprocessing.
+        """
         for offset in range(0, self.rows, rows):
             yield self.gather(np.arange(offset, min(offset + rows, self.rows)))
 
@@ -171,14 +195,19 @@ class Shard:
     def _release_pages(self, i: int) -> None:
         """Release the pages of record batch `i` of a large file. They stay in the kernel's page cache.
 
-        This must happen at once, because the kernel may map a whole huge page around each row that is touched.
+        This must happen right after each read, because the kernel may map a whole huge page around each row that is
+        touched.
         """
         if self._map is not None and len(self._map) > RESIDENT_BYTES and hasattr(mmap, "MADV_DONTNEED"):
             self._map.madvise(mmap.MADV_DONTNEED, *self._page_ranges[i])
 
 
 def attach_payloads(records: Array, payloads: Array | None) -> Array:
-    """Pair records (N,) with their variable-length values (N,), if any, as the fields "record" and "payload"."""
+    """Combine each row's fixed-size features with its variable-length bytes, such as text or images.
+
+    Return a structured array (N,) with the fields "record" and "payload". If `payloads` is None, return `records`
+    unchanged.
+    """
     if payloads is None:
         return records
     raw = f"V{records.itemsize}"
@@ -188,7 +217,7 @@ def attach_payloads(records: Array, payloads: Array | None) -> Array:
 
 
 def batch_to_rows(batch: pa.RecordBatch) -> StoredRows:
-    """Convert a batch of packed rows to NumPy arrays, keeping their order."""
+    """Convert an Arrow batch in shard storage format to NumPy features, targets and sample weights, in row order."""
     columns = batch_to_columns(batch)
     rows, packed = np.arange(batch.num_rows), parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
     x = columns["x"] if packed is None else packed.unpack_matrix(columns["x"])
@@ -197,7 +226,7 @@ def batch_to_rows(batch: pa.RecordBatch) -> StoredRows:
 
 
 def batch_to_columns(batch: pa.RecordBatch) -> dict[str, Any]:
-    """Return a zero-copy view of each column in a batch of packed rows, by name."""
+    """Return a zero-copy view of each column of an Arrow batch in shard storage format, by column name."""
     return {f.name: _view_column(f, batch.column(f.name)) for f in batch.schema}
 
 
@@ -211,7 +240,7 @@ def _find_page_range(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
 
 
 def _view_column(field: pa.Field, values: pa.Array) -> Any:
-    """View a packed column as a NumPy array without copying. Variable-length columns stay Arrow arrays."""
+    """View a shard file's column as a NumPy array without copying. Variable-length columns stay Arrow arrays."""
     if pa.types.is_string(values.type) or pa.types.is_large_binary(values.type):
         return values
     if not pa.types.is_fixed_size_binary(values.type):

@@ -16,7 +16,10 @@ NARROW = ("uint8", "int16", "int32")  # candidate dtypes for integer features, s
 
 
 def serialize_rows(rows: pa.RecordBatch) -> bytes:
-    """Serialize packed rows as a compressed Arrow stream, narrowing integer features where that is lossless."""
+    """Serialize a block of shard rows as a compressed Arrow stream for Spark's shuffle.
+
+    Integer features are sent in a smaller dtype if all their values fit.
+    """
     dtype, shape = _get_feature_layout(rows)
     if dtype.kind in "iu" and dtype.itemsize > 1:
         x = _view_features(rows, dtype)
@@ -33,7 +36,7 @@ def serialize_rows(rows: pa.RecordBatch) -> bytes:
 
 
 def deserialize_rows(data: pa.Buffer) -> pa.RecordBatch:
-    """Restore the packed rows that `serialize_rows` serialized."""
+    """Restore a block of shard rows, with its original feature dtype, from the output of `serialize_rows`."""
     rows = pa.ipc.open_stream(data).read_next_batch()
     dtype, shape = _get_feature_layout(rows)
     sent = rows.schema.field("x").type.byte_width // shape

@@ -26,7 +26,7 @@ SPLITS = ("train", "valid")
 
 
 class ShardWriter:
-    """Streams packed rows into one uncompressed Arrow file, in record batches of about BATCH_BYTES.
+    """Streams a shard's rows into one uncompressed Arrow file, in record batches of about BATCH_BYTES.
 
     The file is renamed to `path` once it is complete. If there are no rows, no file is created.
     """
@@ -111,10 +111,11 @@ def _explain_full_disk(path: str, written: int) -> Iterator[None]:
 
 
 class TrainValidWriter:
-    """Writes the training and validation files of one shard and merges its statistics.
+    """Writes the training and validation files of one shard and merges the shard's statistics.
 
-    Given a `packing`, it also splits duplicate rows between the two files. As a context manager, it deletes the files
-    on error. File names are unique, so a retried or speculative task cannot overwrite a file that is in use.
+    If the dataset's storage settings (`packing`) are given, duplicate rows are divided between the two files according
+    to the validation fraction. Used as a context manager, the writer deletes the files on error. File names are unique,
+    so a retried or speculative task cannot overwrite a file that is in use.
     """
 
     def __init__(
@@ -138,7 +139,7 @@ class TrainValidWriter:
                 self._files[valid].write(rows)
 
     def close(self) -> ShardHandle:
-        """Finish both files and return the shard's handle."""
+        """Finish the training and validation files, and return their locations and statistics."""
         if self._duplicates is not None:
             self._stats.merge(self._duplicates.stats)
         return ShardHandle(self.part, self._files[False].close(), self._files[True].close(), self._stats.to_json())

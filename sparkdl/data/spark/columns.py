@@ -51,7 +51,10 @@ def plan_spark_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Tab
 
 
 def bundle_columns(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
-    """Bundle numeric columns of equal type into arrays. Return the new columns and each one's indices in `names`."""
+    """Combine numeric columns of the same type into array columns, which Spark sends to Python faster.
+
+    Return the new columns and, for each new column, the positions in `names` of the columns that it contains.
+    """
     by_type: dict[DataType | int, list[int]] = {}
     for index, name in enumerate(names):
         kind = df.schema[name].dataType

@@ -70,7 +70,9 @@ def read_files(
     expect: Collection[str] = (),
     text: Collection[str] = (),
 ) -> DataFrame:
-    """Read data files as a DataFrame. CSV and JSON files are validated and typed at once, by a full scan.
+    """Read data files as a Spark DataFrame.
+
+    CSV and JSON files are scanned completely during this call, to validate them and infer their column types.
 
     Args:
         spark: Spark session.
@@ -78,8 +80,9 @@ def read_files(
         format: Any Spark format. By default the file extensions decide, and unknown ones mean Parquet.
         options: Reader options.
         spec: Data spec for training. It restricts the types of the columns that it describes.
-        info: Data description of a trained model (`model.data`), whose column types and reader choices apply.
-        like: Training data from this function, whose reader choices apply to these validation or test files.
+        info: Data description of a trained model (`model.data`), whose column types and reader options apply.
+        like: A DataFrame that this function returned for the training files. Its reader options and detected formats
+            are reused.
         columns: Columns to keep from text files. If any is absent, all are kept. Defaults to all.
         expect: Further column names that help to find a CSV header.
         text: Further columns of text files or folders that stay strings.

@@ -44,20 +44,20 @@ class PersistedHandles(Protocol):
     """References to the executors' shard files, cached in a classic or Spark Connect session."""
 
     def collect(self) -> tuple[ShardHandle, ...]:
-        """Return all handles in shard order. The first call writes the shards."""
+        """Return the file locations and statistics of all shards, in shard order. The first call writes the shards."""
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
-        """Call `fn` with each handle on the executor that holds its shard."""
+        """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard."""
 
     def renew(self) -> None:
-        """Invalidate the handles, so that the next job rewrites the shards."""
+        """Discard the cached shard locations, so that the next Spark job writes the shard files again."""
 
     def forget(self) -> None:
-        """Unpersist the handles."""
+        """Remove the shard locations from Spark's cache, without deleting the shard files."""
 
 
 class HandleRdd:
-    """Shard handles in an RDD, whose lineage rebuilds lost shards.
+    """Caches the locations of the shard files in an RDD, whose lineage lets Spark rewrite lost shards.
 
     A small job over an RDD takes about 60% of the time of one over a DataFrame.
     """
@@ -84,10 +84,10 @@ class HandleRdd:
 
 
 class HandleFrame:
-    """Shard handles in a locally checkpointed DataFrame, for Spark Connect.
+    """Caches the locations of the shard files in a locally checkpointed DataFrame, for Spark Connect.
 
     `persist` is unreliable here: UDFs are pickled again for every job, and different bytes miss the cache. A checkpoint
-    has no lineage, so the handles must be renewed after an executor is lost.
+    has no lineage, so `renew` must be called after an executor is lost.
     """
 
     def __init__(self, written: DataFrame) -> None:
@@ -96,7 +96,10 @@ class HandleFrame:
 
     @property
     def frame(self) -> DataFrame:
-        """The checkpointed DataFrame, with one handle per partition. The first access writes the shards."""
+        """The checkpointed DataFrame, in which each Spark partition has one row describing a shard's files.
+
+        The first access writes the shards.
+        """
         if self._checkpoint is None:
             self._checkpoint = self.written.localCheckpoint()
         return self._checkpoint
@@ -105,9 +108,9 @@ class HandleFrame:
         return tuple(sorted(decode_handles(self.frame.toArrow().to_batches())))
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
-        """Call `fn` with each shard's handle, on the executor that stores the shard.
+        """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard.
 
-        If writing the shards failed, run one task per core and pass a placeholder handle instead.
+        If writing the shards failed, run one task per core and pass an empty description instead.
         """
         frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
         frame.mapInArrow(partial(_apply_to_handles, fn, self._checkpoint is not None), HANDLES).toArrow()
@@ -120,17 +123,17 @@ class HandleFrame:
 
 
 def persist_handles(written: DataFrame) -> HandleRdd | HandleFrame:
-    """Persist a DataFrame of shard handles in the cheapest form that its session supports."""
+    """Cache a DataFrame of shard file locations: as an RDD, or as a local checkpoint under Spark Connect."""
     return HandleFrame(written) if is_connect_session(written.sparkSession) else HandleRdd(written)
 
 
 def encode_handle(handle: ShardHandle) -> pa.RecordBatch:
-    """Encode a handle as one row of the `HANDLES` schema."""
+    """Serialize a shard's file locations and statistics as an Arrow batch that holds one JSON string."""
     return pa.RecordBatch.from_arrays([pa.array([json.dumps(handle)])], ["handle"])
 
 
 def decode_handles(batches: Any) -> Iterator[ShardHandle]:
-    """Decode the handles in record batches of the `HANDLES` schema."""
+    """Yield each shard's file locations and statistics from Arrow batches that `encode_handle` created."""
     for batch in batches:
         yield from map(_parse_handle, batch.column(0).to_pylist())
 

@@ -70,7 +70,7 @@ class SparkShards:
     """Training shards on the executors' disks. As a context manager, it deletes them on exit.
 
     Attributes:
-        kept: The shard handles as a persisted Spark dataset.
+        kept: A persisted Spark dataset with one handle per shard. A handle holds the shard's file paths and row counts.
         handles: The driver's copy of the handles, in rank order.
         info: Description of the data.
     """
@@ -87,7 +87,7 @@ class SparkShards:
         self._folder, self._over = folder, over
 
     def delete(self) -> None:
-        """Delete the shard files and unpersist their handles."""
+        """Delete the shard files, and unpersist the Spark dataset that records their locations."""
         _delete_shards(self.kept, self._folder, self.handles)
 
     def rebuild(self) -> None:
@@ -133,12 +133,16 @@ def write_shards(
 
     Args:
         df: Training data.
-        spec: Meaning of the columns.
-        shards: Number of shards, or a placement if some ranks read no data.
+        spec: Names the feature, label and weight columns and their preprocessing.
+        shards: Number of shards, or a `Placement` that says which ranks read data.
         valid_df: Separate validation data.
         labels: Classes of an existing model. By default they are learned from the data.
         preprocess: Preprocessing of an existing model. By default it is fitted to the data.
-        share: Sends large values, such as pretrained encoders, to the executors. By default tasks carry them.
+        share: Sends large values, such as pretrained encoders, to the executors. By default they are serialized with
+            each task.
+
+    Returns:
+        The written shards and the description of their data.
 
     Raises:
         DataError: If the data is unreadable or invalid.
@@ -191,7 +195,10 @@ def write_shards(
 
 
 def resolve_packing(df: DataFrame, spec: DataSpec) -> PackingSpec:
-    """Resolve a spec against a DataFrame's schema, without running a job."""
+    """Validate a DataSpec against a DataFrame's schema, and choose how the features and label are stored.
+
+    No Spark job is run.
+    """
     check_columns(spec.read_columns, df.columns)
     zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
     return resolve(spec, pa.schema([_to_arrow_field(df.schema[name], zone) for name in spec.read_columns]))
@@ -217,9 +224,10 @@ def _plan_shard_write(
     share: Share | None,
     scan: bool,
 ) -> DataFrame:
-    """Build the DataFrame that writes the shards and yields their handles.
+    """Build a lazy DataFrame that writes the shard files when evaluated, with one result row describing each shard.
 
-    Each of `tables` is (data, packing, whether it is validation data). `scan` lets tasks read Parquet files directly.
+    Each entry of `tables` is (DataFrame, storage settings, whether it is validation data). If `scan` is true, tasks may
+    read Parquet files directly.
     """
     packed, packings = [], [packing for _, packing, _ in tables]
     shared = SimpleNamespace(value=packings) if share is None else share(packings)
@@ -240,9 +248,10 @@ def _run_task(
     extra: Any,
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    """Call a task function on an executor with its dataset's PackingSpec, extra arguments and input batches.
+    """Run a shard preparation function on an executor's input batches.
 
-    `index` selects the PackingSpec from the shared `packings`.
+    `packings` holds the storage settings of all datasets, and `index` selects the dataset. The function receives that
+    dataset's settings, the `extra` arguments and the batches.
     """
     return task(packings.value[index], *extra, batches)
 
@@ -278,7 +287,7 @@ def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
 
 
 def _run_write_task(folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Write one shard's shuffled rows to the executor's disk, and yield a handle to the files."""
+    """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
     context = TaskContext.get()
     assert context is not None
     with TrainValidWriter(context.partitionId(), resolve_scratch_folder(folder), packing=packing) as writer:

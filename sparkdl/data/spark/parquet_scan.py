@@ -54,7 +54,11 @@ def is_direct_read_error(error: BaseException) -> bool:
 
 
 def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader] | None:
-    """Return a DataFrame of partition IDs and a function that reads them, or None if Spark must read `df`."""
+    """Prepare Python tasks to read a DataFrame's Parquet files directly, without the JVM.
+
+    Return a DataFrame of Spark partition IDs and a function that reads the rows of those partitions. Return None if
+    Spark's own reader is required.
+    """
     if is_connect_session(df.sparkSession):  # the physical plan is not accessible
         return None
     try:
@@ -73,7 +77,7 @@ def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Ta
 
 
 def _find_bare_scan(df: DataFrame) -> Any:
-    """Return the scan node if the physical plan of `df` is a bare Parquet scan, else None."""
+    """Return the scan node if a DataFrame's physical plan only reads Parquet columns, otherwise None."""
     plan: Any = df._jdf.queryExecution().executedPlan()
     while plan.getClass().getName() in PASS_THROUGH_NODES:
         plan = plan.children().head()
@@ -88,7 +92,10 @@ def _find_bare_scan(df: DataFrame) -> Any:
 
 
 def _list_file_ranges(scan: Any) -> list[list[Extent]] | None:
-    """List the file ranges of each partition. Return None for remote files or many small ones."""
+    """List the (path, start byte, stop byte) ranges that each Spark partition reads.
+
+    Return None if the files are remote, or if there are many small files.
+    """
     relation = scan.relation()
     files = len(relation.location().inputFiles())
     if files > MANY_FILES and relation.sizeInBytes() < files * SMALL_FILE_BYTES:

@@ -47,7 +47,7 @@ def get_default_parallelism(spark: SparkSession) -> int:
 
 
 def count_task_slots(context: SparkContext) -> int:
-    """Return the number of task slots of the current executors, under the default resource profile."""
+    """Return how many tasks the current executors can run concurrently, under the default resource profile."""
     scala: Any = context._jsc.sc()  # Spark has no public API for this number
     return int(scala.maxNumConcurrentTasks(scala.resourceProfileManager().defaultResourceProfile()))
 

@@ -141,7 +141,10 @@ def _check_category_order(where: str, trained: Sequence[str], current: Sequence[
 
 
 def _read_entry_metadata(df: DataFrame, name: str) -> dict[str, dict[str, Any]]:
-    """Return the name and categories of each vector entry by position. A scalar column has an empty position."""
+    """Read the name and categories of each vector element from a column's Spark ML metadata.
+
+    The result is keyed by the element's index as a string. A scalar column uses the key "".
+    """
     metadata = _get_ml_attr(df, name)
     if "vals" in metadata:
         return {"": {"values": metadata["vals"]}}

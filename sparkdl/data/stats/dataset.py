@@ -31,9 +31,10 @@ MAX_NAMED = 3  # shapes shown in a message
 
 
 class TrainingRows(NamedTuple):
-    """Packed features x (N, width), with targets y, weights w and hashes h, each (N,).
+    """A batch in storage format: features x (N, width), targets y (N,), sample weights w (N,) and row hashes h (N,).
 
-    For tabular data, x has one column of records, and `categories` has the original category values if available.
+    For tabular data, x holds one fixed-size record per row, and `categories` holds the original category values if they
+    are available.
     """
 
     x: Array
@@ -44,7 +45,7 @@ class TrainingRows(NamedTuple):
 
 
 class DatasetStats:
-    """Statistics that a task collects while packing rows.
+    """Row counts, label counts and feature statistics, collected while the data is converted to shard files.
 
     Attributes:
         rows: Number of rows read.
@@ -57,7 +58,8 @@ class DatasetStats:
         moments: Moments of array features.
         table: Statistics of tabular features.
         target: Moments of regression targets.
-        split_extent: Lowest and highest position of a key in a grouped validation split, within [0, 1].
+        split_extent: Lowest and highest hash of a group key, scaled to [0, 1]. These hashes decide the validation
+            split.
     """
 
     def __init__(self) -> None:
@@ -79,9 +81,9 @@ class DatasetStats:
         self._merge_sizes(findings.sizes)
 
     def learn(self, packing: PackingSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
-        """Update the statistics with a batch. `train` (N,) marks its training rows; `times` = -1 subtracts them.
+        """Add a batch of rows to the statistics, or subtract the batch if `times` is -1.
 
-        Validation rows contribute only their distinct labels.
+        The mask `train` (N,) is True for training rows. Validation rows contribute only their distinct labels.
         """
         spec, (x, y, w, h, categories) = packing.spec, rows
         counted = train if w is None else train & (w > 0)

@@ -43,11 +43,14 @@ def build_data_info(
     """Merge the statistics of all shards into a DataInfo.
 
     Args:
-        handles: All shard handles, in rank order.
-        packing: How the rows were packed.
+        handles: File locations and statistics of each worker's shard, in rank order.
+        packing: How the columns were read and stored.
         labels: Classes of an existing model, or None to learn them.
         preprocess: Preprocessing of an existing model, or None to fit it.
         placement: Assignment of rows to ranks. Defaults to equal shares.
+
+    Returns:
+        The dataset's shapes, row counts, classes and fitted preprocessing.
 
     Raises:
         DataError: If rows are invalid, or no training row remains.

@@ -28,9 +28,9 @@ class OneSidedSplitError(DataError):
 
 
 def check_grouped_split(spec: DataSpec, extent: tuple[float, float]) -> None:
-    """Raise DataError if a split of several groups leaves the training or validation set empty.
+    """Raise DataError if splitting rows by group key leaves the training or validation set empty.
 
-    `extent` holds the lowest and highest of the groups' hash values, scaled to [0, 1].
+    `extent` holds the lowest and highest hash of a group key, scaled to [0, 1]. Data with only one group is accepted.
     """
     low, high = extent
     if spec.defaults_version == 1 or low >= high or low < spec.valid_fraction <= high:

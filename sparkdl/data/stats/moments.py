@@ -67,7 +67,10 @@ class ExactSum:
 
 
 class Moments:
-    """Accumulates the weight, sum and sum of squares of D features exactly, ignoring non-finite values."""
+    """Accumulates exact sums from which the means and standard deviations of D features are computed.
+
+    It keeps each feature's total sample weight, sum and sum of squares. Non-finite values are ignored.
+    """
 
     def __init__(self, columns: int) -> None:
         self.columns = columns

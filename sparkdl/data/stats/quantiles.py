@@ -88,8 +88,8 @@ class RowSample:
 def compute_bin_edges(x: Array, bins: int) -> Array:
     """Compute the ascending edges of at most `bins` quantile bins for x (N,).
 
-    If there are few distinct values, each is an edge. A frequent value counts as at most one bin, so that other values
-    still get their own bins.
+    If there are few distinct values, each value is an edge. Otherwise each value's count is capped at N / bins, so that
+    a very frequent value cannot use up the bins.
     """
     values, counts = np.unique(x, return_counts=True)
     if len(values) == 0:

@@ -51,7 +51,10 @@ TIME_PARTS = ("minute", "hour", "weekday", "monthday", "yearday", "month")
 
 @dataclass(frozen=True)
 class Kind:
-    """Base class of the column kinds, such as Number, Category and Text."""
+    """Base class of the column kinds, such as Number, Category and Text.
+
+    A kind specifies how a tabular column is encoded as a network input.
+    """
 
     def __post_init__(self) -> None:
         check_fields(self)
@@ -171,8 +174,8 @@ class SparseVector(Kind):
 class PretrainedKind(Kind):
     """Base class of the column types that can use a pretrained encoder: Text and Image.
 
-    Once the driver has loaded the encoder, the kind carries it to the workers. It is not a field, so it is absent from
-    comparisons and from JSON.
+    The driver attaches the loaded encoder to this object, which is then sent to the workers. The loaded encoder is not
+    a dataclass field, so comparisons and JSON ignore it.
     """
 
     encoder: str = ""
@@ -273,14 +276,14 @@ KINDS: dict[str, type[Kind]] = {
 
 
 def kind_to_json(kind: Kind) -> dict[str, Any]:
-    """Return a column kind as a JSON-serializable dict."""
+    """Convert a column's encoding settings, such as a `Number` or `Category`, to a JSON-serializable dict."""
     name = next(name for name, cls in KINDS.items() if cls is type(kind))
     values = {f.name: getattr(kind, f.name) for f in fields(kind)}
     return {"kind": name, **{key: list(v) if isinstance(v, tuple) else v for key, v in values.items()}}
 
 
 def kind_from_json(data: Mapping[str, Any]) -> Kind:
-    """Rebuild a column kind from the output of `kind_to_json`."""
+    """Rebuild a column's encoding settings, such as a `Number` or `Category`, from the output of `kind_to_json`."""
     return KINDS[data["kind"]](**{key: value for key, value in data.items() if key != "kind"})
 
 
@@ -298,9 +301,10 @@ def parse_column_kind(name: str, given: Any) -> Kind:
 
 
 def has_same_encoding(a: Kind, b: Kind) -> bool:
-    """Return whether two column kinds encode values identically.
+    """Return whether two column configurations, such as two `Category` objects, encode values identically.
 
-    Vocabulary bounds are ignored, because they only matter during fitting. An empty time zone in `a` matches any.
+    `min_count` and `size` of a vocabulary are ignored, because they only matter during fitting. If `a` has no time
+    zone, the time zone of `b` is ignored.
     """
     if isinstance(a, Time) and isinstance(b, Time):
         a = replace(a, zone=a.zone or b.zone)

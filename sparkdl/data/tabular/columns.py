@@ -40,7 +40,9 @@ ColumnSource = Literal["text", "whole", "number", "time", "date", "image", "noth
 
 @dataclass(frozen=True)
 class TableColumn:
-    """A tabular feature column. Its storage depends only on `kind`, so different physical types give equal records.
+    """The name, encoding and value type of one tabular feature column.
+
+    The encoding alone determines how values are stored, whatever their Arrow type in the input.
 
     Attributes:
         name: Column name.
@@ -61,7 +63,7 @@ class TableColumn:
 
     @property
     def dtype(self) -> str:
-        """NumPy dtype of the column's record field: uint64 codes, int64 microseconds or float64 numbers."""
+        """NumPy dtype in which the column is stored: uint64 category hashes, int64 microseconds or float64 numbers."""
         if self.is_variable_length:
             return "(3,)u8"
         kind = self.kind
@@ -107,7 +109,8 @@ def align_column_types(
         old: Columns of the training data.
         new: The same columns in other data.
         then: Phrase for messages, such as "the model was trained on".
-        digit_strings: String columns that may be given as integers, because 7 can only mean "7" and not "07".
+        digit_strings: Columns that held strings in training but may now hold integers, because no training value had an
+            ambiguous spelling such as "07".
 
     Raises:
         DataError: If integers replace other strings, or dates replace timestamps whose time of day is a feature.
@@ -136,7 +139,7 @@ def align_column_types(
 
 
 def build_record_dtype(columns: Iterable[TableColumn]) -> np.dtype[np.void]:
-    """Return the structured dtype of a packed row, with fields f0, f1, ... in column order."""
+    """Return the NumPy structured dtype that stores one tabular row, with fields f0, f1, ... in column order."""
     return np.dtype([(f"f{i}", column.dtype) for i, column in enumerate(columns)])
 
 

@@ -40,7 +40,9 @@ MANY_VALUES = 100  # `DataSpec.min_category_count` applies to columns with more 
 
 @dataclass(frozen=True, eq=False)
 class TableEncoder:
-    """Encodes packed tabular records (N,) as a matrix (N, width), with one named input per column.
+    """Fitted preprocessing that converts N stored tabular rows to a network input matrix (N, width).
+
+    Each feature column becomes one named input, which occupies one or more columns of the matrix.
 
     Args:
         features: The fitted encoder of each column.
@@ -66,6 +68,9 @@ class TableEncoder:
             stats: Statistics of the training rows.
             known: Encoder of a model that is being fine-tuned. Its scaling is kept and its vocabularies are extended.
             spec: Supplies the defaults for rare categories and time trends.
+
+        Returns:
+            The fitted encoder.
 
         Raises:
             DataError: If a column's type has changed, or the vocabularies exceed the size limit.
@@ -110,17 +115,27 @@ class TableEncoder:
         return Inputs(feature.part for feature in self.features)
 
     def __call__(self, x: Array) -> Array:
-        """Encode records (N,), structured or as raw bytes, as a matrix (N, width)."""
+        """Encode stored tabular rows as network inputs.
+
+        Args:
+            x: One fixed-size record per row, shape (N,), as a structured array or as raw bytes.
+
+        Returns:
+            A matrix (N, width) with the encoded columns side by side.
+        """
         if self._has_variable_length_columns:
             return self._encode_with_payloads(x)
         x = x.view(self._record_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
 
     def resolve_fine_tuning_kinds(self, spec: DataSpec) -> dict[str, Kind]:
-        """Return the column kinds for fine-tuning.
+        """Determine how each column is encoded when this encoder's model is fine-tuned.
 
         Args:
-            spec: Spec of the new training run. It may change only the vocabulary bounds.
+            spec: Spec of the new training run. It may change only `min_count` and `size` of categorical columns.
+
+        Returns:
+            The encoding of each column, such as `Number` or `Category`, by column name.
 
         Raises:
             ConfigError: If `spec` has other features or encodes a column differently.
@@ -169,7 +184,14 @@ class TableEncoder:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> TableEncoder:
-        """Rebuild an encoder from the output of `to_json`."""
+        """Rebuild the encoder from its saved form.
+
+        Args:
+            data: A dict that `to_json` returned.
+
+        Returns:
+            The restored encoder.
+        """
         return cls(tuple(map(read_feature, data["table"])))
 
 
@@ -190,7 +212,10 @@ Preparation = Preprocess | TableEncoder  # converts stored rows to network input
 
 
 def match_training_types(packing: PackingSpec, preprocess: Preparation | None) -> PackingSpec:
-    """Adjust a PackingSpec to read tabular columns with their training types. Raise DataError on a mismatch."""
+    """Make new data's tabular columns be read with the types that they had in training.
+
+    Return the adjusted read and storage settings (`packing`). Raise DataError if a column cannot be converted.
+    """
     if not isinstance(preprocess, TableEncoder) or not packing.features.table:
         return packing
     digit_strings = [

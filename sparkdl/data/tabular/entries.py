@@ -15,9 +15,9 @@ __all__ = ["expand_vectors"]
 
 
 def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, found: InvalidRows) -> pa.RecordBatch:
-    """Expand the vector columns in `spec.entries` into numeric columns.
+    """Split vector columns into one numeric column per element, named as listed in `spec.entries`.
 
-    A null vector gives missing values. Vectors of the wrong length are added to `found`.
+    A null vector gives missing values. Rows whose vector has the wrong length are recorded as invalid in `found`.
     """
     if not spec.entries:
         return batch

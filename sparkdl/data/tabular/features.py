@@ -47,7 +47,7 @@ class Feature(ABC):
     @property
     @abstractmethod
     def part(self) -> Input:
-        """The network input that this column produces."""
+        """The name, shape and embedding settings of the network input that this column produces."""
 
     @abstractmethod
     def encode(self, stored: Array) -> Array:
@@ -204,9 +204,10 @@ class TimeFeature(Feature):
 
     @classmethod
     def fit(cls, column: TableColumn, times: Array, legacy: bool = False) -> TimeFeature:
-        """Fit the trend feature, a time's rank within the training period, to sampled timestamps (N,).
+        """Fit a time column's encoder to a sample (N,) of training timestamps.
 
-        If `legacy` is true, the trend feature is off by default, as in earlier releases.
+        The sample's quantiles define an optional trend feature: a time's rank within the training period. If `legacy`
+        is true, the trend feature is off by default, as in earlier releases.
         """
         kind = cast(Time, column.kind)
         trend = kind.parts in DEFAULT_PARTS and not legacy if kind.trend is None else kind.trend
@@ -215,7 +216,10 @@ class TimeFeature(Feature):
 
     @property
     def ranks(self) -> Array:
-        """The value of the trend feature at each stored quantile of the training timestamps."""
+        """The scaled rank of each stored quantile of the training timestamps.
+
+        Interpolating between these ranks tells the network how early or late a time is within the training period.
+        """
         return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
     @property

@@ -60,9 +60,9 @@ class EncodedCategories(NamedTuple):
 def pack_records(
     columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], found: InvalidRows
 ) -> tuple[Array, dict[str, EncodedCategories]]:
-    """Convert a batch to one fixed-size record per row. Return the records and the categorical columns.
+    """Convert a batch's tabular features to a NumPy structured array with one record per row.
 
-    `found` collects the invalid rows.
+    Return that array and the dictionary-encoded categorical columns by name. Invalid rows are added to `found`.
     """
     x, categories = np.zeros(batch.num_rows, build_record_dtype(columns)), dict[str, EncodedCategories]()
     for i, column in enumerate(columns):
@@ -113,7 +113,7 @@ def _read_numbers(column: TableColumn, values: pa.Array, missing: Sequence[str],
 def _read_categories(
     column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows
 ) -> EncodedCategories:
-    """Dictionary-encode a column as normalized strings or as integers, depending on `column.source`."""
+    """Dictionary-encode a categorical column, as normalized strings if it is a text column, otherwise as integers."""
     text = column.source == "text"
     if not text or pa.types.is_floating(values.type):
         values = _read_integers(column, values, missing, problems)
@@ -158,7 +158,10 @@ def _read_times(column: TableColumn, values: pa.Array, missing: Sequence[str], p
 def _read_category_lists(
     column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows
 ) -> EncodedCategories:
-    """Keep the first `length` categories of each list, padding on the right."""
+    """Dictionary-encode a column of category lists, giving every list the column's configured length.
+
+    Longer lists keep their first elements. Shorter lists are padded on the right.
+    """
     flat, row, position, _ = _flatten_lists(lists)
     coded = _read_list_elements(_read_categories, column, flat, row, missing, problems)
     length = cast(Categories, column.kind).length
@@ -168,7 +171,10 @@ def _read_category_lists(
 
 
 def _read_sequences(column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
-    """Keep the last `length` numbers of each list, padding on the left with NaN."""
+    """Convert a column of numeric lists to a matrix (N, length), using the column's configured length.
+
+    Longer lists keep their last elements. Shorter lists are padded on the left with NaN.
+    """
     flat, row, position, lengths = _flatten_lists(lists)
     numbers = _read_list_elements(_read_numbers, column, flat, row, missing, problems)
     length = cast(Steps, column.kind).length

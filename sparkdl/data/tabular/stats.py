@@ -60,9 +60,10 @@ class TableStats:
         h: Array,
         times: int = 1,
     ) -> None:
-        """Add records x (N,) with row hashes h (N,), or remove them if `times` is -1.
+        """Update the column statistics with a batch of rows, or subtract the rows if `times` is -1.
 
-        Without `categories`, categorical values are counted by their hash codes.
+        x (N,) is a structured array of the rows, and h (N,) holds their hashes. `categories` holds the original
+        category values. If `categories` is None, the hashes of those values are counted instead.
         """
         self.rows += times * len(x)
         numbers = [x[f"f{i}"] for i, column in enumerate(columns) if isinstance(column.kind, Number)]

@@ -64,7 +64,7 @@ def _hash_strings(texts: pa.Array) -> Array:
 
 
 def _hash_remaining_bytes(code: int, data: Array) -> int:
-    """Mix the remaining bytes of one string into its hash, with `mix64` written out for Python integers."""
+    """Finish hashing one long string: mix its remaining bytes into the partial hash `code`, and return the result."""
     words = np.append(data, np.zeros(-len(data) % WORD, np.uint8)).reshape(-1, WORD)
     golden, mask = int(GOLDEN), 2**64 - 1
     for word in hash_rows(words).tolist():
@@ -76,9 +76,10 @@ def _hash_remaining_bytes(code: int, data: Array) -> int:
 
 
 class ValueCounts:
-    """Value counts in bounded memory.
+    """Counts how often each value of a categorical column occurs, in bounded memory.
 
-    Beyond MAX_VALUES distinct values, the rarer half is dropped. `forgotten` counts the rows lost in this way.
+    Beyond MAX_VALUES distinct values, only the MAX_VALUES / 2 most frequent are kept. The attribute `forgotten` is the
+    total count of the dropped values.
     """
 
     def __init__(self) -> None:
@@ -162,10 +163,11 @@ class Vocabulary:
 
     @classmethod
     def fit(cls, counts: pa.Table, min_count: int = 1, size: int = 0, known: Vocabulary | None = None) -> Vocabulary:
-        """Keep the `size` most frequent values (0 for all) that occur at least `min_count` times.
+        """Build a vocabulary from a (value, count) table that is sorted by descending count.
 
-        Values of a `known` vocabulary keep their indices, and new values follow them. Raises TypeError if their types
-        differ.
+        Keep at most `size` values (0 means no limit), each occurring at least `min_count` times. If `known` is an
+        existing vocabulary, its values keep their indices and new values are appended. Raise TypeError if the new and
+        existing values differ in type.
         """
         counts = counts.filter(pc.greater_equal(counts["count"], min_count))
         values = pa.concat_arrays(counts["value"].chunks) if counts["value"].num_chunks else pa.array([], pa.string())

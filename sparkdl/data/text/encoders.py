@@ -76,7 +76,10 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
 
 
 def drop_tuned_weights(info: DataInfo) -> DataInfo:
-    """Drop the pretrained weights of the encoders that are trained, since the model's parameters replace them."""
+    """Return the dataset description without the original weights of its fine-tuned pretrained encoders.
+
+    The model's own parameters hold the current weights of these encoders.
+    """
     tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
     return _attach_encoders(
         info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned}

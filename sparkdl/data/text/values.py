@@ -43,7 +43,10 @@ class _ColumnPayloads(NamedTuple):
 
 
 def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
-    """Return how many rows to pack or encode at once, or None if no column varies in length."""
+    """Return the maximum number of rows per preprocessing batch, which limits memory use.
+
+    Return None if there is no text, image or sparse vector column.
+    """
     return min(
         (IMAGE_ROWS if isinstance(c.kind, Image) else TEXT_ROWS for c in columns if c.is_variable_length), default=None
     )
@@ -72,7 +75,10 @@ def pack_payloads(
 
 
 def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Array) -> dict[int, Array]:
-    """Split each row's concatenated variable-length values by column. Return bytes (N,) by column index."""
+    """Separate each row's concatenated text, image and sparse vector bytes into their columns.
+
+    Return a dict that maps each such column's index to an array (N,) of byte strings.
+    """
     by_column, starts = {}, np.zeros(len(records), np.uint64)
     for i, column in enumerate(columns):
         if column.is_variable_length:

@@ -39,10 +39,11 @@ LONGEST_S = 1.0  # cap on the time that one iteration of the event loop adds to 
 
 
 class LaunchMonitor:
-    """Pass the workers' reports to the training loop and to a `Supervisor`, and carry out its actions.
+    """The driver's event loop while the workers run.
 
-    `parts` describes a partitioned training state. `pause` is called after each epoch; if it returns True, the ranks
-    exit so that the fit can continue with another worker count.
+    Workers' reports are passed to the training loop and to a `Supervisor`, which decides when to stop or cancel the
+    workers. `parts` says which rank stores which parameters, if the model is split across ranks. `pause` is called
+    after each epoch. If `pause` returns True, the workers exit so that training can continue with another worker count.
     """
 
     def __init__(
@@ -86,7 +87,7 @@ class LaunchMonitor:
         return finish.failure
 
     def _process_reports(self) -> FinishLaunch:
-        """Receive reports and carry out the supervisor's actions until it returns `Finish`."""
+        """Receive the workers' reports and carry out the supervisor's actions, until one is `FinishLaunch`."""
         run = self._loop.run
         while True:
             report = self._coordinator.receive_next_report(TICK_S)
@@ -129,7 +130,10 @@ class LaunchMonitor:
             self._supervisor.record_ranks_started()
 
     def _get_listening_seconds(self) -> float:
-        """Return the seconds spent listening, excluding time in callbacks or while the process was suspended."""
+        """Advance and return the clock used for worker timeouts, in seconds.
+
+        Each call adds at most `LONGEST_S`, so a slow callback or a suspended driver does not cause a timeout.
+        """
         before, self._last_tick = self._last_tick, time.monotonic()
         self._seconds += min(self._last_tick - before, LONGEST_S)
         return self._seconds

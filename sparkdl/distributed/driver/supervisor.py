@@ -20,7 +20,7 @@ GRACE_S = 10.0  # time, beyond the heartbeat timeout, for all ranks to exit afte
 
 
 class SendMessage(NamedTuple):
-    """Send a message to rank 0."""
+    """An instruction for the driver to send a message to rank 0."""
 
     kind: MessageKind
     data: Mapping[str, Any]
@@ -34,13 +34,13 @@ class AbortRanks(NamedTuple):
 
 
 class CancelJob(NamedTuple):
-    """Cancel the backend's job."""
+    """An instruction for the driver to cancel the job that runs the workers."""
 
     why: str
 
 
 class FinishLaunch(NamedTuple):
-    """End the launch. `failure` is None on success."""
+    """An instruction for the driver to stop monitoring the workers. `failure` is None if they succeeded."""
 
     failure: Failure | None
 
@@ -220,7 +220,10 @@ class Supervisor:
         return [CancelJob("workers have not ended after a failure")]
 
     def _on_job_over(self, now: float, stopping: bool) -> list[Action]:
-        """Finish once all connections have closed, so that no report is missed."""
+        """After the workers' job has ended, return the action that reports its success or failure.
+
+        Return no action while open connections may still deliver reports, up to a timeout.
+        """
         if self._since.job_ended is None:
             self._since.job_ended = now
         patience_s = SETTLE_S if stopping else self._patience_s  # a fit that is to end needs no survivors

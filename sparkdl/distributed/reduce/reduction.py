@@ -119,7 +119,7 @@ def restore_compressor_states(
 
 
 def rebase_segments(segments: Sequence[Segment]) -> list[Segment]:
-    """Shift consecutive segments so that the first one starts at offset 0."""
+    """Shift the offsets of consecutive tensors in the flat parameter vector so that the first starts at 0."""
     return [s._replace(start=s.start - segments[0].start, stop=s.stop - segments[0].start) for s in segments]
 
 
@@ -169,9 +169,10 @@ class CompressedSum:
             self._dense += traffic.dense
 
     def mean(self, sums: StepVector, step: int) -> Array:
-        """Compute the global mean gradient in place from local gradients and the reduced loss and weight.
+        """Average the gradients over all ranks with compression, in place, and return the mean gradient.
 
-        If the minibatch has zero weight or a non-finite loss, nothing is sent and the residuals do not change.
+        The loss and the total sample weight in `sums` must already be summed over the ranks. If the sample weight is
+        zero or the loss is not finite, nothing is sent and the error-feedback residuals do not change.
         """
         if not math.isfinite(sums.loss):
             sums.gradient.fill(np.nan)

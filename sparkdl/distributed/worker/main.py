@@ -78,7 +78,10 @@ class WorkerJob:
     parts: tuple[int, ...] = ()
 
     def reports_partition(self, rank: int) -> bool:
-        """Return whether this rank sends its model partition to the driver. Only the first replica does."""
+        """Return whether a rank must send its share of a split model to the driver.
+
+        If several ranks store the same parameters, only the lowest rank sends them.
+        """
         return bool(self.parts) and self.parts.index(self.parts[rank]) == rank
 
 

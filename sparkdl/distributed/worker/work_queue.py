@@ -38,7 +38,7 @@ class Assignment(IntEnum):
 
 
 class Reply(NamedTuple):
-    """An assignment, and how many minibatches have been assigned since the launch."""
+    """The work queue's reply to a worker: whether to train, and the number of minibatches assigned so far."""
 
     assignment: Assignment
     assigned: int
@@ -103,10 +103,11 @@ class ServiceThread:
 
 
 class AsyncSteps(WorkerSteps):
-    """Base class for asynchronous steps. The global step is the number of assigned minibatches divided by P.
+    """Base class of training steps in which workers do not wait for each other.
 
-    Each worker iterates over its own shard at its own pace. In a worker group, the leader asks the queue and broadcasts
-    the answer.
+    Each worker iterates over its own data shard, and asks a shared work queue before each minibatch. The global step is
+    the number of assigned minibatches divided by the number of workers. If several ranks act as one worker, the first
+    rank asks the queue and broadcasts the answer.
     """
 
     def __init__(self, context: WorkerContext, group: WorkerGroup | None = None) -> None:

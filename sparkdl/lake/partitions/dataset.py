@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class TrainingWindowData:
-    """Lazy DataFrames for one training window. Each includes the partition column.
+    """The lazy DataFrames that one retraining run reads. Each includes the table's partition column.
 
     Attributes:
         fresh: All rows and columns of the new and changed partitions, for the data checks.
@@ -55,7 +55,10 @@ class TrainingWindowData:
 
 
 class LakeTable:
-    """The Spark implementation of `Lake`. As a context manager, it releases its cached rows on exit."""
+    """Lists, reads and validates the partitions of a data lake with Spark, for a retraining run.
+
+    Use it as a context manager, so that cached DataFrames are released on exit.
+    """
 
     def __init__(self, config: Config, spark: SparkSession) -> None:
         if config.lake is None:
@@ -98,9 +101,10 @@ class LakeTable:
         return replace(trained, partitions=tuple(partitions))
 
     def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> TrainingWindowData:
-        """Split the selected partitions into training and holdout rows by hashing `data.key`, or all model columns.
+        """Read the selected table partitions and split their rows into training and holdout DataFrames.
 
-        The held-out rows are the same in every run, while the replayed rows differ from run to run.
+        Rows are assigned by a hash of the `data.key` columns, or of all the model's columns if no key is set. Every run
+        therefore holds out the same rows. The sample of older rows to train on again differs from run to run.
         """
         if isinstance(self._source, FileSource):
             self._source.info = info
@@ -155,7 +159,10 @@ class LakeTable:
         self._source.close()
 
     def _open_window(self, seen: Manifest, window: Window) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
-        """Return the new partitions' rows and a function that reads given partitions. Slow sources are cached."""
+        """Open the table partitions that a retraining run uses, caching sources that are slow to read.
+
+        Return a DataFrame of the new and changed partitions, and a function from partition values to their rows.
+        """
         is_text = isinstance(self._source, FileSource) and self._source.is_text
         if seen.kind in ("files", "sql") and not is_text:  # query results are cached already
             return self._source.read(seen, window.fresh), partial(self._read_partitions, seen)
@@ -181,7 +188,10 @@ class LakeTable:
         return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
 
     def _count_and_fingerprint_partitions(self, df: DataFrame) -> tuple[Counter[str], dict[str, str]]:
-        """Return each partition's row count and a fingerprint that is independent of row order and file layout."""
+        """Return the row counts and the content hashes of the table partitions, both keyed by partition value.
+
+        A hash does not depend on row order or file layout.
+        """
         hashes = content_hash(df, self._hashed_columns).cast("decimal(38,0)")
         groups = df.groupBy(F.trim(quote_column(self._lake.partition).cast("string"))).agg(F.count("*"), F.sum(hashes))
         try:
@@ -219,7 +229,7 @@ class LakeTable:
 
 
 def _add_missing_columns(df: DataFrame, like: DataFrame) -> DataFrame:
-    """Add the columns of `like` that `df` lacks, filled with nulls."""
+    """Add a null column to `df` for each column that only the reference DataFrame `like` has."""
     for field in like.schema:
         if field.name not in df.columns:
             df = df.withColumn(field.name, F.lit(None).cast(field.dataType))

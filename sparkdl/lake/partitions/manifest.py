@@ -19,7 +19,7 @@ MAX_LISTED = 5  # longer lists of partitions are abbreviated in messages
 
 
 class Partition(NamedTuple):
-    """A manifest's entry for one partition.
+    """Metadata of one partition of a data lake table, such as the rows of one day.
 
     Attributes:
         value: Partition value in canonical form.
@@ -43,7 +43,10 @@ class Partition(NamedTuple):
 
 
 class PartitionChanges(NamedTuple):
-    """Sorted values of the partitions that were added, changed and removed between two manifests."""
+    """The table partitions that were added, changed and removed between two listings of a data lake.
+
+    Each field holds sorted partition values, such as dates.
+    """
 
     new: tuple[str, ...] = ()
     changed: tuple[str, ...] = ()
@@ -60,7 +63,9 @@ class PartitionChanges(NamedTuple):
 
 @dataclass(frozen=True)
 class Manifest:
-    """The partitions of a lake, or those that a model version was trained on, sorted by value.
+    """A listing of table partitions, sorted by partition value.
+
+    It records either what a data lake holds now or what a model version was trained on.
 
     Attributes:
         kind: Source type: "files", "table", "sql", "delta" or "iceberg".
@@ -96,10 +101,11 @@ class Manifest:
         return parse_value(value, self.type)
 
     def diff(self, older: Manifest | None) -> PartitionChanges:
-        """Find the partitions that were added, changed or removed since an older manifest.
+        """Find the table partitions that were added, changed or removed since an earlier listing.
 
-        A partition does not count as removed if it is outside this manifest's range or was already marked `gone`.
-        Digests from different source types are not comparable, so then no partition counts as changed.
+        A partition does not count as removed if it is outside this listing's range or was already marked as deleted. If
+        the listings come from different source types, their hashes are not comparable and no partition counts as
+        changed.
         """
         comparable = older is not None and older.kind == self.kind
         before = {} if older is None else {p.value: p.digest for p in older.partitions}
@@ -118,10 +124,10 @@ class Manifest:
         return replace(self, partitions=tuple(p._replace(rows=rows.get(p.value, p.rows)) for p in self.partitions))
 
     def with_partitions(self, newer: Manifest, values: Collection[str]) -> Manifest:
-        """Return a copy of this manifest with partitions added from a newer one. `values` selects the partitions.
+        """Return a copy of this partition listing, extended with the partitions of `newer` named in `values`.
 
-        Partitions that were deleted from the lake stay listed and are marked `gone`, since the weights still reflect
-        them.
+        Partitions that were deleted from the lake stay listed, because the model was trained on them. Their `gone` flag
+        is set.
         """
         wanted, rows = {*values}, {(p.value, p.digest): p.rows for p in self.partitions}
         selected = (p for p in newer.partitions if p.value in wanted)
@@ -155,7 +161,7 @@ class Manifest:
         return cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
 
     def _is_in_range(self, value: str) -> bool:
-        """Return whether a partition value is between `since` and `until`."""
+        """Return whether a partition value is within the range that this listing covers, bounds included."""
         key = self.order(value)
         after = self.since is None or key >= self.order(self.since)
         return after and (self.until is None or key <= self.order(self.until))

@@ -19,14 +19,16 @@ class Window:
     """The data partitions that a retraining run uses for training and for evaluation, as sorted values.
 
     Attributes:
-        train: Partitions trained on in full, apart from held-out rows: `fresh` plus the lookback.
+        train: Partitions trained on in full, apart from held-out rows: the new or changed ones, plus the configured
+            number of recent ones (the lookback).
         fresh: New or changed partitions.
         replay: Older partitions, of which a sample is trained on again.
         holdout: Partitions to evaluate on.
         older: Older partitions whose held-out rows measure forgetting.
-        changes: Differences between the lake and the parent version's manifest.
+        changes: Differences between the lake's partitions and those that the starting model was trained on.
         late: New partitions that sort before one that was already trained on.
-        known: Holdout partitions that either version was trained on. Only their held-out rows are evaluated.
+        known: Holdout partitions that the candidate or the production model was trained on. Only their held-out rows
+            are evaluated.
     """
 
     train: tuple[str, ...]
@@ -61,11 +63,13 @@ def plan_window(
     champion: Manifest | None,
     rival: Manifest | None = None,
 ) -> Window:
-    """Choose the partitions for a retraining run.
+    """Choose the table partitions that a retraining run trains on and evaluates on.
+
+    The parent is the model version whose weights training starts from.
 
     Args:
-        config: Lookback and replay settings.
-        evaluation: Holdout settings.
+        config: How much already used data to train on again.
+        evaluation: Which data to hold out for evaluation.
         seen: The lake's current partitions.
         champion: Partitions that the parent version and its ancestors were trained on, or None without a parent.
         rival: Partitions that the production version was trained on, if it is not the parent.
@@ -106,7 +110,7 @@ def _take_last(values: Sequence[str], count: int) -> tuple[str, ...]:
 
 
 def _sample_evenly(values: tuple[str, ...]) -> tuple[str, ...]:
-    """Pick a limited number (`OLDER`) of evenly spaced partition values."""
+    """Pick evenly spaced values from a list of partition values. The constant `OLDER` limits their number."""
     count = min(OLDER, len(values))
     return tuple(values[(2 * i + 1) * len(values) // (2 * count)] for i in range(count))
 

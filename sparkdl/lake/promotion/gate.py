@@ -38,16 +38,16 @@ class Score(NamedTuple):
 
 @dataclass(frozen=True)
 class Verdict:
-    """The result of comparing a candidate with the production version.
+    """The result of comparing a newly trained candidate model with the production model.
 
     Attributes:
         metric: Name of the metric.
         score: Metric values on the holdout rows.
         gain: Improvement over production. Positive is better, whatever the metric's direction.
         interval: 95% bootstrap interval of the gain.
-        certainty: Fraction of bootstrap gains that are at least `-margin`.
+        certainty: Fraction of bootstrap resamples in which the candidate is worse by no more than the allowed margin.
         older: Metric values on held-out rows of older partitions.
-        slices: Metric values by slice, keyed as "column = value".
+        slices: Metric values for each group of rows that share a column value, keyed as "column = value".
         unknown: Number of rows skipped because neither version knows their label.
         reasons: Why the candidate must not be promoted. Empty if it passes.
     """
@@ -126,7 +126,11 @@ def evaluate_candidate(
 
 
 def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: EvaluationConfig) -> Verdict:
-    """Apply the promotion rules to measured scores. `gains` holds the improvement in each bootstrap resample."""
+    """Decide whether a candidate model may replace the production model.
+
+    Return a copy of `verdict` that lists any reasons for rejection. `gains` holds the candidate's improvement in the
+    metric for each bootstrap resample.
+    """
     sign, score, reasons = improvement_sign(verdict.metric), verdict.score, []
     if not math.isfinite(score.challenger):
         return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
@@ -160,7 +164,10 @@ def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: Evaluat
 
 
 def _misses_slice_threshold(part: Score, floor: float, sign: int) -> bool:
-    """Return whether, on a data slice, the candidate is worse than both the required score and production."""
+    """Return whether the candidate model fails on a subset of the evaluation rows.
+
+    The candidate fails if it scores worse than the threshold `floor` and also worse than any production model.
+    """
     regressed = part.champion is None or sign * (part.challenger - part.champion) < 0
     return sign * (part.challenger - floor) < 0 and regressed
 
@@ -176,16 +183,16 @@ def _default_metric(model: TrainedModel) -> Metric:
 
 
 def _compute_score(sums: Array, compute_metric: MetricFunction) -> Score | None:
-    """Compute each model's metric from its sums (models, size). Return None if the metric is undefined."""
+    """Compute each model's metric from its row of accumulated statistics. Return None if the metric is undefined."""
     values = [compute_metric(model, part) for model, part in enumerate(sums)]
     return None if values[0] is None else Score(int(sums[0, 2]), values[0], *values[1:])
 
 
 def _bootstrap_gains(scores: Scores, compute_metric: MetricFunction, sign: int) -> Array:
-    """Bootstrap the first model's improvement over the second, giving up to DRAWS values.
+    """Return an array with the first model's improvement over the second in each bootstrap resample.
 
-    This is a paired cluster bootstrap (Efron 1979): hash buckets are drawn with replacement, the same for both models,
-    so only the per-bucket sums are needed.
+    The evaluation rows are grouped into buckets by hash. Each resample draws buckets with replacement, the same for
+    both models, so only the per-bucket sums are needed. This is a paired cluster bootstrap (Efron 1979).
     """
     draws = np.random.default_rng(0).multinomial(BUCKETS, np.full(BUCKETS, 1 / BUCKETS), DRAWS)
     new, old = (

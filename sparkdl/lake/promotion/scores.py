@@ -45,11 +45,11 @@ RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long"
 
 
 class Scores(NamedTuple):
-    """The accumulated metric sums of the M models being compared, with `size` values per model.
+    """Running sums from which the metric of each of M compared models is computed. A metric needs `size` sums.
 
     Attributes:
-        buckets: (M, BUCKETS, size), by row hash. Rows with the same `data.key` share a bucket.
-        slices: (M, size) for each (column, value).
+        buckets: Sums (M, BUCKETS, size) for rows grouped by hash. Rows with the same `data.key` share a bucket.
+        slices: Sums (M, size) over the rows that have a given value in a column, keyed by (column, value).
         unknown: Number of rows skipped because no model knows their label.
     """
 
@@ -58,7 +58,10 @@ class Scores(NamedTuple):
     unknown: int = 0
 
     def plus(self, other: Scores) -> Scores:
-        """Add two sets of sums. Raise ConfigError if a slice column has too many distinct values."""
+        """Return the combined metric sums of two sets of evaluation rows.
+
+        Raise ConfigError if a column by which the metric is broken down has too many distinct values.
+        """
         slices = dict(self.slices)
         for key, sums in other.slices.items():
             slices[key] = slices[key] + sums if key in slices else sums
@@ -146,11 +149,11 @@ class _Evaluator:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The distinct input columns of all models and slices."""
+        """The names of the columns to read: those that the models use, and those that the metric is grouped by."""
         return tuple(dict.fromkeys([*(name for spec in self.specs for name in spec.read_columns), *self.slices]))
 
     def create_empty(self) -> Scores:
-        """Create all-zero sums."""
+        """Create a metric accumulator for all models, with every sum at zero."""
         return Scores(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].size)), {})
 
     def scores(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> Scores:
@@ -197,7 +200,10 @@ class _Evaluator:
         return encoded
 
     def _sum_by_group(self, z: Sequence[Array], y: Array, w: Array, part: Array, parts: int) -> Array:
-        """Accumulate sums (models, parts, size), where `part` (N,) is each row's group index."""
+        """Sum each model's metric statistics per group of rows, giving an array (models, groups, statistics).
+
+        `part` (N,) holds each row's group index, and `parts` is the number of groups.
+        """
         acc, order = np.zeros((len(z), parts, self.metric_sets[0].size)), np.argsort(part, kind="stable")
         ends = np.searchsorted(part[order], np.arange(parts + 1))
         for i in np.flatnonzero(np.diff(ends)):
@@ -208,7 +214,10 @@ class _Evaluator:
         return acc
 
     def _compute_outputs(self, scorer: Scorer, x: Array) -> Array:
-        """Compute a model's outputs (N, ..., K), padded to the K classes of all models together."""
+        """Run one model's forward pass and return outputs (N, ..., K).
+
+        K counts the classes of all compared models. Classes that this model does not know get probability 0.
+        """
         z = scorer.forward(x)
         own = scorer.data.labels
         if self.labels is None or own is None or own.classes == self.labels.classes or z.shape[-1] == 1:
@@ -219,7 +228,7 @@ class _Evaluator:
 
 
 def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> list[Scores]:
-    """Accumulate the sums for all DataFrames in a single Spark job."""
+    """Evaluate the models on all DataFrames in a single Spark job, and return each DataFrame's metric sums."""
     for df in tables:
         check_columns(evaluator.columns, df.columns)
         for spec, scorer in zip(evaluator.specs, evaluator.models, strict=True):

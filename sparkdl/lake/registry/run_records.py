@@ -33,7 +33,7 @@ RunRecord = dict[str, Any]
 
 
 def find_records(registry: Registry, as_of: str) -> list[RunRecord]:
-    """Return the records of all runs for one `as_of` value, oldest first."""
+    """Return the records of all retraining runs whose data cutoff was the partition `as_of`, oldest first."""
     pattern = re.compile(rf"{re.escape(quote(as_of, safe=''))}-(\d+)\.json")
     names = [name for name in _list_record_files(registry) if pattern.fullmatch(name)]
     return [*_read_records(registry, sorted(names, key=lambda name: int(pattern.fullmatch(name)[1]))).values()]  # type: ignore[index]

@@ -287,7 +287,7 @@ class Registry:
         return target
 
     def prune_versions(self, keep: int) -> list[str]:
-        """Prune old and incomplete versions. The caller must hold `lock()`.
+        """Delete all but the newest model versions, and partly written ones. The caller must hold `lock()`.
 
         Args:
             keep: Number of recent versions to keep, in addition to the production version and its parent.
@@ -326,7 +326,7 @@ class Registry:
         return Lock(self.files, self._path("serving.lock"), f"the promotion log of {self.root}", PATIENCE_S)
 
     def _iter_promotions(self) -> Iterator[Promotion]:
-        """Read the promotions lazily, newest first."""
+        """Lazily read the log of changes to the production version, newest first."""
         return filter(None, map(self._read_promotion, reversed(self._list_numbered_entries("serving"))))
 
     def _read_promotion(self, name: str) -> Promotion | None:

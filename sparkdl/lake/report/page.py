@@ -59,7 +59,10 @@ def write_page(registry: Registry) -> str:
 
 
 def _collect_scores(records: Sequence[RunRecord], metric: str) -> list[list[ChartPoint]]:
-    """Build the production and candidate series of a metric, skipping runs that used another metric."""
+    """Build two chart series of a metric over retraining runs: the production model's and the new model's.
+
+    Runs that used another metric are skipped.
+    """
     old, new = list[ChartPoint](), list[ChartPoint]()
     for i, record in enumerate(records):
         evaluation = record.get("evaluation") or {}

@@ -82,7 +82,10 @@ def read_optimizer_state(files: Files, path: str) -> Slots | None:
 
 
 def _copy_state(layout: Layout, slot: Array, before: Slots) -> None:
-    """Copy each parameter's earlier state into a flat vector, in place. A parameter may have grown since."""
+    """Copy each parameter's saved optimizer state into the flat state vector `slot`, in place.
+
+    If a parameter has grown since the state was saved, only its leading entries are filled.
+    """
     for segment in layout.trainable_segments:
         old, new = before.get(segment.name), _view_segment(slot, segment)
         if old is not None and old.ndim == new.ndim and np.all(np.less_equal(old.shape, new.shape)):

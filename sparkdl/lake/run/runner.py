@@ -44,7 +44,7 @@ NOT_RECORDED = ("config", "published")  # version metadata that the run record o
 
 
 class DataCheckResults(Protocol):
-    """The part of `CheckReport` that a retraining run uses."""
+    """Interface to the results of data validation: row counts, drift, warnings and reasons to stop retraining."""
 
     @property
     def rows(self) -> Mapping[str, int]: ...
@@ -63,22 +63,25 @@ class DataCheckResults(Protocol):
 
 
 class Lake(Protocol):
-    """The data access that a retraining run needs."""
+    """Interface through which a retraining run lists, reads and validates the partitions of a table."""
 
     def manifest(self, until: str) -> Manifest:
-        """List the partitions up to and including `until`."""
+        """List the table partitions whose value, such as a date, is at most `until`."""
 
     def reconcile(self, seen: Manifest, trained: Manifest) -> Manifest:
-        """Update a version's manifest so that partitions rewritten with the same rows no longer count as changed."""
+        """Update the listing of partitions that a model was trained on, to allow for file compaction.
+
+        In the returned listing, a partition that was rewritten with the same rows no longer counts as changed.
+        """
 
     def verify(self, seen: Manifest, window: Window, rows: Any) -> Manifest:
-        """Check the row counts against the manifest, and return the manifest with content fingerprints added.
+        """Check that each table partition has as many rows as the partition listing `seen` records.
 
-        Raise DataError if a count differs.
+        Return the listing with hashes of the partitions' contents added. Raise DataError if a count differs.
         """
 
     def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> Any:
-        """Return the new, training, holdout and older evaluation rows of the selected partitions.
+        """Read the selected table partitions as separate datasets for data checks, training and evaluation.
 
         `info` describes the columns of the model that training starts from.
         """
@@ -148,7 +151,7 @@ class RetrainRun:
                 self._run_maintenance()
 
     def plan(self) -> RetrainResult:
-        """Perform a dry run: choose the window and check the data, but write nothing."""
+        """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
         with self.phases:
             champion = self.registry.current()
             self._select_and_check_data(champion, self._choose_warm_start_version(champion))
@@ -157,7 +160,7 @@ class RetrainRun:
         )
 
     def _find_previous_result(self) -> RetrainResult | None:
-        """Return the result of an earlier run for the same `as_of` partition, if there was one.
+        """Return the result of an earlier retraining run with the same data cutoff, or None if there was none.
 
         If that run crashed after publishing its model, complete its remaining steps first.
         """
@@ -176,7 +179,10 @@ class RetrainRun:
         return self._promote_and_record(latest)
 
     def _choose_warm_start_version(self, champion: Version | None) -> Version | None:
-        """Choose the version to warm-start from. Raise DataError if production is newer than `as_of`."""
+        """Choose the model version whose weights training starts from, if any.
+
+        Raise DataError if the production version has a later data cutoff (`as_of`) than this run.
+        """
         now, start = self._sort_key(self.as_of), champion
         if champion is not None and self._sort_key(champion.about["as_of"]) > now:
             raise DataError(
@@ -197,7 +203,8 @@ class RetrainRun:
     ) -> tuple[Manifest, Window, Any, DataCheckResults]:
         """Select the partitions to train on and validate their data.
 
-        Return the new model's manifest, the selected partitions, their rows and the check results.
+        Return the partition listing to store with the new model, the selected partitions, their rows and the check
+        results.
         """
         config, before = self.config, self._read_json(start, MANIFEST)
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
@@ -330,7 +337,10 @@ class RetrainRun:
 
 
 def _iter_partition_groups(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield a run's partitions grouped by use, such as training or holdout, and by how they changed."""
+    """Yield (group name, partition values) pairs that describe the data of a retraining run.
+
+    Some groups name a use, such as "train" or "holdout". The others are "new", "changed" and "removed".
+    """
     for name in ("train", "fresh", "replay", "holdout", "older"):
         yield name, getattr(window, name)
     yield from window.changes._asdict().items()

@@ -45,7 +45,9 @@ class Candidate(NamedTuple):
 def train_candidate(
     config: Config, registry: Registry, rows: Any, start: Version | None, manifest: Manifest, phases: PhaseTimer
 ) -> Candidate:
-    """Train on `rows`, starting from the weights of version `start` or, if it is None, as configured.
+    """Train a candidate model for the registry, and return it with its optimizer state.
+
+    `start` is the model version to fine-tune. If it is None, the configuration determines the initial weights.
 
     Checkpoints go to a registry folder named after a hash of the data and settings, so only an identical run resumes
     from them. `manifest` lists all partitions that the result will have been trained on.
@@ -92,7 +94,7 @@ def train_candidate(
 
 
 def _architecture_changed(config: Config, start: Version) -> bool:
-    """Return whether the configured network or features differ from a version's."""
+    """Return whether the configured network or features differ from those of the model version `start`."""
     before, now = start.about["config"], jsonable(to_dict(config))
     return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or (
         before["model"] != now["model"]

@@ -20,13 +20,23 @@ log = logging.getLogger(__name__)
 
 
 class LakeSource(Protocol):
-    """A partitioned dataset that can list its partitions and read exactly the listed data."""
+    """Interface to a table that is partitioned by a column, such as a date.
+
+    `manifest` lists the partitions. `read` then returns their rows as they were at the time of that listing.
+    """
 
     def manifest(self, until: str) -> Manifest:
-        """List the partitions from `lake.since` through `until`."""
+        """List the table's partitions, starting at the configured `lake.since`.
+
+        Args:
+            until: Last partition value to include, such as "2013-02-01".
+
+        Returns:
+            A listing with each partition's value and a hash for detecting changes.
+        """
 
     def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
-        """Read partitions as they were when the manifest was made.
+        """Read table partitions as they were when `manifest` listed them.
 
         Args:
             seen: A result of `manifest`.
@@ -41,7 +51,14 @@ class LakeSource(Protocol):
         """
 
     def read_all(self, seen: Manifest) -> DataFrame:
-        """Read the table that `lake.sql` queries, as of the manifest. Rows outside its range may be included."""
+        """Read the table as the input of the SQL query configured in `lake.sql`.
+
+        Args:
+            seen: Partition listing from `manifest`, which determines the state of the table to read.
+
+        Returns:
+            The table's rows. Rows outside the listed range of partitions may be included.
+        """
 
     def close(self) -> None:
         """Release cached data. DataFrames that were already returned remain usable."""
@@ -68,7 +85,9 @@ class LakeFile(NamedTuple):
 def group_by_partition(
     lake: LakeConfig, until: str, files: Iterable[tuple[str | None, LakeFile]]
 ) -> dict[str, list[LakeFile]]:
-    """Group (partition value, file) pairs by canonical value, from `lake.since` through `until`.
+    """Group (partition value, file) pairs into a dict from normalized partition value to files.
+
+    Only values from `lake.since` through `until` are included.
 
     Raises:
         DataError: If a value is not of `lake.type`.
@@ -92,7 +111,7 @@ def group_by_partition(
 
 
 def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:
-    """Summarize a partition's files as a manifest entry."""
+    """Summarize the files of one table partition: their count, size, latest change and a hash of their metadata."""
     text = "".join(f"{name} {size} {modified} {state}\n" for name, size, modified, state, _ in sorted(files))
     latest = max(f.modified for f in files)
     newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""

@@ -40,7 +40,10 @@ def _parse_version(module: Any) -> tuple[int, ...]:
 
 
 class DeltaSnapshot:
-    """`Snapshot` of the Delta table at `lake.path`. Raises DataError if the table uses an unsupported feature."""
+    """The schema and data files of one version of a Delta table.
+
+    The constructor raises DataError if the table uses an unsupported feature.
+    """
 
     def __init__(self, lake: LakeConfig, version: str | None) -> None:
         table = import_deltalake().DeltaTable(
@@ -94,7 +97,10 @@ def _describe_file(root: str, action: Mapping[str, Any]) -> LakeFile:
 
 
 def _build_predicate(values: Mapping[str, Any]) -> str:
-    """Build the DataFusion SQL that selects one partition. Float and binary columns have no exact literal to match."""
+    """Build the DataFusion SQL condition that selects one partition of a Delta table.
+
+    Float and binary values cannot be matched exactly, so such columns are only tested for null.
+    """
     terms = []
     for name, value in values.items():
         column = '"' + name.replace('"', '""') + '"'

@@ -34,7 +34,10 @@ SPARK_TYPES = {"date": "date", "timestamp": "timestamp", "int": "bigint", "strin
 
 
 def cast_partition_column(values: Column, given: DataType, kind: PartitionType) -> Column:
-    """Cast partition values of Spark type `given` to `lake.type`. Invalid values become null."""
+    """Cast a table's partition column to the configured type, such as date. Invalid values become null.
+
+    `given` is the column's current Spark type, and `kind` is the target type.
+    """
     if kind == "timestamp" and isinstance(given, TimestampNTZType):
         return values  # the session's time zone may skip an hour that the data has
     if kind != "date" or isinstance(given, DateType):
@@ -50,7 +53,7 @@ def to_partition_literal(value: str, kind: PartitionType) -> Column:
 
 
 def build_partition_filter(name: str, values: Collection[str], kind: PartitionType) -> Column:
-    """Build the condition that the partition column `name` has one of the canonical `values`."""
+    """Build a Spark condition that selects the rows whose partition column has one of the given values."""
     if not values:
         return F.lit(False)
     if kind == "string":

@@ -36,7 +36,10 @@ STRICT = {"ignoreCorruptFiles": False, "ignoreMissingFiles": False}
 
 
 class FileSource:
-    """`LakeSource` for files in any format that Spark reads. See `open_source` for the arguments."""
+    """Lists and reads the partitions of a folder of data files, in any format that Spark reads.
+
+    See `open_source` for the arguments.
+    """
 
     def __init__(
         self,
@@ -85,10 +88,10 @@ class FileSource:
         return self._read_files([file for _, file in files])
 
     def count_rows(self, seen: Manifest, values: Collection[str]) -> dict[str, int]:
-        """Count the partitions' rows from their Parquet footers, independently of Spark.
+        """Return each table partition's row count from its Parquet footers, independently of Spark.
 
-        The result is empty for other formats, for options, which may filter files, and for remote files, where each
-        footer would cost the driver a request.
+        The result is empty unless the files are local Parquet files without reader options. Options may filter out
+        files, and each remote footer would cost the driver a request.
         """
         spark, lake = self._spark, self._lake
         if lake.format != "parquet" or lake.options or is_connect_session(spark):

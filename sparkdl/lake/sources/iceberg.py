@@ -23,7 +23,9 @@ TIME_TRANSFORMS = ("hour", "day", "month", "year")
 
 
 class IcebergSnapshot:
-    """`Snapshot` of the Iceberg table at `lake.path`, or of `lake.table` in the catalog that `lake.options` define.
+    """The schema and data files of one snapshot of an Iceberg table.
+
+    The table is found at `lake.path`, or under the name `lake.table` in the catalog that `lake.options` define.
 
     With hidden partitioning such as `day(ts)`, `lake.partition` may name the partition field (`ts_day`) or its source
     column (`ts`). The column of that name then holds the start of each row's period.
@@ -93,7 +95,10 @@ def _plan_files(scan: Any, lake: LakeConfig) -> list[Any]:
 
 
 def _find_partition_field(spec: Any, schema: Any, lake: LakeConfig) -> tuple[int, str] | None:
-    """Return the position of `lake.partition` in a partition spec and its time unit ("" if it is not a time)."""
+    """Find the configured partition column in an Iceberg partition spec.
+
+    Return (field position, time unit), or None if the column is absent. The unit is "" for a non-time field.
+    """
     for position, field in enumerate(spec.fields):
         transform, source = str(field.transform), schema.find_column_name(field.source_id)
         if transform in TIME_TRANSFORMS and lake.partition in (source, field.name):
@@ -105,7 +110,10 @@ def _find_partition_field(spec: Any, schema: Any, lake: LakeConfig) -> tuple[int
 
 
 def _decode_value(value: Any, unit: str) -> Any:
-    """Convert a partition value, which for times counts units since 1970, to a Python value."""
+    """Convert an Iceberg partition value to a Python value.
+
+    Iceberg stores a time as a count of units, such as days, since 1970. Other values are returned unchanged.
+    """
     if not unit or not isinstance(value, int):
         return value
     if unit in ("month", "year"):
@@ -128,7 +136,10 @@ def _scan_files(
     tasks: Sequence[tuple[Any, Mapping[str, Any]]],
     columns: Sequence[str],
 ) -> Iterator[pa.RecordBatch]:
-    """Read data files one at a time. Each task pairs a file with the constant columns to set in its rows."""
+    """Read Iceberg data files one at a time and yield Arrow record batches.
+
+    Each entry of `tasks` holds a file and the constant column values to set in all rows of that file.
+    """
     from pyiceberg.expressions import AlwaysTrue
     from pyiceberg.io import load_file_io
     from pyiceberg.io.pyarrow import ArrowScan

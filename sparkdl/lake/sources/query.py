@@ -111,7 +111,7 @@ class QuerySource:
         self._cache = None
 
     def _select_cached(self, seen: Manifest) -> DataFrame:
-        """Return the rows in the manifest's range, reusing the previous result if the range is the same."""
+        """Return the rows within the listed range of partition values, reusing the last result for that range."""
         limits = replace(seen, partitions=())
         if self._cache is None or self._cache[0] != limits:
             self.close()
@@ -123,7 +123,7 @@ class QuerySource:
         return self._cache[1]
 
     def _select_rows_in_range(self, seen: Manifest) -> DataFrame:
-        """Select the rows in the manifest's range, plus those with a null or invalid partition value."""
+        """Select the rows whose partition value is within the listed range, null or invalid."""
         lake, sql = self._lake, self._lake.sql
         assert seen.until is not None
         bounds = {"start": seen.since or FIRST[lake.type], "end": seen.until}
@@ -142,7 +142,7 @@ class QuerySource:
         return df.where(self._is_in_range(df, seen))
 
     def _read_input(self, seen: Manifest) -> DataFrame:
-        """Return the DataFrame for the `{lake}` placeholder, limited to the manifest's range."""
+        """Return the DataFrame that replaces `{lake}` in the user's SQL, limited to the listed partition range."""
         df = self._base.read_all(seen) if self._base is not None else self._spark.table(self._lake.table or "")
         return df.where(self._is_in_range(df, seen)) if self._lake.partition in df.columns else df
 

@@ -61,11 +61,17 @@ class Snapshot(Protocol):
     schema: pa.Schema
 
     def plan_scans(self, files: Sequence[LakeFile], slots: int) -> list[tuple[Scan, list[LakeFile]]]:
-        """Divide the files of whole partitions among Spark tasks, and return each task's scan and files."""
+        """Divide data files among Spark tasks, and return a (read function, files) pair for each task.
+
+        `files` must cover complete table partitions. `slots` is the number of tasks that can run concurrently.
+        """
 
 
 class SnapshotSource:
-    """`LakeSource` for a versioned table. `open_at` opens a version, or the latest one when given None."""
+    """Lists and reads the partitions of a Delta or Iceberg table.
+
+    `open_at` is a function that opens a given table version, or the latest version when passed None.
+    """
 
     def __init__(self, spark: SparkSession, lake: LakeConfig, open_at: Callable[[str | None], Snapshot]) -> None:
         self._spark, self._lake, self._open = spark, lake, open_at
@@ -139,7 +145,10 @@ class SnapshotSource:
 def _run_scans(
     table: str, scans: Sequence[tuple[Scan, int | None]], schema: pa.Schema, indices: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Run the scans with the given indices, and verify each one's row count against the table's metadata."""
+    """Call the file-reading functions assigned to this Spark task, and yield their record batches.
+
+    The number of rows from each function is verified against the table's metadata.
+    """
     for index in (index for batch in indices for index in batch.column(0).to_pylist()):
         (scan, expected), count = scans[index], 0
         with translate_errors(f"Cannot read {table}"):
@@ -172,7 +181,10 @@ def _to_storage_type(arrow_type: pa.DataType) -> pa.DataType:
 
 
 def split_by_size(items: Sequence[T], sizes: Sequence[int], slots: int) -> list[list[T]]:
-    """Split items into consecutive groups, one per task, given their sizes in bytes and the number of task slots."""
+    """Split items into consecutive groups of similar total size, one group per Spark task.
+
+    `sizes` holds each item's size in bytes. `slots` is the number of tasks that can run concurrently.
+    """
     target = min(TASK_BYTES, max(MIN_TASK_BYTES, sum(sizes) // slots))
     groups: list[list[T]] = []
     filled = target

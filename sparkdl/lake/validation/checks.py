@@ -94,14 +94,14 @@ def check_rows(
     config: ChecksConfig,
     before: Mapping[str, Any] | None,
 ) -> CheckReport:
-    """Compare a profile of new rows with the configured limits.
+    """Check summary statistics of new training rows against the configured data quality limits.
 
     Args:
         seen: Profile of the new rows.
         fresh: Partitions that are expected to have rows.
         label: Label column or columns, which have their own drift limits.
-        config: The limits.
-        before: Stored statistics of the parent version, or None.
+        config: Thresholds at which each check warns or stops the run.
+        before: Stored statistics of the model version that training starts from, or None.
     """
     old = Statistics() if before is None else Statistics.from_json(before)
     now = seen.build_histograms(old.columns)
@@ -165,7 +165,11 @@ def _measure_column(
 def _measure_drift(
     name: str, index: float, recent: Sequence[float], config: ChecksConfig, is_label: bool
 ) -> _Measurement:
-    """Measure drift, ignoring it unless it exceeds all recent runs. Some columns, like weather, vary every day."""
+    """Build the drift check of one column from its population stability index.
+
+    Drift counts only if the index is higher than in all recent runs, because some columns, like weather, vary every
+    day.
+    """
     maximum = max(recent, default=0.0)
     usual = f", at most {maximum:.2f} in recent runs" if recent else ""
     text = f"{name} has drifted: its population stability index is {index:.2f}{usual}."

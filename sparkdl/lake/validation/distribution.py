@@ -89,7 +89,10 @@ class CategoryCounts:
         return CategoryCounts(kept, self.missing + later.missing, others)
 
     def unseen(self, later: CategoryCounts) -> dict[str, int]:
-        """Count the categories of `later` that this histogram lacks. Return {} if this one was truncated."""
+        """Return the row count of each category that occurs in the histogram `later` but not in this one.
+
+        Return {} if this histogram has dropped rare categories, because new ones then cannot be identified.
+        """
         return {} if self.others else {value: n for value, n in later.counts.items() if value not in self.counts}
 
     def compared(self, later: CategoryCounts) -> HistogramComparison:
@@ -106,9 +109,9 @@ ColumnHistogram = NumericHistogram | CategoryCounts
 
 
 def choose_bucket_edges(x: Array) -> tuple[float, ...]:
-    """Choose the edges of at most BUCKETS buckets with roughly equal counts for x (N,).
+    """Choose histogram edges that divide the values x (N,) into at most `BUCKETS` similarly full buckets.
 
-    Few distinct values get one bucket each, and so does a value that would fill a bucket by itself.
+    If there are few distinct values, each gets its own bucket. A very frequent value also gets its own bucket.
     """
     values, counts = np.unique(x[np.isfinite(x)], return_counts=True)
     if len(values) <= BUCKETS:

@@ -38,7 +38,10 @@ PARTITION, HASH = 0, 1  # positions of the partition value and row hash in a pro
 
 
 class ColumnGroups(NamedTuple):
-    """Column names by how they are profiled. For `others`, such as arrays, only missing values are counted."""
+    """The names of the numeric, categorical and other columns, for computing data statistics.
+
+    For other columns, such as arrays, only missing values are counted.
+    """
 
     numbers: tuple[str, ...]
     categories: tuple[str, ...]
@@ -134,7 +137,7 @@ class DataProfile:
         return max(share, 1 / total) if self.low[j] < low or self.high[j] > high else 0.0
 
     def build_histograms(self, before: Mapping[str, ColumnHistogram]) -> dict[str, ColumnHistogram]:
-        """Build a histogram for each column, reusing the bucket edges of `before` where it has them."""
+        """Build a histogram for each column. If `before` has an earlier histogram of it, reuse the bucket edges."""
         total, histograms = self.rows.total(), dict[str, ColumnHistogram]()
         for j, name in enumerate(self.kinds.numbers):
             x = self.sample.x[:, j]
@@ -220,7 +223,7 @@ def group_columns(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
 
 
 def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: Iterable[str]) -> DataProfile:
-    """Profile a DataFrame in one Spark job. `missing` lists the strings that mean a missing value."""
+    """Compute a DataFrame's column statistics in one Spark job. `missing` lists the strings to treat as null."""
     texts, empty = {name for name, kind in df.dtypes if kind == "string"}, list(missing)
 
     def clean(name: str) -> Column:
@@ -249,7 +252,7 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
 
 
 def merge_profiles(kinds: ColumnGroups, profiles: Iterable[str]) -> DataProfile:
-    """Merge the serialized profiles of several tasks."""
+    """Merge the column statistics that several Spark tasks computed and serialized as JSON."""
     total = DataProfile(kinds)
     for serialized in profiles:
         total.merge(DataProfile.from_json(kinds, serialized))

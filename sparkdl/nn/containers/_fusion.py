@@ -60,7 +60,9 @@ EXACT = (ReLU, _ReLUInPlace, MaxPool2D, *VIEWS)  # outputs are input values or z
 def fuse_layers(
     named: Sequence[tuple[str, Layer]], owners: tuple[type[Layer], ...] = NEW_OUTPUT_LAYERS
 ) -> list[tuple[str, Layer]]:
-    """Fuse adjacent layers. A fused layer keeps the name of the first layer that it replaces.
+    """Replace adjacent layers, such as BatchNorm and ReLU, by faster combined layers.
+
+    A fused layer keeps the name of the first layer that it replaces.
 
     A ReLU before max pooling is moved after it, where it has fewer values to process.
     """

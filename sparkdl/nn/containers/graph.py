@@ -37,7 +37,10 @@ MERGES: tuple[str, ...] = get_args(Merge)
 
 
 def infer_merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
-    """Return the sample shape after a merge. Raise ValueError if the input shapes are incompatible."""
+    """Return the shape of one sample after a graph node combines its inputs, for example by concatenation.
+
+    Raise ValueError if the input shapes are incompatible.
+    """
     if len(shapes) == 1:
         return shapes[0]
     shown = ", ".join(str(tuple(s)) for s in shapes)
@@ -127,7 +130,7 @@ class _GraphCache(NamedTuple):
 
 @dataclass(frozen=True)
 class Node:
-    """One step of a Graph, which computes `layer(merge(inputs))`.
+    """One step of a Graph, which combines its inputs and applies a layer to the result.
 
     Args:
         name: Name of the result, and prefix of the layer's parameters. It must not contain "/".
@@ -211,7 +214,14 @@ class Graph(Container):
             raise InvalidValueError(f"Graph: nothing reads node {unused[0]!r}. Make it an output, or remove it.")
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        """Yield one child per use of a layer. All uses of a shared layer have the same name."""
+        """Yield one child per use of a layer. All uses of a shared layer have the same name.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Yields:
+            Each sublayer with its name and input shape.
+        """
         shapes = self._infer_shapes(in_shape)
         layers = self._map_node_layers()
         for node in self.nodes:
@@ -229,6 +239,12 @@ class Graph(Container):
         """Return the cost of combining node inputs (such as additions), excluding the layers themselves.
 
         The critical path length is left out here, because `cost` computes it along each path.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
         """
         shapes, total = self._infer_shapes(in_shape), Cost()
         for node in self.nodes:
@@ -238,7 +254,16 @@ class Graph(Container):
         return replace(total, depth=0)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return the total cost, with the depth of the longest path. Shared parameters count once."""
+        """Estimate the forward cost of the whole graph. Shared parameters count once.
+
+        `Cost.depth` is the number of sequential operations on the longest path through the graph.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         shapes, layers, total = self._infer_shapes(in_shape), self._map_node_layers(), self.own_cost(in_shape)
         depths = dict.fromkeys(self._list_input_names(), 0)
         for node in self.nodes:
@@ -339,7 +364,17 @@ class Graph(Container):
         return shapes
 
     def split(self, x: Array) -> Values:
-        """Split a batch into the graph's named inputs."""
+        """Split a batch into the graph's named inputs.
+
+        Args:
+            x: Input batch. Named inputs are flattened and concatenated in each row.
+
+        Returns:
+            A dict with one array (N, *input.shape) per input name.
+
+        Raises:
+            ValueError: If the row width differs from the total size of the named inputs.
+        """
         if not self.inputs:
             return {DEFAULT_INPUT: x}
         ends = np.cumsum([math.prod(i.shape) for i in self.inputs])
@@ -376,7 +411,7 @@ class _SharedBuffers:
                 self.redirected[owner] = self._redirect_buffers(g[owner], buffers, uses[owner], "")
 
     def get_grads(self, owner: str) -> Grads:
-        """Return the gradient accumulators of a node's layer. `owner` is the node's name."""
+        """Return the arrays that a layer adds its gradients to. `owner` names the node that defines the layer."""
         return self.redirected[owner] if owner in self.redirected else self.g.get(owner, {})
 
     def flush(self) -> None:

@@ -37,7 +37,13 @@ __all__ = [
 
 
 class Child(NamedTuple):
-    """A sublayer, with its name inside the container and its input shape."""
+    """A sublayer, with its name inside the container and its input shape.
+
+    Args:
+        name: The prefix of the sublayer's parameter names, such as `dense_0`.
+        layer: The layer that the container runs.
+        in_shape: Shape of one input sample, without the batch axis.
+    """
 
     name: str
     layer: Layer
@@ -49,7 +55,14 @@ class Container(Layer):
 
     @abstractmethod
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        """Yield the sublayers in forward order."""
+        """Yield the sublayers in forward order.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Yields:
+            Each sublayer with its name and input shape.
+        """
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {
@@ -59,11 +72,25 @@ class Container(Layer):
         }
 
     def own_cost(self, in_shape: Shape) -> Cost:
-        """Return the container's own cost, excluding its sublayers."""
+        """Return the container's own cost, excluding its sublayers.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         return Cost()
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return the cost of running the sublayers in sequence, plus the container's own cost."""
+        """Return the cost of running the sublayers in sequence, plus the container's own cost.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         total = Cost()
         for _, layer, shape in self.children(in_shape):
             total = total.then(layer.cost(shape))
@@ -71,7 +98,7 @@ class Container(Layer):
 
 
 def run_forward(layer: Layer, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-    """Call `layer.forward`, timing leaf layers if profiling is on."""
+    """Call `layer.forward`. If profiling is on, time the call unless the layer is a container."""
     if ctx.clock is None or isinstance(layer, Container):
         return layer.forward(p, x, ctx)
     with ctx.span("forward"):
@@ -79,7 +106,11 @@ def run_forward(layer: Layer, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any
 
 
 def run_backward(layer: Layer, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-    """Call `layer.backward`. For a leaf layer, also time it and report its gradients as ready."""
+    """Call `layer.backward` and return the input gradient.
+
+    Unless the layer is a container, also profile the call and notify the training strategy that the layer's gradients
+    are ready to be sent.
+    """
     if isinstance(layer, Container):
         return layer.backward(p, cache, dy, g, ctx)
     with ctx.span("backward"):
@@ -91,7 +122,7 @@ def run_backward(layer: Layer, p: Params, cache: Any, dy: Array, g: Grads, ctx: 
 
 
 class FusedLayerChain:
-    """The executable form of a sequence of (name, layer) pairs, with adjacent layers fused where possible."""
+    """Runs named layers in order, fusing adjacent layers such as BatchNorm and ReLU for speed."""
 
     def __init__(self, named: Sequence[tuple[str, Layer]]) -> None:
         self.named = fuse_layers(named, (*NEW_OUTPUT_LAYERS, Residual))
@@ -107,7 +138,7 @@ class FusedLayerChain:
         return x, caches
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        """Run the backward passes in reverse order, accumulating into `g`. Return the input gradient."""
+        """Backpropagate through the layers, adding parameter gradients to `g`. Return the input gradient."""
         named = self.named
         # If dx is not needed, stop at the first trainable layer and skip its input gradient too.
         first = (
@@ -173,7 +204,7 @@ class Sequential(Container):
 
     @cached_property
     def chain(self) -> FusedLayerChain:
-        """The layers in executable form, after fusion."""
+        """The `FusedLayerChain` that runs the layers, with pairs such as BatchNorm and ReLU fused for speed."""
         return FusedLayerChain(assign_layer_names(self.layers))
 
 

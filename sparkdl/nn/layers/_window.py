@@ -97,5 +97,8 @@ def find_unmasked_steps(x: Array, mask_value: float | None) -> Array | None:
 
 
 def fill_masked_steps(y: Array, keep: Array | None, mask_value: Any) -> Array:
-    """Return y (N, T, D) with `mask_value` at the steps where `keep` is False."""
+    """Return the sequences y (N, T, D) with their padding time steps set to `mask_value`.
+
+    The mask `keep` is False at padding.
+    """
     return y if keep is None else np.where(keep[:, :, None], y, y.dtype.type(mask_value))

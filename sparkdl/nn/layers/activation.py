@@ -98,7 +98,14 @@ class Softmax(Layer):
         return soft.softmax_grad(cache, dy)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample: a maximum, subtraction, exponential, sum and division."""
+        """Estimate the forward cost per sample: a maximum, subtraction, exponential, sum and division.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(
             self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 2), depth=2 * compute_reduction_depth(k) + 3)
@@ -120,7 +127,14 @@ class LogSoftmax(Layer):
         return soft.log_softmax_grad(cache, dy)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample: a maximum, exponential, sum, logarithm and two subtractions."""
+        """Estimate the forward cost per sample: a maximum, exponential, sum, logarithm and two subtractions.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(
             self, in_shape, Cost(work=math.prod(in_shape[:-1]) * (5 * k - 1), depth=2 * compute_reduction_depth(k) + 4)

@@ -81,7 +81,14 @@ class MultiHeadAttention(Layer):
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample of the projections and attention, including padding steps."""
+        """Estimate the forward cost per sample of the projections and attention, including padding steps.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         t, d = self.out_shape(in_shape)
         inner = estimate_attention_cost(self.heads, t, t, d)
         outer = (
@@ -98,9 +105,21 @@ class MultiHeadAttention(Layer):
         return fill_masked_steps(y, keep, self.mask_value), cache
 
     def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None) -> tuple[Array, _AttentionCache]:
-        """Run the forward pass with an explicit mask `keep` (N, T), which is False at padding.
+        """Run the forward pass with an explicit padding mask.
 
         Under tensor parallelism a worker holds only some heads, so W may be (D, 3 k) and Wo (k, D) with k < D.
+
+        Args:
+            p: The layer's parameter arrays, by name.
+            x: Input sequences (N, T, D).
+            keep: Mask (N, T) that is False at padding, or None to attend to all steps.
+            ctx: Not used.
+
+        Returns:
+            The output, with the shape of x, and a cache of the values that the backward pass needs.
+
+        Raises:
+            ValueError: If x does not have the shape (N, T, D).
         """
         if x.ndim != 3 or x.shape[2] != p["Wo"].shape[1]:
             raise InvalidValueError(f"MultiHeadAttention expects x of shape (N, T, {p['Wo'].shape[1]}); got {x.shape}.")
@@ -131,12 +150,18 @@ class MultiHeadAttention(Layer):
         return matmul(dqkv, p["W"].T).reshape(dy.shape)
 
     def _split_heads(self, rows: Array, shape: Shape) -> Array:
-        """Split K stacked projections (N * T, K * D) into this layer's heads; see `split_heads`."""
+        """Split K concatenated projections, such as query, key and value, into attention heads.
+
+        Shapes: (N * T, K * D) -> (K, N, heads, T, D / heads).
+        """
         return split_heads(rows, shape, self.heads)
 
 
 def split_heads(rows: Array, shape: Shape, heads: int) -> Array:
-    """View K stacked projections (N * T, K * D) as (K, N, heads, T, D / heads), where `shape` is (N, T, D)."""
+    """Split K concatenated projections, such as query, key and value, into attention heads.
+
+    The input (N * T, K * D) is viewed as (K, N, heads, T, D / heads). `shape` gives (N, T, D).
+    """
     n, t, d = shape
     return rows.reshape(n, t, rows.shape[1] // d, heads, d // heads).transpose(2, 0, 3, 1, 4)
 

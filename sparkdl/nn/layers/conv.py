@@ -138,7 +138,15 @@ class Conv2D(Layer):
         )
 
     def with_fixed_algorithm(self, shape: Shape, dtype: str) -> Conv2D:
-        """Return a copy that always uses the algorithm chosen for `shape` (N, H, W, C), at any batch size."""
+        """Choose the convolution algorithm once, so that it no longer depends on the batch size.
+
+        Args:
+            shape: Shape (N, H, W, C) of the input batch to choose the algorithm for.
+            dtype: Name of the floating-point type, such as "float32".
+
+        Returns:
+            A copy of the layer that always uses the chosen algorithm.
+        """
         problem = ConvProblem(tuple(shape), self.filters, self._build_window(shape[1:]), self.groups, dtype)
         return replace(self, algorithm=choose_algorithm_name(self.algorithm, problem))
 
@@ -245,7 +253,14 @@ class Conv2DTranspose(Layer):
         return conv2d_transpose_grad_data(dy, p["W"], win, self.groups) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample: one multiply-add for each pair of input value and weight."""
+        """Estimate the forward cost per sample: one multiply-add for each pair of input value and weight.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         win = self._build_adjoint_window((1, 1))
         madds = math.prod(in_shape) * math.prod(win.kernel) * self.filters // self.groups
         # The elements of a window that meet in one output lie stride / gcd(stride, dilation) apart.

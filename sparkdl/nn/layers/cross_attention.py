@@ -83,7 +83,14 @@ class CrossAttention(Layer):
         return specs | ({name: ParamSpec((n,), Zeros()) for name, n in biases.items()} if self.bias else {})
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample of the projections and attention, including padding steps."""
+        """Estimate the forward cost per sample of the projections and attention, including padding steps.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         (t, d), keys = self.out_shape(in_shape), in_shape[0] - self.queries
         projections = estimate_dot_product_cost(t * d, d, self.bias).in_parallel_with(
             estimate_dot_product_cost(2 * keys * d, d, self.bias)

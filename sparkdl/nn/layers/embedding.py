@@ -75,7 +75,14 @@ class Embedding(Layer):
         return {} if self.padding_idx else {"E": range(math.prod(in_shape))}
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample: the memory traffic of the embeddings that are looked up."""
+        """Estimate the forward cost per sample: the memory traffic of the embeddings that are looked up.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         rows = math.prod(in_shape)
         return Cost(moved=rows + 2 * rows * self.dim, parameters=self.size * self.dim)
 

@@ -28,7 +28,9 @@ class EmbeddingBag(Layer):
     This equals a dense layer without bias on a sparse vector, at a cost proportional to the nonzero entries. Samples
     come from a "text" or "sparse_vector" column. A plain integer is a bag with one index of weight 1.
 
-    Shapes: input (N, 1), with cells from `sparkdl.inputs.Bags`; output (N, dim); parameter E (size, dim).
+    Shapes: input (N, 1); output (N, dim); parameter E (size, dim).
+
+    Each input element holds one sample's bag: its indices and their weights. See `sparkdl.inputs.Bags`.
 
     Args:
         size: Number of embeddings.
@@ -73,5 +75,12 @@ class EmbeddingBag(Layer):
         return {"E": (0,)}
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return the cost of a bag with one entry, since the real lengths depend on the data."""
+        """Estimate the forward cost of a sample with one index, since the real number depends on the data.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         return Cost(work=2 * self.dim, depth=1, moved=1 + 2 * self.dim, parameters=self.size * self.dim)

@@ -29,7 +29,7 @@ TOKEN_TABLE = "tokens/E"
 
 @dataclass(frozen=True, kw_only=True)
 class TextEncoder(PackedTransformer):
-    """A BERT, DistilBERT or RoBERTa encoder with pooling (Devlin et al. 2019). Padding is not computed.
+    """A BERT, DistilBERT or RoBERTa encoder with pooling (Devlin et al. 2019). Padding tokens are skipped.
 
     The input holds token IDs plus one, and 0 for padding. A sample without tokens gives a zero vector. The arguments
     not listed here are those of `PackedTransformer`.
@@ -188,7 +188,10 @@ class ImageEncoder(Container):
 
 
 def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, Child]:
-    """Find the text and image encoders of a network in forward order, by parameter prefix such as "body/"."""
+    """Find the text and image encoders of a network, in forward order.
+
+    Each encoder is keyed by the prefix of its parameter names, such as "body/".
+    """
     if isinstance(net, TextEncoder | ImageEncoder):
         return {prefix: Child(prefix, net, in_shape)}
     encoders = dict[str, Child]()

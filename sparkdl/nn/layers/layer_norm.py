@@ -162,7 +162,14 @@ class RMSNorm(Layer):
         return dx.reshape(dy.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample: a mean square, square root, division and scaling."""
+        """Estimate the forward cost per sample: a mean square, square root, division and scaling.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         rows, n = math.prod(in_shape[:-1]), self.out_shape(in_shape)[-1]
         work, depth = rows * (3 * n + 2), compute_reduction_depth(n) + 5
         return add_memory_cost(self, in_shape, Cost(work=work + rows * n * self.affine, depth=depth + self.affine))

@@ -73,7 +73,17 @@ class BatchNorm(Layer):
         return self.fused_forward(p, x, ctx)
 
     def fused_forward(self, p: Params, x: Array, ctx: Ctx, relu: bool = False) -> tuple[Array, _BatchNormCache]:
-        """Run the forward pass, fused with a following ReLU if `relu` is set."""
+        """Run the forward pass, fused with a following ReLU if `relu` is set.
+
+        Args:
+            p: The layer's parameter arrays, by name.
+            x: Input batch (N, ..., C).
+            ctx: Options of this pass, such as training mode and the random generator.
+            relu: Whether to apply ReLU to the normalized values.
+
+        Returns:
+            The output, with the shape of x, and a cache of the values that the backward pass needs.
+        """
         running = p["mean"], p["var"]
         if x.ndim < 2 or x.shape[-1:] != running[0].shape:
             raise InvalidValueError(f"BatchNorm expects x of shape (N, ..., {len(p['mean'])}); got {x.shape}.")
@@ -96,7 +106,19 @@ class BatchNorm(Layer):
     def fused_backward(
         self, p: Params, cache: _BatchNormCache, dy: Array, g: Grads, ctx: Ctx, relu: bool = False
     ) -> Array:
-        """Run the backward pass, including that of a fused ReLU if `relu` is set."""
+        """Run the backward pass, including that of a fused ReLU if `relu` is set.
+
+        Args:
+            p: The layer's parameter arrays, by name.
+            cache: The cache that `fused_forward` returned.
+            dy: Gradient of the loss with respect to the layer's output.
+            g: Arrays by parameter name, to which the gradients are added in place.
+            ctx: Options of this pass, such as training mode and the random generator.
+            relu: Whether the forward pass applied ReLU.
+
+        Returns:
+            The input gradient (N, ..., C).
+        """
         x, mean, inv, running, n = cache
         for name, value in zip(("mean", "var"), running, strict=True):
             g[name] += len(x) * value
@@ -117,7 +139,14 @@ class BatchNorm(Layer):
         return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the inference cost per sample: one multiplication and one addition per element."""
+        """Estimate the inference cost per sample: one multiplication and one addition per element.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         return add_memory_cost(self, in_shape, Cost(work=2 * math.prod(self.out_shape(in_shape)), depth=2))
 
     def _uses_batch_stats(self, p: Params, ctx: Ctx) -> bool:
@@ -137,7 +166,7 @@ class BatchNorm(Layer):
 
 
 def _allreduce_moments(sums: Array, n: int, allreduce: Callable[[Array], None]) -> tuple[Array, int]:
-    """Sum the moments (2, C) and the count over all workers, in one allreduce."""
+    """Add up the per-channel sums of x and x^2 (2, C) and the value count over all workers, in one allreduce."""
     packed = np.append(sums, float(n))
     allreduce(packed)
     return packed[:-1].reshape(sums.shape), int(packed[-1])

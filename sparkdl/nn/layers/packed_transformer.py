@@ -89,7 +89,7 @@ class PackedTransformer(Layer):
 
     @abstractmethod
     def _max_tokens(self, in_shape: Shape) -> int:
-        """Return the largest token count of a sample. Raise ValueError if `in_shape` is not supported."""
+        """Return the maximum number of tokens per sample. Raise ValueError if `in_shape` is not supported."""
 
     @abstractmethod
     def _count_tokens(self, x: Array) -> Array:
@@ -101,7 +101,7 @@ class PackedTransformer(Layer):
 
     @abstractmethod
     def _embed_tokens(self, p: Params, x: Array) -> Array:
-        """Return the packed token embeddings (R, width) of the samples `x`."""
+        """Embed the R tokens of all samples in `x`, and return them as one matrix (R, width) without padding."""
 
     @abstractmethod
     def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
@@ -188,7 +188,7 @@ def _split_by_length(lengths: Array) -> list[Array]:
 
 
 class _TransformerPass:
-    """The forward and backward pass over one chunk of sequences, whose `lengths` are positive and sorted.
+    """Runs a transformer forward and backward on part of a batch: non-empty sequences sorted by length.
 
     Each forward step pushes what its gradient needs onto `tape`, and the backward steps pop in reverse order.
     """
@@ -280,7 +280,10 @@ class _TransformerPass:
         return self._backprop_dense(p["qkv"], dqkv, g["qkv"])
 
     def _iter_length_groups(self, *packed: Array) -> Iterator[list[Array]]:
-        """Yield per-head views (n, heads, T, d) of the packed arrays, for each group of n sequences of length T."""
+        """For each group of n sequences of equal length T, yield views (n, heads, T, d) of the given arrays.
+
+        The arrays hold one row per token, with all sequences concatenated and no padding.
+        """
         start = 0
         for length, count in zip(*np.unique(self.lengths, return_counts=True), strict=True):
             rows, shape = slice(start, start + count * length), (count, length, self.net.width)

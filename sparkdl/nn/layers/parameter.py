@@ -54,7 +54,14 @@ class Parameter(Layer):
         return np.broadcast_to(np.zeros((), dy.dtype), cache)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return a cost with the parameter count and no arithmetic, since the output is a view."""
+        """Return a cost with the parameter count and no arithmetic, since the output is a view.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         return Cost(parameters=int(np.prod(self.shape, dtype=np.int64)))
 
 

@@ -52,7 +52,7 @@ class Cell(ABC):
     states = 1
 
     def specs(self, width: int) -> dict[str, ParamSpec]:
-        """Declare the cell's parameters for `width` input features."""
+        """Declare the RNN cell's weights and biases. `width` is the number of input features."""
         k, h = self.gates, self.units
         specs = {
             "W": ParamSpec((width, k * h), PerBlock(self.init, k)),
@@ -69,7 +69,7 @@ class Cell(ABC):
         """Return the arithmetic cost of one time step for one sample with `width` input features."""
 
     def zero_state(self, rows: int, dtype: Any) -> CellState:
-        """Return the all-zero initial state for a batch of `rows` samples."""
+        """Return the RNN's all-zero initial state. `rows` is the batch size."""
         return tuple(np.zeros((rows, self.units), dtype) for _ in range(self.states))
 
     @abstractmethod
@@ -215,7 +215,7 @@ class _SequenceInput(NamedTuple):
     kept: list[Array | None]
 
     def at(self, which: slice) -> _SequenceInput:
-        """Select a range of time steps."""
+        """Return the input and its masks for a range of time steps."""
         keep, *kept = (None if a is None else a[which] for a in (self.keep, *self.kept))
         return _SequenceInput(self.x[which], keep, kept)
 
@@ -272,7 +272,7 @@ class _Recurrent(Layer):
     @property
     @abstractmethod
     def _cell(self) -> Cell:
-        """The cell that implements the recurrence."""
+        """The RNN cell (plain, LSTM or GRU) that computes one layer in one direction."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_sequence_shape(type(self).__name__, in_shape)
@@ -427,7 +427,7 @@ class _Recurrent(Layer):
     def _forward_time_segment(
         self, p: Params, names: Sequence[str], steps: _SequenceInput, states: list[CellState]
     ) -> tuple[Array, list[CellState], list[Any]]:
-        """Run a cell stack over one time segment. Return the outputs, the final states and the caches."""
+        """Run stacked RNN layers over a range of time steps. Return the outputs, final states and backward caches."""
         (x, keep, masks), caches, after = steps, list[Any](), list[CellState]()
         for name, state, kept in zip(names, states, masks, strict=True):
             h, end, cache = self._cell.forward(p[name], _apply_dropout(x, kept, self.dropout), state, keep)

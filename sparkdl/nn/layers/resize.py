@@ -158,7 +158,14 @@ class UpSample2D(Layer):
         return (nearest_grad if self.mode == "nearest" else upsample_bilinear_grad)(dy, self._resolve_scale_factors())
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample: one interpolation per axis if bilinear, otherwise only a copy."""
+        """Estimate the forward cost per sample: one interpolation per axis if bilinear, otherwise only a copy.
+
+        Args:
+            in_shape: Shape of one input sample, without the batch axis.
+
+        Returns:
+            The estimated `Cost` of one sample's forward pass.
+        """
         y = self.out_shape(in_shape)
         if self.mode == "nearest":
             return add_memory_cost(self, in_shape, Cost())

@@ -243,7 +243,7 @@ def _replace_axis_length(in_shape: Shape, axis: int, n: int) -> Shape:
 
 
 def _build_axis_index(axis: int, which: slice) -> tuple[slice, ...]:
-    """Build the index tuple that applies the slice `which` to one sample axis of a batch."""
+    """Build a NumPy index tuple that slices a batch along one axis, numbered without the batch axis."""
     return (slice(None),) * (axis + 1) + (which,)
 
 

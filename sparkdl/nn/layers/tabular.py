@@ -27,7 +27,10 @@ NUMBERS = "numbers"  # parameter prefix for the binned numeric columns
 
 @dataclass(frozen=True)
 class _CategoryInit:
-    """Normal initializer that zeroes rows 0 and 1 (missing and unseen), which training may never update."""
+    """Normal initializer for category embeddings that sets the first two rows to zero.
+
+    Row 0 stands for missing values and row 1 for unseen categories. Training may never update these rows.
+    """
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         return self.rows(rng, 0, shape)

@@ -113,7 +113,7 @@ class FeatureTokens(Layer):
 
     @cached_property
     def _is_embedded(self) -> Array:
-        """Mask (J,) of the columns that the inner `TableEmbedding` handles."""
+        """A boolean array with one entry per column: True for categorical and binned numeric columns."""
         return np.array([bool(part.size or part.bins) for part in self.inputs])
 
     @cached_property

@@ -84,7 +84,17 @@ class TransformerBlock(Container):
     def forward_with_sublayers(
         self, parts: Mapping[str, Any], p: Params, x: Array, ctx: Ctx
     ) -> tuple[Array, tuple[Array | None, dict[str, Any]]]:
-        """Run the forward pass with the given sublayers, which may be tensor-parallel shards."""
+        """Run the forward pass with the given sublayers, which may be tensor-parallel shards.
+
+        Args:
+            parts: Sublayers by name, with the same keys as the result of the `parts` method.
+            p: The layer's parameter arrays, by name.
+            x: Input sequences (N, T, D).
+            ctx: Options of this pass, such as training mode and the random generator.
+
+        Returns:
+            The output, with the shape of x, and a cache of the values that the backward pass needs.
+        """
         caches, keep = dict[str, Any](), find_unmasked_steps(x, self.mask_value)
 
         def run(name: str, x: Array) -> Array:
@@ -112,7 +122,19 @@ class TransformerBlock(Container):
         g: Grads,
         ctx: Ctx,
     ) -> Array:
-        """Run the backward pass with the sublayers that were passed to `forward_with_sublayers`."""
+        """Run the backward pass with the sublayers that were passed to `forward_with_sublayers`.
+
+        Args:
+            parts: The sublayers of the forward pass, by name.
+            p: The layer's parameter arrays, by name.
+            cache: The cache that `forward_with_sublayers` returned.
+            dy: Gradient of the loss with respect to the layer's output.
+            g: Arrays by parameter name, to which the gradients are added in place.
+            ctx: Options of this pass, such as training mode and the random generator.
+
+        Returns:
+            The input gradient (N, T, D).
+        """
         keep, caches = cache
 
         def back(name: str, dy: Array) -> Array:
@@ -132,7 +154,14 @@ class TransformerBlock(Container):
         return Cost(work=2 * n, depth=2, moved=6 * n)  # two sums
 
     def parts(self, width: int) -> dict[str, Any]:
-        """Build the block's sublayers for the model dimension `width`, by name."""
+        """Build the sublayers of the transformer block.
+
+        Args:
+            width: Number of features D of each time step.
+
+        Returns:
+            A dict of layers with the keys "norm1", "attention", "dropout1", "norm2", "mlp" and "dropout2".
+        """
         hidden = 4 * width if self.hidden is None else self.hidden
         return {
             "norm1": LayerNorm(),

@@ -75,15 +75,38 @@ class Loss(ABC):
 
     @abstractmethod
     def link(self, z: Array) -> Array:
-        """Convert network outputs to predictions: class probabilities or regression values."""
+        """Convert network outputs to predictions: class probabilities or regression values.
+
+        Args:
+            z: Raw network outputs (N, ...), such as logits.
+
+        Returns:
+            An array with one prediction per sample.
+        """
 
     def predicted(self, out_shape: Shape) -> Shape:
-        """Return the shape of one prediction, given the shape of one network output."""
+        """Return the shape of one prediction, given the shape of one network output.
+
+        Args:
+            out_shape: Shape of the network's output for one sample.
+
+        Returns:
+            The shape of one row of `link(z)`. By default it equals `out_shape`.
+        """
         return out_shape
 
     @abstractmethod
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
-        """Raise ValueError if the network's output shape does not suit the number of classes or the target shape."""
+        """Check that the network's output shape suits this loss and the targets.
+
+        Args:
+            out_shape: Shape of the network's output for one sample.
+            classes: Number of classes in the data, if known.
+            target_shape: Shape of one sample's target, if known.
+
+        Raises:
+            ValueError: If the output shape does not match the loss, the number of classes or the target shape.
+        """
 
     def for_classes(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
         """Return the loss with label-dependent options, such as class weights, resolved for a dataset.
@@ -91,6 +114,9 @@ class Loss(ABC):
         Args:
             classes: The labels in index order.
             counts: Number of training rows per class, if known.
+
+        Returns:
+            The loss to train with. By default it is this loss, unchanged.
 
         Raises:
             ValueError: If an option names a label that is not in `classes`.
@@ -165,7 +191,14 @@ class SoftmaxCrossEntropy(Loss):
         return replace(loss, class_weights=weights)
 
     def build_class_weights(self, classes: int) -> Array:
-        """Return the class weights as an array of length `classes`."""
+        """Convert the `class_weights` option to one loss weight per class.
+
+        Args:
+            classes: Number of classes K.
+
+        Returns:
+            An array (K,) in class order. It is all ones if `class_weights` is None.
+        """
         if self.class_weights is None:
             return np.ones(classes)
         return np.array(resolve_class_weights("SoftmaxCrossEntropy", self.class_weights, range(classes), None))
@@ -310,7 +343,7 @@ def apply_sample_weights(loss: Array, dz: Array, w: Array | None) -> tuple[float
 
 
 def resolve_sample_weights(w: Array | None, rows: int) -> Array:
-    """Return the sample weights as a float64 array of length `rows`, or ones if `w` is None."""
+    """Return one float64 loss weight per sample: the values of `w`, or ones if `w` is None."""
     if w is None:
         return np.ones(rows)
     if w.shape != (rows,):

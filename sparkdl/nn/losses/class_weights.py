@@ -79,7 +79,10 @@ def resolve_class_weights(
 
 
 def _parse_label(example: Any, label: Any) -> Any:
-    """Parse a string label as a number or boolean if `example` is one, because TOML keys are always strings."""
+    """Convert a class label from a string to a number or boolean, if the data's labels have that type.
+
+    `example` is a label from the data. The conversion is needed because TOML keys are always strings.
+    """
     if not isinstance(label, str) or isinstance(example, str):
         return label
     if isinstance(example, bool):

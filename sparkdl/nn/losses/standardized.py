@@ -113,7 +113,16 @@ class Standardized(Loss):
 
 
 def adapt_to_target_scale(loss: Loss, mean: Sequence[float], std: Sequence[float]) -> Loss:
-    """Adapt a loss to the scale of its targets, usually by wrapping it in `Standardized`."""
+    """Adapt a loss to the scale of its targets, usually by wrapping it in `Standardized`.
+
+    Args:
+        loss: A regression loss.
+        mean: Mean of each target.
+        std: Standard deviation of each target.
+
+    Returns:
+        A new loss. A loss that scales its own targets, such as `Quantile`, is rescaled instead of wrapped.
+    """
     if isinstance(loss, MemberMean):
         return replace(loss, loss=adapt_to_target_scale(loss.loss, mean, std))
     return loss.rescale(mean, std) if isinstance(loss, ScaledLoss) else Standardized(loss, mean, std)
@@ -131,7 +140,14 @@ def count_outputs(loss: Loss, target_shape: Shape) -> int:
 
 
 def unwrap_loss(loss: Loss) -> Loss:
-    """Return the underlying loss, without any `MemberMean` or `Standardized` wrappers."""
+    """Return the underlying loss, without any `MemberMean` or `Standardized` wrappers.
+
+    Args:
+        loss: Any loss, with or without wrappers.
+
+    Returns:
+        The innermost loss, such as `MSE`.
+    """
     while isinstance(loss, MemberMean | Standardized):
         loss = loss.loss
     return loss
@@ -141,6 +157,12 @@ def has_affine_output(net: Layer) -> bool:
     """Return whether a network ends in a linear layer with a bias, so its targets can be standardized.
 
     After a ReLU or without a bias, rescaling the targets would change which functions the network can represent.
+
+    Args:
+        net: The network whose last layer is inspected.
+
+    Returns:
+        True if the last layer can learn any scale and shift of the targets.
     """
     if isinstance(net, Sequential):
         rest = [layer for layer in net.layers if not isinstance(layer, Flatten | Reshape | Permute | Dropout)]

@@ -70,7 +70,7 @@ FUNCTIONS: dict[str, str] = {
 
 
 class GateLayout(NamedTuple):
-    """An ONNX recurrent operator, the sparkdl index of each of its gates, and its required attributes."""
+    """Describes how a recurrent layer maps to ONNX: the operator name, gate order and required attributes."""
 
     op: str
     gates: tuple[int, ...]

@@ -17,7 +17,7 @@ __all__ = ["COMPARISON_CONVERTERS"]
 
 
 def _add_greater_than(r: GraphReader, a: Operand, b: Operand) -> Tensor:
-    """Compute a > b as 0 or 1."""
+    """Add layers to the imported network that output 1 where a > b and 0 elsewhere."""
     sign = r.tensors.layer(Elementwise("sign"), add_arithmetic(r, "subtract", a, b))
     return r.tensors.layer(Clip(0.0, 1.0), sign)
 
@@ -27,7 +27,7 @@ def _add_logical_not(r: GraphReader, x: Tensor) -> Tensor:
 
 
 def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> Tensor:
-    """Compute `where(condition, a, b)` with broadcasting."""
+    """Add layers to the imported network that compute `where(condition, a, b)` with broadcasting."""
     lead = next(x for x in (condition, a, b) if isinstance(x, Tensor))
     condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
     return r.tensors.merge("select", r.tensors.broadcast([r.tensors.as_tensor(x, lead) for x in (condition, a, b)]))

@@ -50,7 +50,7 @@ def read_window(op: Operator, size: Shape, kernel: Shape | None = None) -> Windo
 
 
 def to_pair(sizes: Shape) -> Pair:
-    """Narrow a shape of length 2 to a (height, width) pair."""
+    """Return a shape of length 2 as a (height, width) tuple."""
     height, width = sizes
     return height, width
 
@@ -129,7 +129,10 @@ def _read_transpose_padding(op: Operator, size: Shape, win: WindowGeometry) -> t
 
 
 def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> Tensor:
-    """Compute `a @ b` with NumPy semantics. One operand may be a constant, trainable if `learned` is true."""
+    """Add layers to the imported network that compute `a @ b` with NumPy semantics.
+
+    One operand may be a constant. That constant becomes a trainable parameter if `learned` is true.
+    """
     if learned and isinstance(a, Tensor) and not isinstance(b, Tensor) and b.ndim == 2:
         return _add_dense(r, a, b)
     x = a if isinstance(a, Tensor) else b
@@ -162,7 +165,10 @@ def _convert_matmul(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_gemm(r: GraphReader, op: Operator) -> None:
-    """Convert alpha A' B' + beta C, folding the factors into constant operands."""
+    """Convert an ONNX Gemm node, `alpha * A @ B + beta * C` with optional transposes, to layers.
+
+    Constant operands are multiplied by alpha or beta in advance.
+    """
     op.seen.add("broadcast")  # early opsets need this flag to broadcast C
     alpha, beta = op.get_attribute("alpha"), op.get_attribute("beta")
     a, b = r.get_operand(op, 0), r.get_operand(op, 1)

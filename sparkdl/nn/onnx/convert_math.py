@@ -83,7 +83,10 @@ def _make_arithmetic_converter(how: Merge) -> Converter:
 
 
 def _align_legacy_broadcast(op: Operator, inputs: list[Operand]) -> list[Operand]:
-    """Apply the broadcasting of opsets before 7, which aligns the second input at `axis` of the first."""
+    """Align an operator's second input for broadcasting, as ONNX opsets before 7 define it.
+
+    The second input's axes line up with the first input's axes, starting at the node's `axis` attribute.
+    """
     if not op.get_attribute("broadcast") or (axis := op.get_attribute("axis")) is None:
         return inputs
     (x, y), rank = inputs, [len(a.axes) if isinstance(a, Tensor) else a.ndim for a in inputs]
@@ -199,7 +202,7 @@ def _convert_cast(r: GraphReader, op: Operator) -> None:
 
 
 def _is_widening_cast(to: str, source: str) -> bool:
-    """Return whether the integer type `to` can represent every value of the integer type `source`."""
+    """Return whether a cast between two integer types preserves every possible value."""
     new, old = (re.fullmatch(r"(U?INT)(\d+)", name) for name in (to, source))
     if new is None or old is None:
         return False

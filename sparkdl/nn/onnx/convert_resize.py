@@ -69,7 +69,7 @@ def _convert_resize(r: GraphReader, op: Operator) -> None:
 
 
 def _read_axis_resizes(r: GraphReader, op: Operator, sizes: Sequence[int]) -> dict[int, _AxisResize]:
-    """Return the resizing of each axis that changes."""
+    """Read an ONNX Resize node's input and output lengths for each axis that it changes."""
     chosen: list[int] | None = op.get_attribute("axes")
     axes = [axis % len(sizes) for axis in chosen or range(len(sizes))]
     old, scales = [sizes[axis] for axis in axes], r.get_setting(op, "scales")

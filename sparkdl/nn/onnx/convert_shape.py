@@ -164,7 +164,10 @@ def _convert_gather(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_embedding(r: GraphReader, op: Operator) -> None:
-    """Convert a Gather from a constant to Embedding, which validates indices and so needs no integer Cast."""
+    """Convert an ONNX Gather from a constant table to an Embedding layer.
+
+    Embedding validates its own indices, so they need no cast to integers.
+    """
     E, x = r.constant(op, 0), r.value(op, 1)
     x = x._replace(name=r.before_rounding.get(x.name, x.name))
     if op.get_attribute("axis") % E.ndim:

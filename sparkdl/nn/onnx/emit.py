@@ -168,7 +168,7 @@ def _emit_reshape(w: GraphWriter, layer: Flatten | Reshape, p: Params, x: Export
 
 
 def _emit_permute(w: GraphWriter, layer: Permute, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    """Update the tracked axis order without emitting a node."""
+    """Export a Permute layer by recording the tensor's new axis order. No ONNX node is added."""
     places = [0, *(axis + 1 for axis in layer.order)]
     return ExportedTensor(x.name, layer.out_shape(x.shape), tuple(places.index(axis) for axis in x.order))
 

@@ -42,7 +42,10 @@ class ConstantFolder:
     def outputs(
         self, op: Operator, constants: Mapping[str, Array], shapes: Mapping[str, tuple[int, ...] | None]
     ) -> Any:
-        """Evaluate a node whose inferred output shapes are `shapes`. Raise ValueError if it exceeds the budget."""
+        """Compute the outputs of an ONNX node whose inputs are all constants.
+
+        `shapes` holds the inferred output shapes. Raise ValueError if the memory or multiply-add limit is exceeded.
+        """
         inputs = {name: constants[name] for name in op.inputs if name}
         out_shapes = [shapes.get(name) for name in op.outputs if name]
         if any(shape is None for shape in out_shapes):

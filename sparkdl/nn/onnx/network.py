@@ -84,7 +84,10 @@ class NetworkBuilder:
         return self._cache[source.name, ("shape", shape)]
 
     def update_layer(self, name: str, change: Callable[[Layer], Layer], params: Mapping[str, Array]) -> None:
-        """Replace a node's layer with `change(layer)` and add parameters to it."""
+        """Replace a node's layer and give it additional parameters.
+
+        `change` is a function that takes the current layer and returns its replacement.
+        """
         node = self.nodes[name]
         assert node.layer is not None
         self.nodes[name] = Node(name, node.inputs, change(node.layer))

@@ -107,7 +107,10 @@ def from_onnx(
 def _trace_graph(
     source: LoadedGraph, count: int, rows: int | None, channels_last: bool
 ) -> tuple[ImportedNetwork, bool]:
-    """Trace the graph at batch size `count`. Return the network and whether any node read the batch size."""
+    """Convert the ONNX graph to a network, assuming that a batch has `count` samples.
+
+    Return the network and whether any node read the batch size.
+    """
     tensors = _create_inputs(source, count, rows, channels_last)
     shapes = [x.shape for x in tensors.values()]
     shape = shapes[0] if len(shapes) == 1 else (sum(map(math.prod, shapes)),)

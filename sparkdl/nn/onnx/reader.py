@@ -29,7 +29,10 @@ Operand = Tensor | Array
 
 
 class PendingPad(NamedTuple):
-    """A Pad node that a following convolution can absorb. `sides` maps each axis to (before, after)."""
+    """An ONNX Pad node that can be merged into the padding of a following convolution.
+
+    `sides` maps each axis to the number of elements added (before, after).
+    """
 
     of: Tensor
     sides: dict[int, tuple[int, int]]
@@ -56,7 +59,10 @@ class GraphReader:
         self._view_counts: Counter[str] = Counter()  # number of ONNX tensors that are views of each node
 
     def read(self, op: Operator, converter: Converter) -> None:
-        """Fold or convert one node and record its outputs. Raise ValueError if it is unsupported."""
+        """Convert one ONNX node to layers, or evaluate it now if its inputs are constants.
+
+        The outputs are recorded for later nodes. Raise ValueError if the node is unsupported.
+        """
         missing = [name for name in op.inputs if name and name not in self.constants and name not in self.values]
         if missing:
             raise InvalidValueError(
@@ -84,7 +90,7 @@ class GraphReader:
                 raise InvalidValueError(f"the graph uses this node's output {i}, which is not supported")
 
     def value(self, op: Operator, i: int = 0) -> Tensor:
-        """Return the node's input i, which must depend on the model's input."""
+        """Return an ONNX node's i-th input, which must be computed from the model's input and not be a constant."""
         op.seen.add(i)
         name = op.inputs[i] if op.has_input(i) else ""
         if name not in self.values:
@@ -181,7 +187,10 @@ Converter = Callable[[GraphReader, Operator], None]
 
 
 def _guess_output_type(op: Operator, output: int, types: Mapping[str, Any]) -> Any:
-    """Return a shapeless fallback type for an output: bool if the schema says so, else the first input's type."""
+    """Guess the element type of an ONNX node's output, leaving its shape unknown.
+
+    The guess is bool if the operator's schema requires bool, and otherwise the type of the first input.
+    """
     make = import_onnx().helper.make_tensor_type_proto
     if op.schema.outputs[min(output, len(op.schema.outputs) - 1)].types == {"tensor(bool)"}:
         return make(BOOL, None)

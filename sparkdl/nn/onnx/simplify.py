@@ -40,7 +40,9 @@ class _FusionGraph:
 
 
 def fuse_patterns(nodes: Sequence[Node], outputs: Collection[str], params: dict[str, Weights]) -> list[Node]:
-    """Return the nodes with known patterns fused, and update `params` in place.
+    """Replace groups of imported nodes by one equivalent layer, such as `x * sigmoid(x)` by SiLU.
+
+    Return the new nodes, and update `params` in place.
 
     A fused layer takes the name of the last node in its pattern.
     """

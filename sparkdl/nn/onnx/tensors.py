@@ -126,7 +126,10 @@ class TensorOps:
         return y._replace(axes=tuple(groups))
 
     def reshape(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
-        """Reshape to the ONNX shape `sizes`. Only splitting an axis adds a layer."""
+        """Reshape a tensor to the ONNX shape `sizes`.
+
+        A layer is added to the network only if an axis of the underlying array must be split.
+        """
         factors = [axis for group in x.axes for axis in group if self.length(x, axis) != 1]
         x, groups = x._replace(axes=(tuple(factors),)), list[tuple[int, ...]]()
         for n in sizes:
@@ -168,7 +171,10 @@ class TensorOps:
         return [self._match_layout(x, lead, own) for x in xs]
 
     def as_tensor(self, x: Tensor | Array, other: Tensor) -> Tensor:
-        """Return x as a tensor. An array becomes a non-trainable constant that is compatible with `other`."""
+        """Convert a NumPy array to a non-trainable tensor that can be combined with the tensor `other`.
+
+        A value that is already a tensor is returned unchanged.
+        """
         return x if isinstance(x, Tensor) else self.constant(x, other, learned=False)
 
     def merge(self, how: Merge, xs: Sequence[Tensor]) -> Tensor:
@@ -203,7 +209,10 @@ class TensorOps:
         return Tensor(*self._expand_samples(y, x.shape), x.axes)
 
     def constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
-        """Turn a constant into a tensor. It must not vary along the axis that is the batch axis of x."""
+        """Add a constant array to the imported network and return it as a tensor.
+
+        The constant will be broadcast against the tensor x. Raise ValueError if it differs between the samples of x.
+        """
         for i, group in enumerate(reversed(x.axes), 1):
             if group == (0,) and i <= array.ndim and array.shape[-i] == self.rows:
                 if (array != array.take([0], axis=-i)).any():
@@ -218,7 +227,10 @@ class TensorOps:
         return x if x.shape == shape else self.net.layer(Expand(shape), x)
 
     def _split_axis(self, x: Tensor, axis: int, n: int, after: Sequence[int]) -> Tensor:
-        """Split an array axis into (n, rest). If n does not divide its length, merge it with the next axis."""
+        """Split an array axis of length L into two axes of lengths n and L / n.
+
+        If n does not divide L, merge the axis with the next axis.
+        """
         size = self.length(x, axis)
         if axis == 0 or (size % n and (not after or after[0] == 0)):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this reshape moves values between samples.")

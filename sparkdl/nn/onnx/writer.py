@@ -52,7 +52,10 @@ class GraphWriter:
     def outputs(
         self, op: str, inputs: Sequence[str], kinds: Sequence[tuple[Shape, Order] | None], **options: Any
     ) -> list[ExportedTensor]:
-        """Add a node with several outputs. `kinds` gives each output's (shape, order), or None to omit it."""
+        """Add an ONNX node with several outputs.
+
+        `kinds` has one entry per output: its (sample shape, axis order), or None if that output is not needed.
+        """
         self._names[op] += 1
         base = f"{op}_{self._names[op]}"
         names = [(f"{base}_{i}" if i else base) if kind else "" for i, kind in enumerate(kinds)]
@@ -62,7 +65,7 @@ class GraphWriter:
     def call(
         self, name: str, inputs: Sequence[str], x: ExportedTensor, function: Any, **attributes: Any
     ) -> ExportedTensor:
-        """Add a call to a local function whose output has the shape and axis order of x."""
+        """Add a node that calls a function defined in the ONNX model. The output has the shape and axis order of x."""
         self.functions.setdefault(name, function)
         return self.node(name, inputs, x.shape, x.order, domain=DOMAIN, **attributes)
 
@@ -114,7 +117,7 @@ class GraphWriter:
         return y
 
     def concatenate(self, xs: Sequence[ExportedTensor]) -> ExportedTensor:
-        """Concatenate tensors along their last sparkdl axis."""
+        """Add an ONNX Concat node along the feature axis, which is the last axis in sparkdl's layout."""
         order = _find_common_axis_order(xs)
         names = [self.transpose(x, order).name for x in xs]
         shape = (*xs[0].shape[:-1], sum(x.shape[-1] for x in xs))

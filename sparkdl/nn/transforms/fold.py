@@ -39,7 +39,7 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     W`. The result does not train like the original. Quantized models are returned unchanged.
 
     Args:
-        model: The model.
+        model: The trained model to speed up.
         params: Its flat parameter vector.
 
     Returns:

@@ -44,7 +44,10 @@ def quantize_weights(net: Layer, in_shape: Shape, weights: Mapping[str, Array]) 
 
 
 def export_int8_tensors(model: Model) -> dict[str, Array]:
-    """Return a model's int8 weights as arrays to save: the values as NAME and the scales as NAME:scale."""
+    """Convert a model's int8 weight matrices to named arrays for saving.
+
+    Each matrix gives two arrays: its integers under the parameter's name, and its scales under "<name>:scale".
+    """
     matrices = dict(model.layout.constants)
     integers = {name: value.whole for name, value in matrices.items()}
     return integers | {name + SCALE_SUFFIX: value.scale for name, value in matrices.items()}

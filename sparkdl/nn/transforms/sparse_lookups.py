@@ -18,9 +18,10 @@ __all__ = ["find_embedding_lookups"]
 
 
 def find_embedding_lookups(net: Layer, in_shape: Shape) -> Mapping[str, tuple[int, ...]]:
-    """Map each embedding table's name to the positions in a flattened sample that index it.
+    """Find the input columns that hold the indices into each embedding table.
 
-    A table is included only if those positions are used for nothing else, so that its rows can be renumbered.
+    Return a mapping from table name to column positions in a flattened sample. A table is included only if its index
+    columns have no other use, so that the table's rows can be renumbered safely.
     """
     tracer = _InputTracer()
     tracer.mark_non_index_inputs(tracer.trace_layer(net, np.arange(math.prod(in_shape)).reshape(in_shape), ""))

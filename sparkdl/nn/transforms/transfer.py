@@ -60,7 +60,7 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     with frozen buffers uses its running statistics in training too.
 
     Args:
-        model: The model.
+        model: The model that contains the parameters to freeze.
         params: Its flat parameter vector.
         patterns: Glob patterns of parameters or layers. A leading "!" excludes: ["*", "!dense_9"] freezes everything
             except dense_9.
@@ -93,11 +93,11 @@ def thaw(model: Model, params: Array) -> tuple[Model, Array]:
     """Unfreeze all parameters.
 
     Args:
-        model: The model.
+        model: A model that may have frozen parameters, such as one returned by `freeze`.
         params: Its flat parameter vector.
 
     Returns:
-        The model without constants and its full parameter vector.
+        A model with no frozen parameters, and a flat vector of all its parameters.
     """
     if model.constants is None:
         return model, params
@@ -112,8 +112,8 @@ def replace_head(net: Layer, head: Layer | int) -> Layer:
     """Replace the last dense layer of a network. Any layers without parameters after it are kept.
 
     Args:
-        net: The network.
-        head: The new layer, or a number of outputs for a dense layer that is otherwise like the old one.
+        net: A network whose last layer with parameters is dense.
+        head: The new layer, or an integer to change only the dense layer's number of outputs.
 
     Returns:
         The new network.
@@ -236,5 +236,5 @@ def _swap_graph_head(graph: Graph, head: Layer | int) -> Layer | None:
 
 
 def _has_parameters(layer: Layer) -> bool:
-    """Whether a layer may have parameters."""
+    """Return whether the layer's class declares parameters, that is, overrides `Layer.specs`."""
     return type(layer).specs is not Layer.specs

@@ -23,6 +23,9 @@ def alexnet(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
         in_shape: Image shape (H, W, C).
         classes: Number of output logits.
         dropout: Dropout rate before each of the two 4096-unit dense layers.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     stem = Conv2D(64, 3, padding=1) if is_small_image(in_shape) else Conv2D(64, 11, 4, padding=2)
     layers = [

@@ -22,7 +22,7 @@ SMALL = 64  # pixels; smaller images cannot afford a stem that downsamples by 4
 
 
 def is_small_image(in_shape: Shape) -> bool:
-    """Return whether images of shape (H, W, C) need the stem without downsampling."""
+    """Return whether images of shape (H, W, C) are so small that a CNN's first layers should not downsample."""
     return min(in_shape[:2], default=0) < SMALL
 
 

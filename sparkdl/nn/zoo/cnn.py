@@ -36,6 +36,9 @@ def cnn(
         hidden: Width of the hidden dense layer.
         batch_norm: Whether batch normalization follows each convolution, replacing its bias.
         dropout: Dropout rate before the output layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     layers: list[Layer] = []
     for f in filters:
@@ -59,6 +62,9 @@ def lenet5(in_shape: Shape, classes: int) -> Layer:
     Args:
         in_shape: Image shape (H, W, C).
         classes: Number of output logits.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     padding = "valid" if min(in_shape[:2], default=0) >= 32 else "same"
     net = Sequential(

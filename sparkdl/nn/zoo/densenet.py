@@ -28,17 +28,36 @@ def densenet121(in_shape: Shape, classes: int) -> Layer:
     Args:
         in_shape: Image shape (H, W, C).
         classes: Number of output logits.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     return _build_densenet(in_shape, classes, (6, 12, 24, 16))
 
 
 def densenet169(in_shape: Shape, classes: int) -> Layer:
-    """Build DenseNet-169, with 14,149,480 parameters. See `densenet121` for the arguments."""
+    """Build DenseNet-169, with 14,149,480 parameters. See also `densenet121`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_densenet(in_shape, classes, (6, 12, 32, 32))
 
 
 def densenet201(in_shape: Shape, classes: int) -> Layer:
-    """Build DenseNet-201, with 20,013,928 parameters. See `densenet121` for the arguments."""
+    """Build DenseNet-201, with 20,013,928 parameters. See also `densenet121`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_densenet(in_shape, classes, (6, 12, 48, 32))
 
 

@@ -36,6 +36,9 @@ def googlenet(in_shape: Shape, classes: int, dropout: float = 0.2) -> Layer:
         in_shape: Image shape (H, W, C).
         classes: Number of output logits.
         dropout: Dropout rate before the output layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     small = is_small_image(in_shape)
     downsample = [] if small else [MaxPool2D(3, 2, ceil_mode=True)]

@@ -24,6 +24,9 @@ def inception_v3(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
         in_shape: Image shape (H, W, C).
         classes: Number of output logits.
         dropout: Dropout rate before the output layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     layers = [*_build_small_image_stem()] if is_small_image(in_shape) else [*_build_stem()]
     layers += map(_build_inception_a, (32, 64, 64))

@@ -47,6 +47,9 @@ def list_gru(
         dim: Embedding size.
         hidden: Widths of the hidden dense layers.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     body = [GRU(units, layers, mask_value=0.0)]
     return _build_list_model("list_gru", in_shape, classes, dim, body, dim, hidden, dropout)
@@ -71,6 +74,9 @@ def list_lstm(
         dim: Embedding size.
         hidden: Widths of the hidden dense layers.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     body = [LSTM(units, layers, mask_value=0.0)]
     return _build_list_model("list_lstm", in_shape, classes, dim, body, dim, hidden, dropout)
@@ -97,6 +103,9 @@ def list_transformer(
         dim: Embedding size of the columns that are not lists.
         hidden: Widths of the hidden dense layers.
         dropout: Dropout rate in the transformer blocks and the MLP.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     check_limit("blocks", blocks, MAX_BLOCKS)
     block = TransformerBlock(heads, dropout=dropout, mask_value=0.0)

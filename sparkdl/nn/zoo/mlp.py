@@ -24,6 +24,9 @@ def mlp(in_shape: Shape, classes: int, hidden: Sequence[int] = (128,), dropout: 
         classes: Number of outputs. Use 1 for regression or binary classification.
         hidden: Widths of the hidden dense layers.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     layers: list[Layer] = [Flatten()]
     for units in hidden:

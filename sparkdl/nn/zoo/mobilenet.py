@@ -25,6 +25,9 @@ def mobilenet_v1(in_shape: Shape, classes: int, width: float = 1.0, dropout: flo
         classes: Number of output logits.
         width: Multiplier for the number of channels in every layer.
         dropout: Dropout rate before the output layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     if not 0 < width < float("inf"):
         raise InvalidValueError(f"mobilenet_v1(width={width}): width must be finite and above 0.")

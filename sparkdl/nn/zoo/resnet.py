@@ -40,30 +40,72 @@ def resnet18(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
         classes: Number of output logits.
         zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
             shortcut (Goyal et al. 2017).
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     return _build_imagenet_resnet(in_shape, classes, _build_basic_block, 1, (2, 2, 2, 2), zero_init)
 
 
 def resnet34(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
-    """Build ResNet-34, with 21,797,672 parameters. See `resnet18` for the arguments."""
+    """Build ResNet-34, with 21,797,672 parameters. See also `resnet18`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_imagenet_resnet(in_shape, classes, _build_basic_block, 1, (3, 4, 6, 3), zero_init)
 
 
 def resnet50(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
-    """Build ResNet-50, with 25,557,032 parameters. See `resnet18` for the arguments.
+    """Build ResNet-50, with 25,557,032 parameters. See also `resnet18`.
 
     The bottleneck blocks downsample in their 3x3 convolution (ResNet v1.5).
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 4, 6, 3), zero_init)
 
 
 def resnet101(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
-    """Build ResNet-101, with 44,549,160 parameters. See `resnet18` for the arguments."""
+    """Build ResNet-101, with 44,549,160 parameters. See also `resnet18`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 4, 23, 3), zero_init)
 
 
 def resnet152(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
-    """Build ResNet-152, with 60,192,808 parameters. See `resnet18` for the arguments."""
+    """Build ResNet-152, with 60,192,808 parameters. See also `resnet18`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 8, 36, 3), zero_init)
 
 
@@ -79,27 +121,78 @@ def resnet20(in_shape: Shape, classes: int, zero_init: bool = False, projection:
             shortcut (Goyal et al. 2017).
         projection: Whether downsampling shortcuts use a 1x1 convolution with BatchNorm. By default they take every
             second pixel and zero-pad the channels equally on both sides.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     return _build_cifar_resnet(in_shape, classes, 3, zero_init, projection)
 
 
 def resnet32(in_shape: Shape, classes: int, zero_init: bool = False, projection: bool = False) -> Layer:
-    """Build the CIFAR ResNet-32, with 464,154 parameters for 10 classes. See `resnet20` for the arguments."""
+    """Build the CIFAR ResNet-32, with 464,154 parameters for 10 classes. See also `resnet20`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+        projection: Whether downsampling shortcuts use a 1x1 convolution with BatchNorm. By default they take every
+            second pixel and zero-pad the channels equally on both sides.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_cifar_resnet(in_shape, classes, 5, zero_init, projection)
 
 
 def resnet44(in_shape: Shape, classes: int, zero_init: bool = False, projection: bool = False) -> Layer:
-    """Build the CIFAR ResNet-44, with 658,586 parameters for 10 classes. See `resnet20` for the arguments."""
+    """Build the CIFAR ResNet-44, with 658,586 parameters for 10 classes. See also `resnet20`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+        projection: Whether downsampling shortcuts use a 1x1 convolution with BatchNorm. By default they take every
+            second pixel and zero-pad the channels equally on both sides.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_cifar_resnet(in_shape, classes, 7, zero_init, projection)
 
 
 def resnet56(in_shape: Shape, classes: int, zero_init: bool = False, projection: bool = False) -> Layer:
-    """Build the CIFAR ResNet-56, with 853,018 parameters for 10 classes. See `resnet20` for the arguments."""
+    """Build the CIFAR ResNet-56, with 853,018 parameters for 10 classes. See also `resnet20`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+        projection: Whether downsampling shortcuts use a 1x1 convolution with BatchNorm. By default they take every
+            second pixel and zero-pad the channels equally on both sides.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_cifar_resnet(in_shape, classes, 9, zero_init, projection)
 
 
 def resnet110(in_shape: Shape, classes: int, zero_init: bool = False, projection: bool = False) -> Layer:
-    """Build the CIFAR ResNet-110, with 1,727,962 parameters for 10 classes. See `resnet20` for the arguments."""
+    """Build the CIFAR ResNet-110, with 1,727,962 parameters for 10 classes. See also `resnet20`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        zero_init: Whether the last BatchNorm gamma of each block starts at 0, so that the block initially equals its
+            shortcut (Goyal et al. 2017).
+        projection: Whether downsampling shortcuts use a 1x1 convolution with BatchNorm. By default they take every
+            second pixel and zero-pad the channels equally on both sides.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_cifar_resnet(in_shape, classes, 18, zero_init, projection)
 
 

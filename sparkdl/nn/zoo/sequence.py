@@ -41,6 +41,9 @@ def lstm_classifier(
         vocabulary: Vocabulary size if the input is token ids, or None if it is vectors.
         dim: Embedding size.
         padding: Whether to skip token 0, or all-zero vectors, as padding.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     embedding = _build_token_embedding("lstm_classifier", in_shape, vocabulary, dim, padding)
     lstm = LSTM(units, layers, bidirectional, mask_value=0.0 if padding else None)
@@ -68,6 +71,9 @@ def transformer_classifier(
         dropout: Dropout rate in the transformer blocks.
         vocabulary: Vocabulary size if the input is token ids, or None if it is vectors.
         padding: Whether to mask token 0 as padding. Requires `vocabulary`.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     if padding and vocabulary is None:
         raise InvalidValueError(

@@ -39,6 +39,9 @@ def wide_deep(
         hidden: Widths of the hidden dense layers.
         dim: Embedding size.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     parts = _list_columns("wide_deep", in_shape)
     deep = Sequential([TableEmbedding(parts, dim), *_build_mlp(hidden, dropout), Dense(classes)])
@@ -65,6 +68,9 @@ def deepfm(
         hidden: Widths of the hidden dense layers.
         dim: Embedding size.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     parts = _list_columns("deepfm", in_shape)
     nodes = [
@@ -102,6 +108,9 @@ def dcn_v2(
         hidden: Widths of the hidden dense layers.
         dim: Embedding size.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     check_limit("crosses", crosses, MAX_BLOCKS)
     embedding = TableEmbedding(_list_columns("dcn_v2", in_shape), dim)
@@ -134,6 +143,9 @@ def dlrm(
         bottom: Hidden widths of the MLP that maps the numeric features to one embedding.
         top: Hidden widths of the MLP over that embedding and the dot products of all pairs of embeddings.
         dim: Embedding size.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     parts = _list_columns("dlrm", in_shape)
     categories, numbers = ([part for part in parts if bool(part.size) == wanted] for wanted in (True, False))
@@ -172,6 +184,9 @@ def ft_transformer(
         heads: Number of attention heads.
         blocks: Number of transformer blocks.
         dropout: Dropout rate in the transformer blocks.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     check_limit("blocks", blocks, MAX_BLOCKS)
     hidden = 4 * dim // 3

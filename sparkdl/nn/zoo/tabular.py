@@ -31,6 +31,9 @@ def tabular(
         hidden: Width of both hidden layers.
         dim: Embedding size.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     if not isinstance(in_shape, Inputs):
         raise InvalidValueError(

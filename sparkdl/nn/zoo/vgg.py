@@ -31,42 +31,122 @@ def vgg11(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: fl
         hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
             pixels.
         dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
     """
     return _build_vgg(in_shape, classes, (1, 1, 2, 2, 2), False, hidden, dropout)
 
 
 def vgg11_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: float = 0.5) -> Layer:
-    """Build VGG-11 with BatchNorm (132,868,840 parameters at 224x224). See `vgg11` for the arguments."""
+    """Build VGG-11 with BatchNorm (132,868,840 parameters at 224x224). See also `vgg11`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
+            pixels.
+        dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_vgg(in_shape, classes, (1, 1, 2, 2, 2), True, hidden, dropout)
 
 
 def vgg13(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: float = 0.5) -> Layer:
-    """Build VGG-13 (133,047,848 parameters at 224x224). See `vgg11` for the arguments."""
+    """Build VGG-13 (133,047,848 parameters at 224x224). See also `vgg11`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
+            pixels.
+        dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_vgg(in_shape, classes, (2, 2, 2, 2, 2), False, hidden, dropout)
 
 
 def vgg13_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: float = 0.5) -> Layer:
-    """Build VGG-13 with BatchNorm (133,053,736 parameters at 224x224). See `vgg11` for the arguments."""
+    """Build VGG-13 with BatchNorm (133,053,736 parameters at 224x224). See also `vgg11`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
+            pixels.
+        dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_vgg(in_shape, classes, (2, 2, 2, 2, 2), True, hidden, dropout)
 
 
 def vgg16(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: float = 0.5) -> Layer:
-    """Build VGG-16 (138,357,544 parameters at 224x224). See `vgg11` for the arguments."""
+    """Build VGG-16 (138,357,544 parameters at 224x224). See also `vgg11`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
+            pixels.
+        dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_vgg(in_shape, classes, (2, 2, 3, 3, 3), False, hidden, dropout)
 
 
 def vgg16_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: float = 0.5) -> Layer:
-    """Build VGG-16 with BatchNorm (138,365,992 parameters at 224x224). See `vgg11` for the arguments."""
+    """Build VGG-16 with BatchNorm (138,365,992 parameters at 224x224). See also `vgg11`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
+            pixels.
+        dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_vgg(in_shape, classes, (2, 2, 3, 3, 3), True, hidden, dropout)
 
 
 def vgg19(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: float = 0.5) -> Layer:
-    """Build VGG-19 (143,667,240 parameters at 224x224). See `vgg11` for the arguments."""
+    """Build VGG-19 (143,667,240 parameters at 224x224). See also `vgg11`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
+            pixels.
+        dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_vgg(in_shape, classes, (2, 2, 4, 4, 4), False, hidden, dropout)
 
 
 def vgg19_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: float = 0.5) -> Layer:
-    """Build VGG-19 with BatchNorm (143,678,248 parameters at 224x224). See `vgg11` for the arguments."""
+    """Build VGG-19 with BatchNorm (143,678,248 parameters at 224x224). See also `vgg11`.
+
+    Args:
+        in_shape: Image shape (H, W, C).
+        classes: Number of output logits.
+        hidden: Widths of the hidden dense layers. Defaults to (4096, 4096), or (512,) if an image side is under 64
+            pixels.
+        dropout: Dropout rate after each hidden dense layer.
+
+    Returns:
+        The network as a layer. It holds no weights.
+    """
     return _build_vgg(in_shape, classes, (2, 2, 4, 4, 4), True, hidden, dropout)
 
 

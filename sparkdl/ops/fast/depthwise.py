@@ -36,7 +36,10 @@ def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
 
 
 def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> Any:
-    """Compute the input gradient by correlating dy with the flipped filters, once per stride phase."""
+    """Compute the input gradient of a depthwise convolution with a compiled kernel.
+
+    dy is correlated with the flipped filters, once per pixel offset within the stride.
+    """
     if not supports_dtypes(dy, filters):
         return NotImplemented
     dx, dy = np.zeros((len(dy), *size, dy.shape[3]), filters.dtype), np.ascontiguousarray(dy)

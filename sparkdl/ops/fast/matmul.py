@@ -128,7 +128,7 @@ def _matmul(
 
 @inline
 def _pack_panels(b: Any, start: int, bk: int, bj: int, rows: int, cols: int, width: int, out: Any) -> None:
-    """Pack a block of b into contiguous panels of `width` columns."""
+    """Copy a block of the right matrix b into contiguous strips of `width` columns, for sequential reads."""
     lanes = BYTES // b.itemsize
     if bj == 1:
         whole_rows, whole_cols = rows // lanes * lanes, cols // lanes * lanes

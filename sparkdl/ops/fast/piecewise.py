@@ -34,7 +34,10 @@ def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> Any:
 
 
 def _split_position(position: Array, dtype: Any) -> tuple[Array, Array]:
-    """Split positions into bin indices (-1 for a missing value) and fractions within the bin."""
+    """Split fractional bin numbers, such as 2.25, into the bin index and the fraction within that bin.
+
+    A missing value gets the index -1.
+    """
     b = np.floor(position)
     return b.astype(np.int64), (position - b).astype(dtype, copy=False)
 

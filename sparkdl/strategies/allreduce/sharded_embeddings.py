@@ -38,14 +38,17 @@ class EmbeddingShards:
         return StatePartitioning(tuple(map(self._build_rank_partition, ranks)), tuple(ranks))
 
     def create_shard_working_set(self, rank: int) -> WorkingSet:
-        """Return a `WorkingSet` for a rank's shard of the embedding tables, with no rows selected yet."""
+        """Create an empty selection of rows (a `WorkingSet`) from one rank's shard of the embedding tables."""
         tables = SparseEmbeddings(
             tuple(t._replace(size=n) for t, n in zip(self.tables.tables, self._count_rows(rank), strict=True))
         )
         return WorkingSet(self.model.with_embedding_rows(self._count_rows_by_name(rank)), tables, np.empty(0, np.int64))
 
     def split_rows_by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
-        """For each rank, yield the positions in `rows` (n,) that it owns and their shard-local indices."""
+        """Group embedding row indices (n,) by the rank that stores each row.
+
+        Yield two arrays per rank: the positions in `rows`, and the same rows' indices within that rank's shard.
+        """
         table = np.searchsorted(self.tables.table_row_boundaries, rows, side="right") - 1
         place, holder = np.divmod(rows - self.tables.table_row_boundaries[table], self.size)
         for rank in range(self.size):

@@ -77,18 +77,37 @@ class AllReduce(PeerStrategy):
         check_compatibility(self)
 
     def describe_fallback_changes(self) -> list[str]:
-        """List the enabled options whose loss would change the result after a fallback to tree aggregation."""
+        """List the enabled options that affect the trained weights and that tree aggregation would ignore."""
         options = {"sync_batch_norm": self.sync_batch_norm, "compressor": self.compressor != Uncompressed()}
         options["shard_optimizer (and with it the dense updates of large embedding tables)"] = self.shard_optimizer
         return [name for name, enabled in options.items() if enabled]
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """Check that the algorithm suits the hosts and resolve the worker count. See `Strategy.plan`."""
+        """Check that the algorithm suits the hosts and resolve the worker count. See `Strategy.plan`.
+
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The strategy to train with and the number of workers (0 lets the backend choose).
+
+        Raises:
+            ConfigError: If the cluster cannot run the requested algorithm or workers.
+        """
         check_algorithm_suits_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
     def check(self, task: FitSpec, workers: int) -> None:
-        """Reject incompatible options and warn about ineffective ones. See `PeerStrategy.check`."""
+        """Reject incompatible options and warn about ineffective ones. See `PeerStrategy.check`.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Total number of ranks.
+
+        Raises:
+            ConfigError: If the strategy does not support the training options or the optimizer.
+        """
         check_fit_compatibility(self, task)
         if self.shard_tables and task.tables is None:  # only a warning: table sizes depend on the data
             log.warning(
@@ -102,13 +121,28 @@ class AllReduce(PeerStrategy):
             log.warning("strategy.compressor: %s", warning)
 
     def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning | None:
-        """Return each rank's embedding shard, or None if every rank holds the whole model."""
+        """Return each rank's embedding shard, or None if every rank holds the whole model.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Total number of ranks.
+
+        Returns:
+            The parameters that each rank stores, if the model is split across ranks.
+        """
         if not self.shard_tables or task.tables is None:
             return None
         return EmbeddingShards(task.model, task.tables, workers).parts()
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the dense, sparse or deterministic step implementation for one rank."""
+        """Create the dense, sparse or deterministic step implementation for one rank.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         if context.task.training.virtual_workers is not None:
             return VirtualWorkerSteps(context)
         if context.task.tables is not None and self.compressor == Uncompressed() and not self.shard_optimizer:
@@ -118,7 +152,14 @@ class AllReduce(PeerStrategy):
         return _AllReduceSteps(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Describe allreduce to the performance simulator. A sharded optimizer costs as much as a ring."""
+        """Describe allreduce to the performance simulator. A sharded optimizer is modeled as a ring allreduce.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         if self.shard_optimizer:
             return simulate.SimulatedAllReduce("ring")
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
@@ -197,7 +238,7 @@ class _AllReduceSteps(WorkerSteps):
         return apply_update(context.task, context.run, sums, mean), exposed_s
 
     def _allreduce_blocking(self, sums: Array) -> None:
-        """Run a blocking allreduce during a pass, queued behind the buckets in flight."""
+        """Allreduce batch normalization sums in place, after any queued gradient buckets, and wait for the result."""
         sent: Future[None] = self._reductions.send(sums)
         sent.result()
 

@@ -65,7 +65,11 @@ def get_outer_optimizer_state(outer: OuterOptimizer, run: TrainState, trainable:
 
 @dataclass(frozen=True)
 class _RoundVector:
-    """The vector reduced after a round: weight changes and optimizer state, scaled by sample weight."""
+    """The flat vector that is summed over the workers after each round of local SGD steps.
+
+    The vector holds a worker's parameter changes and optimizer state. Both are multiplied by the total weight of the
+    samples that the worker trained on.
+    """
 
     values: Array
     step: StepVector
@@ -73,14 +77,17 @@ class _RoundVector:
 
     @classmethod
     def over(cls, layout: Layout, names: list[str], values: Array) -> Self:
-        """Create views of `values` for the step vector and the optimizer state vectors in `names`."""
+        """Wrap a flat array, with views of its parameter changes and of each named optimizer state vector."""
         head, m = StepVector.length(layout), layout.num_trainable
         step = StepVector.over(layout, values[:head])
         return cls(values, step, {n: values[head + i * m : head + (i + 1) * m] for i, n in enumerate(names)})
 
     @staticmethod
     def length(layout: Layout, names: list[str]) -> int:
-        """Return the total length of the round vector, whose last entry counts the skipped steps."""
+        """Return the length of the vector that a worker sends after its local steps.
+
+        The vector holds parameter changes, loss totals, optimizer state and a count of skipped steps.
+        """
         return StepVector.length(layout) + len(names) * layout.num_trainable + 1
 
 

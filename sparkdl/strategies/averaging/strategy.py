@@ -81,14 +81,28 @@ class ModelAveraging(PeerStrategy):
         check_compatibility(self)
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """Resolve the worker count. Averaging through the driver works with any number of task slots."""
+        """Resolve the worker count. Averaging through the driver works with any number of task slots.
+
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The strategy to train with and the number of workers (0 lets the backend choose).
+        """
         if self.through == "driver":
             return self, workers
         check_algorithm_suits_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Train with direct or driver-side averaging, depending on `through`. See `Strategy.train`."""
+        """Train with direct or driver-side averaging, depending on `through`. See `Strategy.train`.
+
+        Args:
+            loop: The training loop, whose state is updated in place.
+            shards: The training data, one shard per worker.
+            backend: Runs the workers, as threads, processes or Spark tasks.
+        """
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
@@ -98,11 +112,25 @@ class ModelAveraging(PeerStrategy):
             loop.fit(RoundSteps(rounds, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the local SGD step implementation for one rank."""
+        """Create the local SGD step implementation for one rank.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         return _AveragingSteps(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Return the performance simulator's model of periodic averaging, without the synchronous warm-up."""
+        """Return the performance simulator's model of periodic averaging, without the synchronous warm-up.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         if self.through == "driver":
             return simulate.SimulatedThroughDriver(STAGE_S, DRIVER_BYTES_PER_S, self.period, slots=True)
         averaged = self.optimizer_state == "average"
@@ -110,7 +138,10 @@ class ModelAveraging(PeerStrategy):
 
 
 class _AveragingSteps(WorkerSteps):
-    """Local SGD on one rank. `_shared` holds the last average, and `_weight` the sample weight since then."""
+    """Local SGD with periodic parameter averaging, on one rank.
+
+    `_shared` holds the last averaged parameters. `_weight` is the weighted count of the samples trained on since then.
+    """
 
     def __init__(self, strategy: ModelAveraging, context: WorkerContext) -> None:
         super().__init__(context)
@@ -248,7 +279,10 @@ class _AveragingSteps(WorkerSteps):
             yield part
 
     def _reduce_sample_weight(self) -> tuple[float, float]:
-        """Return this rank's fraction of the round's sample weight, and the number of stop requests."""
+        """Return this rank's coefficient in the parameter average, and the number of ranks that request a stop.
+
+        The coefficient is the rank's fraction of the weighted sample count since the last average.
+        """
         figures = np.array([self._weight[0], self.context.stop_request is not None])
         self.allreduce(figures)
         total, stop_requests = figures.tolist()

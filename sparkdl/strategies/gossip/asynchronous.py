@@ -97,7 +97,10 @@ class PairwiseSteps(AsyncSteps):
         super().close(error)
 
     def _average_with_peer(self) -> float:
-        """Average the weights with a random passive rank and return the elapsed seconds."""
+        """Average the model weights with a random odd rank, and return the elapsed seconds.
+
+        Only even ranks start an exchange. On odd ranks, this method does nothing.
+        """
         if not self._active or not self._passive or self._pair_comm is None:
             return 0.0
         started, turn = time.perf_counter(), self._updates // self._period
@@ -107,7 +110,7 @@ class PairwiseSteps(AsyncSteps):
         return time.perf_counter() - started
 
     def _serve_requests(self, t: Transport) -> None:
-        """Respond to averaging requests until all active ranks have disconnected."""
+        """Answer other ranks' requests to average model weights, until all requesting ranks have disconnected."""
         present = list(self._passive)
         while present:
             rank = t.wait_any(present)

@@ -83,7 +83,12 @@ class Gossip(PeerStrategy):
         check_compatibility(self)
 
     def check(self, task: FitSpec, workers: int) -> None:
-        """Raise ConfigError if the topology is invalid for this number of workers."""
+        """Raise ConfigError if the topology is invalid for this number of workers.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Total number of ranks.
+        """
         if self.asynchronous:
             return
         steps = range(1 if self.topology.static else LOOK_AHEAD)
@@ -93,13 +98,28 @@ class Gossip(PeerStrategy):
             raise ConfigError(f"strategy.topology: {e}") from e
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Describe gossip to the performance simulator. See `Strategy.simulated`."""
+        """Describe gossip to the performance simulator. See `Strategy.simulated`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         if self.asynchronous:
             return simulate.SimulatedAsyncGossip(Bipartite(self.seed), self.period)
         return simulate.SimulatedGossip(self.topology, self.period, self.compressor, self.listen)
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
-        """Keep the survivors' weights after a failure, and start the replacement worker from their mean."""
+        """Keep the survivors' weights after a failure, and start the replacement worker from their mean.
+
+        Args:
+            run: The driver's training state, which is updated in place.
+            survivors: The step counters and arrays that the surviving workers sent to the driver.
+
+        Returns:
+            Whether the training state was restored.
+        """
         survivors.count(run)
         for name in survivors.names():
             run.strategy_state[f"{BY_RANK}{name}"] = survivors.rows(name)
@@ -107,7 +127,14 @@ class Gossip(PeerStrategy):
         return True
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the synchronous or asynchronous gossip step implementation for one rank."""
+        """Create the synchronous or asynchronous gossip step implementation for one rank.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         return (
             PairwiseSteps(self.period, Bipartite(self.seed), context)
             if self.asynchronous
@@ -159,7 +186,7 @@ class _GossipSteps(WorkerSteps):
         return Step(summary._replace(rows=context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def parameters(self) -> Array:
-        """Compute the mean of all workers' weights, scaled by their push-sum weights."""
+        """Return the mean of all workers' parameters, each multiplied by the worker's scalar push-sum weight."""
         mean: Array = self.context.run.params * float(self._weight[0])
         self.allreduce(mean)
         mean /= self.context.comm.size

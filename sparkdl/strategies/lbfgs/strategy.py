@@ -61,7 +61,15 @@ class LBFGS(PeerStrategy):
     on_insufficient_slots: Literal["error", "run", "tree_aggregate"] = field(default="tree_aggregate", kw_only=True)
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """Resolve the worker count. Tree aggregation works with any number of task slots. See `Strategy.plan`."""
+        """Resolve the worker count. Tree aggregation works with any number of task slots. See `Strategy.plan`.
+
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The strategy to train with and the number of workers (0 lets the backend choose).
+        """
         return (self, workers) if self.through == "driver" else super().plan(workers, slots)
 
     def create_fallback(self) -> LBFGS:
@@ -73,13 +81,26 @@ class LBFGS(PeerStrategy):
         return []
 
     def to_full_batch_spec(self, task: FitSpec) -> FitSpec:
-        """Return `task` with one dense full-batch step per epoch."""
+        """Return a copy of the training configuration in which each epoch is one step over all training rows.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+
+        Returns:
+            The copy, with gradient accumulation and sparse embedding updates disabled.
+        """
         rows = max(1, task.info.train_rows)
         training = replace(task.training, batch_size=rows, accumulate=1, steps_per_epoch=None)
         return replace(task, training=replace(training, embedding_updates="dense"))
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Iterate until the objective converges or the epochs run out. See `Strategy.train`."""
+        """Iterate until the objective converges or the epochs run out. See `Strategy.train`.
+
+        Args:
+            loop: The training loop, whose state is updated in place.
+            shards: The training data, one shard per worker.
+            backend: Runs the workers, as threads, processes or Spark tasks.
+        """
         _check_deterministic(loop.task, loop.run.params)
         loop.task, loop.run.steps_per_epoch, loop.run.marks = self.to_full_batch_spec(loop.task), 1, None
         loop.callbacks.items["Convergence"] = _StopOnConvergence()
@@ -91,16 +112,36 @@ class LBFGS(PeerStrategy):
             self.continue_training(loop, shards, backend)
 
     def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Run the remaining iterations by tree aggregation, without restarting callbacks."""
+        """Run the remaining iterations by tree aggregation, without restarting callbacks.
+
+        Args:
+            loop: The training loop, whose state is updated in place.
+            shards: The training data, one shard per worker.
+            backend: Runs the workers, as threads, processes or Spark tasks.
+        """
         with backend.share(loop.task) as task:
             loop.train(_DriverSteps(self, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the allreduce-based iteration for one rank."""
+        """Create the allreduce-based iteration for one rank.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         return _PeerSteps(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Describe the reduction of one gradient to the performance simulator. See `Strategy.simulated`."""
+        """Describe the reduction of one gradient to the performance simulator. See `Strategy.simulated`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         return (
             TreeAggregate().simulated(workers) if self.through == "driver" else simulate.SimulatedAllReduce("auto", 0)
         )

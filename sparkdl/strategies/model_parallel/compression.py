@@ -53,7 +53,7 @@ class StageCompression:
         return mean
 
     def partition_state(self) -> Mapping[str, Array]:
-        """Return the per-parameter compressor state of this rank's partition."""
+        """Return the gradient compressor's state vectors that have one entry per parameter stored on this rank."""
         arrays = {} if self._leftover is None else {RESIDUAL_KEY: self._leftover.copy()}
         for where, _, state in self._sum.pieces:
             for name in self._vectors:

@@ -62,5 +62,5 @@ class GroupGradientReducer:
 
 
 def _get_covering_slice(segments: Sequence[Segment]) -> slice:
-    """Return the slice that consecutive segments cover."""
+    """Return the slice of the flat parameter vector that the given consecutive tensors occupy."""
     return slice(segments[0].start, segments[-1].stop) if segments else slice(0, 0)

@@ -16,7 +16,12 @@ __all__ = ["Microbatch", "Microbatches"]
 
 
 class Microbatch(NamedTuple):
-    """The local rows' indices in their data shard, and the row count of each tensor-parallel rank."""
+    """The samples that form one pipeline microbatch.
+
+    Attributes:
+        places: Indices of this rank's samples in their data shard.
+        counts: Number of samples on each tensor-parallel rank.
+    """
 
     places: Array
     counts: tuple[int, ...]

@@ -45,7 +45,10 @@ class MemoryEstimator:
     remembered: Sequence[float]
 
     def of(self, start: int, stop: int, kept: StageFootprint, chunks: int = 1) -> float:
-        """Estimate the bytes for layers start..stop, assuming that the stage has `chunks` similar chunks."""
+        """Estimate the bytes that a pipeline stage needs to train the layers with indices [start, stop).
+
+        With an interleaved schedule, the stage is assumed to hold `chunks` layer ranges of this size.
+        """
         own, memories, outputs = (sums[stop] - sums[start] for sums in self._size_prefix_sums)
         activations = kept.rows * outputs
         if kept.once is not None:

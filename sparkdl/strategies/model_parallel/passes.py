@@ -83,16 +83,16 @@ class StagePasses:
         return 0.0 if self.sharing is None else self.sharing.seconds
 
     def order(self, name: str, microbatches: int) -> list[PipelinePass]:
-        """List this rank's passes under the pipeline schedule `name`."""
+        """List this rank's forward and backward passes in the order of the named pipeline schedule."""
         division = self.division
         return PIPELINE_SCHEDULES[name](self.place.stage, division.grid.pipeline, microbatches, division.chunks)
 
     def is_first_chunk(self, work: PipelinePass) -> bool:
-        """Return whether a pass covers the network's first chunk, which reads the input."""
+        """Return whether a forward or backward pass includes the network's first layer, which reads the input."""
         return self.place.stage == 0 and work.chunk == 0
 
     def is_last_chunk(self, work: PipelinePass) -> bool:
-        """Return whether a pass covers the network's last chunk, which computes the loss."""
+        """Return whether a forward or backward pass includes the network's last layer, which feeds the loss."""
         return self.place.stage + 1 == self.division.grid.pipeline and work.chunk + 1 == self.division.chunks
 
     def exchange(self, counts: Sequence[int], last: bool = False) -> CommunicationHooks:
@@ -183,10 +183,11 @@ class StagePasses:
 
 
 class UpdatePasses:
-    """The passes of one step over this rank's layers, which write gradient sums into `grad`.
+    """Runs all forward and backward passes of one training step through this rank's layers.
 
-    `loss`, `weight`, `rows` and `metrics` are local sums on the last stage and zero elsewhere. `params` is the weight
-    version for the next pass.
+    Gradients are summed into `grad`. On the last stage, `loss`, `weight` (the total sample weight), `rows` and
+    `metrics` are sums over this rank's samples. On other stages they are zero. `params` holds the parameters that the
+    next pass uses.
     """
 
     def __init__(self, stage: StagePasses, grad: Array, epoch: int, step: int, recompute: bool) -> None:

@@ -101,7 +101,7 @@ class StageReduction:
         return length * length
 
     def partition_state(self) -> Mapping[str, Array]:
-        """Return the per-parameter compressor state of this rank's partition."""
+        """Return the gradient compressor's state vectors that have one entry per parameter stored on this rank."""
         return {} if self._compression is None else self._compression.partition_state()
 
     def per_rank_state(self) -> Mapping[str, Array]:

@@ -35,7 +35,11 @@ __all__ = ["ColumnParallel", "GatherFeatures", "HeadParallelAttention", "RowPara
 
 @dataclass(frozen=True)
 class ColumnParallel(Layer):
-    """A column-parallel layer with k local units: local rows (n, ...) -> feature shard (N, ..., k)."""
+    """A tensor-parallel layer in which each worker computes k of the output features.
+
+    The input is this worker's n samples, shape (n, ...). The output covers the N samples of all tensor-parallel
+    workers, shape (N, ..., k).
+    """
 
     layer: Layer
 
@@ -57,9 +61,10 @@ class ColumnParallel(Layer):
 
 @dataclass(frozen=True)
 class RowParallel(Layer):
-    """A row-parallel layer: feature shard (N, ..., k) -> local rows (n, ..., units).
+    """A tensor-parallel layer in which each worker processes k input features, and the results are summed.
 
-    `layer` has no bias, because the bias is added once after the reduction.
+    The input covers the N samples of all tensor-parallel workers, shape (N, ..., k). The output is this worker's n
+    samples, shape (n, ..., units). `layer` has no bias, because the bias is added once after the sum.
     """
 
     layer: Dense | Conv2D
@@ -89,7 +94,11 @@ class RowParallel(Layer):
 
 @dataclass(frozen=True)
 class GatherFeatures(Layer):
-    """Converts a feature shard (N, ..., k) to local rows with all features (n, ..., width)."""
+    """A layer that converts activations from being sharded by feature to being sharded by sample.
+
+    The input has k features of all N samples, shape (N, ..., k). The output has all features of this worker's n
+    samples, shape (n, ..., width).
+    """
 
     width: int
 

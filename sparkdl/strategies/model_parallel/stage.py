@@ -46,7 +46,7 @@ class LayerRange(Container):
 
 @dataclass(frozen=True)
 class Stage:
-    """The chunks of layers that one rank computes, in network order.
+    """The layers that one pipeline rank runs, as one or more ranges of consecutive layers ("chunks").
 
     Attributes:
         chunks: Each chunk with its input sample shape.
@@ -76,25 +76,28 @@ class Stage:
 
     @property
     def parts(self) -> tuple[list[Segment], list[Segment]]:
-        """The segments of the replicated parameters and of the tensor-parallel parameters."""
+        """Two lists of tensor locations in the flat parameter vector: replicated tensors, then sharded tensors."""
         segments = self.layout.segments
         return [s for s in segments if s.name not in self.slices], [s for s in segments if s.name in self.slices]
 
     def in_shape(self, chunk: int) -> Shape:
-        """Return a chunk's input sample shape."""
+        """Return the per-sample input shape of this stage's layer range with index `chunk`."""
         return self.chunks[chunk][1]
 
     def out_shape(self, chunk: int) -> Shape:
-        """Return a chunk's output sample shape."""
+        """Return the per-sample output shape of this stage's layer range with index `chunk`."""
         net, in_shape = self.chunks[chunk]
         return net.out_shape(in_shape)
 
     def forward(self, params: Array, chunk: int, x: Array, ctx: Ctx) -> tuple[Array, Any]:
-        """Run the forward pass of one chunk and return its output and cache."""
+        """Run one of this stage's layer ranges forward. Return the output and the values saved for backward."""
         return run_forward(self.chunks[chunk][0], self.layout.tree(params), x, ctx)
 
     def backward(self, params: Array, chunk: int, cache: Any, dy: Array, grad: Array, ctx: Ctx, first: bool) -> Array:
-        """Run the backward pass of one chunk. `first` overwrites its gradients instead of accumulating."""
+        """Backpropagate through one of this stage's layer ranges, and return the gradient of its input.
+
+        Parameter gradients are added to `grad` in place, or overwrite the previous values if `first` is true.
+        """
         net = self.chunks[chunk][0]
         tree = self.layout.tree(grad)
         g = Gradients({name: tree[name] for name, _ in net.named if name in tree}, fresh=first)

@@ -94,7 +94,15 @@ class ModelParallel(PeerStrategy):
         return 1 if self.pipeline == "auto" else self.pipeline
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """Resolve the worker count, defaulting to one replica if unknown. See `Strategy.plan`."""
+        """Resolve the worker count, defaulting to one replica if unknown. See `Strategy.plan`.
+
+        Args:
+            workers: Requested number of workers, or 0 for the default.
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The strategy to train with and the number of workers (0 lets the backend choose).
+        """
         replica = self.stages * self.tensor
         if (
             slots.tasks is not None
@@ -111,15 +119,37 @@ class ModelParallel(PeerStrategy):
         return strategy, workers or (replica if strategy is self and self.pipeline != "auto" else 0)
 
     def max_workers_for_slots(self, slots: int) -> int:
-        """Round the number of task slots down to complete model replicas."""
+        """Round the number of Spark task slots down to a multiple of the workers that one model replica needs.
+
+        Args:
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The number of workers to start, or 0 if the cluster is too small.
+        """
         return slots - slots % (self.stages * self.tensor)
 
     def placement(self, workers: int) -> Placement:
-        """Assign data shards to the first-stage workers. See `Strategy.placement`."""
+        """Assign data shards to the first-stage workers. See `Strategy.placement`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The data shard that each rank reads, if any.
+
+        Raises:
+            ConfigError: If the worker count is not a multiple of `pipeline * tensor`.
+        """
         return self._build_process_grid(workers).placement()
 
     def check(self, task: FitSpec, workers: int) -> None:
-        """Raise ConfigError unless the network can be partitioned within the memory limit."""
+        """Raise ConfigError unless the network can be partitioned within the memory limit.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Total number of ranks.
+        """
         check_fit_compatibility(self, task)
         division = self._partition_model(task, workers)
         self._check_compressor(division)
@@ -129,11 +159,25 @@ class ModelParallel(PeerStrategy):
             log.info("stage %d: %s, %s parameters", number, layers, f"{stage.layout.size:,}")
 
     def get_state_partitioning(self, task: FitSpec, workers: int) -> StatePartitioning:
-        """Return the model partition of each rank."""
+        """Split the model into pipeline stages and tensor-parallel shards, and assign them to the ranks.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Total number of ranks.
+
+        Returns:
+            The parameters that each rank stores, if the model is split across ranks.
+        """
         return self._partition_model(task, workers).parts()
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Resolve `pipeline="auto"` and train. See `Strategy.train`."""
+        """Resolve `pipeline="auto"` and train. See `Strategy.train`.
+
+        Args:
+            loop: The training loop, whose state is updated in place.
+            shards: The training data, one shard per worker.
+            backend: Runs the workers, as threads, processes or Spark tasks.
+        """
         if self.pipeline != "auto":
             super().train(loop, shards, backend)
             return
@@ -184,12 +228,26 @@ class ModelParallel(PeerStrategy):
         return by_step_time[min(by_step_time)]
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the model-parallel step implementation for one rank."""
+        """Create the model-parallel step implementation for one rank.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         division = self._partition_model(context.task, context.comm.size)
         return ModelParallelSteps(division, context, self.recompute, self.bucket_mb, self.compressor)
 
     def simulated(self, workers: int) -> SimulatedMode:
-        """Describe a balanced pipeline to the performance simulator. See `Strategy.simulated`."""
+        """Describe a balanced pipeline to the performance simulator. See `Strategy.simulated`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
         return SimulatedPipeline(
             self.stages, self.microbatches, self.tensor, self.asynchronous, bucket_bytes, self.compressor

@@ -62,11 +62,25 @@ class MultiSite(PeerStrategy):
             ) from None
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Assign this rank to a site and connect it to that site's servers."""
+        """Assign this rank to a site and connect it to that site's servers.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         return _SiteSteps(self, context, self._assign_sites(context.comm))
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Describe synchronous parameter servers to the simulator, which does not model cross-site links."""
+        """Describe synchronous parameter servers to the simulator, which does not model cross-site links.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         return ParameterServer("bsp").simulated(workers)
 
     def _assign_sites(self, comm: Transport) -> list[list[int]]:
@@ -118,7 +132,7 @@ class _SiteSteps(WorkerSteps):
         return self._cell.step(self, epoch, index)
 
     def parameters(self) -> Array:
-        """Deliver all withheld updates and return the weights that the sites then share."""
+        """Exchange all updates not yet sent between the sites, and return the resulting common model weights."""
         cell = self._cell
         if self._synchronized_at != cell.pusher.clock:
             self._synchronized_at = cell.pusher.clock

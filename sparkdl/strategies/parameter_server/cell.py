@@ -78,9 +78,11 @@ class ParameterServerGroup:
 
 
 def _restrict_groups(new_group: NewGroup, sizes: Sequence[int], index: int) -> NewGroup:
-    """Give cell `index` its own rank numbering inside process groups that all cells create together.
+    """Wrap a process group factory so that one subset of the ranks sees only itself, numbered from 0.
 
-    Every cell must add the same number of service endpoints to its ranks, and endpoints must list their peers.
+    `sizes` holds the number of ranks in each subset, and `index` selects the subset. All subsets create each process
+    group together. Every subset must add the same number of extra ranks for server threads, and every rank must list
+    its peers explicitly.
     """
 
     def join(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:

@@ -97,9 +97,10 @@ class ServerClient(ABC):
     def push(
         self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
     ) -> None:
-        """Send `vec`, laid out as [trainable | buffers], and block until the buffer can be reused.
+        """Send a gradient or parameter change to the servers, and block until `vec` can be reused.
 
-        For a sparse push, `working` is the working set that `vec` covers.
+        `vec` holds the entries of the trainable parameters, followed by the non-trainable buffers. With sparse
+        embedding updates, `working` identifies the embedding rows in `vec`.
         """
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
@@ -220,7 +221,11 @@ class ContiguousShardClient(ServerClient):
         return [float(total[0]) for total in totals]
 
     def _encode_payload(self, k: int, vec: Array, divisor: float) -> Array:
-        """Encode the payload for server k. A zero divisor sends nothing and keeps the residual."""
+        """Compress or factor the gradient for server k, and return the bytes to send.
+
+        Before compression, the gradient is divided by `divisor`. If `divisor` is 0, the compressed message is empty and
+        the error-feedback residual does not change.
+        """
         if self._factors is not None:
             return self._factors.message(k, vec)
         if not divisor:

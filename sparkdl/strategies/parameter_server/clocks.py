@@ -62,7 +62,10 @@ class SynchronousShard(WeightShard):
         return self.version + (self._closing is not None)
 
     def register_upcoming_push(self, worker: int, clock: int, weight: float) -> None:
-        """Register the sample weight of an upcoming push. Only the first `quorum` workers count."""
+        """Record the weighted sample count of a gradient that a worker is about to send.
+
+        In each step, only the first `quorum` workers are recorded.
+        """
         if clock >= self.first_open_clock:
             known = self._expected.setdefault(clock, {})
             if len(known) < self._required_push_count:
@@ -87,7 +90,7 @@ class SynchronousShard(WeightShard):
         return True
 
     def get_cumulative_loss(self, clock: int) -> Array:
-        """Return the cumulative loss and sample weight up to the recent step `clock`."""
+        """Return the array [loss sum, weighted sample count], accumulated up to a recent step number (`clock`)."""
         ago = min(max(0, self.version - clock), len(self._losses) - 1)
         return self._losses[-1 - ago].copy()
 

@@ -159,11 +159,11 @@ class GradientFactors:
         return False
 
     def compute_squared_norm(self) -> float:
-        """Return the squared norm of all factored gradients."""
+        """Return the total squared norm of the weight gradients that are stored as two low-rank factors."""
         return sum(pair.compute_squared_norm() for pair in self._pairs.values())
 
     def scale(self, factor: float) -> None:
-        """Scale all factored gradients, in place."""
+        """Multiply every weight gradient that is stored in low-rank form by a scalar, in place."""
         for pair in self._pairs.values():
             np.multiply(pair.delta, factor, out=pair.delta)
 

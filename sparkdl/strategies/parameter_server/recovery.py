@@ -30,10 +30,14 @@ class _ShardCopy(NamedTuple):
 
 
 def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, servers: int, whole_clocks: bool) -> bool:
-    """Restore `run` from the surviving shards. Return False and change nothing if a shard is missing.
+    """Restore the training state from the parameter server shards that survived a failure, in place.
 
-    With BSP, all shards roll back to the last clock that every server completed, at most one clock. The metric sums
-    roll back too and omit the lost workers. Otherwise each shard uses its newest version.
+    In synchronous training (`whole_clocks`), all shards roll back to the last update that every server completed. This
+    undoes at most one update. The metric sums roll back too and omit the lost workers. Otherwise each shard uses its
+    newest version.
+
+    Returns:
+        True on success. False, with nothing changed, if a shard is missing or cannot roll back far enough.
     """
     parts = [_find_newest_copy(survivors, k) for k in range(servers)]
     available = [part for part in parts if part is not None]

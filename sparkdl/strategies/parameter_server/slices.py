@@ -84,11 +84,11 @@ class ContiguousSharding:
         )
 
     def get_pull_buffer(self, params: Array) -> Array:
-        """Return the buffer that a pull fills."""
+        """Return the array into which the weights from the parameter servers are received."""
         return params
 
     def copy_pulled_weights(self, pulled: Array, params: Array) -> None:
-        """Copy a filled pull buffer into a parameter vector."""
+        """Copy the weights received from the parameter servers into the worker's parameter vector."""
         if pulled is not params:
             params[...] = pulled
 

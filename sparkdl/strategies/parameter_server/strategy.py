@@ -75,11 +75,28 @@ class ParameterServer(PeerStrategy):
         check_compatibility(self)
 
     def max_workers_for_slots(self, slots: int) -> int:
-        """Return the usable worker count, or 0 if dedicated servers would take every slot."""
+        """Return the usable worker count, or 0 if dedicated servers would take every slot.
+
+        Args:
+            slots: How many tasks the cluster can run concurrently.
+
+        Returns:
+            The number of workers to start, or 0 if the cluster is too small.
+        """
         return slots if slots > self._num_dedicated_servers else 0
 
     def placement(self, workers: int) -> Placement:
-        """Assign data shards to all ranks except dedicated servers. See `Strategy.placement`."""
+        """Assign data shards to all ranks except dedicated servers. See `Strategy.placement`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The data shard that each rank reads, if any.
+
+        Raises:
+            ConfigError: If dedicated servers would leave no rank to train.
+        """
         if self._num_dedicated_servers >= workers:
             raise ConfigError(
                 f"strategy.servers = {self.servers} must be less than the worker count, {workers}. Raise "
@@ -97,7 +114,12 @@ class ParameterServer(PeerStrategy):
         return self.consistency == "bsp" or (self.consistency == "ssp" and self.staleness == 0)
 
     def check(self, task: FitSpec, workers: int) -> None:
-        """Raise ConfigError if there are too few workers for the servers, replicas or backup workers."""
+        """Raise ConfigError if there are too few workers for the servers, replicas or backup workers.
+
+        Args:
+            task: The model, data description and hyperparameters of the fit.
+            workers: Total number of ranks.
+        """
         if self.servers > workers:
             raise ConfigError(f"strategy.servers must not exceed the {workers} workers; got {self.servers}.")
         if self.replicate and (self.servers or workers) < 2:
@@ -109,7 +131,14 @@ class ParameterServer(PeerStrategy):
             )
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
-        """Describe the parameter servers to the performance simulator. See `Strategy.simulated`."""
+        """Describe the parameter servers to the performance simulator. See `Strategy.simulated`.
+
+        Args:
+            workers: Total number of ranks.
+
+        Returns:
+            The communication pattern from which the simulator estimates step times.
+        """
         consistency = "bsp" if self.is_bulk_synchronous else self.consistency
         return simulate.SimulatedServers(
             consistency,
@@ -122,18 +151,40 @@ class ParameterServer(PeerStrategy):
         )
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
-        """Restore the shards of lost servers from their replicas. See `PeerStrategy.recover`."""
+        """Restore the shards of lost servers from their replicas. See `PeerStrategy.recover`.
+
+        Args:
+            run: The driver's training state, which is updated in place.
+            survivors: The step counters and arrays that the surviving workers sent to the driver.
+
+        Returns:
+            Whether the training state was restored.
+        """
         return self.replicate and restore_from_surviving_shards(
             run, survivors, self.servers or survivors.size, self.is_bulk_synchronous
         )
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the bounded-staleness or asynchronous step implementation for one rank."""
+        """Create the bounded-staleness or asynchronous step implementation for one rank.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The object that runs this rank's training steps.
+        """
         settings = self.resolve_server_settings(context)
         return (AsyncServerSteps if settings.lead is None else BoundedStalenessSteps)(settings, context)
 
     def resolve_server_settings(self, context: WorkerContext) -> ServerSettings:
-        """Resolve the server count, quorum and staleness bound for the ranks in `context`."""
+        """Compute the parameter server settings for the actual number of workers.
+
+        Args:
+            context: This rank's training state, data and connections to the other ranks.
+
+        Returns:
+            The settings, including the server count, the gradients per synchronous update and the staleness bound.
+        """
         size = context.comm.size
         return ServerSettings(
             servers=self.servers or size,

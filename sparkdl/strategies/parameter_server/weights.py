@@ -94,7 +94,7 @@ class WeightSlice:
     previous: dict[str, Array] | None = None
 
     def weights(self) -> Array:
-        """Copy the shard as [params | buffers] for a pull."""
+        """Return a new vector with this shard's trainable parameters followed by its non-trainable buffers."""
         return np.concatenate((self.params, self.buffers))
 
     def sum_pushes(self, contributions: Sequence[WorkerPush]) -> tuple[Array, Array | None]:
@@ -152,7 +152,7 @@ class WeightShard(ABC):
 
     @abstractmethod
     def take(self, c: WorkerPush) -> bool:
-        """Apply or queue a new push; return False if it is too late."""
+        """Apply or queue a worker's gradient or parameter change. Return False if it arrived too late to be used."""
 
     def push(self, c: WorkerPush) -> bool:
         """Handle an incoming push and return whether it was accepted."""
@@ -174,7 +174,10 @@ class WeightShard(ABC):
         return self.weights()
 
     def get_cumulative_loss(self, clock: int) -> Array:
-        """Return the cumulative loss and sample weight (2,), up to `clock` if updates are synchronous."""
+        """Return the array [loss sum, weighted sample count] over all gradients that the server has accepted.
+
+        With synchronous updates, the sums end at step number `clock`.
+        """
         return self.losses.copy()
 
     def weights(self) -> Array:
@@ -184,7 +187,7 @@ class WeightShard(ABC):
         return self._copy
 
     def discard_snapshot(self) -> None:
-        """Make the next pull read the shard again, after a change that was not a push."""
+        """Invalidate the cached copy of the weights that is sent to workers. Call this after modifying the shard."""
         self._copy = None
 
     def _apply_update(

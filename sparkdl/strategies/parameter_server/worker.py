@@ -36,7 +36,7 @@ class _ServerSteps(WorkerSteps):
     _known: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
 
     def summarize_observed_step(self, losses: Array, rows: int) -> StepSums:
-        """Build a step summary on a non-training rank from the server's cumulative loss and weight."""
+        """Build a step's statistics on a server-only rank, from the server's running loss and sample totals."""
         loss, weight = (losses - self._known).tolist()
         self._known = losses
         return StepSums(loss, weight, rows, learning_rate(self.context.task, self.context.run), 0.0)
@@ -85,7 +85,7 @@ class _ServerSteps(WorkerSteps):
 class BoundedStalenessSteps(_ServerSteps):
     """Synchronous or bounded-staleness steps, in which a worker waits if it is too far ahead of the slowest.
 
-    Dedicated servers observe each clock, so that their training loop advances with the workers'.
+    Server-only ranks wait for each update, so that their step counters keep pace with the workers.
     """
 
     def __init__(self, settings: ServerSettings, context: WorkerContext) -> None:

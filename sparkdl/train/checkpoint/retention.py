@@ -43,7 +43,8 @@ class CheckpointFolder:
     """Writes checkpoints to a folder and deletes expired ones.
 
     It keeps the last `keep_last` checkpoints, the last `keep_last` full checkpoints, the best checkpoint by the metric
-    `keep_best`, and the bases of all these. With `keep_last` >= 2, training can resume even if any one file is corrupt.
+    `keep_best`, and every full checkpoint that a kept incremental checkpoint depends on. With `keep_last` >= 2,
+    training can resume even if any one file is corrupt.
     """
 
     files: Files
@@ -108,10 +109,11 @@ class CheckpointFolder:
                 self.files.delete(posixpath.join(self.folder, name))
 
     def _choose_eviction(self, new: str, base: str | None, missing: int) -> str | None:
-        """Choose a checkpoint to evict: a stale one if possible, otherwise the oldest.
+        """Choose a checkpoint to delete because the disk is full, and return its name.
 
-        The bases of incremental checkpoints are never chosen. Return None if there is no candidate, or if deleting the
-        last resumable checkpoint would still not free the `missing` bytes.
+        Corrupt checkpoints and those of other runs go first, then the oldest. A full checkpoint that an incremental one
+        depends on is never chosen. Return None if there is no candidate, or if deleting the last resumable checkpoint
+        would free fewer than `missing` bytes.
         """
         existing = [name for name in self.names() if name != base]
         existing.sort(key=lambda name: parse_step(name) > parse_step(new) or not self._read_summary(name).own)

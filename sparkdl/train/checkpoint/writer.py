@@ -90,7 +90,7 @@ class Checkpoints:
         self._retention = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
 
     def step_end(self, run: TrainState, updates: int = 1) -> None:
-        """Save a mid-epoch checkpoint if the checkpoint interval ended during the most recent steps.
+        """Save a mid-epoch checkpoint if the step count has just reached or passed a multiple of `every_steps`.
 
         Args:
             run: The training state to save.
@@ -100,7 +100,7 @@ class Checkpoints:
             self.save(run)
 
     def epoch_end(self, run: TrainState, updates: int = 1) -> None:
-        """Save a checkpoint at the end of an epoch if the checkpoint interval has ended.
+        """Save a checkpoint at the end of an epoch if `every_epochs` or `every_steps` calls for one.
 
         Args:
             run: The training state to save.

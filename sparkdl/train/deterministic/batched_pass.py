@@ -40,7 +40,10 @@ Judge = Callable[[Array], Array]  # maps a virtual worker's outputs to the loss 
 
 
 class VirtualWorkerBatch(NamedTuple):
-    """One virtual worker's share of a minibatch: inputs x (N, ...), context and loss gradient function."""
+    """The inputs, layer context and loss gradient function of one virtual worker.
+
+    A virtual worker is a fixed slice of each minibatch that does not depend on the number of real workers.
+    """
 
     number: int
     x: Array
@@ -63,7 +66,10 @@ class BatchedPass:
 
     @staticmethod
     def is_worthwhile(model: Model, dtype: str) -> bool:
-        """Return whether batching helps: compiled kernels are on and batchable layers do most of the work."""
+        """Return whether it is faster to process several slices of a minibatch in one pass than separately.
+
+        That requires compiled kernels and a Sequential network dominated by Dense and Conv2D layers.
+        """
         if not isinstance(model.net, Sequential) or not enabled(dtype):
             return False
         works = [(child.layer, child.layer.cost(child.in_shape).work) for child in model.net.children(model.in_shape)]
@@ -72,9 +78,15 @@ class BatchedPass:
     def run(
         self, params: Array, parts: Sequence[VirtualWorkerBatch], held: Sequence[int], sums: Mapping[Subtree, Array]
     ) -> None:
-        """Run forward and backward, and write the partial gradient sums of the reduction tree into `sums`.
+        """Run the forward and backward pass of this process's virtual workers, and write out their gradient sums.
 
-        `held` lists the local virtual workers, and `parts` has an entry for each one with rows in this minibatch.
+        A virtual worker is a fixed slice of each minibatch that does not depend on the number of real workers.
+
+        Args:
+            params: Flat parameter vector of the full model.
+            parts: Inputs of each local virtual worker that has rows in this minibatch.
+            held: Indices of all local virtual workers.
+            sums: Output buffers, one for each subtree of the fixed binary tree in which gradients are added.
         """
         layout = self.model.layout
         if not parts:
@@ -103,11 +115,11 @@ class BatchedPass:
 
 
 class _PerWorkerCaches(list[Any]):
-    """The per-virtual-worker caches of a layer that was not batched."""
+    """A layer's saved forward activations, with one entry for each minibatch slice that ran separately."""
 
 
 class _PassState:
-    """The activations and gradient buffers of one forward and backward pass over several virtual workers."""
+    """The activations and gradient buffers of one forward and backward pass over several minibatch slices."""
 
     def __init__(
         self,
@@ -182,7 +194,7 @@ class _PassState:
     def _backward_separately(
         self, name: str, layer: Layer, p: Any, caches: Sequence[Any], dy: Array, dx: bool
     ) -> Array:
-        """Backpropagate through a layer once per virtual worker and sum the parameter gradients."""
+        """Backpropagate through a layer separately for each minibatch slice, and sum the parameter gradients."""
         results: list[Array] = []
 
         def back(i: int, g: Any) -> None:
@@ -267,7 +279,7 @@ def _make_readonly_gradients(p: Mapping[str, Array]) -> Gradients:
 
 
 def _allocate_like(tree: Mapping[str, Any]) -> dict[str, Any]:
-    """Allocate a new tree of gradient buffers, sharing the read-only buffers of frozen parameters."""
+    """Allocate a nested dict of gradient buffers shaped like `tree`. Frozen parameters reuse their buffers."""
     return {
         name: _allocate_like(value)
         if isinstance(value, Mapping)
@@ -279,7 +291,7 @@ def _allocate_like(tree: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _iter_writable(tree: Mapping[str, Any]) -> Iterable[Array]:
-    """Yield the writable arrays of a gradient tree."""
+    """Yield the writable arrays in a nested dict of gradient buffers, which skips frozen parameters."""
     for value in tree.values():
         if isinstance(value, Mapping):
             yield from _iter_writable(value)

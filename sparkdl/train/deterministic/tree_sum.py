@@ -33,7 +33,10 @@ class TreeSum:
             self.add(subtree, term)
 
     def add(self, subtree: Subtree, term: Arrays) -> None:
-        """Add the sum of a subtree, where (0, i) is the single term i. The arrays may be overwritten."""
+        """Add the partial sum `term` at a node of the summation tree. The arrays of `term` may be overwritten.
+
+        `subtree` identifies the node as (level, index). Leaf i is (0, i).
+        """
         level, index = subtree
         while 1 << level < self.count:
             sibling = level, index ^ 1

@@ -44,7 +44,9 @@ def _iter_layers(layer: Layer, in_shape: Shape) -> Iterator[Layer]:
 
 
 class VirtualWorkers:
-    """Computes gradients for the virtual workers whose rows are in one shard.
+    """Computes gradients for the virtual workers whose rows are in one data shard.
+
+    A virtual worker is a fixed slice of each minibatch that does not depend on the number of real workers.
 
     Each virtual worker has separate rows, random numbers and batch normalization statistics. It runs on one core,
     because threading changes the rounding of matrix products. Passes are batched where that is faster.
@@ -73,7 +75,10 @@ class VirtualWorkers:
             self._joint = BatchedPass(task.model, self.count, -(-task.training.batch_size // self.count))
 
     def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
-        """Compute each local virtual worker's gradient for one step, ready for a fixed-order reduction."""
+        """Compute one step's gradient sums for the virtual workers of this data shard.
+
+        A virtual worker is a fixed slice of each minibatch that does not depend on the number of real workers.
+        """
         if self._joint is None:
             return self._sum_over_workers(lambda worker: worker.gradient(params, epoch, step))
         groups = [group.tolist() for group in np.array_split(range(len(self._workers)), self._threads.count)]
@@ -83,7 +88,7 @@ class VirtualWorkers:
         return total._replace(data_s=total.data_s / len(each), work_s=total.work_s / len(each))
 
     def evaluate(self, params: Array) -> PartialResult:
-        """Compute each local virtual worker's validation metric sums, ready for a fixed-order reduction."""
+        """Compute validation metric sums per fixed slice of the data, so that they can be added in a fixed order."""
         return self._sum_over_workers(lambda worker: worker.evaluate(params))
 
     def _sum_over_workers(self, compute: Callable[[ShardWorker], PartialResult]) -> PartialResult:
@@ -95,7 +100,7 @@ class VirtualWorkers:
         return total._replace(data_s=total.data_s / at_once, work_s=total.work_s / at_once)
 
     def _run_batched(self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int) -> PartialResult:
-        """Compute the gradient sums of consecutive virtual workers in one batched pass."""
+        """Compute the gradient sums of several consecutive minibatch slices (virtual workers) in one pass."""
         assert self._joint is not None
         begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].create_profile_if_due()
         held = [worker.share.number for worker in workers]

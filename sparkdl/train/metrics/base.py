@@ -26,7 +26,10 @@ class Metric(ABC):
 
     @abstractmethod
     def size(self, out_shape: Shape) -> int:
-        """Return the accumulator length for predictions of shape `out_shape`.
+        """Return the number of running sums that the metric needs.
+
+        Args:
+            out_shape: Shape of the prediction for one row.
 
         Raises:
             ValueError: If the metric does not support that shape.
@@ -47,10 +50,21 @@ class Metric(ABC):
 
     @abstractmethod
     def result(self, acc: Array) -> float | list[Any]:
-        """Compute the metric's value from the accumulator `acc`."""
+        """Compute the metric's final value from its running sums.
+
+        Args:
+            acc: Vector of running sums, as filled by `update`.
+
+        Returns:
+            A number, or nested lists for a metric such as the confusion matrix.
+        """
 
     def is_informative(self, acc: Array) -> bool:
-        """Return whether the metric is informative for the accumulated rows. AUC, for one, needs both classes."""
+        """Return whether the metric is meaningful for the rows seen so far. For example, AUC needs both classes.
+
+        Args:
+            acc: Vector of running sums, as filled by `update`.
+        """
         return True
 
 

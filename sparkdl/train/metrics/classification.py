@@ -35,7 +35,14 @@ class RankMetric(Metric):
 
     @abstractmethod
     def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
-        """Add a batch to `acc` in place, given the 0-based rank of each row's true class (ties by index)."""
+        """Add a batch to the metric's running sums, in place.
+
+        Args:
+            acc: Vector of running sums, as filled by `update`.
+            ranks: Position (N,) of each row's true class when classes are sorted by falling probability, counted from
+                0. Ties go to the lowest class index.
+            w: Sample weights (N,).
+        """
 
 
 @dataclass(frozen=True)
@@ -199,7 +206,7 @@ class ConfusionMatrix(Metric):
 
 @dataclass(frozen=True)
 class _PerClassMetric(Metric):
-    """Base of metrics computed from per-class sums of true positives, predictions and targets (3, K)."""
+    """Base class of precision, recall and F1, which count true, predicted and actual positives per class."""
 
     target = "classes"
 
@@ -243,7 +250,10 @@ class _PerClassMetric(Metric):
 
     @abstractmethod
     def score(self, hits: float, predicted: float, actual: float) -> float:
-        """Compute the score from the weights of true positives, predicted positives and actual positives."""
+        """Compute the metric from the counts of true positives, predicted positives and actual positives.
+
+        Each row is counted with its sample weight.
+        """
 
 
 @dataclass(frozen=True)
@@ -332,12 +342,20 @@ class AUC(Metric):
         return divide_or_zero(positive @ below, pairs) if pairs else 0.5
 
     def is_informative(self, acc: Array) -> bool:
-        """Return whether both classes occur among the accumulated rows."""
+        """Return whether both classes occur among the accumulated rows.
+
+        Args:
+            acc: Vector of running sums, as filled by `update`.
+        """
         negative, positive = acc.reshape(2, -1).sum(axis=1)
         return bool(negative and positive)
 
     def error_bound(self, acc: Array) -> float:
-        """Largest possible difference between `result` and the exact area."""
+        """Return the largest possible difference between the histogram estimate of the AUC and its exact value.
+
+        Args:
+            acc: Vector of running sums, as filled by `update`.
+        """
         negative, positive = acc.reshape(2, -1)
         return divide_or_zero(negative @ positive / 2, negative.sum() * positive.sum())
 

@@ -69,6 +69,12 @@ _SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY)
 def encode_metric(metric: Metric) -> dict[str, Any]:
     """Convert a built-in metric to a JSON object such as `{"kind": "top_k", "k": 3}`.
 
+    Args:
+        metric: An instance of a built-in metric class.
+
+    Returns:
+        A dict with the metric's name under "kind", and its constructor arguments.
+
     Raises:
         ValueError: If the metric's class is not in `METRICS`.
     """
@@ -77,6 +83,12 @@ def encode_metric(metric: Metric) -> dict[str, Any]:
 
 def decode_metric(data: str | Mapping[str, Any]) -> Metric:
     """Build a metric from its name or from the output of `encode_metric`.
+
+    Args:
+        data: A name such as "auc", or a dict with the name under "kind" and any constructor arguments.
+
+    Returns:
+        The metric object.
 
     Raises:
         ValueError: If the name is unknown or an argument is invalid.
@@ -87,6 +99,9 @@ def decode_metric(data: str | Mapping[str, Any]) -> Metric:
 
 def default_metrics(loss: Loss) -> tuple[Metric, ...]:
     """Choose the default metrics for a loss.
+
+    Args:
+        loss: The loss that the model is trained with.
 
     Returns:
         Accuracy for classification, MSE and MAE for regression, and no metrics if the loss does not compare predictions
@@ -116,7 +131,9 @@ def find_metric_for_loss(loss: Loss) -> Metric | None:
 
 @dataclass(frozen=True)
 class MetricSet:
-    """Accumulates a loss and metrics in one float64 vector [loss sum, weight, rows | sums of each metric].
+    """Accumulates the loss and several metrics in one float64 vector of running sums.
+
+    The vector holds the loss sum, the sample weight sum and the row count, followed by the sums of each metric.
 
     Vectors from different batches and workers can be added. Rows labelled with the loss's `ignore_index` contribute
     only to the row count. With a multi-label loss, classification metrics treat each label as a separate row.
@@ -236,12 +253,14 @@ class MetricSet:
         return all(isinstance(metric, RankMetric) for metric in self.metrics)
 
     def update_ranks(self, acc: Array, loss: float, weight: float, ranks: Array, w: Array) -> None:
-        """Add a batch to `acc` from its loss sums and true-class ranks, for outputs sharded across workers.
+        """Add a batch to the running sums, given only its loss and the rank of each row's true class.
+
+        Use this when the output layer is sharded across workers, so that no worker has all the logits.
 
         Args:
             acc: Accumulator to update in place.
             loss: Weighted sum of the batch's losses.
-            weight: Sum of the batch's weights.
+            weight: Sum of the batch's sample weights.
             ranks: 0-based rank (N,) of each row's true class among the predicted classes.
             w: Sample weights (N,).
         """
@@ -253,6 +272,9 @@ class MetricSet:
     def results(self, acc: Array) -> dict[str, Any]:
         """Compute the loss and metrics from an accumulator.
 
+        Args:
+            acc: Vector of running sums, as filled by `update`.
+
         Returns:
             Values by name: floats, or nested lists for a confusion matrix. The dict is empty if the total weight is 0.
         """
@@ -263,7 +285,11 @@ class MetricSet:
         }
 
     def is_informative(self, acc: Array) -> bool:
-        """Return whether the accumulated rows have a nonzero weight and every metric is informative for them."""
+        """Return whether all metrics are meaningful for the rows seen so far, and their sample weight is nonzero.
+
+        Args:
+            acc: Vector of running sums, as filled by `update`.
+        """
         return bool(acc[1]) and all(metric.is_informative(sums) for metric, sums in self._split_accumulator(acc))
 
     @cached_property
@@ -277,7 +303,7 @@ class MetricSet:
 
     @cached_property
     def _result_definitions(self) -> list[tuple[str, Metric, int | None]]:
-        """The name, metric and prediction column of each result. The column None stands for all columns."""
+        """A tuple (name, metric, output index) for each reported value. An index of None means all outputs."""
         entries: list[tuple[str, Metric, int | None]] = [
             (m.name, self._fill_arguments_from_loss(m, None), None) for m in self.metrics
         ]
@@ -295,7 +321,7 @@ class MetricSet:
         return loss.levels if isinstance(loss, Quantile) else ()
 
     def _fill_arguments_from_loss(self, metric: Metric, column: int | None) -> Metric:
-        """Fill in the metric arguments that come from the loss."""
+        """Return the metric with the training loss's quantile levels or Tweedie power filled in, where needed."""
         if isinstance(metric, Pinball) and self._quantiles:
             return Pinball(self._quantiles if column is None else self._quantiles[column])
         if isinstance(loss := unwrap_loss(self.loss), LogLinkLoss) and metric == Deviance():

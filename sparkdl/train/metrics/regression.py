@@ -113,7 +113,7 @@ class RootMeanSquaredError(Metric):
 
 
 class _RowAveragedMetric(Metric):
-    """Base of regression metrics that accumulate [weighted sum of row scores, weight]."""
+    """Base class of regression metrics that are a sample-weighted mean of one score per row."""
 
     target = "values"
 
@@ -129,7 +129,8 @@ class Pinball(_RowAveragedMetric):
     """Mean pinball loss of the predictions, averaged over the quantiles.
 
     Args:
-        quantiles: The level to score a model without a `Quantile` loss at. That loss supplies its own levels.
+        quantiles: Quantile levels of the predictions. Ignored if the model has a `Quantile` loss, whose levels are used
+            instead.
     """
 
     quantiles: float | Sequence[float] = (0.5,)
@@ -148,7 +149,10 @@ class Pinball(_RowAveragedMetric):
 
 @dataclass(frozen=True)
 class Coverage(_RowAveragedMetric):
-    """Fraction of targets at or below the prediction or, with several quantiles, between the outermost two."""
+    """Fraction of true values that lie between the lowest and the highest predicted quantile.
+
+    With one prediction per target, it is the fraction of true values at or below the prediction.
+    """
 
     @property
     def name(self) -> str:

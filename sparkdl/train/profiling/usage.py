@@ -75,7 +75,10 @@ class WorkerUsage:
         self.kernels[rank] = status
 
     def add_job_usage(self, shares: Mapping[int, tuple[str, Usage]], seconds: float) -> None:
-        """Add each rank's (location, usage) from one driver-launched job that took `seconds`."""
+        """Add the resource usage of one job to each worker's totals.
+
+        `shares` maps each rank to its process description and its usage. `seconds` is the job's wall time.
+        """
         now = time.monotonic()
         for rank, (place, usage) in shares.items():
             self.places[rank], self.heard[rank] = place, now

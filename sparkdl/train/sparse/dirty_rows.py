@@ -43,7 +43,10 @@ class EmbeddingRowSelection:
     lengths: tuple[int, ...] = ()
 
     def take(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
-        """Restrict every per-parameter array of a training state to the selected rows."""
+        """Return a training state's arrays with the unselected embedding rows removed.
+
+        Only arrays with one value per model parameter, such as weights and optimizer state, are reduced.
+        """
         result = {}
         for name, a in arrays.items():
             if a.shape[-1:] and a.shape[-1] in self.lengths and not name.endswith(CUT):
@@ -122,7 +125,7 @@ class DirtyRowTracker:
         self._known = False
 
     def add(self, rows: Array | None) -> None:
-        """Mark rows as modified by global index. None marks every row."""
+        """Mark embedding rows as modified. Indices run across the concatenated tables, and None marks every row."""
         if rows is None:
             self._known = False
         else:
@@ -134,7 +137,7 @@ class DirtyRowTracker:
         self._known = True
 
     def changed(self) -> EmbeddingRowSelection | None:
-        """Return the modified rows, or None if they are unknown or too many for an incremental state."""
+        """Return the embedding rows modified since the last snapshot, or None if they are unknown or exceed half."""
         known = self._known and np.count_nonzero(self._marks) <= MAX_DIRTY_FRACTION * len(self._marks)
         return self.of(np.flatnonzero(self._marks)) if known else None
 

@@ -69,7 +69,7 @@ class SparseEmbeddings:
         return cls(tuple(table for table, _ in candidates))
 
     def to_global_indices(self, x: Array) -> Array:
-        """Map samples (N, ...) to the global row indices (N, E) that they look up.
+        """Convert the E embedding indices of each sample to row numbers (N, E) in the concatenated tables.
 
         Raises:
             ValueError: If a value is not a valid index into its table.
@@ -88,14 +88,17 @@ class SparseEmbeddings:
         return indices
 
     def rows(self, samples: Iterable[Array]) -> Array:
-        """Return the sorted global indices of all rows that the samples use, plus row 0 of each table."""
+        """Return the sorted numbers of the embedding rows that the samples look up, plus row 0 of each table.
+
+        Rows are numbered as if all embedding tables were concatenated.
+        """
         return np.unique(
             np.concatenate([self.table_row_boundaries[:-1], *(self.to_global_indices(x).reshape(-1) for x in samples)])
         )
 
     @cached_property
     def table_row_boundaries(self) -> Array:
-        """Global index of each table's first row, followed by the total row count."""
+        """Row at which each embedding table starts if all tables are concatenated, followed by the total row count."""
         return np.cumsum([0, *(table.size for table in self.tables)], dtype=np.int64)
 
     @cached_property

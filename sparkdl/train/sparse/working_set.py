@@ -39,7 +39,7 @@ class WorkingSet:
     Args:
         whole: The full model.
         tables: The model's sparsely updated embedding tables.
-        rows: Sorted global indices of the selected rows.
+        rows: Sorted indices of the selected embedding rows, numbered as if all tables were concatenated.
     """
 
     whole: Model
@@ -48,27 +48,44 @@ class WorkingSet:
 
     @classmethod
     def of(cls, whole: Model, tables: SparseEmbeddings, samples: Iterable[Array]) -> WorkingSet:
-        """Build a reduced model that keeps only the embedding rows that the samples look up."""
+        """Build a reduced model that keeps only the embedding rows that the samples look up.
+
+        Args:
+            whole: The full model.
+            tables: The model's sparsely updated embedding tables.
+            samples: Minibatches of network inputs.
+        """
         samples = list(samples)
         has_bags = any(x.dtype == object for x in samples)
         return cls(whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.rows(samples))
 
     def union_with_rows(self, rows: Sequence[Array]) -> WorkingSet:
-        """Return a copy that also includes the given embedding rows."""
+        """Return a copy that also includes the given embedding rows.
+
+        Args:
+            rows: Arrays of row indices, numbered as if all embedding tables were concatenated.
+        """
         return WorkingSet(self.whole, self.tables, reduce(np.union1d, rows, self.rows))
 
     @cached_property
     def model(self) -> Model:
-        """The model restricted to the selected rows. Its inputs must be reindexed with `samples`."""
+        """The model with only the selected embedding rows. Pass its inputs through `remap_sample_indices` first."""
         return self.whole.with_embedding_rows({name: len(rows) for name, rows in self._rows_by_parameter.items()})
 
     @property
     def layout(self) -> Layout:
-        """Parameter layout of the restricted model."""
+        """Parameter names, shapes and offsets of the model that has only the selected embedding rows."""
         return self.model.layout
 
     def remap_sample_indices(self, x: Array) -> Array:
-        """Renumber the embedding indices in x (N, ...) to refer to the selected rows instead of the full tables."""
+        """Renumber the embedding indices in x (N, ...) to refer to the selected rows instead of the full tables.
+
+        Args:
+            x: Inputs of the full model.
+
+        Returns:
+            A renumbered copy of x.
+        """
         tables = self.tables
         if x.dtype == object:
             return remap_embedding_indices(tables, self.rows, x)
@@ -80,7 +97,15 @@ class WorkingSet:
         return flat.reshape(x.shape)
 
     def take(self, whole: Array, *, out: Array | None = None) -> Array:
-        """Gather the working set's entries from a full parameter or optimizer state vector, into `out` if given."""
+        """Copy the selected embedding rows and all non-embedding values out of a full-model vector.
+
+        Args:
+            whole: Flat parameter or optimizer state vector of the full model.
+            out: Buffer to write to. By default a new array is allocated.
+
+        Returns:
+            The corresponding flat vector of the reduced model.
+        """
         trained = whole.size == self.whole.layout.num_trainable
         size = self.layout.num_trainable if trained else self.layout.size
         own = np.empty(size, whole.dtype) if out is None else out[:size]
@@ -92,7 +117,12 @@ class WorkingSet:
         return own
 
     def put(self, own: Array, whole: Array) -> None:
-        """Write the selected embedding rows and all non-embedding values back into a full-model vector, in place."""
+        """Write the selected embedding rows and all non-embedding values back into a full-model vector, in place.
+
+        Args:
+            own: Flat vector of the reduced model, as returned by `take`.
+            whole: Flat vector of the full model.
+        """
         for local, full, rows in self._iter_matching_views(own, whole):
             full[... if rows is None else rows] = local
 
@@ -104,12 +134,12 @@ class WorkingSet:
         taken: Array | None = None,
         length: Callable[[Array], float] = norm,
     ) -> StepSums:
-        """Apply an optimizer step to the working set in place, leaving all other rows unchanged.
+        """Apply an optimizer step to the selected embedding rows and all non-embedding parameters, in place.
 
         Args:
             task: The specification of the fit.
             run: The training state to update.
-            sums: Reduced gradient sums in the working set's layout.
+            sums: Gradients of those parameters, summed over all workers.
             taken: The result of `take(run.params)`, if already available. Overwritten.
             length: Computes the global gradient norm from the working set's gradient.
 
@@ -132,7 +162,7 @@ class WorkingSet:
             run.params, run.opt_state = params, slots
 
     def _step_in_place(self, task: FitSpec, run: TrainState, mean: Array, lr: float) -> None:
-        """Run the optimizer on each dense range and each embedding table in turn, copying only embedding rows."""
+        """Run the optimizer on one parameter range at a time, so that only the selected embedding rows are copied."""
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
         for local, full, rows in self._copy_plan:
             views = [_view_segment(vec, full) for vec in (run.params, *slots.values())]
@@ -148,11 +178,23 @@ class WorkingSet:
         run.opt_state["t"] += 1
 
     def copy_dense_entries(self, vec: Array) -> Array:
-        """Copy all values of the vector that do not belong to a sparse embedding table."""
+        """Copy all values of the vector that do not belong to a sparse embedding table.
+
+        Args:
+            vec: Flat parameter or gradient vector of the model that has only the selected embedding rows.
+
+        Returns:
+            The values as a new flat array.
+        """
         return np.concatenate([*(vec[place] for place in self._dense_slices), vec[self.layout.size :]])
 
     def set_dense_entries(self, vec: Array, values: Array) -> None:
-        """Overwrite all values of the vector that do not belong to a sparse embedding table, in place."""
+        """Overwrite all values of the vector that do not belong to a sparse embedding table, in place.
+
+        Args:
+            vec: Flat parameter or gradient vector of the model that has only the selected embedding rows.
+            values: New values, in the order that `copy_dense_entries` returns.
+        """
         at = 0
         for place in (*self._dense_slices, slice(self.layout.size, len(vec))):
             count = place.stop - place.start
@@ -160,23 +202,44 @@ class WorkingSet:
             at += count
 
     def gather_row_values(self, vec: Array, at: Array) -> Array:
-        """Return the values of some embedding rows as a flat array. `at` holds sorted indices into `self.rows`."""
+        """Return the values of some embedding rows as a flat array.
+
+        Args:
+            vec: Flat parameter or gradient vector of the model that has only the selected embedding rows.
+            at: Sorted positions in `self.rows` of the embedding rows to use.
+        """
         return np.concatenate([table[places].reshape(-1) for table, places in self._iter_table_views(vec, at)])
 
     def count(self, at: Array) -> int:
-        """Count the scalar values in the embedding rows at positions `at`."""
+        """Count the scalar values in some of the selected embedding rows.
+
+        Args:
+            at: Sorted positions in `self.rows` of the embedding rows to use.
+        """
         widths = [
             sum(math.prod(self._segments_by_name[name].shape[1:]) for name in t.names) for t in self.tables.tables
         ]
         return int(np.diff(np.searchsorted(at, self._table_start_offsets)) @ widths)
 
     def add_row_values(self, vec: Array, at: Array, values: Array) -> None:
-        """Add flat `values` to the embedding rows of `vec` at positions `at`, in place."""
+        """Add values to some embedding rows, in place.
+
+        Args:
+            vec: Flat parameter or gradient vector of the model that has only the selected embedding rows.
+            at: Sorted positions in `self.rows` of the embedding rows to use.
+            values: Flat array in the order that `gather_row_values` returns.
+        """
         for table, places, part in self._split_values_by_table(vec, at, values):
             table[places] += part
 
     def set_row_values(self, vec: Array, at: Array, values: Array) -> None:
-        """Overwrite the embedding rows of `vec` at positions `at` with flat `values`, in place."""
+        """Overwrite some embedding rows, in place.
+
+        Args:
+            vec: Flat parameter or gradient vector of the model that has only the selected embedding rows.
+            at: Sorted positions in `self.rows` of the embedding rows to use.
+            values: Flat array in the order that `gather_row_values` returns.
+        """
         for table, places, part in self._split_values_by_table(vec, at, values):
             table[places] = part
 
@@ -189,7 +252,15 @@ class WorkingSet:
             start += count
 
     def sum(self, a: PartialResult, b: PartialResult) -> PartialResult:
-        """Add two workers' sparse gradients, each of which covers a subset of the selected embedding rows."""
+        """Add two workers' sparse gradients, each of which covers a subset of the selected embedding rows.
+
+        Args:
+            a: One worker's gradient and metric sums. Its arrays may be overwritten.
+            b: Another worker's gradient and metric sums.
+
+        Returns:
+            The total, which covers all selected embedding rows.
+        """
         return self._pad_missing_rows(a).plus(self._pad_missing_rows(b))
 
     def _pad_missing_rows(self, part: PartialResult) -> PartialResult:
@@ -229,7 +300,7 @@ class WorkingSet:
 
     @cached_property
     def _dense_slices(self) -> list[slice]:
-        """Slices of the flat vector that hold dense parameters."""
+        """Slices of the flat parameter vector that lie outside the sparse embedding tables."""
         return [slice(local.start, local.stop) for local, _, rows in self._copy_plan if rows is None]
 
     @cached_property
@@ -262,7 +333,7 @@ class WorkingSet:
 
 
 def _merge_segments(first: Segment, last: Segment) -> Segment:
-    """Merge adjacent segments into one flat segment."""
+    """Merge two adjacent ranges of the flat parameter vector into one range."""
     return Segment(first.name, first.start, last.stop, (last.stop - first.start,), first.trainable)
 
 

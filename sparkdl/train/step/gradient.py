@@ -68,7 +68,10 @@ class ShardBatchIndex:
 
 
 class RowAssignment(NamedTuple):
-    """The ranges of a shard's rows assigned to a real or virtual worker. `number` seeds its dropout masks."""
+    """The ranges of training and validation rows that one worker reads from a data shard.
+
+    `number` is the worker's index, which seeds its dropout masks.
+    """
 
     number: int
     train: slice = slice(None)
@@ -104,8 +107,13 @@ class ShardWorker:
     def prefetch_minibatches(self, epoch: int, step: int) -> WorkingSet | None:
         """Prefetch an update's minibatches to find the sparse embedding rows that they use.
 
+        Args:
+            epoch: Epoch number, counted from 0.
+            step: Position of the optimizer step in the epoch, counted from 0.
+
         Returns:
-            The working set to pass to `gradient`, possibly enlarged, or None if the model is updated densely.
+            A `WorkingSet` that selects those rows, to pass to `gradient`. The caller may add rows first. The result is
+                None if the model has no sparse embedding tables.
         """
         if self.task.tables is None:
             return None
@@ -126,11 +134,11 @@ class ShardWorker:
         """Compute this shard's gradient and metric sums for one update.
 
         Args:
-            params: Flat parameters of the model, or of the working set if one is given.
+            params: Flat parameter vector. If `working` is given, it must contain only the selected embedding rows.
             epoch: Epoch index.
             step: Index of the update within the epoch.
             out: Buffer to write the sums to.
-            working: The working set from `prefetch_minibatches` for this update.
+            working: The embedding rows selected for this update by `prefetch_minibatches`.
 
         Returns:
             The sums, which are zero if the update uses no rows of this shard.
@@ -173,18 +181,38 @@ class ShardWorker:
         return Profile()
 
     def create_layer_context(self, epoch: int, step: int, profile: Profile | None) -> Ctx:
-        """Create the layer context of a training step, with a random generator specific to this worker."""
+        """Create the layer context of a training step, with a random generator specific to this worker.
+
+        Args:
+            epoch: Epoch number, counted from 0.
+            step: Position of the optimizer step in the epoch, counted from 0.
+            profile: Collects the time spent in each layer. None disables timing.
+        """
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
         return Ctx(train=True, rng=rng, clock=profile)
 
     def gather(self, working: WorkingSet, params: Array) -> Array:
-        """Copy a working set's parameters into a buffer that the next call reuses, which avoids page faults."""
+        """Copy the embedding rows that a step uses, and all non-embedding parameters, into a reused buffer.
+
+        Args:
+            working: The embedding rows selected by `prefetch_minibatches`.
+            params: Flat parameter vector of the full model.
+
+        Returns:
+            A view of the buffer, which the next call overwrites. Reusing the buffer avoids page faults.
+        """
         if self._gathered.size < working.layout.size:
             self._gathered = np.empty(working.layout.size * 5 // 4, params.dtype)  # the size varies between steps
         return working.take(params, out=self._gathered)
 
     def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
-        """Compute one step's gradient and metric sums, keeping only the embedding rows that the step looks up."""
+        """Compute one step's gradient and metric sums, keeping only the embedding rows that the step looks up.
+
+        Args:
+            params: Flat parameter vector of the full model.
+            epoch: Epoch number, counted from 0.
+            step: Position of the optimizer step in the epoch, counted from 0.
+        """
         working = self.prefetch_minibatches(epoch, step)
         return self.gradient(params if working is None else self.gather(working, params), epoch, step, working=working)
 
@@ -209,7 +237,15 @@ class ShardWorker:
         self.reader.close()
 
     def batch(self, index: Array, epoch: int) -> _Batch:
-        """Read and augment training rows. Return x, y, w and the mixup or distillation loss, if any."""
+        """Read training rows from the data shard and apply data augmentation.
+
+        Args:
+            index: Row indices (N,) within the shard.
+            epoch: Epoch number, counted from 0.
+
+        Returns:
+            Inputs, targets, sample weights (or None), and the mixup or distillation loss function (or None).
+        """
         x, y, w = self.reader.train_batch(index, self._build_augmenter(index, epoch))
         if self.task.teacher is None:  # the teacher's predictions are cached per row
             self._category_dropout.apply(x, self.rows.offset + index, epoch)

@@ -21,13 +21,13 @@ class PartialResult(NamedTuple):
     """The gradient and metric sums of one shard, or of several shards added together.
 
     Attributes:
-        vec: Values of a `StepVector`; empty for an evaluation.
+        vec: Flat gradient, buffer and loss sums (see `StepVector`); empty for an evaluation.
         metrics: Float64 sums of a `MetricSet`.
         data_s: Seconds spent reading data.
         profile: Detailed timings, if the step was profiled.
         work_s: Total seconds spent.
         usage: Worker location and resource usage by shard, set by `compute_with_usage`.
-        virtual: Partial sums of virtual workers, which `total` turns into `vec` and `metrics`.
+        virtual: Partial sums of virtual workers, which `finalize_sums` turns into `vec` and `metrics`.
         rows: The sparse embedding rows that `vec` covers (see `WorkingSet`), or None for all.
         kernels: Whether each shard's worker used compiled kernels, set by `compute_with_usage`.
     """
@@ -43,7 +43,11 @@ class PartialResult(NamedTuple):
     kernels: Mapping[int, KernelStatus] = {}
 
     def plus(self, other: PartialResult) -> PartialResult:
-        """Add `other` to this result's arrays in place, and return the combined result."""
+        """Add `other` to this result's arrays in place, and return the combined result.
+
+        Args:
+            other: The gradient and metric sums of other data shards.
+        """
         np.add(self.vec, other.vec, out=self.vec)
         np.add(self.metrics, other.metrics, out=self.metrics)
         if self.virtual is not None and other.virtual is not None:
@@ -56,7 +60,11 @@ class PartialResult(NamedTuple):
         return self._replace(data_s=data_s, profile=profile, work_s=work_s, usage=usage, kernels=kernels)
 
     def finalize_sums(self) -> PartialResult:
-        """Return the final result, with the virtual workers' sums moved into `vec` and `metrics`."""
+        """Return the result with its gradient total in `vec` and its metric totals in `metrics`.
+
+        With `training.virtual_workers`, the totals are kept in a fixed-order summation tree until this call. Otherwise
+        the result is returned unchanged.
+        """
         if self.virtual is None:
             return self
         vec, metrics = self.virtual.total
@@ -64,7 +72,12 @@ class PartialResult(NamedTuple):
 
     @classmethod
     def compute_with_usage(cls, number: int, make: Callable[[], PartialResult]) -> PartialResult:
-        """Compute a shard's result by calling `make()`, and attach the time and memory that the call used."""
+        """Compute a shard's result by calling `make()`, and attach the time and memory that the call used.
+
+        Args:
+            number: Index of the data shard.
+            make: Function that computes the shard's gradient or metric sums.
+        """
         began, cpu_s = time.perf_counter(), time.process_time()
         part = make()
         spent = Usage.measure_current_process(part.data_s, time.perf_counter() - began - part.data_s)

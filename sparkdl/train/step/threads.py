@@ -235,7 +235,10 @@ def _split_evenly(count: int, parts: int) -> list[slice]:
 
 
 def _warm_up_blas_buffers(start_barrier: Barrier) -> None:
-    """Initialize the BLAS work buffers from all threads at once; sequential calls would reuse one buffer."""
+    """Make BLAS allocate a work buffer for this thread.
+
+    All threads first meet at the barrier, because calls that do not overlap in time would share one buffer.
+    """
     start_barrier.wait()
     warm_up_blas()
 

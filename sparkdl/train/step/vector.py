@@ -33,18 +33,32 @@ class StepVector:
 
     @classmethod
     def over(cls, layout: Layout, values: Array) -> Self:
-        """Wrap an existing array of `length(layout)` values without copying it."""
+        """Wrap an existing array of gradient and loss sums without copying it.
+
+        Args:
+            layout: Names and shapes of the model's parameters.
+            values: Flat array with `length(layout)` elements.
+        """
         assert values.shape == (cls.length(layout),), (values.shape, layout.size)
         return cls(values, layout.num_trainable, layout.size)
 
     @classmethod
     def empty(cls, layout: Layout, dtype: DTypeLike) -> Self:
-        """Allocate an uninitialized step vector for a parameter layout."""
+        """Allocate an uninitialized buffer for one step's gradient and loss sums.
+
+        Args:
+            layout: Names and shapes of the model's parameters.
+            dtype: Floating-point type of the parameters.
+        """
         return cls.over(layout, np.empty(cls.length(layout), dtype))
 
     @staticmethod
     def length(layout: Layout) -> int:
-        """Return the length of the step vector for a parameter layout."""
+        """Return the number of array elements needed for one step's gradient, BatchNorm and loss sums.
+
+        Args:
+            layout: Names and shapes of the model's parameters.
+        """
         return layout.size + NUM_SCALARS
 
     @property
@@ -79,7 +93,7 @@ class StepVector:
 
     @property
     def rows(self) -> int:
-        """Number of rows, which is the divisor of the buffer sums."""
+        """Number of rows in the step. The summed BatchNorm statistics are divided by this count."""
         return int(self.values[self.size + ROWS])
 
     @property
@@ -88,17 +102,31 @@ class StepVector:
         return float(self.values[self.size + STOP_REQUESTS])
 
     def set_totals(self, loss: float, weight: float, rows: int) -> None:
-        """Store the loss sum, weight sum and row count, and clear the stop request."""
+        """Store the step's scalar totals, and clear this worker's request to stop training.
+
+        Args:
+            loss: Weighted sum of the per-row losses.
+            weight: Sum of the sample weights.
+            rows: Number of rows processed.
+        """
         self.values[self.size :] = loss, weight, rows, 0
 
     def request_stop(self, requested: bool) -> None:
-        """Set whether this worker requests training to stop."""
+        """Set whether this worker requests training to stop.
+
+        Args:
+            requested: True to ask for a stop, or False to withdraw the request.
+        """
         self.values[self.size + STOP_REQUESTS] = requested
 
     def mean(self, sums: Array | None = None) -> Array:
-        """Divide the summed gradient by the total sample weight in place, and return the result.
+        """Divide the summed gradient by the total sample weight, in place.
 
-        If `sums` is given, that array is divided instead. Nothing is divided if the weight is zero.
+        Args:
+            sums: Array to divide instead of this vector's gradient.
+
+        Returns:
+            The divided array. It is unchanged if the total sample weight is zero.
         """
         sums = self.gradient if sums is None else sums
         if self.weight > 0:

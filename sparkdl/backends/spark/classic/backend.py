@@ -98,7 +98,7 @@ class SparkBackend(BaseSparkBackend):
         return SparkPeers(rdd, task, writes_shards)
 
     def _count_shards_by_executor(self, rdd: RDD[ShardHandle]) -> Counter[str | None]:
-        """Count the cached shard handles by executor id, with None for lost handles."""
+        """Count the data shards on each executor, by executor id. Lost shards are counted under the key None."""
         context: Any = self._context
         storage, rdd_id = context._jvm.org.apache.spark.storage, rdd.id()
         blocks = context._gateway.new_array(storage.BlockId, rdd.getNumPartitions())

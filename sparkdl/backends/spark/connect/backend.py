@@ -141,7 +141,10 @@ class ConnectBackend(BaseSparkBackend):
         return describe_slots(max(1, probes.num_rows // cpus), conf.get)._replace(unreached=unreached)
 
     def poll_slot_count(self) -> None:
-        """Return None, because the probe job would wait for the slots that the ranks hold."""
+        """Return None, because Spark Connect cannot count task slots during training.
+
+        Counting requires a Spark job, which could not start while the workers occupy the cluster.
+        """
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ConnectPeers:
         """Start one rank per shard in a single stage, after rebuilding any lost shards."""

@@ -40,7 +40,7 @@ WAIT_S = 30.0  # a job of a callback with a free slot has started by then
 
 
 class ConnectJobTracker:
-    """A `JobTracker` tracker for Spark Connect.
+    """Monitors and cancels the Spark Connect jobs that one thread starts.
 
     Attributes:
         reported: Whether the server has sent progress reports, which can be disabled.
