@@ -57,11 +57,15 @@ def adapt_calls(
         return function(*positional, **kwargs)
 
     aliases = {**getattr(function, "renamed_arguments", {}), **renames}
-    vars(wrapper).update(__signature__=_widen_signature(function, renames), renamed_arguments=aliases)
+    vars(wrapper).update(
+        __signature__=_build_signature_with_deprecated_keywords(function, renames), renamed_arguments=aliases
+    )
     return wrapper
 
 
-def _widen_signature(function: Callable[..., Any], renames: Mapping[str, str | None]) -> inspect.Signature:
+def _build_signature_with_deprecated_keywords(
+    function: Callable[..., Any], renames: Mapping[str, str | None]
+) -> inspect.Signature:
     """Build a function signature that also accepts calls with deprecated keyword names.
 
     The signature gains `**deprecated`, and required parameters that were renamed get the default `...`.
@@ -139,10 +143,10 @@ def alias_member(cls: type, old: str, new: str) -> None:
         setattr(cls, old, classmethod(call) if isinstance(target, classmethod) else call)
     else:
         setattr(cls, old, property(get, assign))
-    _forward_overrides(cls, old, new, warn)
+    _redirect_deprecated_method_overrides(cls, old, new, warn)
 
 
-def _forward_overrides(cls: Any, old: str, new: str, warn: Callable[[], None]) -> None:
+def _redirect_deprecated_method_overrides(cls: Any, old: str, new: str, warn: Callable[[], None]) -> None:
     """Keep subclasses working that override a method or property under its deprecated name (`old`).
 
     The override is also installed under the current name (`new`), which is the only name that sparkdl calls.

@@ -127,10 +127,10 @@ class _MovedModuleLoader:
         sys.modules[old] = importlib.import_module(new)
         parent, _, name = old.rpartition(".")
         if name in vars(sys.modules[parent]):
-            _skip_next_assignment(sys.modules[parent], name)
+            _prevent_submodule_shadowing(sys.modules[parent], name)
 
 
-def _skip_next_assignment(package: ModuleType, protected: str) -> None:
+def _prevent_submodule_shadowing(package: ModuleType, protected: str) -> None:
     """Stop the import system from replacing a function, such as `data.augment`, with the module of the same name."""
 
     class Guard(ModuleType):
@@ -163,7 +163,7 @@ def _get_alias(module: str, fallback: Callable[[str], Any] | None, name: str) ->
     if target := _NAMES.get(module, {}).get(name):
         home, _, new = target.rpartition(":")
         home = resolve_module(home or module)
-        if not _is_implicit_lookup(sys._getframe(1)):
+        if not _is_lookup_by_import_system(sys._getframe(1)):
             warn_deprecated(path, "your own implementation" if home == shims.__name__ else f"{home}.{new}")
         return functools.reduce(getattr, new.split("."), importlib.import_module(home))
     if resolve_module(path) != path:
@@ -173,7 +173,7 @@ def _get_alias(module: str, fallback: Callable[[str], Any] | None, name: str) ->
     return fallback(name)
 
 
-def _is_implicit_lookup(frame: FrameType) -> bool:
+def _is_lookup_by_import_system(frame: FrameType) -> bool:
     """Return whether a lookup comes from the import system or a star import, where the user did not write the name."""
     instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
     return "importlib._bootstrap" in frame.f_code.co_filename or instruction in ("IMPORT_STAR", "CALL_INTRINSIC_1")

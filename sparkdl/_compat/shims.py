@@ -38,7 +38,7 @@ def restore_exchange_hooks(cls: Any) -> Any:
 
     cls.__init__ = adapt_calls(cls.__init__, adapt, dict.fromkeys(EXCHANGE_HOOKS))
     for old, new in EXCHANGE_HOOKS.items():
-        _add_property(cls, old, f"exchange.{new}", lambda ctx, new=new: getattr(ctx.exchange, new))
+        _add_deprecated_property(cls, old, f"exchange.{new}", lambda ctx, new=new: getattr(ctx.exchange, new))
     return cls
 
 
@@ -55,7 +55,7 @@ def restore_config_digest(cls: Any) -> Any:
             vars(args[0])["_config"] = kwargs.pop("config")
 
     cls.__init__ = adapt_calls(cls.__init__, adapt, {"config": None})
-    _add_property(cls, "config", replacement, lambda self: getattr(self, "_config", ""))
+    _add_deprecated_property(cls, "config", replacement, lambda self: getattr(self, "_config", ""))
     return cls
 
 
@@ -87,7 +87,9 @@ def restore_label_check(cls: Any) -> Any:
 
 def restore_spare(cls: Any) -> Any:
     """Add `Strategy.spare`, the number of ranks that hold no rows."""
-    _add_property(cls, "spare", "placement()", lambda self: self.servers if getattr(self, "dedicated", False) else 0)
+    _add_deprecated_property(
+        cls, "spare", "placement()", lambda self: self.servers if getattr(self, "dedicated", False) else 0
+    )
     return cls
 
 
@@ -97,7 +99,7 @@ def restore_spare_shards(function: Callable[..., Any]) -> Any:
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
         if "spare" in kwargs:
             warn_deprecated("spool_local(spare=...)", "Placement.of(shards, idle)")
-            values, key = _locate(args, kwargs, 2, "shards")
+            values, key = _find_call_argument(args, kwargs, 2, "shards")
             values[key] = import_module("sparkdl.data").Placement.of(values[key], kwargs.pop("spare"))
 
     return adapt_calls(function, adapt, {"parts": "shards", "spare": None})
@@ -108,7 +110,7 @@ def restore_handle_argument(cls: Any) -> Any:
 
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
         data = import_module("sparkdl.data")
-        values, key = _locate(args, kwargs, 2, "reader")
+        values, key = _find_call_argument(args, kwargs, 2, "reader")
         if isinstance(values[key], data.ShardHandle):
             warn_deprecated("Passing a Handle to ShardWorker", "a ShardReader")
             values[key] = data.ShardReader(values[key], (kwargs.get("task") or args[1]).info)
@@ -121,7 +123,7 @@ def restore_array_argument(function: Callable[..., Any]) -> Any:
     """Let `apply_update` take a plain array in place of a `StepVector`."""
 
     def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
-        values, key = _locate(args, kwargs, 2, "sums")
+        values, key = _find_call_argument(args, kwargs, 2, "sums")
         if hasattr(values[key], "dtype"):
             warn_deprecated("Passing an array to apply_update", "a StepVector")
             layout = (kwargs.get("task") or args[0]).model.layout
@@ -130,7 +132,7 @@ def restore_array_argument(function: Callable[..., Any]) -> Any:
     return adapt_calls(function, adapt, {"vec": "sums"})
 
 
-def _locate(args: list[Any], kwargs: dict[str, Any], position: int, name: str) -> tuple[Any, int | str]:
+def _find_call_argument(args: list[Any], kwargs: dict[str, Any], position: int, name: str) -> tuple[Any, int | str]:
     """Find an argument in a call, whether it was passed by position or by keyword.
 
     Return `(args, position)` or `(kwargs, name)`, so that the caller can replace the value. If the argument is missing,
@@ -141,7 +143,7 @@ def _locate(args: list[Any], kwargs: dict[str, Any], position: int, name: str) -
     return kwargs if name in kwargs else {name: None}, name
 
 
-def _add_property(cls: type, name: str, replacement: str, getter: Callable[..., Any]) -> None:
+def _add_deprecated_property(cls: type, name: str, replacement: str, getter: Callable[..., Any]) -> None:
     def get(self: Any) -> Any:
         warn_deprecated(f"{cls.__name__}.{name}", replacement)
         return getter(self)

@@ -138,7 +138,7 @@ def materialize_shards(
     if info is None and preprocess is not None:  # the column types of the model still apply
         info = DataInfo(spec, (), (), (), (), preprocess, labels)
     with (
-        _materialize_locally(
+        _write_temporary_local_shards(
             data, valid, spec, info, placement(workers), refine, labels=labels, preprocess=preprocess
         ) as local,
         single_threaded_blas() if workers > 1 else nullcontext(),  # BLAS threads would compete with the workers
@@ -147,7 +147,7 @@ def materialize_shards(
 
 
 @contextmanager
-def _materialize_locally(
+def _write_temporary_local_shards(
     data: object,
     valid: object,
     spec: DataSpec,

@@ -93,8 +93,8 @@ class ProcessBackend(LocalBackend):
             An object with which to wait for the workers or cancel them.
         """
         size = len(shards.handles)
-        members = (_ProcessMember(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))
-        return _Processes(members, fn, self._prepare)
+        members = (_ProcessRank(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))
+        return _WorkerProcesses(members, fn, self._prepare)
 
 
 class _FileBackedArray:
@@ -121,7 +121,7 @@ class _FileBackedArray:
 
 
 @dataclass(frozen=True)
-class _ProcessMember:
+class _ProcessRank:
     rank: int
     size: int
     handle: ShardHandle
@@ -133,7 +133,7 @@ class _ProcessMember:
         return join_process_group(self, group, options, allgather, endpoint, self.driver_host)
 
 
-class _Processes:
+class _WorkerProcesses:
     def __init__(
         self, members: Iterable[LaunchedRank], fn: Callable[[LaunchedRank], None], prepare: Callable[[int], None] | None
     ) -> None:

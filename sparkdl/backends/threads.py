@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class _LocalValue(Generic[T]):
+class _InProcessBroadcast(Generic[T]):
     value: T
 
     def read_once(self) -> T:
@@ -77,7 +77,7 @@ class LocalBackend:
         Returns:
             A context manager that yields a reference. Workers read the object from its `value` attribute.
         """
-        yield _LocalValue(value)
+        yield _InProcessBroadcast(value)
 
     def tree_aggregate(
         self,
@@ -140,7 +140,7 @@ class LocalBackend:
         Returns:
             An object with which to wait for the workers or cancel them.
         """
-        return _LocalPeers(shards.handles, fn)
+        return _WorkerThreads(shards.handles, fn)
 
 
 @dataclass
@@ -159,7 +159,7 @@ class _ProcessGroupRegistry:
 
 
 @dataclass(frozen=True)
-class _LocalMember:
+class _ThreadRank:
     rank: int
     handle: ShardHandle
     groups: _ProcessGroupRegistry
@@ -175,13 +175,13 @@ class _LocalMember:
         return self.groups.get_or_create(group, size, options)[rank]
 
 
-class _LocalPeers:
+class _WorkerThreads:
     """Runs each rank in a thread, and lets the driver wait for or cancel the threads."""
 
     def __init__(self, handles: tuple[ShardHandle, ...], fn: Callable[[LaunchedRank], None]) -> None:
         self._groups = _ProcessGroupRegistry(len(handles))
         pool = ThreadPoolExecutor(len(handles), thread_name_prefix="sparkdl-rank")
-        members = (_LocalMember(rank, handle, self._groups) for rank, handle in enumerate(handles))
+        members = (_ThreadRank(rank, handle, self._groups) for rank, handle in enumerate(handles))
         self._futures: list[Future[None]] = [pool.submit(fn, member) for member in members]
         pool.shutdown(wait=False)
 

@@ -125,7 +125,7 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpe
         weights=config.model.weights,
         checkpoints=None if checkpoints is None else build_checkpoint_config(config, checkpoints),
         callbacks=[*history, *trackers, Progress()],
-        on_start=partial(_on_start, output.model, on_start),
+        on_start=partial(_check_saveable_and_notify_start, output.model, on_start),
     )
     outcome = save_and_test_model(config, model, test)
     if model.stop_reason != INTERRUPTED:
@@ -206,7 +206,7 @@ def infer_file_format(path: str) -> str:
     return detect_format([path]) or "parquet"
 
 
-def _on_start(path: str | None, then: Callable[[FitSpec], None] | None, task: FitSpec) -> None:
+def _check_saveable_and_notify_start(path: str | None, then: Callable[[FitSpec], None] | None, task: FitSpec) -> None:
     if path is not None:
         check_model_can_be_saved(task, path)
     if then is not None:
@@ -219,7 +219,7 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
     When fine-tuning the model at `weights`, text files are parsed with that model's column types.
     """
     if data.synthetic is not None:
-        table = _generate_rows(data.synthetic, data)
+        table = _generate_synthetic_rows(data.synthetic, data)
         return (table if spark is None else create_dataframe(spark, table)), None, None
     if data.train is None:
         raise ConfigError("data.train is required. To train on the [lake] section, use `sparkdl retrain`.")
@@ -243,7 +243,7 @@ def _read_data_info(weights: str) -> DataInfo | None:
     return parse_data_info(saved.data, saved.path) if saved.data else None
 
 
-def _generate_rows(rows: int, data: DataConfig) -> pa.Table:
+def _generate_synthetic_rows(rows: int, data: DataConfig) -> pa.Table:
     """Generate random rows with the configured feature and label columns."""
     columns = data.spec
     if len(columns.features) != 1:

@@ -33,7 +33,7 @@ def check_output_paths(output: OutputConfig) -> None:
 
     A path that holds something other than a model is never overwritten.
     """
-    if output.model is not None and _holds_other_files(output.model, output):
+    if output.model is not None and _contains_non_model_files(output.model, output):
         raise ConfigError(
             f"output.model: {output.model} exists and is not a model, so saving there would delete other files. "
             "Choose another path."
@@ -48,7 +48,7 @@ def check_output_paths(output: OutputConfig) -> None:
             raise ConfigError(f"output.{name}: {path} exists. Choose another path, or set output.overwrite = true.")
 
 
-def _holds_other_files(path: str, output: OutputConfig) -> bool:
+def _contains_non_model_files(path: str, output: OutputConfig) -> bool:
     try:
         names = {name for name in resolve_filesystem(path).listdir(path) if not name.startswith(".")}
     except OSError:

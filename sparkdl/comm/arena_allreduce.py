@@ -172,7 +172,7 @@ class _PipelinedAllreduce:
         arena.round += len(self.parts)
         self.leaders = layout.max_leaders_per_host
         peers = tuple(ranks[arena.index] for ranks in layout.ranks_by_host) if arena.index < self.leaders else ()
-        self.between = _GroupSchedule(peers, between) if len(peers) > 1 else None
+        self.between = _RankSubsetSchedule(peers, between) if len(peers) > 1 else None
         self.zero_copy = False  # True if vec itself is in shared memory
         self.vectors: list[Array | None] = []
 
@@ -203,7 +203,7 @@ class _PipelinedAllreduce:
         for c, d in pairwise(bounds):
             yield slice(c, d), slice(a + c, a + d)
 
-    def _member_view(self, index: int, i: int, inner: slice, outer: slice) -> Array:
+    def _view_rank_data(self, index: int, i: int, inner: slice, outer: slice) -> Array:
         """Return a view of a rank's data, from its vector if that is shared, otherwise from its staging buffer."""
         vec = self.vectors[index]
         return self.arena.get_round_buffer(index, self.first + i, self.vec.dtype)[inner] if vec is None else vec[outer]
@@ -234,12 +234,12 @@ class _PipelinedAllreduce:
         self._wait_for_copies(i)
         arena = self.arena
         inner, outer = list(self._iter_rank_slices(i))[arena.index]
-        operands = [self._member_view(index, i, inner, outer) for index in range(len(arena.members))]
+        operands = [self._view_rank_data(index, i, inner, outer) for index in range(len(arena.members))]
         operands[arena.index] = own = self.vec[outer]
         _reduce_arrays(operands, own, self.op)
         self._reduce_between_hosts(own)
         if not self.zero_copy:
-            self._member_view(arena.index, i, inner, outer)[:] = own
+            self._view_rank_data(arena.index, i, inner, outer)[:] = own
         arena.post(REDUCED, self.first + i)
 
     def _gather_reduced_slices(self, i: int) -> None:
@@ -247,7 +247,7 @@ class _PipelinedAllreduce:
         arena.wait(REDUCED, number, self.tag, self.vec)
         for index, (inner, outer) in enumerate(self._iter_rank_slices(i)):
             if index != arena.index:
-                self.vec[outer] = self._member_view(index, i, inner, outer)
+                self.vec[outer] = self._view_rank_data(index, i, inner, outer)
         arena.post(TAKEN, number)
 
     def _reduce_between_hosts(self, part: Array) -> None:
@@ -257,7 +257,7 @@ class _PipelinedAllreduce:
 
 
 @dataclass(frozen=True)
-class _GroupSchedule:
+class _RankSubsetSchedule:
     """A collective schedule restricted to the ranks in `members`."""
 
     members: tuple[int, ...]
@@ -276,14 +276,14 @@ def _reduce_arrays(operands: list[Array], out: Array, op: Op) -> None:
         if wide == out.dtype and len(operands) == 2:
             fold(*operands, out=out)
             return
-        leaves = _group_ranks_into_leaves(len(operands))
+        leaves = _build_reduction_tree_leaves(len(operands))
         buffers = [np.empty(min(step, out.size), wide) for _ in range(len(leaves).bit_length())]
         for block in (slice(a, a + step) for a in range(0, out.size, step)):
             parts = [buffer[: out[block].size] for buffer in buffers]
             out[block] = _reduce_tree([o[block] for o in operands], leaves, parts, fold)
 
 
-def _group_ranks_into_leaves(size: int) -> list[tuple[int, ...]]:
+def _build_reduction_tree_leaves(size: int) -> list[tuple[int, ...]]:
     """Group the ranks into the leaves of a balanced binary reduction tree.
 
     The lowest ranks form pairs and the rest stay single, so that the number of leaves is a power of two.

@@ -41,7 +41,7 @@ class SymbolicSum(NamedTuple):
     form: int
 
 
-class _SymbolicRank:
+class _SymbolicRankState:
     """One rank's state while a collective algorithm is verified.
 
     It holds the rank's current step, and which ranks have contributed to each part of its vector.
@@ -68,7 +68,7 @@ class _SymbolicRank:
         return f"rank {self.rank}, step {self.at}, {what}"
 
 
-class _SymbolicRun:
+class _SymbolicCollectiveExecutor:
     """Runs a collective algorithm without real data, tracking which ranks contribute to each vector element.
 
     The run ends when all ranks finish or deadlock. `edges` lists the indices at which messages start or end. The
@@ -78,7 +78,7 @@ class _SymbolicRun:
     def __init__(self, plans: Sequence[Sequence[ScheduleStep]], edges: Sequence[int]) -> None:
         self.number = {edge: i for i, edge in enumerate(edges)}
         self.states = [
-            _SymbolicRank(r, steps, [SymbolicSum(1 << r, r)] * (len(edges) - 1)) for r, steps in enumerate(plans)
+            _SymbolicRankState(r, steps, [SymbolicSum(1 << r, r)] * (len(edges) - 1)) for r, steps in enumerate(plans)
         ]
         self.forms: dict[tuple[int, int], int] = {}
         self.offers: dict[tuple[int, int], deque[Send]] = {}  # (from, to) -> sends whose step has begun
@@ -96,7 +96,7 @@ class _SymbolicRun:
             raise ScheduleError(f"{len(stuck)} ranks are stuck: {'; '.join(stuck[:8])}")
         return [p.values for p in self.states]
 
-    def _start_step(self, state: _SymbolicRank) -> None:
+    def _start_step(self, state: _SymbolicRankState) -> None:
         """Start the rank's next step by posting its sends and receives."""
         state.at += 1
         if state.done:
@@ -107,7 +107,7 @@ class _SymbolicRun:
             self.offers.setdefault((state.rank, send.peer), deque()).append(send)
             self.ready.append(self.states[send.peer])
 
-    def _deliver_message(self, state: _SymbolicRank, send: Send) -> None:
+    def _deliver_message(self, state: _SymbolicRankState, send: Send) -> None:
         """Deliver the message that the rank waits for."""
         recv = state.pending.popleft()
         sender = self.states[recv.peer]
@@ -120,29 +120,29 @@ class _SymbolicRun:
         if recv.how == "merge":
             state.staged.append((recv, incoming))
         else:
-            self._store_received_terms(state, recv, incoming)
+            self._store_received_sums(state, recv, incoming)
         sender.unsent -= 1
         self._advance_rank(sender)
         self._advance_rank(state)
 
-    def _advance_rank(self, state: _SymbolicRank) -> None:
+    def _advance_rank(self, state: _SymbolicRankState) -> None:
         """Advance the rank to its next step if all messages of the current step have been delivered."""
         if state.unsent or state.pending or state.done:
             return
         for recv, incoming in state.staged:
-            self._store_received_terms(state, recv, incoming)
+            self._store_received_sums(state, recv, incoming)
         self._start_step(state)
         self.ready.append(state)
 
-    def _store_received_terms(self, state: _SymbolicRank, recv: Recv, incoming: list[SymbolicSum]) -> None:
+    def _store_received_sums(self, state: _SymbolicRankState, recv: Recv, incoming: list[SymbolicSum]) -> None:
         into = slice(self.number[recv.start], self.number[recv.stop])
         if recv.how != "copy":
             own = state.values[into]
             first, second = (incoming, own) if recv.how == "merge" and recv.peer < state.rank else (own, incoming)
-            incoming = [self._add_terms(a, b, state) for a, b in zip(first, second, strict=True)]
+            incoming = [self._add_symbolic_sums(a, b, state) for a, b in zip(first, second, strict=True)]
         state.values[into] = incoming
 
-    def _add_terms(self, a: SymbolicSum, b: SymbolicSum, state: _SymbolicRank) -> SymbolicSum:
+    def _add_symbolic_sums(self, a: SymbolicSum, b: SymbolicSum, state: _SymbolicRankState) -> SymbolicSum:
         if a.ranks & b.ranks:
             raise ScheduleError(
                 f"rank {state.rank}, step {state.at}: rank mask {a.ranks & b.ranks:b} is added twice. "
@@ -194,7 +194,7 @@ def run_symbolically(
                 edges.add(message.start)
                 edges.add(message.stop)
     order = sorted(edges)
-    return _SymbolicRun(plans, order).run(), order
+    return _SymbolicCollectiveExecutor(plans, order).run(), order
 
 
 def check_allreduce(schedule: CollectiveSchedule, size: int, count: int, segment: int) -> None:

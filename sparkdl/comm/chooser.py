@@ -295,12 +295,12 @@ class AllReducer:
         times = time_candidates(
             t, self.schedules, lambda nbytes: select_benchmark_candidates(hosts, links, nbytes), budget_s
         )
-        table = self._broadcast_choices(build_choice_table(hosts, links, times))
+        table = self._broadcast_algorithm_choices(build_choice_table(hosts, links, times))
         if t.rank == 0:
-            _log_choices(t.size, links, table)
+            _log_algorithm_choices(t.size, links, table)
         return table
 
-    def _broadcast_choices(self, table: tuple[AlgorithmChoice, ...]) -> tuple[AlgorithmChoice, ...]:
+    def _broadcast_algorithm_choices(self, table: tuple[AlgorithmChoice, ...]) -> tuple[AlgorithmChoice, ...]:
         """Broadcast rank 0's algorithm choices and return them."""
         names = list(self.schedules)
         code = np.zeros((len(LENGTHS), 3), np.int64)
@@ -309,7 +309,7 @@ class AllReducer:
         return tuple(AlgorithmChoice(limit, names[index], segment) for limit, index, segment in code.tolist() if limit)
 
 
-def _log_choices(size: int, links: MeasuredLinks, table: tuple[AlgorithmChoice, ...]) -> None:
+def _log_algorithm_choices(size: int, links: MeasuredLinks, table: tuple[AlgorithmChoice, ...]) -> None:
     for name, link in links._asdict().items():
         if isinstance(link, LinkCost):
             numbers = link.alpha * 1e6, 1e-9 / link.beta, 1e-9 / link.gamma

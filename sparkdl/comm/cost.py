@@ -176,7 +176,7 @@ def simulate_schedule_seconds(
     link: Callable[[int, int], LinkCost],
 ) -> float:
     """Simulate a schedule message by message and return its duration. `link(a, b)` gives each link's cost."""
-    return _Simulation(
+    return _CollectiveDurationSimulator(
         [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)], itemsize, link
     ).run()
 
@@ -202,7 +202,7 @@ class _SimulatedRank:
         return True
 
 
-class _Simulation:
+class _CollectiveDurationSimulator:
     """Simulates the messages of a collective operation to predict its duration."""
 
     def __init__(
@@ -215,7 +215,7 @@ class _Simulation:
         ready = deque(range(len(self.ranks)))
         while ready:
             rank = ready.popleft()
-            peer = self._receive(rank)
+            peer = self._deliver_next_message(rank)
             if peer is None:
                 continue
             for moved in (rank, peer):
@@ -226,7 +226,7 @@ class _Simulation:
         assert all(r.step == len(r.steps) for r in self.ranks), "the schedule blocks; see the checker"
         return max(r.in_free for r in self.ranks)
 
-    def _receive(self, rank: int) -> int | None:
+    def _deliver_next_message(self, rank: int) -> int | None:
         """Deliver the next message to `rank` and return its sender, or None if no message is ready."""
         own = self.ranks[rank]
         if own.received == len(own.current.recvs):

@@ -90,13 +90,13 @@ class _ScheduleCompiler:
                 merges.append((recv, at))
                 at += recv.stop - recv.start
             else:
-                yield from self._wait_for_overlapping(recv)
+                yield from self._emit_waits_for_overlapping_sends(recv)
                 yield Instruction(OpCode.COPY if recv.how == "copy" else OpCode.REDUCE, *recv[:3], 0)
         for recv, at in merges:
-            yield from self._wait_for_overlapping(recv)
+            yield from self._emit_waits_for_overlapping_sends(recv)
             yield Instruction(OpCode.MERGE_LOWER if recv.peer < rank else OpCode.MERGE_HIGHER, *recv[:3], at)
 
-    def _wait_for_overlapping(self, recv: Recv) -> Iterator[Instruction]:
+    def _emit_waits_for_overlapping_sends(self, recv: Recv) -> Iterator[Instruction]:
         """Emit waits for outstanding sends whose data `recv` would overwrite."""
         for number, send in list(self.in_flight.items()):
             if send.start < recv.stop and recv.start < send.stop:

@@ -96,7 +96,7 @@ def connect(
             connector.run()
         except Exception as error:  # of any kind: the others must know, or they would wait for ever
             failure = error
-        _allgather_rank_info(allgather, _describe_outcome(rank, failure), size)
+        _allgather_rank_info(allgather, _build_connection_status(rank, failure), size)
         hosts = tuple(info.host for info in infos)
         mesh = Mesh(
             rank,
@@ -105,7 +105,7 @@ def connect(
             _get_control_streams(connector),
             wake_event,
             options,
-            _choose_spin_time(rank, infos),
+            _choose_busy_wait_seconds(rank, infos),
         )
         cleanup.pop_all()
         return mesh
@@ -130,7 +130,7 @@ def _exchange_addresses(
             peers=None if peers is None else sorted(peers),
         )
     except Exception as error:
-        info = _describe_outcome(rank, error)
+        info = _build_connection_status(rank, error)
     try:
         infos = _allgather_rank_info(allgather, info, size)
         _check_loopback(rank, infos)
@@ -160,7 +160,7 @@ def _allgather_rank_info(allgather: AllGather, info: _RankInfo, size: int) -> li
     return infos
 
 
-def _describe_outcome(rank: int, failure: Exception | None) -> _RankInfo:
+def _build_connection_status(rank: int, failure: Exception | None) -> _RankInfo:
     if failure is None:
         return _RankInfo(rank)
     if isinstance(failure, CommError) and failure.culprit is not None:
@@ -214,7 +214,7 @@ def _get_control_streams(connector: Connector) -> dict[int, Stream]:
     return {edge.peer: stream for edge, stream in connector.streams.items() if edge.stream == 0}
 
 
-def _choose_spin_time(rank: int, infos: list[_RankInfo]) -> float:
+def _choose_busy_wait_seconds(rank: int, infos: list[_RankInfo]) -> float:
     """Return the busy-wait time before sleeping. It is 0 if ranks are threads, which compete for the GIL."""
     local_pids = [info.process for info in infos if info.host == infos[rank].host]
     return SPIN_S if len(set(local_pids)) == len(local_pids) else 0.0

@@ -71,7 +71,10 @@ class ModelConfig:
         return (
             {}
             if self.layers
-            else {**get_parameter_defaults(_find_model_builder(self, _allow_builder_import(self))), **self.args}
+            else {
+                **get_parameter_defaults(_find_model_builder(self, _make_location_allowing_builder_import(self))),
+                **self.args,
+            }
         )
 
     def net(self, in_shape: Shape, classes: int) -> Layer:
@@ -89,7 +92,7 @@ class ModelConfig:
         """
         if self.layers:
             return Sequential(self.layers)
-        builder = _find_model_builder(self, _allow_builder_import(self))
+        builder = _find_model_builder(self, _make_location_allowing_builder_import(self))
         given = {
             key: value
             for key, value in zip(INFERRED_ARGUMENTS, (in_shape, classes), strict=True)
@@ -211,7 +214,7 @@ def _write_model_section(model: ModelConfig) -> dict[str, Any]:
     table = {key: value for key, value in fields.items() if value}
     if model.layers:
         return table | {"layers": SCHEMA.dump(model.layers, tuple[Layer, ...])}
-    hints = _resolve_type_hints(_find_model_builder(model, _allow_builder_import(model)))
+    hints = _resolve_type_hints(_find_model_builder(model, _make_location_allowing_builder_import(model)))
     return table | {key: SCHEMA.dump(value, hints.get(key, Any)) for key, value in model.args.items()}
 
 
@@ -219,7 +222,7 @@ def _find_model_builder(model: ModelConfig, where: ConfigLocation) -> Callable[.
     return ZOO[model.name] if model.name else import_allowed_function(model.function or "", where.at("function"))
 
 
-def _allow_builder_import(model: ModelConfig) -> ConfigLocation:
+def _make_location_allowing_builder_import(model: ModelConfig) -> ConfigLocation:
     """Return a ConfigLocation that permits importing the model's builder function.
 
     The user already allowed this import when the configuration was loaded.

@@ -113,7 +113,7 @@ class Collector(Callback):
         with self._lock:
             self._run = run
             self._plan = {"epochs": run.epochs, "steps_per_epoch": run.steps_per_epoch}
-            self._start = (run.step, self._elapsed())
+            self._start = (run.step, self._get_elapsed_seconds())
             self._previous = (run.epoch, run.epoch_rows, run.epoch_seconds)
             for record in run.history:
                 self._epochs.add(record)
@@ -126,7 +126,7 @@ class Collector(Callback):
         if epoch != run.epoch or run.epoch_rows < rows:
             rows, seconds = 0, 0.0
         self._previous = (run.epoch, run.epoch_rows, run.epoch_seconds)
-        now = self._elapsed()
+        now = self._get_elapsed_seconds()
         with self._lock:
             self._workers.sample(run.workers, now + self._clock)
             self._updates.add(run.step, now, logs, run.epoch_rows - rows, run.epoch_seconds - seconds)
@@ -160,7 +160,7 @@ class Collector(Callback):
         With `about=False`, omit the description of the network, data and hyperparameters.
         """
         with self._lock:
-            seconds = self._elapsed()
+            seconds = self._get_elapsed_seconds()
             if self._run is not None:
                 self._sample_worker_usage(self._run)
             record = {
@@ -172,7 +172,7 @@ class Collector(Callback):
                 "reason": self._reason,
                 "began": round(self._began, 1),
                 "seconds": round_for_display(seconds),
-                "left": round_for_display(self._estimate_remaining(seconds)),
+                "left": round_for_display(self._estimate_remaining_seconds(seconds)),
                 **self._plan,
                 **self._position,
                 "updates": self._updates.to_json(),
@@ -196,7 +196,7 @@ class Collector(Callback):
                 "number": self.number,
                 "name": self.name,
                 "status": self.status,
-                "seconds": round_for_display(self._elapsed()),
+                "seconds": round_for_display(self._get_elapsed_seconds()),
                 "records": [*records[:-1:step], *records[-1:]],
                 "about": {"settings": {key: settings[key] for key in keys if key in settings}},
             }
@@ -219,11 +219,11 @@ class Collector(Callback):
     def _record_progress(self, run: TrainState) -> None:
         self._position = {"epoch": run.epoch, "step": run.step, "step_in_epoch": run.step_in_epoch}
 
-    def _elapsed(self) -> float:
+    def _get_elapsed_seconds(self) -> float:
         """Return the elapsed time of the fit in seconds."""
         return (self._ended or time.monotonic()) - self._clock
 
-    def _estimate_remaining(self, seconds: float) -> float:
+    def _estimate_remaining_seconds(self, seconds: float) -> float:
         """Estimate the remaining seconds from the average step time, or return NaN if unknown."""
         step, at = self._start
         done, total = self._position["step"] - step, self._plan["epochs"] * self._plan["steps_per_epoch"]

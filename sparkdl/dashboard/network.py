@@ -24,7 +24,7 @@ def describe_network(model: Model) -> list[dict[str, Any]]:
     (operations per sample) and `inputs` (indices into the list).
     """
     for depth in (None, 2, 1):
-        builder = _GraphBuilder(depth)
+        builder = _LayerGraphBuilder(depth)
         builder.add("input", "input", model.in_shape, ())
         builder.add_layer(model.net, model.in_shape, "", (0,), 0)
         if len(builder.layers) <= MAX_LAYERS:
@@ -32,7 +32,7 @@ def describe_network(model: Model) -> list[dict[str, Any]]:
     return builder.layers[:MAX_LAYERS]
 
 
-class _GraphBuilder:
+class _LayerGraphBuilder:
     """Builds the graph of a model's layers for the dashboard.
 
     A container layer at nesting level `depth` is shown as a single node. With `depth=None`, all are expanded.

@@ -26,9 +26,9 @@ class StepSeries:
         self.stride = 1
         self.points: list[tuple[float, ...]] = []
         self._rounded: list[list[Any]] = []  # rounded points, cached between requests
-        self._clear()
+        self._reset_running_totals()
 
-    def _clear(self) -> None:
+    def _reset_running_totals(self) -> None:
         self._count, self._loss, self._norm, self._rows, self._seconds = 0, 0.0, 0.0, 0.0, 0.0
         self._low, self._high = math.inf, -math.inf
 
@@ -52,7 +52,7 @@ class StepSeries:
             n = self._count
             means = (self._loss / n, self._low, self._high, self._norm / n)
             self.points.append((step, time, *means, logs["lr"], self._rows, self._seconds))
-            self._clear()
+            self._reset_running_totals()
             if len(self.points) >= self.capacity:
                 self._merge_adjacent_points()
 

@@ -105,7 +105,7 @@ class PageServer:
         parsed = urlsplit(target)
         query = {name: values[0] for name, values in parse_qs(parsed.query).items()}
         authorized = secrets.compare_digest(query.get("token", "").encode(), self.token.encode())
-        if not (authorized or self._is_local(headers)):
+        if not (authorized or self._is_loopback_request(headers)):
             return "403 Forbidden", _build_text_response(
                 "Missing or invalid token. Use the full URL that the job printed."
             )
@@ -116,7 +116,7 @@ class PageServer:
             return "500 Internal Server Error", _build_text_response("The page could not be rendered.")
         return ("404 Not Found", _build_text_response("Not found.")) if answer is None else ("200 OK", answer)
 
-    def _is_local(self, headers: list[str]) -> bool:
+    def _is_loopback_request(self, headers: list[str]) -> bool:
         """Return whether both the listening address and the Host header are loopback."""
         name = next((h[5:].strip() for h in headers if h[:5].lower() == "host:"), "")
         return self.host in LOOPBACK and (urlsplit(f"//{name}").hostname or "localhost") in LOOPBACK

@@ -172,13 +172,13 @@ def align_packing(packing: PackingSpec, first: PackingSpec) -> PackingSpec:
 
     `packing` describes the validation data, and `first` the training data.
     """
-    features = _align_validation_field(packing.features, first.features)
+    features = _match_training_storage_dtype(packing.features, first.features)
     if packing.label is None or first.label is None:
         return replace(packing, features=features)
-    return replace(packing, features=features, label=_align_validation_field(packing.label, first.label))
+    return replace(packing, features=features, label=_match_training_storage_dtype(packing.label, first.label))
 
 
-def _align_validation_field(valid: StorageField, train: StorageField) -> StorageField:
+def _match_training_storage_dtype(valid: StorageField, train: StorageField) -> StorageField:
     if valid.table:
         return replace(valid, table=align_column_types(train.table, valid.table, "the training data has"))
     same_kind = valid.kind == train.kind or valid.kind not in SCALAR_LABELS
@@ -293,7 +293,7 @@ def _resolve_array_column(
     while is_list(element):
         depth, element = depth + 1, element.value_type
     if not is_number(element):
-        remedy = _advise_conversion(element)
+        remedy = _suggest_numeric_conversion(element)
         raise DataError(f"column {columns[0]!r} has type {kind}, but its elements must be numbers. {remedy}".rstrip())
     if depth > 1 and (shape is None or len(shape) != depth):
         raise DataError(
@@ -344,7 +344,7 @@ def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> 
             return StorageField((name,), "float", "float64", largest=_max_float(training))
         if not (is_list(kind) or is_vector(kind)):
             classes = "For classification, use the loss softmax_cross_entropy."
-            remedy = classes if is_text(kind) else _advise_conversion(kind)
+            remedy = classes if is_text(kind) else _suggest_numeric_conversion(kind)
             raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
         return replace(
             _resolve_array_column((name,), kind, None, "float64"), dtype="float64", largest=_max_float(training)
@@ -363,7 +363,7 @@ def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> 
     )
 
 
-def _advise_conversion(kind: pa.DataType) -> str:
+def _suggest_numeric_conversion(kind: pa.DataType) -> str:
     """Return advice on converting a column of this type to numbers."""
     kind = get_logical_type(kind)
     if is_text(kind):

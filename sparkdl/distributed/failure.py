@@ -117,7 +117,7 @@ class FailureEvidence:
         ]
         lost = [rank for rank in blamed if rank not in self.failed] or list(self.lost) or blamed
         if lost:
-            return Failure(self._build_lost_error(lost[0]), transient=True, unreachable=unreachable)
+            return Failure(self._build_lost_rank_error(lost[0]), transient=True, unreachable=unreachable)
         if first := next(iter(self.failed.values()), None):
             return Failure(TrainingError(first.text), transient=True, unreachable=unreachable)
         crashed = any(sign in f"{job_error} {job_error.__cause__}" for sign in LOST)
@@ -132,7 +132,7 @@ class FailureEvidence:
         add_note(error, f"On {self._describe_rank(rank)}:\n{failure.traceback}")
         return Failure(error, failure.transient, failure.missing)
 
-    def _build_lost_error(self, rank: int) -> TrainingError:
+    def _build_lost_rank_error(self, rank: int) -> TrainingError:
         """Build the error for a rank that died or hung ("lost") or that only the driver can reach ("cut off")."""
         reports = [f for f in self.failed.values() if f.culprit == rank]
         reports.sort(key=lambda f: f.kind == PeerAborted.__name__)  # first-hand reports first

@@ -51,7 +51,7 @@ def check_hosts(
         _check_python(facts, driver),
         _check_packages(facts, driver),
         _check_sparkdl(facts, driver),
-        _check_kernels(facts),
+        _check_compiled_kernels(facts),
         _check_blas(facts, cpus),
         _check_memory(facts, container_bytes),
         _check_scratch_folder(facts),
@@ -60,7 +60,12 @@ def check_hosts(
 
 def check_network(trials: Sequence[NetworkProbeResult]) -> list[CheckResult]:
     """Check driver reachability, connections between tasks, clock skew and compute speed."""
-    return [_check_driver(trials), _check_connections(trials), _check_clocks(trials), _check_speed(trials)]
+    return [
+        _check_driver_reachable(trials),
+        _check_connections(trials),
+        _check_clock_skew(trials),
+        _check_compute_speed(trials),
+    ]
 
 
 def _check_python(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
@@ -98,7 +103,7 @@ def _check_sparkdl(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     return CheckResult("sparkdl", "ok", str(driver.sparkdl))
 
 
-def _check_kernels(facts: Sequence[HostInfo]) -> CheckResult:
+def _check_compiled_kernels(facts: Sequence[HostInfo]) -> CheckResult:
     slow = [f for f in facts if f.kernels != "ready"]
     if not slow:
         return CheckResult("compiled kernels", "ok", "ready")
@@ -156,7 +161,7 @@ def _check_scratch_folder(facts: Sequence[HostInfo]) -> CheckResult:
     )
 
 
-def _check_driver(trials: Sequence[NetworkProbeResult]) -> CheckResult:
+def _check_driver_reachable(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     if lost := [trial for trial in trials if trial.unreached]:
         value = f"unreachable from {_format_hosts(trial.host for trial in lost)}: {lost[0].unreached}"
         remedy = 'open a port range and set strategy.network.port_range, or train with strategy.name = "tree_aggregate"'
@@ -180,7 +185,7 @@ def _check_connections(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     return CheckResult(check, "warning", f"{value}; tasks on one host cannot share memory and use TCP", remedy)
 
 
-def _check_clocks(trials: Sequence[NetworkProbeResult]) -> CheckResult:
+def _check_clock_skew(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     reached = [trial for trial in trials if not trial.unreached]
     if not reached:
         return CheckResult(
@@ -193,7 +198,7 @@ def _check_clocks(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     return CheckResult("clocks", "warning", value, "synchronize all nodes with NTP (chrony, systemd-timesyncd)")
 
 
-def _check_speed(trials: Sequence[NetworkProbeResult]) -> CheckResult:
+def _check_compute_speed(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     hosts = {host: median(t.gflops for t in trials if t.host == host) for host in {t.host for t in trials}}
     typical = median(hosts.values())
     value = f"{typical:.0f} GFLOP/s per task with all tasks running"

@@ -58,7 +58,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
     else:
         available = max(0, (slots.tasks or 0) - count_running_tasks(context))
         summary = f"{available} free of {slots.tasks or 0}"
-    findings.append(_check_slots(summary, available, workers))
+    findings.append(_check_free_task_slots(summary, available, workers))
     if tasks := min(MAX_TASKS, available, workers or MAX_TASKS):
         host_results = _run_host_checks(context, tasks)
         findings += host_results
@@ -79,7 +79,7 @@ def _check_versions(context: SparkContext) -> Iterator[CheckResult]:
         yield CheckResult("Spark", "warning", f"{value}; the driver's pyspark is {pyspark.__version__}", remedy)
 
 
-def _check_slots(summary: str, free: int, workers: int) -> CheckResult:
+def _check_free_task_slots(summary: str, free: int, workers: int) -> CheckResult:
     value = summary + (f", for {workers} workers" if workers else "")
     if free >= max(1, workers):
         return CheckResult("task slots", "ok", value)

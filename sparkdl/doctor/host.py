@@ -32,16 +32,16 @@ def inspect_host(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
         "host": socket.gethostname(),
         "python": platform.python_version(),
         "executable": sys.executable,
-        "packages": {name: _try_probe(lambda name=name: _get_package_version(name)) for name in PACKAGES},  # type: ignore[misc]
-        "sparkdl": _try_probe(_sparkdl_version),
-        "kernels": _try_probe(_get_kernel_status),
-        "blas_threads": _try_probe(_count_blas_threads),
-        "memory_bytes": _try_probe(available_memory),
-        "scratch": _try_probe(_probe_scratch_folder),
+        "packages": {name: _call_or_describe_error(lambda name=name: _get_package_version(name)) for name in PACKAGES},  # type: ignore[misc]
+        "sparkdl": _call_or_describe_error(_sparkdl_version),
+        "kernels": _call_or_describe_error(_get_kernel_status),
+        "blas_threads": _call_or_describe_error(_count_blas_threads),
+        "memory_bytes": _call_or_describe_error(available_memory),
+        "scratch": _call_or_describe_error(_probe_scratch_folder),
     }
 
 
-def _try_probe(probe: Callable[[], Any]) -> Any:
+def _call_or_describe_error(probe: Callable[[], Any]) -> Any:
     """Return the result of `probe`, or `(error message,)` if it raises."""
     try:
         return probe()

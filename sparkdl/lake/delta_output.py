@@ -79,7 +79,7 @@ class DeltaOutput:
         """Return whether the table's partition was already written from the same model and input data."""
         with translate_errors(f"Cannot open {self.path}"):
             table = self._open_table()
-            if table is None or table.transaction_version(self._app_id) != self._app_version:
+            if table is None or table.transaction_version(self._transaction_app_id) != self._transaction_version:
                 return False
             return bool(table.file_uris(file_pruning_predicate=self._partition_filter))
 
@@ -96,10 +96,12 @@ class DeltaOutput:
             table = self._open_table()
         rows = _vectors_to_arrays(rows)
         existing = [] if table is None else json.loads(table.schema().to_json())["fields"]
-        fields = _merge_fields(self.path, existing, json.loads(rows.schema.json())["fields"])
-        checked = _flag_violations(rows, existing, {} if table is None else table.metadata().configuration)
+        fields = _merge_schema_fields(self.path, existing, json.loads(rows.schema.json())["fields"])
+        checked = _add_constraint_violation_column(
+            rows, existing, {} if table is None else table.metadata().configuration
+        )
         folder = FOLDER_PREFIX + uuid.uuid4().hex  # the log, not the folder name, records the partition value
-        write_file = partial(replace(self, path=self._location)._write_file, folder)
+        write_file = partial(replace(self, path=self._table_uri)._write_file, folder)
         try:
             with translate_spark_errors():
                 files = checked.drop(self.column).mapInArrow(write_file, "name string, size long, rows long").collect()
@@ -109,19 +111,19 @@ class DeltaOutput:
             raise
         if files:  # keep them even if the commit raises: it may have succeeded with its response lost
             with translate_errors(f"Cannot commit {self.column} = {self.value} to {self.path}"):
-                self._commit(table, fields, files)
+                self._commit_partition_files(table, fields, files)
         return sum(file.rows for file in files)
 
     @property
-    def _location(self) -> str:
+    def _table_uri(self) -> str:
         return self.path if is_remote(self.path) else os.path.abspath(to_local_path(self.path))
 
     @property
-    def _app_id(self) -> str:
+    def _transaction_app_id(self) -> str:
         return f"{self.writer} {self.column}={self.value}"
 
     @property
-    def _app_version(self) -> int:
+    def _transaction_version(self) -> int:
         """The Delta transaction version that makes the write idempotent: a 63-bit hash of `source`."""
         return int.from_bytes(blake2b(self.source.encode(), digest_size=8).digest(), "big") >> 1
 
@@ -136,14 +138,14 @@ class DeltaOutput:
 
         redact(self.options, "options")  # registers the secrets, so that error messages mask them
         if not is_remote(self.path):
-            os.makedirs(self._location, exist_ok=True)
-        return fs.PyFileSystem(DeltaStorageHandler(self._location, dict(self.options)))
+            os.makedirs(self._table_uri, exist_ok=True)
+        return fs.PyFileSystem(DeltaStorageHandler(self._table_uri, dict(self.options)))
 
     def _open_table(self) -> Any:
         """Open the Delta table and check that sparkdl can write to it. Return None if it does not exist yet."""
         deltalake, filesystem = import_deltalake(), self._open_filesystem()
         try:
-            table = deltalake.DeltaTable(self._location, storage_options=dict(self.options))
+            table = deltalake.DeltaTable(self._table_uri, storage_options=dict(self.options))
         except deltalake.exceptions.TableNotFoundError:
             entries = filesystem.get_file_info(fs.FileSelector("", allow_not_found=True))
             if any(entry.path and not entry.path.startswith((FOLDER_PREFIX, "_delta_log")) for entry in entries):
@@ -188,17 +190,19 @@ class DeltaOutput:
             size = filesystem.get_file_info(name).size
         yield pa.record_batch({"name": [name], "size": [size], "rows": [count]})
 
-    def _commit(self, table: Any, fields: Sequence[Field], files: Sequence[Row]) -> None:
+    def _commit_partition_files(self, table: Any, fields: Sequence[Field], files: Sequence[Row]) -> None:
         from deltalake import CommitProperties, Schema, Transaction
         from deltalake.transaction import AddAction, create_table_with_add_actions
 
         now, partition = int(time.time() * 1000), dict[str, Any]({self.column: self.value})
         actions = [AddAction(f.name, f.size, partition, now, True, json.dumps({"numRecords": f.rows})) for f in files]
         schema = Schema.from_json(json.dumps({"type": "struct", "fields": fields}))
-        properties = CommitProperties(app_transactions=[Transaction(self._app_id, self._app_version)])
+        properties = CommitProperties(
+            app_transactions=[Transaction(self._transaction_app_id, self._transaction_version)]
+        )
         if table is None:
             create_table_with_add_actions(
-                self._location, schema, actions, "error", [self.column], storage_options=dict(self.options),
+                self._table_uri, schema, actions, "error", [self.column], storage_options=dict(self.options),
                 commit_properties=properties,
             )  # fmt: skip
         else:
@@ -216,10 +220,12 @@ def _vectors_to_arrays(rows: DataFrame) -> DataFrame:
     return rows.select(*((vector_to_array(c) if name in vectors else c).alias(name) for name, c in columns))
 
 
-def _flag_violations(rows: DataFrame, fields: Sequence[Field], properties: Mapping[str, str]) -> DataFrame:
+def _add_constraint_violation_column(
+    rows: DataFrame, fields: Sequence[Field], properties: Mapping[str, str]
+) -> DataFrame:
     """Append a column with the first constraint that each row violates. As in Delta, a null result is a violation."""
     constraints = [sql for key, sql in properties.items() if key.startswith(CONSTRAINT_PREFIX)]
-    constraints += _list_invariants(fields)
+    constraints += _iter_column_constraints(fields)
     missing = (StructField.fromJson(column) for column in fields if column["name"] not in rows.columns)
     complete = rows.select("*", *(F.lit(None).cast(column.dataType).alias(column.name) for column in missing))
     try:
@@ -230,7 +236,7 @@ def _flag_violations(rows: DataFrame, fields: Sequence[Field], properties: Mappi
         raise ConfigError(f"Spark cannot evaluate the constraints {constraints}. Choose another output path.") from e
 
 
-def _list_invariants(fields: Sequence[Field], parent: str = "") -> Iterator[str]:
+def _iter_column_constraints(fields: Sequence[Field], parent: str = "") -> Iterator[str]:
     """Yield the NOT NULL constraints and legacy invariants of the columns and their struct fields, as SQL."""
     for column in fields:
         name = (parent and f"{parent}.") + "`" + column["name"].replace("`", "``") + "`"
@@ -239,10 +245,10 @@ def _list_invariants(fields: Sequence[Field], parent: str = "") -> Iterator[str]
         if invariant := column["metadata"].get("delta.invariants"):
             yield json.loads(invariant)["expression"]["expression"]
         if isinstance(column["type"], dict):
-            yield from _list_invariants(column["type"].get("fields", ()), name)
+            yield from _iter_column_constraints(column["type"].get("fields", ()), name)
 
 
-def _merge_fields(path: str, old: list[Field], new: list[Field]) -> list[Field]:
+def _merge_schema_fields(path: str, old: list[Field], new: list[Field]) -> list[Field]:
     """Merge the new rows' schema into the Delta table's: keep all existing columns and append new ones."""
     types = {column["name"]: _format_type(column) for column in old}
     for name, new_type in ((column["name"], _format_type(column)) for column in new):

@@ -82,7 +82,7 @@ class ServedModel:
             ConfigError: If no version is in production.
             DataError: If `df` lacks a feature or already has a `model_version` column.
         """
-        return _score_with_version(df, *self.current())
+        return _predict_with_version_column(df, *self.current())
 
 
 def score_partition(
@@ -132,7 +132,7 @@ def score_partition(
         table = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})
         if form == "delta" and table.is_up_to_date():
             return version, None
-        scored = _score_with_version(source.read(manifest, [value]), version, model)
+        scored = _predict_with_version_column(source.read(manifest, [value]), version, model)
         if form == "delta" and config.type == "timestamp":  # TIMESTAMP_NTZ would require a newer Delta protocol
             scored = scored.withColumn(config.partition, quote_column(config.partition).cast("timestamp"))
         rows = table.write(scored) if form == "delta" else _write_parquet(scored, str(out), config.partition)
@@ -163,7 +163,7 @@ def _write_parquet(scored: DataFrame, path: str, partition: str) -> int:
     return int(observation.get["rows"])
 
 
-def _score_with_version(df: DataFrame, version: str, model: TrainedModel) -> DataFrame:
+def _predict_with_version_column(df: DataFrame, version: str, model: TrainedModel) -> DataFrame:
     if VERSION in df.columns:
         raise DataError(f"The input already has a column {VERSION!r}, which scoring adds. Drop or rename it.")
     return model.transform(df).withColumn(VERSION, F.lit(version))

@@ -165,14 +165,19 @@ def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], fu
         if spec.image != "none" or len(spec.shape or ()) == 3:
             return spec, "cnn"
         tabular = expand_vector_columns(df, spec)
-        if tabular.entries or spec.columns or not is_array or _is_sparse(df, spec, values.get("initialModel")):
+        if (
+            tabular.entries
+            or spec.columns
+            or not is_array
+            or _has_sparse_vector_feature(df, spec, values.get("initialModel"))
+        ):
             return tabular, "tabular"
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)
     scaled = spec.standardize or spec.mean is not None or spec.scale != 1.0 or spec.columns or spec.numbers
     return replace(spec, standardize=True) if numeric and not scaled else spec, "mlp"
 
 
-def _is_sparse(df: DataFrame, spec: DataSpec, initial: Any) -> bool:
+def _has_sparse_vector_feature(df: DataFrame, spec: DataSpec, initial: Any) -> bool:
     """Return whether the feature column holds wide sparse vectors that should go through an embedding layer.
 
     When fine-tuning the model `initial`, the result is False if that model read the vectors as dense arrays.

@@ -55,9 +55,9 @@ def build_param_object(name: str, value: Any) -> Any:
     where = ConfigLocation(SOURCE, name, python=True)
     where.check_nesting_depth(value)
     if name in DICT_PARAMS:
-        return _normalize_dict(value, *DICT_PARAMS[name], where)
+        return _normalize_dict_param(value, *DICT_PARAMS[name], where)
     if name == "network":
-        return _read_network(value, where)
+        return _parse_network_param(value, where)
     if name == "callbacks":
         return SCHEMA.convert(list[Callback], list(value), where)
     if isinstance(value, BASE_CLASSES[name]):
@@ -85,7 +85,7 @@ def _dump_param(name: str, value: Any) -> Any:
     return {"function": f"{module}:{function}"} if importable else value
 
 
-def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: ConfigLocation) -> dict[str, Any]:
+def _normalize_dict_param(value: Any, cls: type, excluded: tuple[str, ...], where: ConfigLocation) -> dict[str, Any]:
     """Validate a dict that sets some fields of a dataclass, and convert its values to plain data."""
     if isinstance(value, Training):
         # Compare types too: an explicit epochs=10 must override a preset, unlike the default DefaultInt(10).
@@ -101,7 +101,7 @@ def _normalize_dict(value: Any, cls: type, excluded: tuple[str, ...], where: Con
     return {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
 
 
-def _read_network(value: Any, where: ConfigLocation) -> Any:
+def _parse_network_param(value: Any, where: ConfigLocation) -> Any:
     """Convert the `network` param to a zoo name, a layer, a builder function or a ModelConfig."""
     if isinstance(value, str) and ":" not in value:
         if value not in ZOO:

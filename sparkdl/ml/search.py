@@ -25,7 +25,7 @@ from sparkdl.tuning import search
 __all__ = ["NeuralNetworkSearch", "NeuralNetworkSearchModel"]
 
 
-def _convert_space(value: Any) -> dict[str, Any]:
+def _serialize_search_space(value: Any) -> dict[str, Any]:
     """Validate a search space and convert it to JSON-serializable form."""
     if not isinstance(value, Mapping):
         raise InvalidTypeError(
@@ -36,7 +36,7 @@ def _convert_space(value: Any) -> dict[str, Any]:
     return write_space(Space.of({key: parsed.get(key, choices) for key, choices in value.items()}))
 
 
-def _convert_sampler(value: Any) -> dict[str, Any]:
+def _serialize_sampler(value: Any) -> dict[str, Any]:
     table: dict[str, Any] = SCHEMA.dump(SCHEMA.convert(Sampler, value, ConfigLocation(SOURCE, "sampler")), Sampler)
     return table
 
@@ -45,9 +45,11 @@ class _SearchParams(Params):
     """Params shared by the search and its fitted model."""
 
     space = declare_param(
-        "space", 'values to try for each configuration key, such as {"optimizer.lr": [0.001, 0.01]}', _convert_space
+        "space",
+        'values to try for each configuration key, such as {"optimizer.lr": [0.001, 0.01]}',
+        _serialize_search_space,
     )
-    sampler = declare_param("sampler", 'a search algorithm, its name or a dict; defaults to "asha"', _convert_sampler)
+    sampler = declare_param("sampler", 'a search algorithm, its name or a dict; defaults to "asha"', _serialize_sampler)
     monitor = declare_param("monitor", "metric that ranks the trials, such as val_auc", TypeConverters.toString)
     mode = declare_param(
         "mode", '"min", "max", or "auto" to infer the direction from the metric', TypeConverters.toString

@@ -140,7 +140,7 @@ def add_gradient(into: Any, value: Array) -> None:
     if isinstance(into, LazyAccumulator) and into.empty:
         np.copyto(into.filled(), value)
     else:
-        _as_array(into)[...] += value
+        _get_gradient_array(into)[...] += value
 
 
 def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
@@ -150,10 +150,10 @@ def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
     if isinstance(into, LazyAccumulator) and into.empty:
         matmul(a, b, into.filled().reshape(len(a), b.shape[1]))
     else:
-        add_matmul(a, b, _as_array(into).reshape(len(a), b.shape[1]))
+        add_matmul(a, b, _get_gradient_array(into).reshape(len(a), b.shape[1]))
 
 
-def _as_array(into: Any) -> Array:
+def _get_gradient_array(into: Any) -> Array:
     array: Array = into.settled() if isinstance(into, LazyAccumulator) else into
     return array
 

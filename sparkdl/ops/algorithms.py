@@ -168,11 +168,11 @@ def choose_algorithm_name(wish: str, problem: ConvProblem) -> str:
 
 def choose_by_heuristic(problem: ConvProblem, strict: bool = False) -> str:
     """Return the name of the convolution algorithm with the lowest estimated cost."""
-    return _choose_by_cost(problem, strict, enabled(problem.dtype))
+    return _choose_cheapest_algorithm(problem, strict, enabled(problem.dtype))
 
 
 @functools.lru_cache(maxsize=1024)
-def _choose_by_cost(problem: ConvProblem, strict: bool, compiled: bool) -> str:
+def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: bool) -> str:
     win, c, f = problem.win, problem.x[3], problem.filters
     taps = math.prod(win.kernel)
     if (

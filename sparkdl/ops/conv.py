@@ -55,7 +55,7 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
         return y
     y = np.empty((len(x), *win.out_size((x.shape[1], x.shape[2])), W.shape[3]), W.dtype)
     filters = _split_channel_groups(W, groups)
-    for block, rows in _im2row(x, y.shape, win, groups):
+    for block, rows in _iter_im2row_matrices(x, y.shape, win, groups):
         out = y[block]
         matmul(rows, filters, _split_channel_groups(out, groups), b if groups == 1 else None)
         if b is not None and groups > 1:
@@ -70,7 +70,7 @@ def conv2d_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1) -> Ar
         dW[:, :, 0] = depthwise_grad_weights(x, dy, win)
         return dW
     grouped = _split_channel_groups(dW, groups)
-    for block, rows in _im2row(x, dy.shape, win, groups):
+    for block, rows in _iter_im2row_matrices(x, dy.shape, win, groups):
         add_matmul(rows.transpose(0, 2, 1), _split_channel_groups(dy[block], groups), grouped)
     return dW
 
@@ -84,8 +84,8 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
     """
     if _is_depthwise(W.shape, groups):
         return depthwise_grad_data(dy, W[:, :, 0], size, win)
-    if enabled(W.dtype) and groups == 1 and _prefers_row2im(dy.shape, W.shape, size, win):
-        return _grad_by_row2im(dy, W, size, win)
+    if enabled(W.dtype) and groups == 1 and _is_scatter_add_cheaper(dy.shape, W.shape, size, win):
+        return _compute_input_grad_by_scatter_add(dy, W, size, win)
     rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
     if win.stride == (1, 1):
         return _compute_stride_phase_grad(dy, W, groups, rows[0], cols[0])
@@ -96,14 +96,14 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
     return dx
 
 
-def _prefers_row2im(out: Shape, filters: Shape, size: Pair, win: Window) -> bool:
+def _is_scatter_add_cheaper(out: Shape, filters: Shape, size: Pair, win: Window) -> bool:
     """Return whether the input gradient takes less memory traffic by scatter-add (row2im) than by convolution."""
     n, c, f = 1 if is_batch_invariant() else max(1, out[0]), filters[2], filters[3]
     gathered = math.prod(size) // math.prod(win.stride) * f + 2 * c * f // n  # includes flipping the filters
     return win.kernel != (1, 1) and min(map(min, win.pads)) >= 0 and out[1] * out[2] * c < gathered
 
 
-def _grad_by_row2im(dy: Array, W: Array, size: Pair, win: Window) -> Array:
+def _compute_input_grad_by_scatter_add(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     kh, kw, c, f = W.shape
     dx = np.empty((len(dy), *size, c), W.dtype)
     pixels = dy.shape[1] * dy.shape[2]
@@ -155,7 +155,7 @@ def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Blo
         yield block, extract_padded_patch(x, block, win, out_shape[2])
 
 
-def _im2row(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tuple[Block, Array]]:
+def _iter_im2row_matrices(x: Array, out_shape: Shape, win: Window, groups: int) -> Iterator[tuple[Block, Array]]:
     """Split a convolution's output into blocks, and yield each block's position and its unfolded input.
 
     The position is an (image slice, row slice) pair. The unfolded input (groups, T, kh*kw*C/groups) has one row per

@@ -20,7 +20,7 @@ __all__ = ["conv2d_transpose", "conv2d_transpose_grad_data", "conv2d_transpose_g
 
 def conv2d_transpose(x: Array, W: Array, size: Pair, win: Window, groups: int = 1, b: Array | None = None) -> Array:
     """Apply a transposed convolution: x (N, H, W, C), W (kh, kw, C/groups, F) -> y (N, *size, F)."""
-    y = conv2d_grad_data(x, _swap_channels(W, groups), size, win, groups)
+    y = conv2d_grad_data(x, _swap_in_out_channels(W, groups), size, win, groups)
     if b is not None:
         y += b
     return y
@@ -28,15 +28,15 @@ def conv2d_transpose(x: Array, W: Array, size: Pair, win: Window, groups: int = 
 
 def conv2d_transpose_grad_data(dy: Array, W: Array, win: Window, groups: int = 1) -> Array:
     """Compute the input gradient: dy (N, OH, OW, F), W (kh, kw, C/groups, F) -> dx (N, H, W, C)."""
-    return conv2d(dy, _swap_channels(W, groups), win, groups)
+    return conv2d(dy, _swap_in_out_channels(W, groups), win, groups)
 
 
 def conv2d_transpose_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1) -> Array:
     """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (kh, kw, C/groups, F)."""
-    return _swap_channels(conv2d_grad_weights(dy, x, win, groups), groups)
+    return _swap_in_out_channels(conv2d_grad_weights(dy, x, win, groups), groups)
 
 
-def _swap_channels(W: Array, groups: int) -> Array:
+def _swap_in_out_channels(W: Array, groups: int) -> Array:
     """Swap input and output channels within each group: (kh, kw, C/groups, F) <-> (kh, kw, F/groups, C)."""
     kh, kw, c, f = W.shape
     swapped = W.reshape(kh, kw, c, groups, f // groups).transpose(0, 1, 4, 3, 2)

@@ -74,7 +74,9 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
         out = region[block]
         total = np.zeros((*_compute_output_grid(inputs, out.shape, win), W.shape[3]), W.dtype)
         flat = total.reshape(-1, W.shape[3])
-        for rows, taps in zip(_iter_tap_inputs(inputs, out.shape, win), W.reshape(-1, *W.shape[2:]), strict=True):
+        for rows, taps in zip(
+            _iter_inputs_per_kernel_position(inputs, out.shape, win), W.reshape(-1, *W.shape[2:]), strict=True
+        ):
             flat[: len(rows)] += rows @ taps
         out[...] = total[:, : out.shape[1], : out.shape[2]]
         if b is not None:
@@ -94,7 +96,7 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
         )  # 0 at the discarded outputs
         padded_dy[:, : part.shape[1], : part.shape[2]] = part
         flat = padded_dy.reshape(-1, f)
-        for rows, taps in zip(_iter_tap_inputs(inputs, part.shape, win), dW, strict=True):
+        for rows, taps in zip(_iter_inputs_per_kernel_position(inputs, part.shape, win), dW, strict=True):
             taps += rows.T @ flat[: len(rows)]
     return dW.reshape(*win.kernel, c, f)
 
@@ -104,7 +106,7 @@ def _compute_output_grid(inputs: Array, out: Shape, win: Window) -> Shape:
     return inputs.shape[:3] if win.stride == (1, 1) else out[:3]
 
 
-def _iter_tap_inputs(inputs: Array, out: Shape, win: Window) -> Iterator[Array]:
+def _iter_inputs_per_kernel_position(inputs: Array, out: Shape, win: Window) -> Iterator[Array]:
     """For each kernel position, yield the shifted input pixels (T, C) that its weights multiply."""
     (kh, kw), (sh, sw), (dh, dw) = win.kernel, win.stride, win.dilation
     flat, width = inputs.reshape(-1, inputs.shape[3]), inputs.shape[2]

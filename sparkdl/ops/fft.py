@@ -38,7 +38,7 @@ def fft(x: Array, W: Array, win: Window, groups: int, b: Array | None = None) ->
     K = _transform_filters(W, win, size, groups).conj()
     y = np.empty((len(x), oh, ow, W.shape[3]), W.dtype)
     for images in _iter_batch_slices(len(x), size, x.shape[3] + W.shape[3]):
-        Y = _merge_groups(_transform_images(_pad_images(x[images], win), size, groups) @ K)
+        Y = _merge_groups(_compute_image_fft(_pad_images(x[images], win), size, groups) @ K)
         full = _inverse_transform(Y, size, W.dtype)
         y[images] = full[:, : oh * win.stride[0] : win.stride[0], : ow * win.stride[1] : win.stride[1]]
     if b is not None:
@@ -51,8 +51,8 @@ def fft_grad_weights(x: Array, dy: Array, win: Window, groups: int) -> Array:
     size, (eh, ew), (dh, dw) = _choose_fft_size(x.shape[1:3], win), win.extent, win.dilation
     dW = np.zeros((*win.kernel, x.shape[3] // groups, dy.shape[3]), dy.dtype)
     for images in _iter_batch_slices(len(x), size, x.shape[3] + dy.shape[3]):
-        X = _transform_images(_pad_images(x[images], win), size, groups)
-        D = _transform_images(_insert_zeros(dy[images], win), size, groups)
+        X = _compute_image_fft(_pad_images(x[images], win), size, groups)
+        D = _compute_image_fft(_upsample_with_zeros(dy[images], win), size, groups)
         product = (X.swapaxes(-1, -2) @ D.conj()).transpose(0, 1, 3, 2, 4)  # (lh, lw, c, groups, f)
         taps = np.fft.irfft2(product.reshape(*product.shape[:3], -1), size, axes=(0, 1))
         dW += taps[:eh:dh, :ew:dw]
@@ -66,7 +66,9 @@ def fft_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int) -> 
     dx = np.empty((len(dy), *size, W.shape[2] * groups), W.dtype)
     for images in _iter_batch_slices(len(dy), fft_size, dx.shape[3] + W.shape[3]):
         full = _inverse_transform(
-            _merge_groups(_transform_images(_insert_zeros(dy[images], win), fft_size, groups) @ K), fft_size, W.dtype
+            _merge_groups(_compute_image_fft(_upsample_with_zeros(dy[images], win), fft_size, groups) @ K),
+            fft_size,
+            W.dtype,
         )
         dx[images] = full[:, top : top + size[0], left : left + size[1]]
     return dx
@@ -94,7 +96,7 @@ def _pad_images(x: Array, win: Window) -> Array:
     return np.pad(x, ((0, 0), *win.pads, (0, 0)))
 
 
-def _insert_zeros(dy: Array, win: Window) -> Array:
+def _upsample_with_zeros(dy: Array, win: Window) -> Array:
     """Upsample dy (n, OH, OW, F) by the stride, inserting zeros."""
     (sh, sw), (n, oh, ow, f) = win.stride, dy.shape
     if win.stride == (1, 1):
@@ -112,7 +114,7 @@ def _transform_filters(W: Array, win: Window, size: Pair, groups: int) -> Array:
     return K.reshape(*K.shape[:3], groups, -1).transpose(0, 1, 3, 2, 4)
 
 
-def _transform_images(x: Array, size: Pair, groups: int) -> Array:
+def _compute_image_fft(x: Array, size: Pair, groups: int) -> Array:
     """Compute the FFT of images: x (n, h, w, C) -> X (lh, lw, groups, n, C/groups)."""
     X = np.fft.rfft2(x, size, axes=(1, 2))
     return X.reshape(*X.shape[:3], groups, -1).transpose(1, 2, 3, 0, 4)

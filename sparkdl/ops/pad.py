@@ -48,7 +48,7 @@ def pad2d_grad(dy: Array, size: Pair, pads: Pads, mode: str = "zeros") -> Array:
     """Compute the input gradient (N, *size, C) of `pad2d` by summing dy over the copies of each pixel."""
     if mode == "zeros":
         return crop2d(dy, pads)
-    return _unpad_grad(_unpad_grad(dy, 1, size[0], pads[0], mode), 2, size[1], pads[1], mode)
+    return _backprop_axis_padding(_backprop_axis_padding(dy, 1, size[0], pads[0], mode), 2, size[1], pads[1], mode)
 
 
 def crop2d(x: Array, pads: Pads) -> Array:
@@ -57,7 +57,7 @@ def crop2d(x: Array, pads: Pads) -> Array:
     return x[:, top : x.shape[1] - bottom, left : x.shape[2] - right]
 
 
-def _unpad_grad(dy: Array, axis: int, size: int, pads: Pair, mode: str) -> Array:
+def _backprop_axis_padding(dy: Array, axis: int, size: int, pads: Pair, mode: str) -> Array:
     at, dy = compute_padding_indices(size, pads, mode), np.moveaxis(dy, axis, 0)
     dx = dy[pads[0] : pads[0] + size].copy()
     for margin in (*range(pads[0]), *range(pads[0] + size, len(at))):  # a loop, because the indices can repeat

@@ -53,7 +53,7 @@ def rnn_grad(h: Array, U: Array, dy: Array, dh: Array, keep: Array | None) -> tu
     dh = dh.copy()
     for t in reversed(range(len(dG))):
         dh += dy[t]
-        carried = _take_masked_grad(keep, t, dh)
+        carried = _remove_grad_of_masked_samples(keep, t, dh)
         dG[t] *= dh
         matmul(dG[t], U_transposed, dh)
         _restore_masked_grad(carried, dh)
@@ -107,7 +107,7 @@ def lstm_grad(
     dh, dc = dh.copy(), dc.copy()
     for t in reversed(range(len(dG))):
         dh += dy[t]
-        h_carried, c_carried = _take_masked_grad(keep, t, dh), _take_masked_grad(keep, t, dc)
+        h_carried, c_carried = _remove_grad_of_masked_samples(keep, t, dh), _remove_grad_of_masked_samples(keep, t, dc)
         lstm_step_grad(gates[t], c[t], squashed[t], dh, dc, dG[t])
         matmul(dG[t], U_transposed, dh)
         _restore_masked_grad(h_carried, dh)
@@ -185,7 +185,7 @@ def gru_grad(
     dh, d, U_transposed = dh.copy(), np.empty((len(dh), 3 * units), dh.dtype), np.ascontiguousarray(U.T)
     for t in reversed(range(len(dG))):
         dh += dy[t]
-        carried = _take_masked_grad(keep, t, dh)
+        carried = _remove_grad_of_masked_samples(keep, t, dh)
         gru_step_grad(gates[t], h[t], q[t], dh, dG[t], dq[t], d)
         add_matmul(d, U_transposed, dh)
         _restore_masked_grad(carried, dh)
@@ -264,7 +264,7 @@ def _carry_masked_state(keep: Array | None, t: int, states: Array) -> None:
         np.copyto(states[t + 1], states[t], where=~keep[t])
 
 
-def _take_masked_grad(keep: Array | None, t: int, d: Array) -> Array | None:
+def _remove_grad_of_masked_samples(keep: Array | None, t: int, d: Array) -> Array | None:
     """Zero the gradient `d` in place for samples whose step t is masked, and return the removed values."""
     if keep is None:
         return None

@@ -105,7 +105,7 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
         transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
         transform_output_grads(_view_output_block(dy, block, m), planes.buffers[1], m)
         if dU is None:
-            return _filter_grad_in_chunks(V, dM, matrix)
+            return _compute_filter_grad_in_chunks(V, dM, matrix)
         if i == 0:
             matmul(V.transpose(0, 2, 1), dM, dU)
         else:
@@ -113,7 +113,7 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
     return np.zeros((3, 3, c, f), dy.dtype) if dU is None or not tile_blocks else transform_filter_grads(dU, matrix)
 
 
-def _filter_grad_in_chunks(V: Array, dM: Array, matrix: Array) -> Array:
+def _compute_filter_grad_in_chunks(V: Array, dM: Array, matrix: Array) -> Array:
     """Compute the filter gradient (3, 3, C, F) of a Winograd convolution, a few channels at a time.
 
     dW = G^T (V^T dM) G, where V (a^2, T, C) holds the T transformed input tiles of size a x a, dM (a^2, T, F) the

@@ -38,7 +38,9 @@ def find_bottlenecks(rows: Mapping[str, Sequence[ScalingEstimate]], shared: bool
         remedy = f"{BATCH}, a compressor, or model_averaging"
         bottlenecks.append(
             Bottleneck(
-                "exchange between workers", _find_bottleneck_onset(rows["allreduce"], _communication_slowdown), remedy
+                "exchange between workers",
+                _find_bottleneck_worker_count(rows["allreduce"], _communication_slowdown),
+                remedy,
             )
         )
     if "tree_aggregate" in rows:
@@ -46,19 +48,21 @@ def find_bottlenecks(rows: Mapping[str, Sequence[ScalingEstimate]], shared: bool
         bottlenecks.append(
             Bottleneck(
                 "driver, by tree_aggregate",
-                _find_bottleneck_onset(rows["tree_aggregate"], _communication_slowdown),
+                _find_bottleneck_worker_count(rows["tree_aggregate"], _communication_slowdown),
                 remedy,
             )
         )
     each = next(iter(rows.values()))  # compute time is the same for all strategies
     if shared and each[0].workers == 1:
         alone_s = each[0].local_step_s
-        onset = _find_bottleneck_onset(each, lambda row: row.workers * row.local_step_s / alone_s)
+        onset = _find_bottleneck_worker_count(each, lambda row: row.workers * row.local_step_s / alone_s)
         bottlenecks.append(Bottleneck("small matrix products", onset, BATCH))
     return [*bottlenecks, Bottleneck("reading", None, "none needed: each worker reads from its local disk")]
 
 
-def _find_bottleneck_onset(rows: Sequence[ScalingEstimate], factor: Callable[[ScalingEstimate], float]) -> int | None:
+def _find_bottleneck_worker_count(
+    rows: Sequence[ScalingEstimate], factor: Callable[[ScalingEstimate], float]
+) -> int | None:
     return next((row.workers for row in rows if row.workers > 1 and factor(row) >= SLOWDOWN), None)
 
 

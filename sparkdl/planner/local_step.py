@@ -82,7 +82,7 @@ def measure_step(task: FitSpec, rows: int) -> StepTime:
     sums, profile, laps = StepVector.empty(layout, run.params.dtype), Profile(), list[tuple[float, float]]()
     start, worker = time.perf_counter(), ShardWorker(task, _SyntheticShardReader(task, rng))
     try:
-        while _needs_more_steps(len(laps), time.perf_counter() - start):
+        while _needs_more_timing_samples(len(laps), time.perf_counter() - start):
             worker.rows.of(len(laps), 0)  # keep the per-epoch shuffle out of the timing
             began = time.perf_counter()
             part = worker.gradient(run.params, len(laps), 0, sums)
@@ -182,7 +182,7 @@ def interpolate_step_times(measured: Mapping[int, StepTime]) -> Callable[[int], 
     return at
 
 
-def _needs_more_steps(laps: int, spent_s: float) -> bool:
+def _needs_more_timing_samples(laps: int, spent_s: float) -> bool:
     return laps < 2 or spent_s < MIN_TOTAL_S or (laps <= STEPS and spent_s < MAX_TOTAL_S)
 
 

@@ -159,7 +159,7 @@ class TrainingPlan:
         sizes = sorted({row.workers for rows in self.rows.values() for row in rows})
         lines = [
             ["workers", *self.rows],
-            *([str(n), *(self._format_cell(mode, n) for mode in self.rows)] for n in sizes),
+            *([str(n), *(self._format_epoch_time_and_cost(mode, n) for mode in self.rows)] for n in sizes),
         ]
         bottlenecks = [["bottleneck", "from", "remedy"]]
         bottlenecks += [[x.name, f"{x.workers} workers" if x.workers else "-", x.moved_by] for x in self.limits]
@@ -172,7 +172,7 @@ class TrainingPlan:
         head = f"Time and core hours per epoch of {self.samples:,} samples ({self.conditions.source})"
         return "\n\n".join([f"{head}\n{format_table(lines, align='>')}", *parts, self.toml, self.reason])
 
-    def _format_cell(self, mode: str, workers: int) -> str:
+    def _format_epoch_time_and_cost(self, mode: str, workers: int) -> str:
         """Format the epoch time and core hours of one strategy and worker count."""
         if all(row.workers != workers for row in self.rows[mode]):
             return "-"
@@ -215,7 +215,7 @@ def plan(
     task = build_planning_task(config, data)
     conditions = build_conditions_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
     sizes = _choose_worker_counts(task, workers, conditions.slots or 1)
-    memory_bytes, rows = _memory_limit(conditions, config.strategy), dict[str, list[ScalingEstimate]]()
+    memory_bytes, rows = _get_worker_memory_limit(conditions, config.strategy), dict[str, list[ScalingEstimate]]()
     strategies = _supported_strategies(config.strategy, task)
     if estimate_worker_bytes(task, task.model.layout.size) <= memory_bytes:
         for name, mode in strategies.items():
@@ -238,7 +238,7 @@ def plan(
     return TrainingPlan(rows, samples, conditions, bottlenecks, chosen, best, stages, batches)
 
 
-def _memory_limit(conditions: ClusterConditions, strategy: Strategy) -> float:
+def _get_worker_memory_limit(conditions: ClusterConditions, strategy: Strategy) -> float:
     """Return the bytes that a worker process may use: the lower of its measured memory and `strategy.memory_gb`."""
     limit = math.inf if conditions.memory_bytes is None else conditions.memory_bytes
     if isinstance(strategy, ModelParallel) and strategy.memory_gb:  # which excludes the process's own overhead

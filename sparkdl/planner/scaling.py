@@ -142,16 +142,16 @@ def _simulate_worker_count(
     if parallel is not None:
         mode = parallel.build_simulation(task, workers, share, {})
     passes = ComputePerUpdate(share) if settings.compute_s else mode.describe_compute_per_update(workers, share)
-    step = conditions.step(_rows_per_pass(passes.rows, training.accumulate))
+    step = conditions.step(_count_rows_per_microbatch(passes.rows, training.accumulate))
     if parallel is not None:
         mode = parallel.build_simulation(task, workers, share, step.layers)
-    seconds = _compute_seconds(step, passes)
+    seconds = _estimate_compute_time_per_update(step, passes)
     report = _run_simulation(conditions, config, mode, task, workers, share, seconds)
     alone_rows, alone_s = share, seconds
     if not settings.compute_s:
         alone_rows = float(settings.rows or batch)
-        alone_s = _compute_seconds(
-            conditions.step(_rows_per_pass(alone_rows, training.accumulate)), ComputePerUpdate(alone_rows)
+        alone_s = _estimate_compute_time_per_update(
+            conditions.step(_count_rows_per_microbatch(alone_rows, training.accumulate)), ComputePerUpdate(alone_rows)
         )
     pauses_s = settings.compute.pause * settings.compute.pause_s
     through = report.throughput
@@ -169,7 +169,7 @@ def _simulate_worker_count(
     )
 
 
-def _compute_seconds(step: StepTime, passes: ComputePerUpdate) -> float:
+def _estimate_compute_time_per_update(step: StepTime, passes: ComputePerUpdate) -> float:
     return passes.number * step.gradient_s + passes.updated * step.update_s
 
 
@@ -208,7 +208,7 @@ def _run_simulation(
             replace(settings.compute, seconds=seconds),
             layout.size * itemsize,
             share,
-            settings.steps * _count_repeats(settings, workers),
+            settings.steps * _choose_step_count_multiplier(settings, workers),
             settings.seed,
             itemsize,
             layout.trainable_segments,
@@ -218,7 +218,7 @@ def _run_simulation(
         raise _build_simulation_error(workers, e) from e
 
 
-def _count_repeats(settings: SimulateConfig, workers: int) -> int:
+def _choose_step_count_multiplier(settings: SimulateConfig, workers: int) -> int:
     """Return the factor by which to multiply the number of simulated steps.
 
     If compute times are random, a small cluster needs more steps to give a stable average.
@@ -227,7 +227,7 @@ def _count_repeats(settings: SimulateConfig, workers: int) -> int:
     return max(1, SAMPLED_WORKERS // workers) if random else 1
 
 
-def _rows_per_pass(share: float, accumulate: int) -> int:
+def _count_rows_per_microbatch(share: float, accumulate: int) -> int:
     """Return a worker's samples per gradient accumulation pass."""
     return max(1, round(share / accumulate))
 

@@ -66,7 +66,9 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     facts = inspect_executors(context, tasks)
     memory = find_min_task_memory(facts, get_task_memory_limit(context))
     memory_bytes = None if memory is None else memory[0]
-    steps = run_in_spark_tasks(context, partial(_time_steps, _choose_timing_method(task, memory_bytes), task), tasks)
+    steps = run_in_spark_tasks(
+        context, partial(_measure_step_times_in_task, _choose_timing_method(task, memory_bytes), task), tasks
+    )
     network = getattr(config.strategy, "network", TransportOptions())
     trials = (
         []
@@ -113,7 +115,7 @@ def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[
     )
 
 
-def _time_steps(
+def _measure_step_times_in_task(
     measure: Callable[[FitSpec, int], StepTime], task: FitSpec, numbers: Iterable[int]
 ) -> Iterator[dict[int, StepTime]]:
     """Measure the step time by batch size inside one Spark task."""

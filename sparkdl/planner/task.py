@@ -37,11 +37,11 @@ def build_planning_task(config: Config, data: Any = None) -> FitSpec:
             spec, loss = resolve_targets(rows, spec, loss)
     fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
     spec = fit_settings.spec(spec, config.data.valid is not None)
-    info = None if fit_settings.hyperparameter_preset else _info_from_config(config, spec)
-    return fit_settings.task(info or _info_from_data(config, spec, data, fit_settings.detects_text), 1)[0]
+    info = None if fit_settings.hyperparameter_preset else _describe_dataset_from_config(config, spec)
+    return fit_settings.task(info or _describe_dataset_from_rows(config, spec, data, fit_settings.detects_text), 1)[0]
 
 
-def _info_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
+def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
     """Describe the dataset from the configuration alone, or return None if the data must be read."""
     data, training = config.data, config.training.settings
     shape, classes = spec.shape, data.classes
@@ -58,7 +58,7 @@ def _info_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
     )
 
 
-def _info_from_data(config: Config, spec: DataSpec, rows: Any, detect_text: bool) -> DataInfo:
+def _describe_dataset_from_rows(config: Config, spec: DataSpec, rows: Any, detect_text: bool) -> DataInfo:
     """Describe the dataset by reading the training data."""
     rows = config.data.train if rows is None else rows
     if rows is None:

@@ -75,7 +75,7 @@ def _build_field_mutation(kinds: Callable[[Mapping[str, Any]], bool], key: str, 
     return change
 
 
-def _find_block(layers: Sequence[Mapping[str, Any]], start: int) -> slice:
+def _find_layer_block_slice(layers: Sequence[Mapping[str, Any]], start: int) -> slice:
     stop = start + 1
     while stop < len(layers) and layers[stop]["kind"] in FOLLOWERS:
         stop += 1
@@ -86,7 +86,7 @@ def _duplicate_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> 
     index = _pick_random_index(_find_hidden_layers(layers), rng)
     if index is None:
         return None
-    block = _find_block(layers, index)
+    block = _find_layer_block_slice(layers, index)
     return [*layers[: block.stop], *(dict(layer) for layer in layers[block]), *layers[block.stop :]]
 
 
@@ -94,7 +94,7 @@ def _remove_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> lis
     hidden = _find_hidden_layers(layers)
     if len(hidden) < 2:
         return None
-    block = _find_block(layers, int(rng.choice(hidden)))
+    block = _find_layer_block_slice(layers, int(rng.choice(hidden)))
     return layers[: block.start] + layers[block.stop :]
 
 

@@ -63,10 +63,14 @@ class PopulationBased:
                 return Trial(missing[0], problem.draw(missing[0]), share)
             if missing:
                 before = [result for result in finished if result.trial.share == (step - 1) / self.steps]
-                return self._continue_member(problem, missing[0], step, before) if len(before) == self.members else None
+                return (
+                    self._create_next_trial_for_member(problem, missing[0], step, before)
+                    if len(before) == self.members
+                    else None
+                )
         return None
 
-    def _continue_member(
+    def _create_next_trial_for_member(
         self, problem: SearchProblem, number: int, step: int, before: Sequence[FinishedTrial]
     ) -> Trial | None:
         """Create a population member's next trial, which resumes its own checkpoint or that of a better member."""

@@ -62,7 +62,7 @@ class BucketedSum:
         busy = 0.0
         for left in range(self.buckets - 1, 0, -1):
             busy = max(busy, float((ends - backward_s * left / self.buckets).max())) + self._seconds_per_bucket
-        return self._finish_bucket(np.maximum(ends, busy))
+        return self._simulate_bucket_allreduce(np.maximum(ends, busy))
 
     @property
     def sent_bytes(self) -> float:
@@ -72,9 +72,9 @@ class BucketedSum:
     @cached_property
     def _seconds_per_bucket(self) -> float:
         """The time in seconds to allreduce one bucket."""
-        return float(self._finish_bucket(np.zeros(self.ranks)).max())
+        return float(self._simulate_bucket_allreduce(np.zeros(self.ranks)).max())
 
-    def _finish_bucket(self, starts: Array) -> Array:
+    def _simulate_bucket_allreduce(self, starts: Array) -> Array:
         for step in self.steps:
             starts = step.finish(starts)
         return starts

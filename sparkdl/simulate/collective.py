@@ -146,7 +146,7 @@ class Collective:
 
     def __init__(self, algorithm: str, cluster: Cluster, nbytes: float) -> None:
         self.algorithm, self.cluster = resolve_algorithm(algorithm, cluster, nbytes), cluster
-        self._step = self._build_step(nbytes)
+        self._step = self._build_allreduce_simulator(nbytes)
 
     def finish(self, starts: Array) -> Array:
         """Simulate one allreduce.
@@ -164,13 +164,13 @@ class Collective:
         """The mean bytes sent per rank in one allreduce."""
         return self._step.sent_bytes if self.cluster.workers > 1 else 0.0
 
-    def _build_step(self, nbytes: float) -> CollectiveStep:
+    def _build_allreduce_simulator(self, nbytes: float) -> CollectiveStep:
         cluster, size, hosts = self.cluster, self.cluster.workers, Hosts.of(self.cluster.hosts)
         if self.algorithm == "shared":
             return TimedSharedMemory(cluster, nbytes)
         schedules = ALLREDUCE | {
             "hierarchical": HierarchicalSchedule(hosts),
-            "hierarchical_sliced": _build_multi_leader_schedule(hosts),
+            "hierarchical_sliced": _build_hierarchical_schedule(hosts),
         }
         if self.algorithm not in schedules:
             hint = format_suggestion(self.algorithm, (*schedules, "shared", *AUTOMATIC_NAMES))
@@ -187,5 +187,5 @@ class Collective:
         return TimedSchedule(schedule, cluster, count, segment, ITEM_BYTES, formula, schedule in ROTATIONAL)
 
 
-def _build_multi_leader_schedule(hosts: Hosts) -> CollectiveSchedule:
+def _build_hierarchical_schedule(hosts: Hosts) -> CollectiveSchedule:
     return HierarchicalSchedule(hosts, hosts.max_leaders_per_host)

@@ -29,10 +29,10 @@ def simulate_message_delivery(
     sender's other messages. When messages compete, the one that is earlier in its sender's list goes first. Receivers
     reduce messages in order of arrival.
     """
-    return _DeliverySimulation(messages, cluster, starts).run()
+    return _NetworkMessageSimulator(messages, cluster, starts).run()
 
 
-class _DeliverySimulation:
+class _NetworkMessageSimulator:
     """A discrete-event simulation of network messages that may be delivered in any order.
 
     Each rank and host has a send port and a receive port, and a port carries one message at a time. Ports are numbered
@@ -61,14 +61,14 @@ class _DeliverySimulation:
             ports = self._list_message_ports(message)
             busy = max(ports, key=self.free.__getitem__)
             if self.free[busy] <= when:
-                self._transmit(message, ports, when)
+                self._transmit_message(message, ports, when)
             elif busy == port:
                 heapq.heappush(self.events, (self.free[port], position, number, port))
                 continue
             else:
-                self._enqueue(busy, position, number)
+                self._enqueue_message(busy, position, number)
             if port >= 0:
-                self._schedule_next(port, when)
+                self._schedule_next_queued_message(port, when)
         return [max(out, into) for out, into in zip(self.free[: self.size], self.free[self.size :], strict=False)]
 
     def _list_message_ports(self, message: SimulatedMessage) -> tuple[int, ...]:
@@ -78,7 +78,7 @@ class _DeliverySimulation:
             return a, self.size + b
         return a, self.size + b, self.host_out + here, self.host_in + there
 
-    def _transmit(self, message: SimulatedMessage, ports: tuple[int, ...], start: float) -> None:
+    def _transmit_message(self, message: SimulatedMessage, ports: tuple[int, ...], start: float) -> None:
         a, b, nbytes = message
         alpha, beta, gamma = self.cluster.get_link_cost(a, b)
         end = start + alpha + nbytes * beta
@@ -86,7 +86,7 @@ class _DeliverySimulation:
             self.free[port] = end
         self.free[self.size + b] = end + nbytes * gamma
 
-    def _enqueue(self, port: int, position: int, number: int) -> None:
+    def _enqueue_message(self, port: int, position: int, number: int) -> None:
         queue = self.queues.get(port)
         if queue is None:
             self.queues[port] = []
@@ -94,7 +94,7 @@ class _DeliverySimulation:
         else:
             heapq.heappush(queue, (position, number))
 
-    def _schedule_next(self, port: int, now: float) -> None:
+    def _schedule_next_queued_message(self, port: int, now: float) -> None:
         """Schedule a simulation event for the next message that waits at a network port."""
         if queue := self.queues[port]:
             position, number = heapq.heappop(queue)

@@ -48,10 +48,10 @@ def finish_times(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
 ) -> list[float]:
     """Simulate each rank's sends and receives in a collective, and return the time at which each rank finishes."""
-    return _ScheduleSimulation(plans, itemsize, cluster, starts).run()
+    return _CollectiveTimingSimulator(plans, itemsize, cluster, starts).run()
 
 
-class _ScheduleSimulation:
+class _CollectiveTimingSimulator:
     """A discrete-event simulation of one collective, which always sends the message that can start earliest."""
 
     def __init__(

@@ -69,12 +69,14 @@ class SimulatedServers(SimulatedMode):
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         needed = max(1, setting.cluster.workers - self.backup)
         gate = (
-            _BspGate(needed) if self.consistency == "bsp" else _SspGate(setting.cluster.workers, self.staleness_bound)
+            _SynchronousUpdateBarrier(needed)
+            if self.consistency == "bsp"
+            else _BoundedStalenessBarrier(setting.cluster.workers, self.staleness_bound)
         )
-        return _ServerSimulation(self, setting, gate, needed).run()
+        return _ParameterServerSimulator(self, setting, gate, needed).run()
 
 
-class _SharedLink:
+class _SharedServerBandwidth:
     """The simulated incoming or outgoing bandwidth of the parameter servers, shared equally by all transfers.
 
     A message alone takes `busy_s` seconds. While k messages are in flight, each advances k times more slowly. A message
@@ -117,7 +119,7 @@ class _SharedLink:
         self.now = now
 
 
-class _BspGate:
+class _SynchronousUpdateBarrier:
     """Decides when the workers of a synchronous parameter server may continue.
 
     Each update uses the first `needed` gradients that arrive. Later ones are dropped.
@@ -141,7 +143,7 @@ class _BspGate:
         return True, ready
 
 
-class _SspGate:
+class _BoundedStalenessBarrier:
     """Decides when the workers of a stale-synchronous (SSP) parameter server may continue.
 
     A worker may send up to `lead` more gradients than the slowest worker.
@@ -172,11 +174,15 @@ class _SspGate:
         return True, ready
 
 
-class _ServerSimulation:
+class _ParameterServerSimulator:
     """The event loop of a parameter server simulation."""
 
     def __init__(
-        self, mode: SimulatedServers, setting: SimulationInputs, gate: _BspGate | _SspGate, needed: int
+        self,
+        mode: SimulatedServers,
+        setting: SimulationInputs,
+        gate: _SynchronousUpdateBarrier | _BoundedStalenessBarrier,
+        needed: int,
     ) -> None:
         self.setting, self.size, self.gate, self.window = setting, setting.cluster.workers, gate, mode.window
         self.pushes = -(-setting.steps // mode.window)  # mean pushes per worker
@@ -191,11 +197,11 @@ class _ServerSimulation:
         self.seconds: list[Array] = []
         self.waited, self.sent = 0.0, 0
 
-    def _build_link(self, mode: SimulatedServers, nbytes: float, gamma: float) -> _SharedLink:
+    def _build_link(self, mode: SimulatedServers, nbytes: float, gamma: float) -> _SharedServerBandwidth:
         alpha, beta, _ = self.setting.cluster.link
         servers = min(mode.servers, self.size) if mode.colocated else mode.servers
         busy_s, least_s = alpha + nbytes * (beta + gamma) / servers, servers * alpha + nbytes * beta
-        return _SharedLink(busy_s, least_s, servers)
+        return _SharedServerBandwidth(busy_s, least_s, servers)
 
     def run(self) -> SimulatedOutcome:
         total, first = self.needed * self.pushes, self.needed * int(WARM_UP_FRACTION * self.pushes)
@@ -205,9 +211,9 @@ class _ServerSimulation:
         while len(staleness) < total:
             now, rank, done = self._next_event()
             if done == COMPUTED:
-                self._send(now, rank, self.pushing, self.pulling)
+                self._start_push_or_pull(now, rank, self.pushing, self.pulling)
             elif done == REQUESTED:
-                self._send(now, rank, self.pulling, self.pushing)
+                self._start_push_or_pull(now, rank, self.pulling, self.pushing)
             elif done == PULLED:
                 self._schedule_worker_compute(now, rank)
             else:
@@ -237,7 +243,9 @@ class _ServerSimulation:
             if rank != BACKGROUND:
                 heapq.heappush(self.events, (through, rank, done))
 
-    def _send(self, now: float, rank: int, pipe: _SharedLink, other: _SharedLink) -> None:
+    def _start_push_or_pull(
+        self, now: float, rank: int, pipe: _SharedServerBandwidth, other: _SharedServerBandwidth
+    ) -> None:
         """Start a simulated gradient push or weight pull.
 
         A worker that also hosts a server sends nothing for its own shard, but its traffic competes with that server's

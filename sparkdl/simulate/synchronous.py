@@ -49,7 +49,7 @@ class SimulatedAllReduce(SimulatedMode):
             )
         if self.bucket_bytes is None:
             return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
-        return _simulate_overlap(setting, BucketedSum.of(setting, self.algorithm, self.bucket_bytes))
+        return _simulate_allreduce_during_backward(setting, BucketedSum.of(setting, self.algorithm, self.bucket_bytes))
 
 
 @dataclass(frozen=True)
@@ -124,12 +124,12 @@ class SimulatedThroughDriver(SimulatedMode):
 
     def _estimate_reduction_seconds(self, depth: int, setting: SimulationInputs) -> float:
         link, size = setting.cluster.link, setting.cluster.workers
-        fan_in = max(min(2, size), _min_fan_in(size, depth))
+        fan_in = max(min(2, size), _find_min_tree_fan_in(size, depth))
         vector_s = link.alpha + setting.nbytes * (link.beta + 1 / self.bytes_per_s)
         return depth * (self.stage_s + fan_in * vector_s)
 
 
-def _simulate_overlap(setting: SimulationInputs, reduction: BucketedSum) -> SimulatedOutcome:
+def _simulate_allreduce_during_backward(setting: SimulationInputs, reduction: BucketedSum) -> SimulatedOutcome:
     """Simulate training in which gradient buckets are reduced during the backward pass."""
     size = setting.cluster.workers
     clocks, waited = np.zeros(size), 0.0
@@ -142,6 +142,6 @@ def _simulate_overlap(setting: SimulationInputs, reduction: BucketedSum) -> Simu
     )
 
 
-def _min_fan_in(size: int, depth: int) -> int:
+def _find_min_tree_fan_in(size: int, depth: int) -> int:
     """Return the smallest fan-in with which a tree of `depth` levels has `size` leaves."""
     return next(k for k in range(1, size + 1) if k**depth >= size)

@@ -43,13 +43,13 @@ def publish_folder(
     """
     path = path.rstrip("/")
     with nullcontext() if alone else Lock(files, _build_hidden_sibling_path(path, "lock"), path, PATIENCE_S):
-        if isinstance(files, ObjectFiles) and _write_if_new(files, path, contents):
+        if isinstance(files, ObjectFiles) and _write_folder_if_absent(files, path, contents):
             return
         existing = find_published_folder(files, path, contents)
         if not overwrite and (existing != path or files.exists(path)):
             raise PathExistsError(f"{path} exists. Choose another path, or enable overwrite.")
         if existing == path:
-            _delete_leftovers(files, path)  # frees disk space before writing
+            _delete_leftover_temporary_folders(files, path)  # frees disk space before writing
         with _stage_folder(files, path) as staging:
             files.mkdirs(staging)
             for name, data in contents.items():
@@ -77,7 +77,7 @@ def find_published_folder(files: Files, path: str, names: Collection[str]) -> st
     path = path.rstrip("/")
     if _contains_all_entries(files, path, names):
         return path
-    for kind, leftover in _list_leftovers(files, path):
+    for kind, leftover in _list_leftover_temporary_folders(files, path):
         if kind != "new" and _contains_all_entries(files, leftover, names):
             log.warning("The last write to %s was interrupted; using the previous contents in %s", path, leftover)
             return leftover
@@ -96,10 +96,10 @@ def _stage_folder(files: Files, path: str) -> Iterator[str]:
         _swap_in_staged_folder(files, staging, path)
     finally:
         files.delete(staging)
-    _delete_leftovers(files, path)
+    _delete_leftover_temporary_folders(files, path)
 
 
-def _write_if_new(files: ObjectFiles, path: str, contents: Mapping[str, bytes]) -> bool:
+def _write_folder_if_absent(files: ObjectFiles, path: str, contents: Mapping[str, bytes]) -> bool:
     """Write files directly to an object store folder if it does not exist yet. Return whether they were written.
 
     This avoids renaming a temporary folder, which would copy every object.
@@ -135,8 +135,8 @@ def _swap_in_staged_folder(files: Files, staging: str, path: str) -> None:
         raise
 
 
-def _delete_leftovers(files: Files, path: str) -> None:
-    for _, leftover in _list_leftovers(files, path):
+def _delete_leftover_temporary_folders(files: Files, path: str) -> None:
+    for _, leftover in _list_leftover_temporary_folders(files, path):
         files.delete(leftover)
 
 
@@ -145,7 +145,7 @@ def _contains_all_entries(files: Files, path: str, names: Collection[str]) -> bo
     return {name.partition("/")[0] for name in names} <= set(list_folder(files, path))
 
 
-def _list_leftovers(files: Files, path: str) -> list[tuple[str | None, str]]:
+def _list_leftover_temporary_folders(files: Files, path: str) -> list[tuple[str | None, str]]:
     """List the temporary folders that earlier writes left next to `path`, as (kind, path) pairs.
 
     The kind is "new" for an unfinished write, "old" for a backup of replaced contents, or None if an earlier sparkdl

@@ -70,7 +70,7 @@ class Lock:
             if state != previous:
                 alive = previous is not None and state.owner == previous.owner  # only the heartbeat changed
                 previous, changed_at = state, now
-            running = _is_running(state.owner) and not _is_copied_lock_file(state.owner, self.path)
+            running = _is_owner_process_running(state.owner) and not _is_copied_lock_file(state.owner, self.path)
             if running is False or now - changed_at > LEASE_S:
                 self._remove_stale(state)
             elif (running or alive) and now >= deadline:
@@ -181,7 +181,7 @@ def _get_start_time(pid: int) -> str:
     return ""
 
 
-def _is_running(owner: Mapping[str, Any]) -> bool | None:
+def _is_owner_process_running(owner: Mapping[str, Any]) -> bool | None:
     """Return whether a lock owner's process is running, or None if it is on another host."""
     pid = owner.get("pid")
     if owner.get("host") != _get_host_id() or not isinstance(pid, int):

@@ -45,7 +45,7 @@ class ObjectFiles:
     def create(self, path: str, data: bytes) -> bool:
         if self._conditional:
             return self._put_if_absent(path, data)
-        if self._is_object(path):
+        if self._object_exists(path):
             return False
         if self._conditional is False:
             self.write_bytes(path, data)
@@ -70,7 +70,7 @@ class ObjectFiles:
     def exists(self, path: str) -> bool:
         if not self._to_object_key(path):
             return True
-        checks = (self._is_object, self._is_folder)  # each costs a request, so try the likelier one first
+        checks = (self._object_exists, self._is_folder)  # each costs a request, so try the likelier one first
         return any(check(path) for check in (checks if "." in posixpath.basename(path) else checks[::-1]))
 
     def listdir(self, path: str) -> list[str]:
@@ -92,7 +92,7 @@ class ObjectFiles:
                 for entry in page:
                     name = entry["path"]
                     may_be_marker = not entry["size"] and not name.endswith(("_SUCCESS", "_$folder$"))
-                    if may_be_marker and (name in folders or not self._is_object(f"{self._root}/{name}")):
+                    if may_be_marker and (name in folders or not self._object_exists(f"{self._root}/{name}")):
                         continue
                     modified_ms = round(entry["last_modified"].timestamp() * 1000)
                     yield FileInfo(name[len(key) :].lstrip("/"), entry["size"], modified_ms)
@@ -134,7 +134,7 @@ class ObjectFiles:
             return False
         return True
 
-    def _is_object(self, path: str) -> bool:
+    def _object_exists(self, path: str) -> bool:
         try:
             self.size(path)
         except FileNotFoundError:

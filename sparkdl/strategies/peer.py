@@ -222,7 +222,7 @@ class PeerStrategy(ABC):
                     if failure.transient:
                         log.warning("another fit of this application holds the task slots; waiting for it")
                         continue
-                    wanted = self._shrink_or_fall_back(failure.error)
+                    wanted = self._choose_worker_count_after_partial_start(failure.error)
                     if not wanted:
                         return self._continue_with_fallback(loop, shards, backend)
                     shards = self._reshard(loop.task, shards, backend, stack, wanted)
@@ -233,7 +233,7 @@ class PeerStrategy(ABC):
                     raise failure.error
                 else:
                     restart += 1
-                    self._roll_back(loop, failure, len(shards.handles), restart)
+                    self._restore_state_for_restart(loop, failure, len(shards.handles), restart)
                     shards = self._recover_shards(failure, shards, backend, stack, loop.task)
         return None
 
@@ -278,7 +278,7 @@ class PeerStrategy(ABC):
 
             return LaunchMonitor(loop, coordinator, peers, self.network, parts, more_can_run).wait_for_completion()
 
-    def _roll_back(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
+    def _restore_state_for_restart(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
         """Set the training state to resume from, and log the restart."""
         survivors = SurvivorStates.of(failure.survivors, loop.run, workers, loop.task.steps_per_epoch)
         recovered = survivors is not None and self.recover(loop.run, survivors)
@@ -322,7 +322,7 @@ class PeerStrategy(ABC):
         stack.callback(shards.delete)
         return shards
 
-    def _shrink_or_fall_back(self, error: InsufficientSlotsError) -> int:
+    def _choose_worker_count_after_partial_start(self, error: InsufficientSlotsError) -> int:
         """Decide how to continue when only some workers got a task slot.
 
         Return a smaller worker count, or 0 to fall back to tree aggregation. Raise an error if neither is allowed.

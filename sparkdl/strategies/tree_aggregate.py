@@ -126,7 +126,7 @@ class TreeAggregate:
         depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
         with backend.share(task) as shared:
             paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
-            loop.train(_TreeSteps(loop, shards, backend, shared, depth, *paces))
+            loop.train(_TreeAggregateSteps(loop, shards, backend, shared, depth, *paces))
 
 
 class JobOverheadMonitor:
@@ -154,7 +154,7 @@ class JobOverheadMonitor:
 
 
 @dataclass(frozen=True)
-class _TreeSteps(Steps):
+class _TreeAggregateSteps(Steps):
     loop: Loop
     shards: Shards
     backend: Backend
@@ -170,7 +170,9 @@ class _TreeSteps(Steps):
             with loop.span("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
-            plus = PartialResult.plus if loop.task.tables is None else functools.partial(_add_sparse, self.task)
+            plus = (
+                PartialResult.plus if loop.task.tables is None else functools.partial(_add_sparse_gradients, self.task)
+            )
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
         loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
@@ -220,7 +222,7 @@ def _compute_gradient(
     )
 
 
-def _add_sparse(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:
+def _add_sparse_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:
     """Add two sparse partial results over the union of their embedding rows."""
     working = _build_working_set(task.value, a)
     assert working is not None

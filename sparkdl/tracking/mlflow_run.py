@@ -207,9 +207,9 @@ class MlflowRun(Tracker):
     def _queue_metrics(self, metrics: Mapping[str, Any], step: int) -> None:
         self._last_logged = time.monotonic()
         if self._background is not None:
-            self._background.call(partial(self._send, _to_mlflow_metrics(metrics, step)))
+            self._background.call(partial(self._send_pending_metrics, _to_mlflow_metrics(metrics, step)))
 
-    def _send(self, metrics: list[Any]) -> None:
+    def _send_pending_metrics(self, metrics: list[Any]) -> None:
         self._pending += metrics
         while self._pending:
             self._client.log_batch(self.run_id, self._pending[:BATCH_SIZE])
@@ -220,7 +220,7 @@ class MlflowRun(Tracker):
         background, self._background = self._background, None
         if background is None:
             return
-        background.call(partial(self._send, []))
+        background.call(partial(self._send_pending_metrics, []))
         if reason:
             background.call(partial(self._client.set_tag, self.run_id, tag, redact_text(reason)[:MAX_VALUE_LENGTH]))
         background.call(partial(self._client.set_terminated, self.run_id, status))

@@ -150,7 +150,7 @@ class History:
         columns = math.ceil(len(panels) / rows)
         fig, axes = create_subplots(rows, columns, figsize=(4.4 * columns, 3.2 * rows), squeeze=False)
         for ax, name in zip(axes.flat, panels, strict=False):
-            self._draw_panel(ax, name)
+            self._plot_metric_curves(ax, name)
         for ax in axes.flat[len(panels) :]:
             ax.set_visible(False)
         return save_figure(fig, path, dpi=150)
@@ -163,7 +163,7 @@ class History:
         )
         return sorted(bases, key=lambda n: n != "loss")
 
-    def _draw_panel(self, ax: Axes, name: str) -> None:
+    def _plot_metric_curves(self, ax: Axes, name: str) -> None:
         epochs = [r.get("epoch", i) for i, r in enumerate(self.records, 1)]
         marker = "o" if len(epochs) <= 30 else None
         for key, label, colour in ((name, "training", "tab:blue"), (f"val_{name}", "validation", "tab:orange")):

@@ -57,12 +57,17 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
                 f"Ensemble members must have the same features, preprocessing, classes and loss type; model {i} "
                 "differs from the first. Train them together, by fit_ensemble or in one search."
             )
-    nets, shape = _align_outputs([model.model for model in models], losses[0])
+    nets, shape = _align_member_output_shapes([model.model for model in models], losses[0])
     joined = Concat(
-        [Sequential((net, *_build_rescaling(losses[0], loss))) for net, loss in zip(nets, losses, strict=True)]
+        [
+            Sequential((net, *_build_target_rescaling_layers(losses[0], loss)))
+            for net, loss in zip(nets, losses, strict=True)
+        ]
     )
     combined = Model(
-        Sequential((joined, *_build_member_axis(len(nets), shape, models))), MemberMean(losses[0]), first.model.in_shape
+        Sequential((joined, *_build_member_stacking_layers(len(nets), shape, models))),
+        MemberMean(losses[0]),
+        first.model.in_shape,
     )
     params = np.empty(combined.layout.size, first.params.dtype)
     views = combined.layout.views(params)
@@ -86,7 +91,7 @@ def _unwrap_member_loss(loss: Loss) -> Loss:
     return loss.loss if isinstance(loss, MemberMean) else loss
 
 
-def _build_rescaling(first: Loss, other: Loss) -> tuple[Layer, ...]:
+def _build_target_rescaling_layers(first: Loss, other: Loss) -> tuple[Layer, ...]:
     """Build layers that convert an ensemble member's standardized outputs to the first member's target scale."""
     if isinstance(first, ScaledLoss) and first != other:
         raise ConfigError(
@@ -106,7 +111,7 @@ def _build_rescaling(first: Loss, other: Loss) -> tuple[Layer, ...]:
     return (Affine(std[0] / s[0], (mean[0] - m[0]) / s[0]),)
 
 
-def _align_outputs(models: Sequence[Model], loss: Loss) -> tuple[list[Layer], Shape]:
+def _align_member_output_shapes(models: Sequence[Model], loss: Loss) -> tuple[list[Layer], Shape]:
     """Return the networks and a common output shape, averaging nested ensembles if the shapes differ."""
     if len({model.out_shape for model in models}) == 1:
         return [model.net for model in models], models[0].out_shape
@@ -118,7 +123,7 @@ def _align_outputs(models: Sequence[Model], loss: Loss) -> tuple[list[Layer], Sh
     return nets, nets[0].out_shape(models[0].in_shape)
 
 
-def _build_member_axis(count: int, shape: Shape, models: Sequence[TrainedModel]) -> list[Layer]:
+def _build_member_stacking_layers(count: int, shape: Shape, models: Sequence[TrainedModel]) -> list[Layer]:
     """Return the layers that reshape concatenated member outputs to (members, ...)."""
     *outer, last = shape
     layers: list[Layer] = [Reshape((*outer, count, last))]

@@ -214,7 +214,7 @@ def run_search(
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
         detect = settings.to_fit_settings().detects_text and not {"model", "model.name"} & {*tune.space.distributions}
-        settings = _keep_defaults_version(settings, start.known, read_search_settings(files, folder))
+        settings = _reuse_stored_defaults_version(settings, start.known, read_search_settings(files, folder))
         shard_cache = stack.enter_context(
             ShardCache(
                 data,
@@ -263,7 +263,9 @@ def _resolve_settings(data: TrainingData, settings: TrialSettings, tune: TuneCon
     return settings
 
 
-def _keep_defaults_version(settings: TrialSettings, known: DataInfo | None, stored: Mapping[str, Any]) -> TrialSettings:
+def _reuse_stored_defaults_version(
+    settings: TrialSettings, known: DataInfo | None, stored: Mapping[str, Any]
+) -> TrialSettings:
     """Return the trial settings pinned to the version of the default hyperparameters that was used before.
 
     A resumed search takes the version from its saved settings, `stored`. Otherwise the version comes from `known`, the

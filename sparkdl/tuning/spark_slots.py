@@ -98,7 +98,7 @@ class SparkSlots:
                     (i, at) for i, piece in enumerate((train, valid)) for at in range(0, piece.bytes, PART_BYTES)
                 ]
                 reads = (partial(_read_chunk, i, at) for i, at in offsets)
-                data = (self._backend.tree_aggregate(shards, read, _reject_merge, 1) for read in reads)
+                data = (self._backend.tree_aggregate(shards, read, _fail_on_unexpected_merge, 1) for read in reads)
                 self._parts[train.path] = tuple(self._stack.enter_context(self._backend.share(part)) for part in data)
                 folders = {os.path.basename(os.path.dirname(piece.path)) for piece in (train, valid) if piece.path}
                 self._stack.callback(self._delete_shard_copies, folders)
@@ -158,7 +158,7 @@ def _read_chunk(which: int, start: int, handle: ShardHandle) -> Array:
     return np.fromfile(piece.path, np.uint8, PART_BYTES, offset=start)
 
 
-def _reject_merge(a: Array, b: Array) -> Array:
+def _fail_on_unexpected_merge(a: Array, b: Array) -> Array:
     raise AssertionError("A job over a single shard has no results to merge.")
 
 

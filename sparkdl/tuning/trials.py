@@ -82,7 +82,7 @@ class TrialFactory:
         """The base configuration's value for each searched hyperparameter that it defines."""
         if self.baseline_fit_spec is None:
             return {}
-        objects, baseline = _collect_sections(self.settings, self.baseline_fit_spec), dict[str, Any]()
+        objects, baseline = _collect_config_sections(self.settings, self.baseline_fit_spec), dict[str, Any]()
         for key in self.tune.space.distributions:
             section, _, name = key.partition(".")
             with suppress(KeyError, NotSerializableError):  # the key is unset, or the class is custom
@@ -137,7 +137,7 @@ class TrialFactory:
             and self.settings.model_preset is None
         ):
             layers = tuple(encode(layer) for layer in net.layers)
-        return SearchProblem(self.tune.space, seed, layers=layers, work=self._count_operations)
+        return SearchProblem(self.tune.space, seed, layers=layers, work=self._count_forward_operations)
 
     def tables(self, values: Values) -> dict[str, Any]:
         """Return a trial's searched hyperparameters, nested like a configuration."""
@@ -145,7 +145,7 @@ class TrialFactory:
         for key, value in {**self.given, **values}.items():
             section, _, name = key.partition(".")
             tables.setdefault(section, {})[name] = value
-        objects = _collect_sections(trial_settings, self.task(values))
+        objects = _collect_config_sections(trial_settings, self.task(values))
         for section in tables.keys() & {"optimizer", "schedule", "loss", "strategy"}:
             tables[section] = _dump_non_defaults(section, objects[section], tables[section])
         if isinstance(trial_settings.model, ModelConfig) and "model" in tables and not trial_settings.model.layers:
@@ -169,7 +169,7 @@ class TrialFactory:
     def _choose_data_placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
         return build_shard_placement(self._choose_strategy(trial_settings), trial_settings.training.settings)
 
-    def _count_operations(self, values: Values) -> float | None:
+    def _count_forward_operations(self, values: Values) -> float | None:
         try:
             model = self.task(values).model
         except ConfigError:
@@ -177,7 +177,7 @@ class TrialFactory:
         return float(model.net.cost(model.in_shape).work)
 
 
-def _collect_sections(settings: TrialSettings, task: FitSpec) -> dict[str, Any]:
+def _collect_config_sections(settings: TrialSettings, task: FitSpec) -> dict[str, Any]:
     """Return the effective object of each configuration section except [model]."""
     return {
         "data": settings.data,

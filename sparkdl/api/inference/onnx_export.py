@@ -39,10 +39,10 @@ MAX_STD_ROUNDING, MAX_BIN_ROUNDING = 1e-4, 1e-3
 
 def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
     """Build the `onnx.ModelProto` for `TrainedModel.save_onnx`."""
-    w, dtypes = GraphWriter(), _choose_dtypes(data, input_dtype)
+    w, dtypes = GraphWriter(), _choose_input_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
-            w.parts[feature.column.name] = _emit_feature(w, feature, dtypes[feature.column.name])
+            w.parts[feature.column.name] = _emit_feature_input(w, feature, dtypes[feature.column.name])
         x = emit_tabular_input(w, data.preprocess.shape)
     else:
         x = _emit_preprocess(w, data.preprocess, dtypes, data.shape)
@@ -55,7 +55,9 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
 
 def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]:
     """Build the JSON metadata saved beside an ONNX model: each input's dtype and encoding, and the classes."""
-    inputs = {name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_dtypes(data, input_dtype).items()}
+    inputs = {
+        name: {"kind": "number", "dtype": dtype} for name, dtype in _choose_input_dtypes(data, input_dtype).items()
+    }
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
             inputs[feature.column.name] |= _describe_feature(feature)
@@ -90,7 +92,7 @@ def _describe_feature(feature: Feature) -> dict[str, Any]:
     return entry | {"missing": MISSING, "unseen": UNSEEN, "first": FIRST, "values": values}
 
 
-def _choose_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
+def _choose_input_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     """Choose the dtype of each ONNX input. "auto" uses float64 only where float32 loses too much precision."""
     preprocess, names = data.preprocess, data.spec.features
     dtypes, lossy = dict.fromkeys(names, "float32"), dict[str, bool]()
@@ -140,19 +142,19 @@ def _emit_preprocess(w: GraphWriter, preprocess: Preprocess, dtypes: dict[str, s
     return _emit_cast(w, x, dtype, "float32")
 
 
-def _emit_feature(w: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
+def _emit_feature_input(w: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
     """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
     name, part = feature.column.name, feature.part
     if isinstance(feature, NumberFeature):
-        return _emit_cast(w, _NumericColumn(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
+        return _emit_cast(w, _NumericColumnExporter(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
     if isinstance(feature, SequenceFeature):
         return _emit_cast(
-            w, _NumericColumn(w, name, (part.shape[0], 1), dtype).encode_sequence(feature), dtype, "float32"
+            w, _NumericColumnExporter(w, name, (part.shape[0], 1), dtype).encode_sequence(feature), dtype, "float32"
         )
     return w.input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
 
 
-class _NumericColumn:
+class _NumericColumnExporter:
     """Builds the ONNX input and the preprocessing nodes of one numeric column, in the input's dtype."""
 
     def __init__(self, w: GraphWriter, name: str, shape: Shape, dtype: str) -> None:

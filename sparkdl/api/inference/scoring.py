@@ -229,7 +229,7 @@ class Scorer:
     def map_rows(self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array) -> Array:
         """Apply `function` to chunks of encoded rows and concatenate the results, with NaN for invalid rows."""
         if isinstance(rows, np.ndarray):
-            return self._map_array(function, rows)
+            return self._apply_to_array_chunks(function, rows)
         chunks = []
         for x, valid, _ in self._encode_chunks(
             rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
@@ -239,7 +239,7 @@ class Scorer:
             chunks[-1][valid] = y
         return np.concatenate(chunks) if chunks else function(np.empty((0, *self.data.shape), self.params.dtype))
 
-    def _map_array(self, function: Callable[[Array], Array], x: Array) -> Array:
+    def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Array:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.read_columns
             if len(names) == 1 and self.data.spec.entries and x.ndim == 2:  # trained on one vector column

@@ -85,7 +85,12 @@ class Explainer:
                     f"baseline names {name!r}, which is not a feature. {format_suggestion(name, features)}"
                 )
         encoded = _encode_baseline(scorer.data, list(features), values)
-        return cls(features, encoded, _find_output(scorer, target), _draw_ranks(len(features), permutations))
+        return cls(
+            features,
+            encoded,
+            _find_explained_output_index(scorer, target),
+            _draw_feature_permutations(len(features), permutations),
+        )
 
     def explain(self, scorer: Scorer, x: Array) -> Array:
         """Estimate the Shapley values of N preprocessed rows with F features.
@@ -122,7 +127,7 @@ def locate_features(info: DataInfo, purpose: str) -> dict[str, slice]:
     return {name: slice(i, i + 1) for i, name in enumerate(names)}
 
 
-def _draw_ranks(features: int, permutations: int) -> Array:
+def _draw_feature_permutations(features: int, permutations: int) -> Array:
     """Return up to `permutations` orderings of the features, one per row of the result.
 
     All orderings are used if there are few enough. Otherwise, random ones are paired with their reverses.
@@ -133,7 +138,7 @@ def _draw_ranks(features: int, permutations: int) -> Array:
     return np.concatenate([ranks, features - 1 - ranks])[:permutations]
 
 
-def _find_output(scorer: Scorer, target: Label | None) -> int | None:
+def _find_explained_output_index(scorer: Scorer, target: Label | None) -> int | None:
     """Return the index of the prediction to explain, or None for each row's most probable label."""
     width = math.prod(scorer.prediction_shape)
     if target is None and (width == 1 or len(scorer.classes) == 2):
@@ -152,7 +157,7 @@ def _encode_baseline(info: DataInfo, names: list[str], values: Mapping[str, Any]
     """Encode the baseline row (1, width). Features that are not in `values` take a typical training value."""
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
-        row = {feature: values.get(feature.column.name, _choose_typical(feature)) for feature in fitted.features}
+        row = {feature: values.get(feature.column.name, _choose_baseline_value(feature)) for feature in fitted.features}
         return np.hstack([ColumnEncoder(info, feature).encode_batch([value]) for feature, value in row.items()])
     means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
     try:
@@ -162,7 +167,7 @@ def _encode_baseline(info: DataInfo, names: list[str], values: Mapping[str, Any]
     return fitted(x)
 
 
-def _choose_typical(feature: Feature) -> Any:
+def _choose_baseline_value(feature: Feature) -> Any:
     """Choose a feature's default value in the baseline row of an attribution.
 
     Numeric features use their imputation value, categorical features their most frequent value, and others None.

@@ -111,7 +111,9 @@ class Calibration:
 
     def __repr__(self) -> str:
         curve = [(f"{p:.3f}", f"{observed:.3f}", f"{rows:,.0f}") for p, observed, rows in self.curve()]
-        thresholds = [(f"{row[0]:.2f}", *map(_format_cell, row[1:4]), f"{row[4]:.2%}") for row in self.thresholds()]
+        thresholds = [
+            (f"{row[0]:.2f}", *map(_format_optional_metric, row[1:4]), f"{row[4]:.2%}") for row in self.thresholds()
+        ]
         tables = [CalibrationBin._fields, *curve], [("threshold", "precision", "recall", "F1", "flagged"), *thresholds]
         return "\n\n".join([f"predictions of {self.label!r}", *(format_table(rows, align=">") for rows in tables)])
 
@@ -149,7 +151,7 @@ def _divide_or_none(part: Any, whole: Any) -> float | None:
     return float(part / whole) if whole else None
 
 
-def _format_cell(value: float | None) -> str:
+def _format_optional_metric(value: float | None) -> str:
     return "" if value is None else f"{value:.3f}"
 
 
@@ -157,7 +159,7 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
     """Compute a binary classifier's calibration in one pass over the data."""
     model, labels = scorer.model, scorer.data.labels
     try:
-        metrics = MetricSet(model.loss, (_Histogram(),), model.out_shape)
+        metrics = MetricSet(model.loss, (_ProbabilityHistogram(),), model.out_shape)
     except ValueError as e:
         raise ConfigError(f"Calibration requires a classifier with two classes. {e}") from e
     sums, _ = aggregate_rows(scorer, data, functools.partial(sum_metrics, metrics), metrics.size, workers)
@@ -165,7 +167,7 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
 
 
 @dataclass(frozen=True)
-class _Histogram(Metric):
+class _ProbabilityHistogram(Metric):
     """Accumulates the histogram stored in `Calibration.counts`."""
 
     target = "classes"

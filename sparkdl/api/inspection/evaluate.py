@@ -64,7 +64,7 @@ def aggregate_rows(
     ):
         depth = choose_tree_depth(len(shards.handles), 8 * size, backend.max_result_bytes)
         total = backend.tree_aggregate(
-            shards, functools.partial(_reduce_shard, shared, classes), PartialResult.plus, depth
+            shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.plus, depth
         )
     rows, excluded, *unseen = map(int, total.metrics[size:])
     log_unseen_categories(dict(zip(scorer.vocabulary_slices, unseen, strict=True)), rows)
@@ -91,7 +91,7 @@ def _report_unseen_labels(trained: LabelMap, extended: LabelMap, excluded: int, 
     log.warning("%s These rows are excluded from the metrics.", problem)
 
 
-def _reduce_shard(
+def _evaluate_data_shard(
     shared: BroadcastRef[tuple[Scorer, ShardReducer]], classes: int, handle: ShardHandle
 ) -> PartialResult:
     """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""

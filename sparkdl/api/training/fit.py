@@ -178,7 +178,7 @@ def fit(
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
     data_spec, training = from_python(DataSpec, spec, "spec"), resolve_training(training)
-    plan, freeze = _resolve_checkpoints(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
+    plan, freeze = _to_checkpoint_config(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
     classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
     display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
@@ -206,7 +206,7 @@ def fit(
             training_workers = len(placement(len(shards.handles)).partition_ranks)
             task, callbacks = config.task(shards.info, training_workers, start.net)
             task = strategy.to_full_batch_spec(task) if isinstance(strategy, LBFGS) else task
-            _log_plan(task, training_workers)
+            _log_training_setup(task, training_workers)
             _warn_of_idle_workers(task.training, len(shards.handles))
             task, run, writer = start.begin(task, shard_backend, lock, freeze)
             run.settings = settings | flatten_settings(training=task.training)  # includes values chosen by a preset
@@ -218,11 +218,13 @@ def fit(
             Callbacks(callbacks).start_phase("starting the workers")
             trained = train_on_shards(task, run, strategy, shards, shard_backend, callbacks, writer)
             model = replace(calibrate_quantiles(trained, task, shards, shard_backend), record=display.collector.kept())
-    _report_stop(model, run, plan, on_interrupt)
+    _report_untrained_or_interrupted_fit(model, run, plan, on_interrupt)
     return model
 
 
-def _report_stop(model: TrainedModel, run: TrainState, plan: CheckpointPlan | None, on_interrupt: OnInterrupt) -> None:
+def _report_untrained_or_interrupted_fit(
+    model: TrainedModel, run: TrainState, plan: CheckpointPlan | None, on_interrupt: OnInterrupt
+) -> None:
     """Warn if nothing was trained, and propagate an interrupt if `on_interrupt` is "raise"."""
     if not model.updates and run.stop_reason != INTERRUPTED:
         log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were already complete")
@@ -242,7 +244,7 @@ def _build_text_spec_adapter(config: FitSettings, given: DataSpec, plan: Checkpo
     )
 
 
-def _resolve_checkpoints(value: object) -> CheckpointPlan | None:
+def _to_checkpoint_config(value: object) -> CheckpointPlan | None:
     """Convert a folder or a dict to a `CheckpointPlan`."""
     if isinstance(value, str | os.PathLike):
         return CheckpointPlan(os.fspath(value))
@@ -280,7 +282,7 @@ def train_on_shards(
     return TrainedModel(model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates)
 
 
-def _log_plan(task: FitSpec, workers: int) -> None:
+def _log_training_setup(task: FitSpec, workers: int) -> None:
     info, training = task.info, task.training
     log.info(
         "%s training and %s validation rows for %d workers; global batch %d, about %.4g rows per worker; %d updates "

@@ -83,7 +83,7 @@ class TabularRecipe:
     def fill_unset_components(self, info: DataInfo, chosen: FitComponents) -> FitComponents:
         """Fill in the preset's values for every component that the user did not specify."""
         preset = select_hyperparameters(info)
-        training = _complete_training(chosen.training, info, preset)
+        training = _fill_batch_size_and_epochs(chosen.training, info, preset)
         loss = chosen.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
         optimizer = AdamW(
             preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
@@ -130,7 +130,7 @@ def _find_loss_metric(loss: Loss, version: int) -> Metric | None:
     return metric
 
 
-def _complete_training(given: Training, info: DataInfo, preset: Hyperparameters) -> Training:
+def _fill_batch_size_and_epochs(given: Training, info: DataInfo, preset: Hyperparameters) -> Training:
     """Choose the batch size and the epochs, and skip a last minibatch whose gradient would be mostly noise."""
     rows = preset.batch_size if isinstance(given.batch_size, DefaultInt) else given.batch_size
     epochs = min(max(round(preset.updates * rows / info.train_rows), preset.min_epochs), preset.max_epochs)
@@ -157,7 +157,7 @@ def find_legacy_target_scale(net: Settings) -> TargetScale | None:
 
     Such networks kept both values in their last layer. Return None for any other network.
     """
-    kinds = _locate_layers(net)
+    kinds = _map_layer_types_to_config_keys(net)
     if not {"affine", "members"} <= kinds.keys():
         return None
     return (net[f"{kinds['affine']}.shift"],), (net[f"{kinds['affine']}.scale"],)
@@ -165,13 +165,13 @@ def find_legacy_target_scale(net: Settings) -> TargetScale | None:
 
 def _infer_layer_sizes(net: Settings) -> dict[str, Any]:
     """Recover the size arguments of `tabular` from a network's flattened settings."""
-    kinds = _locate_layers(net)
+    kinds = _map_layer_types_to_config_keys(net)
     sources = {"members": ("members", "count"), "dense": ("hidden", "units"), "table_embedding": ("dim", "dim")}
     sizes = {name: net[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds}
     return sizes | ({"dropout": 0.0} if "members" in kinds and "dropout" not in kinds else {})  # it shifts layer names
 
 
-def _locate_layers(net: Settings) -> dict[str, str]:
+def _map_layer_types_to_config_keys(net: Settings) -> dict[str, str]:
     """Map each layer type to the configuration key prefix of the network's last layer of that type."""
     return {str(kind): key.removesuffix(".kind") for key, kind in net.items() if key.endswith(".kind")}
 

@@ -193,7 +193,10 @@ class StartingPoint:
         net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
         if self.checkpoint is not None:
             self.check_differences(
-                [*describe_differences(self.checkpoint.get_run_metadata("net"), net), *_compare_data(self.known, info)]
+                [
+                    *describe_differences(self.checkpoint.get_run_metadata("net"), net),
+                    *_describe_data_changes(self.known, info),
+                ]
             )
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         if tuned := list_tuned_encoders(info):
@@ -291,7 +294,7 @@ def find_starting_point(
         start.check_differences(
             [
                 *describe_differences(checkpoint.get_run_metadata("settings"), settings),
-                *_compare_epochs(checkpoint, epochs),
+                *_describe_epoch_count_conflict(checkpoint, epochs),
             ]
         )
         if checkpoint.is_legacy:
@@ -356,7 +359,7 @@ def _is_same_run(checkpoint: Checkpoint, resume: str, settings: Settings) -> boo
     )
 
 
-def _compare_epochs(checkpoint: Checkpoint, epochs: int | None) -> list[str]:
+def _describe_epoch_count_conflict(checkpoint: Checkpoint, epochs: int | None) -> list[str]:
     run = checkpoint.state["run"]
     done = run["epoch"] + (run["step_in_epoch"] > 0)
     return (
@@ -366,7 +369,7 @@ def _compare_epochs(checkpoint: Checkpoint, epochs: int | None) -> list[str]:
     )
 
 
-def _compare_data(old: DataInfo | None, new: DataInfo) -> list[str]:
+def _describe_data_changes(old: DataInfo | None, new: DataInfo) -> list[str]:
     """Describe how the data differs from the checkpoint's data. Return an empty list if it is unchanged."""
     if old is None or old.checksum in ("", new.checksum):
         return []

@@ -126,7 +126,9 @@ class FitSettings:
     @property
     def weight_affecting_components(self) -> dict[str, Any]:
         """The loss, optimizer, schedule and training options, as a dict keyed by configuration section name."""
-        sections = self.chosen._asdict() | (self._overrides if self.hyperparameter_preset else {})
+        sections = self.chosen._asdict() | (
+            self._optimizer_and_schedule_overrides if self.hyperparameter_preset else {}
+        )
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
     def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
@@ -178,7 +180,7 @@ class FitSettings:
         return FitSpec(uuid.uuid4().hex, model, optimizer, training, info, metric_set, schedule), callbacks
 
     @property
-    def _overrides(self) -> dict[str, Table]:
+    def _optimizer_and_schedule_overrides(self) -> dict[str, Table]:
         """The optimizer and schedule arguments given as partial dicts, such as {"lr": 0.01}."""
         sections = {"optimizer": self.optimizer, "schedule": self.schedule}
         return {section: value for section, value in sections.items() if isinstance(value, Mapping)}
@@ -188,7 +190,7 @@ class FitSettings:
         filled = chosen.with_defaults()
         new = {
             section: apply_overrides(section, getattr(filled, section), keys)
-            for section, keys in self._overrides.items()
+            for section, keys in self._optimizer_and_schedule_overrides.items()
         }
         return filled._replace(**new)
 

@@ -81,9 +81,9 @@ def apply_preset(
     """
     if not _uses_text_preset(info.spec):
         completed = recipe.fill_unset_components(info, chosen)
-        if chosen.optimizer is None and isinstance(completed.optimizer, Rule) and _list_column_layers(info):
+        if chosen.optimizer is None and isinstance(completed.optimizer, Rule) and _build_input_layers_by_column(info):
             rates = {f"*{pattern}": rate for pattern, rate in completed.optimizer.rates.items()}  # now inside a Graph
-            rates = {"*_bag/E": BAG_LR * _scale_lr(info) / completed.optimizer.lr} | rates
+            rates = {"*_bag/E": BAG_LR * _compute_lr_factor_from_class_count(info) / completed.optimizer.lr} | rates
             completed = completed._replace(optimizer=replace(completed.optimizer, rates=rates))
         return completed, recipe.net(info, known)
     tuned = _has_finetuned_encoder(info.spec)
@@ -107,7 +107,7 @@ def embed_columns(net: nn.Layer, info: DataInfo) -> nn.Layer:
 
     The leading `TableEmbedding` is replaced by a graph that adds embedding bags and fine-tuned encoders.
     """
-    if not (layers := _list_column_layers(info)):
+    if not (layers := _build_input_layers_by_column(info)):
         return net
     if isinstance(net, nn.Sequential) and net.layers:
         return nn.Sequential((embed_columns(net.layers[0], info), *net.layers[1:]))
@@ -122,7 +122,7 @@ def check_network_supports_columns(net: nn.Layer, info: DataInfo) -> None:
     while isinstance(net, nn.Sequential) and net.layers:
         net = net.layers[0]
     nodes: Sequence[nn.Node] = net.nodes if isinstance(net, nn.Graph) else ()
-    for name, layer in _list_column_layers(info).items():
+    for name, layer in _build_input_layers_by_column(info).items():
         readers = [node.layer for node in nodes if name in node.inputs]
         if not readers or not all(isinstance(reader, type(layer)) for reader in readers):
             raise ConfigError(
@@ -148,11 +148,11 @@ def _fill_text_defaults(chosen: FitComponents, info: DataInfo, lr: float) -> Fit
     if isinstance(training.epochs, DefaultInt):
         epochs = round(UPDATES * training.batch_size / rows)
         training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
-    optimizer = chosen.optimizer or Adam(lr * _scale_lr(info), rates={"*_bag/E": BAG_LR / lr})
+    optimizer = chosen.optimizer or Adam(lr * _compute_lr_factor_from_class_count(info), rates={"*_bag/E": BAG_LR / lr})
     return chosen._replace(optimizer=optimizer, schedule=chosen.schedule or Cosine(), training=training)
 
 
-def _scale_lr(info: DataInfo) -> float:
+def _compute_lr_factor_from_class_count(info: DataInfo) -> float:
     """Return a learning rate multiplier that grows with the class count, up to 1. Regression counts as 2 classes."""
     return math.sqrt(min(1.0, (2 if info.labels is None else len(info.labels.classes)) / MANY_CLASSES))
 
@@ -165,7 +165,7 @@ def _build_shallow_network(in_shape: Shape, outputs: int, hidden: int = 0) -> nn
     return nn.Sequential([nn.TableEmbedding(in_shape.parts), *body, nn.Dense(outputs)])
 
 
-def _list_column_layers(info: DataInfo) -> dict[str, nn.Layer]:
+def _build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
     """Map the name of each sparse or fine-tuned column to the embedding bag or encoder layer that reads it."""
     parts = info.shape.parts if isinstance(info.shape, Inputs) else ()
     bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in parts if part.sparse}

@@ -30,7 +30,7 @@ def translate_spark_error(error: Exception) -> Exception:
     """Convert a Spark job failure to a sparkdl exception. Other exceptions are returned unchanged."""
     if not isinstance(error, SPARK_ERRORS):
         return error
-    if _was_raised(DriverUnreachableError, error):
+    if _traceback_mentions_exception(DriverUnreachableError, error):
         return DriverUnreachableError(summarize_error(error))
     kinds = OWN.findall(str(error))
     kind = getattr(errors, kinds[-1], None) if kinds else None
@@ -41,9 +41,9 @@ def translate_spark_error(error: Exception) -> Exception:
 
 def is_missing_shard(error: Exception) -> bool:
     """Return whether a Spark job failed because a data shard, or Spark's cached reference to one, was lost."""
-    return _was_raised(ShardMissing, error) or "Checkpoint block" in str(error)
+    return _traceback_mentions_exception(ShardMissing, error) or "Checkpoint block" in str(error)
 
 
-def _was_raised(kind: type[Exception], error: Exception) -> bool:
+def _traceback_mentions_exception(kind: type[Exception], error: Exception) -> bool:
     """Return whether a task raised `kind`. Spark passes a Python exception on only as traceback text."""
     return f"{kind.__module__}.{kind.__name__}" in str(error)

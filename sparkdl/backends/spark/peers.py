@@ -65,7 +65,7 @@ class RankTask:
         context = TaskContext.get()
         assert context is not None
         try:
-            self.fn(_SparkMember(self, context.partitionId(), handles))
+            self.fn(_SparkTaskRank(self, context.partitionId(), handles))
         except DriverUnreachableError as error:
             if self.barrier:
                 raise
@@ -152,7 +152,7 @@ class PeerJob(ABC):
     def _run(self) -> None:
         try:
             if not self._barrier:
-                self._wait_for_turn()
+                self._wait_for_other_fits_to_start()
             self._submitted = True
             self._error = max(self.run_job(), key=lambda e: isinstance(e, DriverUnreachableError), default=None)
         except Exception as error:
@@ -164,7 +164,7 @@ class PeerJob(ABC):
                 _training.discard(self)
                 _turn.notify_all()
 
-    def _wait_for_turn(self) -> None:
+    def _wait_for_other_fits_to_start(self) -> None:
         """Wait until no other training run on this driver is starting its workers."""
         with _turn:
             _turn.wait_for(lambda: self._cancelled or not _starting)
@@ -174,7 +174,7 @@ class PeerJob(ABC):
 
 
 @dataclass(frozen=True)
-class _SparkMember:
+class _SparkTaskRank:
     task: RankTask
     rank: int
     handles: Iterable[ShardHandle]

@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
 
 def build_command(args: argparse.Namespace, staging: Path) -> list[str]:
     """Validate the job, write the files to ship into `staging`, and return the spark-submit command line."""
-    properties, command, cluster_mode = _read_properties(args), list(args.command), _is_cluster_mode(args)
+    properties, command, cluster_mode = _read_spark_properties(args), list(args.command), _is_cluster_mode(args)
     config = getattr(args.job, "conf", None)
     if config and not args.job.allow_code:  # custom code may be importable only on the cluster
         load(config, args.job.set)
@@ -93,7 +93,7 @@ def build_command(args: argparse.Namespace, staging: Path) -> list[str]:
     if not args.no_package:
         py_files.append(_zip_package(staging).as_uri())
     if args.environment:
-        archives.append(f"{_locate_environment(args.environment)}#environment")
+        archives.append(f"{_locate_python_env_archive(args.environment)}#environment")
     if cluster_mode:
         _reject_relative_paths(args.job)
         if config:  # YARN and Kubernetes place --files in the driver's working directory
@@ -114,13 +114,13 @@ def build_command(args: argparse.Namespace, staging: Path) -> list[str]:
     return [str(find_spark_submit()), *words, *args.passthrough, str(launcher), *command]
 
 
-def _read_properties(args: argparse.Namespace) -> dict[str, str]:
+def _read_spark_properties(args: argparse.Namespace) -> dict[str, str]:
     defaults = read_spark_defaults() if "--load-spark-defaults" in args.passthrough else {}
     return {**defaults, **read_spark_defaults(args.properties_file), **args.conf}
 
 
 def _is_cluster_mode(args: argparse.Namespace) -> bool:
-    return (args.deploy_mode or _read_properties(args).get("spark.submit.deployMode")) == "cluster"
+    return (args.deploy_mode or _read_spark_properties(args).get("spark.submit.deployMode")) == "cluster"
 
 
 def _choose_interpreters(args: argparse.Namespace, properties: dict[str, str]) -> dict[str, str]:
@@ -140,7 +140,7 @@ def _choose_interpreters(args: argparse.Namespace, properties: dict[str, str]) -
     return interpreters
 
 
-def _locate_environment(archive: str) -> str:
+def _locate_python_env_archive(archive: str) -> str:
     if urlsplit(archive).scheme:
         return archive
     if not os.path.isfile(archive):

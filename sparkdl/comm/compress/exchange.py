@@ -122,7 +122,7 @@ def compressed_allreduce(
     elif compressor.route == "gather":
         pieces, subtract = _exchange_by_allgather(meter, compressor, due, state, rng, tag)
     else:
-        pieces, subtract = _exchange_in_two_phases(meter, compressor, due, state, rng, tag)
+        pieces, subtract = _reduce_scatter_then_allgather(meter, compressor, due, state, rng, tag)
     if any(is_nonfinite_marker(piece.message) for piece in pieces):
         vec.fill(np.nan)
     else:
@@ -148,7 +148,7 @@ def _exchange_by_allgather(
     return pieces, lambda out: compressor.add_into(out, own, -1.0)
 
 
-def _exchange_in_two_phases(
+def _reduce_scatter_then_allgather(
     t: Transport, compressor: Compressor, due: Array, state: CompressorState, rng: np.random.Generator, tag: int
 ) -> _ExchangeResult:
     """Run a compressed reduce-scatter followed by a compressed allgather.

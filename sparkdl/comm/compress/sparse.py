@@ -43,10 +43,10 @@ class TopK(Compressor):
         return {}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _count_index_value_bytes(_count_kept(self.ratio, size), itemsize)
+        return _count_index_value_bytes(_count_elements_to_send(self.ratio, size), itemsize)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        return _pack_index_value_pairs(v, _top_k_indices(np.abs(v), _count_kept(self.ratio, v.size)))
+        return _pack_index_value_pairs(v, _top_k_indices(np.abs(v), _count_elements_to_send(self.ratio, v.size)))
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         _add_index_value_pairs(out, message, scale)
@@ -77,10 +77,10 @@ class DGC(Compressor):
         return {"messages": np.zeros(1, np.int64)}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return _count_index_value_bytes(_count_kept(self.ratio, size), itemsize)
+        return _count_index_value_bytes(_count_elements_to_send(self.ratio, size), itemsize)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        k = _count_kept(self.ratio_at(int(state["messages"][0])), v.size)
+        k = _count_elements_to_send(self.ratio_at(int(state["messages"][0])), v.size)
         state["messages"] += 1
         magnitude = np.abs(v)
         sampled = max(SAMPLE, v.size // 100)
@@ -131,7 +131,7 @@ class RandomK(Summable):
         return {}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return 8 + itemsize * _count_kept(self.ratio, size) if size else 0
+        return 8 + itemsize * _count_elements_to_send(self.ratio, size) if size else 0
 
     def rounds(
         self, v: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
@@ -150,7 +150,7 @@ class RandomK(Summable):
 
     def _draw_indices(self, size: int, seed: int) -> Array:
         rng = np.random.default_rng(seed)
-        return np.sort(rng.choice(size, _count_kept(self.ratio, size), replace=False, shuffle=False))
+        return np.sort(rng.choice(size, _count_elements_to_send(self.ratio, size), replace=False, shuffle=False))
 
 
 @dataclass(frozen=True)
@@ -177,7 +177,7 @@ class Threshold(Compressor):
         return {"threshold": np.full(1, self.threshold)}
 
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
-        return itemsize + 4 * _count_kept(self.ratio or 0.01, size) if size else 0
+        return itemsize + 4 * _count_elements_to_send(self.ratio or 0.01, size) if size else 0
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         assert v.size < 1 << 31, v.size
@@ -196,7 +196,7 @@ class Threshold(Compressor):
         out[words >> INDEX(1)] += np.where(words & INDEX(1), -step, step)
 
 
-def _count_kept(ratio: float, size: int) -> int:
+def _count_elements_to_send(ratio: float, size: int) -> int:
     return max(1, int(ratio * size)) if size else 0
 
 

@@ -67,7 +67,7 @@ class QSGD(Compressor):
         return _quantize_and_pack(rows, scales, self.levels, self.bits, v.size, rng)
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        _unpack_into(out, message, scale, self.block, self.levels, self.bits)
+        _dequantize_and_add(out, message, scale, self.block, self.levels, self.bits)
 
 
 @dataclass(frozen=True)
@@ -106,7 +106,7 @@ class TernGrad(Compressor):
         return _quantize_and_pack(rows, scales, 1, 2, v.size, rng)
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        _unpack_into(out, message, scale, self.block, 1, 2)
+        _dequantize_and_add(out, message, scale, self.block, 1, 2)
 
 
 def _count_message_bytes(size: int, itemsize: int, block: int, bits: int) -> int:
@@ -131,7 +131,7 @@ def _quantize_and_pack(
     return concat_bytes(scales, pack_codes(level.astype(np.uint8).reshape(-1)[:size], bits))
 
 
-def _unpack_into(out: Array, message: Array, scale: float, block: int, levels: int, bits: int) -> None:
+def _dequantize_and_add(out: Array, message: Array, scale: float, block: int, levels: int, bits: int) -> None:
     scales, packed = read_values(message, math.ceil(out.size / block), out.dtype)
     rows = reshape_to_blocks(unpack_codes(packed, bits, out.size), block).astype(out.dtype)
     rows -= levels

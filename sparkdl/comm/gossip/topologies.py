@@ -142,9 +142,9 @@ class RandomOut(Topology):
     seed: int = field(default=0, metadata=NATURAL)
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
-        targets = _draw_targets(self.seed, step, size, min(self.out, size - 1))
+        targets = _draw_destination_ranks(self.seed, step, size, min(self.out, size - 1))
         return build_directed_neighbours(
-            rank, size, targets[rank], _find_sources(self.seed, step, size, len(targets[rank]))[rank]
+            rank, size, targets[rank], _find_sender_ranks(self.seed, step, size, len(targets[rank]))[rank]
         )
 
 
@@ -196,7 +196,7 @@ def _draw_partners(seed: int, step: int, size: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=64)
-def _draw_targets(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
+def _draw_destination_ranks(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
     rng = np.random.default_rng((seed, step))
     # Shifts of 1 to size - 1 exclude the rank itself.
     return tuple(
@@ -206,9 +206,9 @@ def _draw_targets(seed: int, step: int, size: int, out: int) -> tuple[tuple[int,
 
 
 @lru_cache(maxsize=64)
-def _find_sources(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
+def _find_sender_ranks(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
     sources: list[list[int]] = [[] for _ in range(size)]
-    for rank, row in enumerate(_draw_targets(seed, step, size, out)):
+    for rank, row in enumerate(_draw_destination_ranks(seed, step, size, out)):
         for target in row:
             sources[target].append(rank)
     return tuple(map(tuple, sources))

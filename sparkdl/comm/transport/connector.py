@@ -75,7 +75,7 @@ class Connector:
         deadline = time.monotonic() + self._options.connect_timeout_s
         for peer in self._addresses:
             if peer not in self._sharing:
-                self._require_data_streams(peer)
+                self._schedule_tcp_data_connections(peer)
         self._due = {each: 0.0 for each in sorted(self._missing) if each.peer < self._identity.rank}
         try:
             while self._missing:
@@ -105,9 +105,9 @@ class Connector:
             if handshake.error is None:
                 self._register_connection(handshake)
             elif handshake.connection is not None:
-                self._retry(handshake.connection, handshake.error)
+                self._schedule_connection_retry(handshake.connection, handshake.error)
 
-    def _require_data_streams(self, peer: int) -> None:
+    def _schedule_tcp_data_connections(self, peer: int) -> None:
         wanted = [ConnectionId(peer, stream) for stream in range(1, 1 + self._options.streams)]
         self._missing.update(wanted)
         if peer < self._identity.rank:
@@ -122,7 +122,7 @@ class Connector:
             self._handshakes.begin(sock, address[0], connection, self._run_client_handshake(connection))
         else:
             sock.close()
-            self._retry(connection, OSError(code, os.strerror(code)))
+            self._schedule_connection_retry(connection, OSError(code, os.strerror(code)))
 
     def _run_client_handshake(self, connection: ConnectionId) -> Frames[Connected]:
         yield from client_handshake(self._identity, connection)
@@ -154,9 +154,9 @@ class Connector:
             self.memory[connection.peer] = memory
         elif connection.stream == 0 and connection.peer in self._sharing:
             log.info("ranks %d and %d cannot share memory; using TCP", self._identity.rank, connection.peer)
-            self._require_data_streams(connection.peer)
+            self._schedule_tcp_data_connections(connection.peer)
 
-    def _retry(self, connection: ConnectionId, error: Exception) -> None:
+    def _schedule_connection_retry(self, connection: ConnectionId, error: Exception) -> None:
         attempt = self._attempts[connection] = self._attempts.get(connection, 0) + 1
         address, port = self._addresses[connection.peer]
         self._errors[connection.peer] = f"rank {connection.peer} at {address} port {port}: {error}"

@@ -133,7 +133,7 @@ class HandshakeEventLoop(Generic[T]):
         alarm = deadline if oldest is None else min(deadline, oldest.deadline)
         for key, _ in self._selector.select(max(0.0, alarm - time.monotonic())):
             if key.data is None:
-                self._accept(ended)
+                self._accept_connections(ended)
             elif key.data in self._open:
                 self._advance_handshake(key.data, ended)
         now = time.monotonic()
@@ -156,7 +156,7 @@ class HandshakeEventLoop(Generic[T]):
         if self._refused > MAX_REFUSALS:
             log.warning("%s refused %d connections in all", self._name, self._refused)
 
-    def _accept(self, ended: list[Handshake[T]]) -> None:
+    def _accept_connections(self, ended: list[Handshake[T]]) -> None:
         for _ in range(MAX_ACCEPTED):
             try:
                 sock, address = self._listener.accept()
@@ -196,11 +196,11 @@ class HandshakeEventLoop(Generic[T]):
         if events:
             self._selector.modify(handshake.stream, events, handshake)
         else:
-            self._remove(handshake)
+            self._unregister_handshake(handshake)
             ended.append(handshake)
 
     def _fail(self, handshake: Handshake[T], error: Exception, ended: list[Handshake[T]]) -> None:
-        self._remove(handshake)
+        self._unregister_handshake(handshake)
         if handshake.connection is None:
             self.reject_connection(handshake, error)
         else:
@@ -208,7 +208,7 @@ class HandshakeEventLoop(Generic[T]):
             handshake.error = error
             ended.append(handshake)
 
-    def _remove(self, handshake: Handshake[T]) -> None:
+    def _unregister_handshake(self, handshake: Handshake[T]) -> None:
         self._selector.unregister(handshake.stream)
         del self._open[handshake]
 

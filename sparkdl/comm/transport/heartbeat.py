@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 PEER_HEARTBEATS = 6  # within timeout_s
 
 
-class _Peer:
+class _PeerControlConnection:
     """A peer's control connection and the time at which it last delivered data."""
 
     def __init__(self, rank: int, stream: Stream) -> None:
@@ -61,7 +61,7 @@ class Heartbeat:
         self.failure: CommError | None = None
         self.left: set[int] = set()
         self._rank, self._timeout_s, self._on_change = rank, timeout_s, on_change
-        self._peers = {peer: _Peer(peer, stream) for peer, stream in streams.items()}
+        self._peers = {peer: _PeerControlConnection(peer, stream) for peer, stream in streams.items()}
         self._last: ControlFrame | None = None  # sent before the thread ends
         self._stop = WakeEvent()
         self._changed = threading.Event()
@@ -124,12 +124,12 @@ class Heartbeat:
             before = now
             for key, _ in ready:
                 if key.data is not None:
-                    self._receive(key.data)
+                    self._receive_control_frames(key.data)
             if now >= beat:
                 beat = now + interval
-                self._send(ControlFrame(ControlFrameKind.HEARTBEAT))
+                self._send_to_all_peers(ControlFrame(ControlFrameKind.HEARTBEAT))
             self._check_timeouts(now)
-        self._send(self._last)
+        self._send_to_all_peers(self._last)
 
     def _extend_deadlines_after_pause(self, gap: float) -> None:
         if gap > 0:
@@ -137,14 +137,14 @@ class Heartbeat:
             for peer in self._peers.values():
                 peer.seen += gap
 
-    def _receive(self, peer: _Peer) -> None:
+    def _receive_control_frames(self, peer: _PeerControlConnection) -> None:
         try:
             for frame in peer.read_frames():
                 if frame.kind is ControlFrameKind.LEAVE:
                     self._selector.unregister(peer.stream)
                     self._peers.pop(peer.rank).stream.close()
                     self.left.add(peer.rank)
-                    self._notify()
+                    self._notify_status_change()
                     return
                 if frame.kind is ControlFrameKind.ABORT:
                     source = "" if frame.culprit == peer.rank else f" (reported by rank {peer.rank})"
@@ -152,32 +152,32 @@ class Heartbeat:
                     self._fail(PeerAborted(reason, rank=self._rank, peer=peer.rank, culprit=frame.culprit), frame)
                     return
         except (OSError, FrameError) as error:
-            self._mark_lost(peer, str(error))
+            self._mark_peer_lost(peer, str(error))
 
     def _check_timeouts(self, now: float) -> None:
         for peer in list(self._peers.values()):
             if now >= peer.seen + self._timeout_s:
-                self._mark_lost(peer, f"no heartbeat for {now - peer.seen:.1f} s")
+                self._mark_peer_lost(peer, f"no heartbeat for {now - peer.seen:.1f} s")
 
-    def _send(self, frame: ControlFrame) -> None:
+    def _send_to_all_peers(self, frame: ControlFrame) -> None:
         data = memoryview(frame.pack())
         for peer in list(self._peers.values()):
             try:
                 peer.send(data)
             except OSError as error:
-                self._receive(peer)  # it may have sent a last frame before
+                self._receive_control_frames(peer)  # it may have sent a last frame before
                 if peer.rank in self._peers:
-                    self._mark_lost(peer, str(error))
+                    self._mark_peer_lost(peer, str(error))
 
-    def _mark_lost(self, peer: _Peer, why: str) -> None:
+    def _mark_peer_lost(self, peer: _PeerControlConnection, why: str) -> None:
         error = PeerLost(f"lost rank {peer.rank}: {why}", rank=self._rank, peer=peer.rank)
         self._fail(error, ControlFrame(ControlFrameKind.ABORT, peer.rank, why))
 
     def _fail(self, error: CommError, last: ControlFrame) -> None:
         if self.failure is None and self._last is None:
             self.failure, self._last = error, last
-            self._notify()
+            self._notify_status_change()
 
-    def _notify(self) -> None:
+    def _notify_status_change(self) -> None:
         self._changed.set()
         self._on_change()

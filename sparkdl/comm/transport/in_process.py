@@ -43,7 +43,7 @@ def in_process_group(size: int, options: TransportOptions | None = None) -> list
         One transport per rank, in rank order.
     """
     options = options or TransportOptions()
-    group = _Group(size)
+    group = _SharedThreadGroupState(size)
     return [InProcessTransport(group, rank, options) for rank in range(size)]
 
 
@@ -61,7 +61,7 @@ class _RankPairQueues:
         self.sent = self.received = self.acknowledged = 0
 
 
-class _Group:
+class _SharedThreadGroupState:
     """State shared by all ranks: the queues for each (sender, receiver) pair, and the first failure."""
 
     def __init__(self, size: int) -> None:
@@ -93,7 +93,7 @@ class InProcessTransport(Transport):
     Messages are not buffered, so a send completes only when the receiver has copied the data.
     """
 
-    def __init__(self, group: _Group, rank: int, options: TransportOptions) -> None:
+    def __init__(self, group: _SharedThreadGroupState, rank: int, options: TransportOptions) -> None:
         self.rank, self.size, self.timeout_s = rank, group.size, options.timeout_s
         self.hosts = ("",) * group.size
         self._group, self._deadline_s = group, options.operation_timeout_s

@@ -62,8 +62,10 @@ def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     channel = None
     if accepted and memory is not None:
         with suppress(OSError):
-            channel = SharedMemoryChannel(memory, 0, _open_peer_file(_proc_path(process, peer_event), os.O_WRONLY))
-    with _closed_on_error(channel):
+            channel = SharedMemoryChannel(
+                memory, 0, _open_peer_file(_build_proc_fd_path(process, peer_event), os.O_WRONLY)
+            )
+    with _close_channel_on_error(channel):
         yield struct.pack("<?", channel is not None), 0
     return channel
 
@@ -73,8 +75,8 @@ def accept_memory(wake_event: WakeEvent) -> Sharing:
     process, descriptor, peer_event, size, token = _OFFER.unpack((yield b"", _OFFER.size))
     channel = None
     with suppress(OSError, ValueError):
-        channel = _open_memory(process, descriptor, size, token, peer_event)
-    with _closed_on_error(channel):
+        channel = _open_shared_memory_channel(process, descriptor, size, token, peer_event)
+    with _close_channel_on_error(channel):
         confirmed = yield _ANSWER.pack(channel is not None, os.getpid(), wake_event.write_end), 1
     if channel is not None and not confirmed[0]:
         channel.close()
@@ -137,7 +139,7 @@ def _create_file(stack: ExitStack, size: int, token: bytes, on_disk: bool) -> tu
         descriptor, memory = _create_anonymous_memory(size, token)
         if memory is not None:
             stack.callback(os.close, descriptor)
-        return _proc_path(os.getpid(), descriptor), memory
+        return _build_proc_fd_path(os.getpid(), descriptor), memory
     with suppress(OSError):
         file = stack.enter_context(tempfile.NamedTemporaryFile(prefix="sparkdl-"))  # noqa: SIM115
         file.truncate(size)
@@ -149,7 +151,7 @@ def _create_file(stack: ExitStack, size: int, token: bytes, on_disk: bool) -> tu
     return "", None
 
 
-def _proc_path(process: int, descriptor: int) -> str:
+def _build_proc_fd_path(process: int, descriptor: int) -> str:
     return f"/proc/{process}/fd/{descriptor}"
 
 
@@ -169,12 +171,14 @@ def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | 
     return descriptor, memory
 
 
-def _open_memory(process: int, descriptor: int, size: int, token: bytes, peer_event: int) -> SharedMemoryChannel | None:
-    memory = _map_peer_file(_proc_path(process, descriptor), token, size)
+def _open_shared_memory_channel(
+    process: int, descriptor: int, size: int, token: bytes, peer_event: int
+) -> SharedMemoryChannel | None:
+    memory = _map_peer_file(_build_proc_fd_path(process, descriptor), token, size)
     return (
         None
         if memory is None
-        else SharedMemoryChannel(memory, 1, _open_peer_file(_proc_path(process, peer_event), os.O_WRONLY))
+        else SharedMemoryChannel(memory, 1, _open_peer_file(_build_proc_fd_path(process, peer_event), os.O_WRONLY))
     )
 
 
@@ -200,7 +204,7 @@ def _open_peer_file(path: str, flags: int) -> int:
 
 
 @contextmanager
-def _closed_on_error(channel: SharedMemoryChannel | None) -> Iterator[None]:
+def _close_channel_on_error(channel: SharedMemoryChannel | None) -> Iterator[None]:
     try:
         yield
     except BaseException:

@@ -92,7 +92,7 @@ class Mesh(Transport):
         wait = _BlockingOperation("wait_any", peers[0], 0, NO_DATA)
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:
-            self._check_health(wait)
+            self._raise_if_failure_reported(wait)
             ready = next((peer for peer in peers if self._channels[peer].readable), None)
             remaining_s = deadline - time.monotonic()
             if ready is not None or remaining_s <= 0:
@@ -107,7 +107,7 @@ class Mesh(Transport):
         if group not in self._arenas:
             wake = {peer: channel.wake for peer, channel in self._local_channels.items()}
             self._arenas[group] = Arena(
-                self.rank, group, wake, self._wait_at_shared_memory_barrier, self._handle_mismatch
+                self.rank, group, wake, self._wait_at_shared_memory_barrier, self._handle_message_mismatch
             )
         return self._arenas[group]
 
@@ -136,10 +136,10 @@ class Mesh(Transport):
         arrival.step()
         if not arrival.done:
             wait = _BlockingOperation("share", arrival.peer, tag, vec, arrival)
-            self._check_health(wait)
+            self._raise_if_failure_reported(wait)
             self.wait_for_transfer(arrival, wait)
 
-    def _handle_mismatch(
+    def _handle_message_mismatch(
         self, peer: int, expected: Header, received: UnexpectedMessage, tag: int, vec: Array
     ) -> CommError:
         reason = f"rank {self.rank} expects {expected}, rank {peer} sent {received}"
@@ -153,7 +153,7 @@ class Mesh(Transport):
                 f"rank {self.rank} is not connected with rank {peer}; name it among connect(peers=...)"
             )
         wait = _BlockingOperation(verb, peer, tag, buf)
-        self._check_health(wait)
+        self._raise_if_failure_reported(wait)
         return wait
 
     def wait_for_transfer(self, transfer: Transfer, wait: _BlockingOperation) -> None:
@@ -189,7 +189,7 @@ class Mesh(Transport):
         if now - wait.idle_since < self._spin_s:
             os.sched_yield()  # where ranks outnumber processors, the one waited for may need this one
             return
-        self._check_health(wait)
+        self._raise_if_failure_reported(wait)
         if self._check_peer(transfer, wait):
             return
         remaining_s = wait.start + self._operation_timeout_s - now
@@ -235,13 +235,13 @@ class Mesh(Transport):
             return True
         if unexpected is None:
             raise self._handle_closed_channel(wait, peer, ChannelClosed("connection closed by the peer"))
-        raise self._handle_mismatch(peer, wait.arrival.arena.begun, unexpected, wait.tag, wait.buf)
+        raise self._handle_message_mismatch(peer, wait.arrival.arena.begun, unexpected, wait.tag, wait.buf)
 
     def _check_open(self) -> None:
         if self._broken is not None:
             raise copy.copy(self._broken)
 
-    def _check_health(self, wait: _BlockingOperation) -> None:
+    def _raise_if_failure_reported(self, wait: _BlockingOperation) -> None:
         failure = self._heartbeat.failure
         if failure is not None:
             raise self._fail(type(failure), wait, failure.reason, failure.culprit) from failure

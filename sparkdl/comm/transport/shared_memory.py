@@ -43,9 +43,9 @@ class SharedMemoryChannel(Channel):
         capacity = (len(memory) - CONTROL_BYTES) // 2
         rings = [memoryview(memory)[CONTROL_BYTES + i * capacity :][:capacity] for i in (0, 1)]
         self._memory, self._closed = memory, False
-        self._page = _ControlPage(memoryview(memory)[:CONTROL_BYTES].cast("Q"), side, wake_end)
-        self._writer = _Writer(self._page, side, rings[side])
-        self._reader = _Reader(self._page, 1 - side, rings[1 - side])
+        self._page = _RingBufferSyncState(memoryview(memory)[:CONTROL_BYTES].cast("Q"), side, wake_end)
+        self._writer = _RingBufferWriter(self._page, side, rings[side])
+        self._reader = _RingBufferReader(self._page, 1 - side, rings[1 - side])
 
     def send(self, header: Header, buf: Array) -> Transfer:
         task = _OutgoingMessage(self._writer, header, buf)
@@ -90,7 +90,7 @@ class SharedMemoryChannel(Channel):
                 self._memory.close()
 
 
-class _ControlPage:
+class _RingBufferSyncState:
     """The shared-memory page through which two processes coordinate their ring buffers.
 
     It holds the read and write positions, and flags that say whether each process is asleep or has disconnected.
@@ -141,7 +141,7 @@ class _OutgoingMessage:
 
     __slots__ = ("_writer", "at", "data", "done", "header")
 
-    def __init__(self, writer: _Writer, header: Header, buf: Array) -> None:
+    def __init__(self, writer: _RingBufferWriter, header: Header, buf: Array) -> None:
         self._writer = writer
         self.header = header.pack()
         self.data = buf.view(np.uint8).data
@@ -152,10 +152,10 @@ class _OutgoingMessage:
         return self._writer.write_next_chunk()
 
 
-class _Writer:
+class _RingBufferWriter:
     """The sending end of a shared-memory ring buffer."""
 
-    def __init__(self, words: _ControlPage, direction: int, ring: memoryview) -> None:
+    def __init__(self, words: _RingBufferSyncState, direction: int, ring: memoryview) -> None:
         self.queue: deque[_OutgoingMessage] = deque()
         self._page, self._ring, self._capacity = words, ring, len(ring)
         self._head_at, self._tail_at = (at + direction * _STEP for at in (_HEAD, _TAIL))
@@ -196,10 +196,10 @@ class _Writer:
         self._ring.release()
 
 
-class _Reader:
+class _RingBufferReader:
     """The receiving end of a shared-memory ring buffer, which copies or reduces data into the output array."""
 
-    def __init__(self, words: _ControlPage, direction: int, ring: memoryview) -> None:
+    def __init__(self, words: _RingBufferSyncState, direction: int, ring: memoryview) -> None:
         self._page, self._ring, self._capacity = words, ring, len(ring)
         self._head_at, self._tail_at = (at + direction * _STEP for at in (_HEAD, _TAIL))
         self._tail = 0

@@ -31,8 +31,8 @@ class TcpChannel(Channel):
     def __init__(self, streams: Sequence[Stream]) -> None:
         for stream in streams:
             stream.limit_local_send_buffer(HOST_SEND_BYTES)
-        self._writers = [_Writer(stream) for stream in streams]
-        self._readers = [_Reader(stream) for stream in streams]
+        self._writers = [_SocketFrameWriter(stream) for stream in streams]
+        self._readers = [_SocketFrameReader(stream) for stream in streams]
 
     def send(self, header: Header, buf: Array) -> Transfer:
         data = buf.view(np.uint8).data
@@ -40,7 +40,7 @@ class TcpChannel(Channel):
         task = _OutgoingMessage(self, len(parts))
         for index, (start, stop) in enumerate(parts):
             part = data[start * buf.itemsize : stop * buf.itemsize]
-            self._writers[index].queue.append(_Frame(_with_stream_index(header, index).pack(), part, task))
+            self._writers[index].queue.append(_UnsentFrame(_with_stream_index(header, index).pack(), part, task))
         task.step()
         return task
 
@@ -103,7 +103,7 @@ class _OutgoingMessage:
         return self._channel.advance_sends()
 
 
-class _Frame:
+class _UnsentFrame:
     """The header and payload bytes of a message that have not yet been written to the socket."""
 
     __slots__ = ("header", "payload", "task")
@@ -112,12 +112,12 @@ class _Frame:
         self.header, self.payload, self.task = memoryview(header), payload, task
 
 
-class _Writer:
+class _SocketFrameWriter:
     """The sending half of a stream."""
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
-        self.queue: deque[_Frame] = deque()
+        self.queue: deque[_UnsentFrame] = deque()
 
     def write_queued_frames(self) -> bool:
         frame = self.queue[0]
@@ -133,7 +133,7 @@ class _Writer:
         return count > 0
 
 
-class _Reader:
+class _SocketFrameReader:
     """The receiving half of a stream. It reads directly into the output, or via a scratch buffer when reducing."""
 
     def __init__(self, stream: Stream) -> None:
@@ -199,7 +199,7 @@ class _Reader:
 class _IncomingMessage:
     """A receive over several streams."""
 
-    def __init__(self, readers: Sequence[_Reader]) -> None:
+    def __init__(self, readers: Sequence[_SocketFrameReader]) -> None:
         self._readers = readers
 
     @property

@@ -162,9 +162,9 @@ def _read_nested_lists(field: StorageField, values: pa.Array, arr: pa.Array, pro
         null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
         wrong = ~null & (length != size)
         inner = math.prod(sizes[:level])
-        bad = _find_masked_rows(null, rows, inner)
+        bad = _find_rows_with_flagged_elements(null, rows, inner)
         problems.add(field.name, "null" if level == 0 else "null element", bad, "null", field.keep and level == 0)
-        bad = _find_masked_rows(wrong, rows, inner)
+        bad = _find_rows_with_flagged_elements(wrong, rows, inner)
         if len(bad):
             text = f"{length[np.argmax(wrong)]} elements along axis {level}, expected {size}"
             problems.add(field.name, "wrong length", bad, text)
@@ -183,7 +183,7 @@ def _read_elements(
     _check_finite(field, field.name, x, values, problems, rows)
     if flat.null_count:
         null = null_mask(flat).reshape(x.shape)
-        bad = _find_masked_rows(null, rows, width)
+        bad = _find_rows_with_flagged_elements(null, rows, width)
         problems.add(field.name, "null element", bad, values[int(bad[0])].as_py(), field.keep)
         if field.keep:
             x = np.where(null, np.nan, x).astype(field.dtype)
@@ -317,7 +317,7 @@ def _check_finite(
             problems.add(name, reason, bad, values[int(bad[0])].as_py(), field.keep)
 
 
-def _find_masked_rows(mask: Array, rows: Array, inner: int) -> Array:
+def _find_rows_with_flagged_elements(mask: Array, rows: Array, inner: int) -> Array:
     """Return the indices of the rows with any element flagged in `mask`. `inner` is the element count per row."""
     if not mask.any():
         return rows[:0]

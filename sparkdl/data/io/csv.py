@@ -67,7 +67,7 @@ def detect_csv_layout(
     body = [row for row, _ in rows[index + 1 :]]
     if body and all(len(row) == len(fields) + 1 and not row[-1] for row in body):  # only data rows end in a separator
         fields = [*fields, ""]
-    if options.header and (units := _find_units(body)):
+    if options.header and (units := _detect_units_row(body)):
         state.warnings.add(
             f"seems to have a row of units or a second header under its header ({', '.join(map(repr, units[:3]))}), "
             "which is read as data. Remove that row."
@@ -119,7 +119,7 @@ def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
     return index - 1 if index and is_data and len(rows[index - 1][0]) == width else index
 
 
-def _find_units(body: Sequence[list[str]]) -> list[str]:
+def _detect_units_row(body: Sequence[list[str]]) -> list[str]:
     """Detect a row of units, such as "kg", directly below a CSV header.
 
     Return that row's words in the columns that are otherwise numeric. Return an empty list if the row looks like data.
@@ -181,7 +181,7 @@ class CsvParser:
                 block = block[start:]
             block, rest = self._split_complete_records(block)
             if block and self._layout.names:
-                yield from self._drop_headers(self._split_fields(block)).to_batches()
+                yield from self._drop_repeated_header_rows(self._split_fields(block)).to_batches()
             state.line += count_lines(block)
             check_record_size(len(rest), state)
         if rest:
@@ -253,7 +253,7 @@ class CsvParser:
             table = pa.table([pc.if_else(pc.equal(c, marker), None, c) for c in table.columns], schema=table.schema)
         return table
 
-    def _drop_headers(self, table: pa.Table) -> pa.Table:
+    def _drop_repeated_header_rows(self, table: pa.Table) -> pa.Table:
         """Remove rows that repeat the header, as left by concatenating files or appending to one."""
         names = [name for name in self._layout.names if not re.fullmatch(r"_c\d+", name)]
         if len(names) < 2:

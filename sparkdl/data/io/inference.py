@@ -139,7 +139,7 @@ class TypeInference:
             fitting = (BOOLEAN,) if pa.types.is_boolean(column.type) else (PLAIN,)
             return ColumnProfile({} if role == "text" else dict.fromkeys(fitting, column.type), all_quoted=False)
         allowed = self._list_formats(role)
-        numbers = _parse_clean_numbers(column) if PLAIN in allowed else None
+        numbers = _try_parse_plain_numbers(column) if PLAIN in allowed else None
         if numbers is None:
             probe = self._mask_missing(name, column[: formats.PROBE_ROWS]).drop_null()
             if len(probe) and all(parse_values(probe, each) is None for each in allowed):
@@ -176,7 +176,7 @@ class TypeInference:
         types = {}
         for name, candidates in fitting.items():
             if not candidates:
-                types[name] = self._choose_text_type(name, profiles[name], known.get(name))
+                types[name] = self._choose_fallback_column_type(name, profiles[name], known.get(name))
                 continue
             choice = next(iter(candidates))
             rival = next((other for other in candidates if (choice, other) in profiles[name].ambiguous), None)
@@ -262,7 +262,7 @@ class TypeInference:
         candidates = (profile.candidates or {}).items()
         return {key: t for key, t in candidates if (name != self.label if pa.types.is_temporal(t) else numeric)}
 
-    def _choose_text_type(self, name: str, profile: ColumnProfile, known: str | None) -> ColumnType:
+    def _choose_fallback_column_type(self, name: str, profile: ColumnProfile, known: str | None) -> ColumnType:
         """Choose the type of a column whose values do not all match one format.
 
         If it should hold numbers or times, its well-formed values are rewritten in standard form, so that the feature
@@ -280,7 +280,7 @@ class TypeInference:
         return ColumnType(pa.string())
 
 
-def _parse_clean_numbers(column: pa.Array) -> pa.Array | None:
+def _try_parse_plain_numbers(column: pa.Array) -> pa.Array | None:
     """Parse the common case quickly: plain numbers without padding or missing-value markers. Else return None."""
     numbers = parse_values(column, PLAIN)
     return None if numbers is None or pc.is_nan(numbers).true_count else numbers

@@ -39,14 +39,14 @@ class JsonParser:
             return
         for block in blocks:
             if (table := _read_with_arrow(block)) is not None:
-                self._reject_column_layout(table)
+                self._reject_column_oriented_json(table)
                 yield from table.to_batches()
             else:
                 lines = enumerate(block.splitlines())
                 yield from self._build_batches([row for i, line in lines for row in self._load_objects(line, i)])
             self._state.line += count_lines(block)
 
-    def _reject_column_layout(self, table: pa.Table) -> None:
+    def _reject_column_oriented_json(self, table: pa.Table) -> None:
         """Raise DataError for the default output of pandas' `to_json`, which would be one row of huge structs."""
         if table.num_rows == 1 and table.num_columns > 1 and all(map(_has_numbered_fields, table.schema.types)):
             raise DataError(

@@ -67,14 +67,14 @@ def parse_floats(texts: pa.Array, decimal: str = ".") -> pa.Array:
     numbers = pc.if_else(pc.match_substring_regex(texts, WITH_COMMA if decimal == "," else NUMBER), texts, None)
     if decimal == ",":
         numbers = pc.replace_substring(pc.replace_substring(numbers, ".", ""), ",", ".")
-    return _fill_booleans_as_numbers(numbers.cast(pa.float64()), texts)
+    return _parse_true_false_as_one_zero(numbers.cast(pa.float64()), texts)
 
 
 def parse_integers(texts: pa.Array) -> pa.Array:
     """Parse trimmed strings such as "3", "3.0" and "true" as int64, exactly."""
     (digits,) = pc.extract_regex(texts, r"^\+?(?P<digits>-?\d{1,19})(?:\.0*)?$").flatten()
     digits = pc.if_else(pc.match_substring_regex(texts, r"^0E-\d+$"), "0", digits)  # how Arrow prints a decimal zero
-    return _fill_booleans_as_numbers(_cast_or_null(digits, pa.int64()), texts)
+    return _parse_true_false_as_one_zero(_cast_or_null(digits, pa.int64()), texts)
 
 
 def parse_times(texts: pa.Array, zone: str) -> pa.Array:
@@ -91,7 +91,7 @@ def parse_times(texts: pa.Array, zone: str) -> pa.Array:
     return pc.if_else(has_offset, to_wall_clock(instants, zone), as_written)
 
 
-def _fill_booleans_as_numbers(numbers: pa.Array, texts: pa.Array) -> pa.Array:
+def _parse_true_false_as_one_zero(numbers: pa.Array, texts: pa.Array) -> pa.Array:
     """Fill nulls in the parsed numbers with 1 where the original text is "true", and with 0 where it is "false"."""
     if numbers.null_count == texts.null_count:
         return numbers

@@ -164,7 +164,7 @@ class TextReader:
         known = {n: f for n, f in self._known_formats.items() if sep == self._known_sep or f not in NUMBER_FORMATS}
         types = self.inference.choose_types(profiles, known, path, sep == ";" != self._hints.sep)
         for name, column in types.items():
-            arrow_type = map_leaf_types(column.arrow_type, self._replace_leaf_type)
+            arrow_type = map_leaf_types(column.arrow_type, self._normalize_scalar_type)
             if name in self._timestamps and pa.types.is_date(arrow_type):  # pandas omits times that are all midnight
                 log.warning("%s: column %r has no time of day, unlike the training data; assuming midnight", path, name)
                 arrow_type = pa.timestamp("us")
@@ -184,7 +184,7 @@ class TextReader:
         parser = CsvParser if self.format == "csv" else JsonParser
         return parser(layout, self.options, state).parse(blocks, at_start)
 
-    def _replace_leaf_type(self, leaf: pa.DataType) -> pa.DataType:
+    def _normalize_scalar_type(self, leaf: pa.DataType) -> pa.DataType:
         if pa.types.is_null(leaf):  # the elements of lists that are all empty
             return pa.string()
         return pa.int64() if self.format == "json" and pa.types.is_integer(leaf) else leaf

@@ -56,7 +56,7 @@ def to_wall_clock(instants: pa.Array, zone: str) -> pa.Array:
         return pc.add(micros, shift).cast(pa.timestamp("us"))
     if legacy := SYSTEM_V.fullmatch(zone):
         standard = pc.subtract(micros, int(legacy[1]) * HOUR_US)
-        summer = bool(legacy[2]) * HOUR_US * _is_system_v_summer(standard.fill_null(0).to_numpy())
+        summer = bool(legacy[2]) * HOUR_US * _is_system_v_daylight_saving_time(standard.fill_null(0).to_numpy())
         return pc.add(standard, pa.array(summer)).cast(pa.timestamp("us"))
     try:
         return pc.local_timestamp(instants.cast(pa.timestamp("us", zone)))
@@ -67,7 +67,7 @@ def to_wall_clock(instants: pa.Array, zone: str) -> pa.Array:
         return pa.array(local, pa.timestamp("us"))
 
 
-def _is_system_v_summer(standard_us: Array) -> Array:
+def _is_system_v_daylight_saving_time(standard_us: Array) -> Array:
     """Apply Java's SystemV rule: daylight saving time lasts from the last Sunday of April to that of October."""
     times = standard_us.astype("datetime64[us]")
     january = times.astype("datetime64[Y]").astype("datetime64[M]")

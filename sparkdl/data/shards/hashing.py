@@ -62,7 +62,7 @@ def hash_rows(x: Array) -> Array:
 
 def hash_column(values: pa.Array) -> Array:
     """Hash each value of a column without nulls. The result does not depend on the other values in the batch."""
-    values = _to_spark_units(values)
+    values = _cast_to_spark_time_units(values)
     kind = values.type
     if pa.types.is_decimal128(kind) and kind.scale == 0:
         return _hash_integer_decimals(values)
@@ -79,7 +79,7 @@ def hash_column(values: pa.Array) -> Array:
     return mix64(to_numpy_vector(values, np.uint64 if pa.types.is_uint64(kind) else np.int64).astype(np.uint64))
 
 
-def _to_spark_units(values: pa.Array) -> pa.Array:
+def _cast_to_spark_time_units(values: pa.Array) -> pa.Array:
     """Cast temporal values to Spark's units, so that they hash equally with and without Spark."""
     kind, target = values.type, None
     if pa.types.is_timestamp(kind):

@@ -187,7 +187,11 @@ class _RowPacker:
         for name in filter(None, (*spec.key, spec.valid_column)):
             problems.add(name, "null", np.flatnonzero(null_mask(get_decoded_column(piece, name))), "null")
         self.stats.add_invalid_rows(problems)
-        kept = ~problems.bad if spec.unlabelled is None else ~problems.bad & self._has_label(y, spec.unlabelled)
+        kept = (
+            ~problems.bad
+            if spec.unlabelled is None
+            else ~problems.bad & self._compute_labeled_row_mask(y, spec.unlabelled)
+        )
         self.usable = kept
         if not kept.any():
             return None
@@ -210,7 +214,7 @@ class _RowPacker:
         y, self.label = read_matrix(self.label, piece, problems)
         return _to_fixed_binary(y)
 
-    def _has_label(self, y: pa.Array, absent: int) -> Array:
+    def _compute_labeled_row_mask(self, y: pa.Array, absent: int) -> Array:
         """Return a mask (N,) of the labeled rows. `absent` is the label value that marks a row as unlabeled."""
         value = pa.scalar(str(absent) if self.label.kind == "string" else absent, y.type)
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))

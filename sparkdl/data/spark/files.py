@@ -114,7 +114,11 @@ def read_files(
             rows, choices = _read_text(_load_lines(spark, paths, listing), reader, name)
     except SPARK_ERRORS as error:
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
-    return rows if spec is None and info is not None else _attach_reader_choices(rows, choices, reader.inference.label)
+    return (
+        rows
+        if spec is None and info is not None
+        else _store_reader_options_in_metadata(rows, choices, reader.inference.label)
+    )
 
 
 def get_reader_choices(df: DataFrame) -> ReaderChoices | None:
@@ -123,7 +127,7 @@ def get_reader_choices(df: DataFrame) -> ReaderChoices | None:
     return None if stored is None else ReaderChoices(*json.loads(stored))
 
 
-def _attach_reader_choices(df: DataFrame, choices: ReaderChoices, label: str | None) -> DataFrame:
+def _store_reader_options_in_metadata(df: DataFrame, choices: ReaderChoices, label: str | None) -> DataFrame:
     carrier, metadata = label if label in df.columns else df.columns[-1], {CHOICES_KEY: json.dumps(choices)}
     return df.select(*(quote_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
 

@@ -63,7 +63,7 @@ def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Ta
         return None
     try:
         wanted = df.select(*(quote_column(name) for name in df.columns if name in set(names)))
-        scan = _find_bare_scan(wanted)
+        scan = _find_unfiltered_parquet_scan(wanted)
         partitions = None if scan is None else _list_file_ranges(scan)
     except SPARK_ERRORS:  # different Spark internals, a restricted session, or an invalid plan
         return None
@@ -76,7 +76,7 @@ def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Ta
     return df.sparkSession.range(0, len(partitions), 1, len(partitions)), partial(_read_partitions, partitions, schema)
 
 
-def _find_bare_scan(df: DataFrame) -> Any:
+def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
     """Return the scan node if a DataFrame's physical plan only reads Parquet columns, otherwise None."""
     plan: Any = df._jdf.queryExecution().executedPlan()
     while plan.getClass().getName() in PASS_THROUGH_NODES:

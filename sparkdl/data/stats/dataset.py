@@ -78,7 +78,7 @@ class DatasetStats:
         self.rows += len(findings.bad)
         self.dropped += int(findings.bad.sum())
         merge_problems(self.found, findings.found)
-        self._merge_sizes(findings.sizes)
+        self._merge_sample_shape_counts(findings.sizes)
 
     def learn(self, packing: PackingSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
         """Add a batch of rows to the statistics, or subtract the batch if `times` is -1.
@@ -90,7 +90,7 @@ class DatasetStats:
         self.weighed += times * int(np.count_nonzero(counted))
         if spec.key and spec.valid_fraction:
             positions = compute_split_position(h) / 2.0**64
-            self._extend_split_range(float(positions.min()), float(positions.max()))
+            self._update_min_max_group_hash(float(positions.min()), float(positions.max()))
         if spec.target == "classes":
             assert packing.label is not None
             self._add_labels(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, times)
@@ -107,7 +107,7 @@ class DatasetStats:
             self.moments = self.moments or Moments(train_features.shape[1])
             self.moments.add(train_features, weights, times)
 
-    def _extend_split_range(self, low: float, high: float) -> None:
+    def _update_min_max_group_hash(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
 
     def _add_tabular_stats(self, packing: PackingSpec, rows: TrainingRows, counted: Array, times: int) -> None:
@@ -131,8 +131,8 @@ class DatasetStats:
         self.dropped += other.dropped
         self.weighed += other.weighed
         merge_problems(self.found, other.found)
-        self._merge_sizes(other.sizes)
-        self._extend_split_range(*other.split_extent)
+        self._merge_sample_shape_counts(other.sizes)
+        self._update_min_max_group_hash(*other.split_extent)
         self.shapes |= other.shapes
         self._merge_labels(other.labels)
         if self.moments is None:
@@ -170,7 +170,7 @@ class DatasetStats:
         data = json.loads(text)
         new = cls()
         new.rows, new.dropped, new.weighed = data["rows"], data["dropped"], data["weighed"]
-        new._extend_split_range(*data["split_extent"])
+        new._update_min_max_group_hash(*data["split_extent"])
         new.found = {(column, reason): RowProblem(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): RowProblem(*rest) for column, shape, *rest in data["sizes"]}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
@@ -180,7 +180,7 @@ class DatasetStats:
         new.table = None if data["table"] is None else TableStats.from_json(data["table"])
         return new
 
-    def _merge_sizes(self, sizes: Sizes) -> None:
+    def _merge_sample_shape_counts(self, sizes: Sizes) -> None:
         merge_problems(self.sizes, sizes)
         if len(self.sizes) > MAX_SIZES:
             self.sizes = dict(sorted(self.sizes.items(), key=lambda item: -item[1].rows)[:MAX_SIZES])
@@ -207,7 +207,7 @@ def format_row_errors(stats: DatasetStats, packing: PackingSpec) -> str | None:
     for column in dict.fromkeys(column for column, _ in stats.sizes):
         sizes = {shape: example for (name, shape), example in stats.sizes.items() if name == column}
         if len(sizes) > 1:
-            return f"{_describe_shapes(column, sizes)} {_advise_on_shapes(packing, column)}"
+            return f"{_describe_shapes(column, sizes)} {_suggest_shape_mismatch_fix(packing, column)}"
     bad = {key: finding for key, finding in stats.found.items() if not _is_problem_tolerated(*key, packing)}
     return f"{describe_invalid_rows(bad, stats)} {_advise_on_invalid_rows(bad, stats.rows, packing)}" if bad else None
 
@@ -246,7 +246,7 @@ def _is_problem_tolerated(column: str, reason: str, packing: PackingSpec) -> boo
     return policy == "keep" and features.keep and column in features.columns and reason in KEEPABLE
 
 
-def _advise_on_shapes(packing: PackingSpec, column: str) -> str:
+def _suggest_shape_mismatch_fix(packing: PackingSpec, column: str) -> str:
     """Return advice for a column whose samples differ in shape."""
     if column not in packing.features.columns:
         return "Make the targets equal in length."
@@ -269,7 +269,7 @@ def _advise_on_invalid_rows(bad: Found, rows: int, packing: PackingSpec) -> str:
         if finding.rows == rows > 1 and reason != "wrong size":
             return f"Every row is affected: check the source of column {column!r}, or use another column."
     if any(reason == "wrong size" for _, reason in bad):
-        return _advise_on_shapes(packing, features.name)
+        return _suggest_shape_mismatch_fix(packing, features.name)
     if (features.name, "wrong length") in bad:
         return 'Correct data.shape or the data, or drop such rows with data.handle_invalid = "skip".'
     if packing.spec.label is None:

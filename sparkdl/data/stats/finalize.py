@@ -74,12 +74,14 @@ def build_data_info(
         log.warning("none of the %s rows is a validation row", f"{sum(train):,}")
     if preprocess is None:  # skew matters little for the single pass of an evaluation
         placement = placement or Placement.of(len(handles))
-        _warn_of_skew([t + v for t, v in zip(train, valid, strict=True)], spec, placement.largest_partition_fraction)
+        _warn_of_uneven_shard_sizes(
+            [t + v for t, v in zip(train, valid, strict=True)], spec, placement.largest_partition_fraction
+        )
     if preprocess is None and spec.standardize:
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
     if preprocess is None and spec.mean is not None and spec.std is not None:
-        preprocess = _normalize_channels(spec, spec.mean, spec.std, shape)
+        preprocess = _build_channel_normalizer(spec, spec.mean, spec.std, shape)
     if packing.features.kind == "table":
         preprocess = _fit_encoder(packing, stats, preprocess)
         shape = preprocess.shape
@@ -133,7 +135,9 @@ def _list_checksums(handles: Sequence[ShardHandle]) -> tuple[list[int], list[int
     return [handle.train.checksum for handle in handles], [handle.valid.checksum for handle in handles]
 
 
-def _normalize_channels(spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape) -> Preprocess:
+def _build_channel_normalizer(
+    spec: DataSpec, mean: tuple[float, ...], std: tuple[float, ...], shape: Shape
+) -> Preprocess:
     """Create the preprocessing for known per-channel means and standard deviations."""
     if shape[-1:] != (len(mean),):
         raise DataError(
@@ -198,7 +202,7 @@ def _count_rows_per_class(stats: DatasetStats, labels: LabelMap) -> tuple[int, .
     return tuple(np.bincount(labels.encode(values), rows, len(labels.classes)).astype(int).tolist())
 
 
-def _warn_of_skew(rows: Sequence[int], spec: DataSpec, largest_share: float) -> None:
+def _warn_of_uneven_shard_sizes(rows: Sequence[int], spec: DataSpec, largest_share: float) -> None:
     share = sum(rows) * largest_share
     part, largest = max(enumerate(rows), key=lambda item: item[1])
     if largest > SKEW_FACTOR * share and largest > share + SKEW_SIGMAS * math.sqrt(share):

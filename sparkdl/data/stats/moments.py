@@ -92,10 +92,10 @@ class Moments:
             square = _square_exactly(v)
             if w is None:
                 self.weight.add_integers(_sum_columns(finite))
-                self._add_terms([v], square)
+                self._accumulate_sums_and_squares([v], square)
             else:
                 share = np.where(finite, w[start : start + rows, None], 0.0)
-                self._add_terms(
+                self._accumulate_sums_and_squares(
                     _multiply_exactly(share, v), [part for term in square for part in _multiply_exactly(share, term)]
                 )
                 self.weight.add(share)
@@ -129,7 +129,7 @@ class Moments:
         new.weight, new.sum, new.square = (ExactSum.from_json(data[name]) for name in ("weight", "sum", "square"))
         return new
 
-    def _add_terms(self, terms: Iterable[Array], squares: Iterable[Array]) -> None:
+    def _accumulate_sums_and_squares(self, terms: Iterable[Array], squares: Iterable[Array]) -> None:
         for part in terms:
             self.sum.add(part)
         for part in squares:

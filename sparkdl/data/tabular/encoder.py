@@ -124,7 +124,7 @@ class TableEncoder:
             A matrix (N, width) with the encoded columns side by side.
         """
         if self._has_variable_length_columns:
-            return self._encode_with_payloads(x)
+            return self._encode_variable_length_rows(x)
         x = x.view(self._record_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
 
@@ -155,7 +155,7 @@ class TableEncoder:
         bounds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Category)}
         return {**self.kinds, **bounds}
 
-    def _encode_with_payloads(self, x: Array) -> Array:
+    def _encode_variable_length_rows(self, x: Array) -> Array:
         """Encode rows that include variable-length columns, such as text, images or sparse vectors.
 
         If x holds only fixed-size records, all variable-length values are treated as missing.

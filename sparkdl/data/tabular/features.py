@@ -126,9 +126,9 @@ class NumberFeature(Feature):
     @property
     def range(self) -> tuple[float, float]:
         """The bounds to which a binned feature's standardized value is clipped."""
-        return self._standardize_bound(self.low), self._standardize_bound(self.high)
+        return self._standardize_and_clip(self.low), self._standardize_and_clip(self.high)
 
-    def _standardize_bound(self, x: float) -> float:
+    def _standardize_and_clip(self, x: float) -> float:
         return min(max((x - self.mean) / self.std, -MAX_DEVIATIONS), MAX_DEVIATIONS)
 
     def _locate_in_bins(self, x: Array) -> Array:
@@ -229,7 +229,9 @@ class TimeFeature(Feature):
     def encode(self, stored: Array) -> Array:
         null = stored == NO_TIME
         times = np.where(null, 0, stored).astype("datetime64[us]")
-        turns = [_locate_in_cycle(times, part) / ROUNDS[part] for part in cast(Time, self.column.kind).parts]
+        turns = [
+            _compute_calendar_cycle_position(times, part) / ROUNDS[part] for part in cast(Time, self.column.kind).parts
+        ]
         angles = 2 * np.pi * np.stack(turns, axis=1)
         x = np.stack([np.sin(angles), np.cos(angles)], axis=2).reshape(len(stored), -1)
         if self.knots:
@@ -243,7 +245,7 @@ class TimeFeature(Feature):
         return {"knots": list(self.knots)} if self.knots else {}
 
 
-def _locate_in_cycle(times: Array, part: str) -> Array:
+def _compute_calendar_cycle_position(times: Array, part: str) -> Array:
     """Return each timestamp's position within a calendar cycle, such as hours since midnight for "hour"."""
     day = times.astype("datetime64[D]")
     minutes = (times - day).astype(np.int64) / MINUTE

@@ -34,7 +34,7 @@ CHARS_PER_TOKEN = 64  # text is cut to this many characters per allowed token be
 TEXT_ROWS, IMAGE_ROWS = 2048, 64  # rows that are processed at once
 
 
-class _ColumnPayloads(NamedTuple):
+class _SerializedColumnValues(NamedTuple):
     """A variable-length column: each row's bytes to store, its bytes to hash, and whether it was truncated."""
 
     payloads: Sequence[bytes]
@@ -90,10 +90,10 @@ def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Arr
 
 def _read_column(
     column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows
-) -> _ColumnPayloads:
+) -> _SerializedColumnValues:
     kind = column.kind
     if column.source == "nothing" or not len(values):
-        return _ColumnPayloads([b""] * len(values), [b""] * len(values))
+        return _SerializedColumnValues([b""] * len(values), [b""] * len(values))
     if isinstance(kind, Image):
         return _read_images(column.name, kind, values, problems)
     if isinstance(kind, SparseVector):
@@ -107,27 +107,27 @@ def _read_column(
     return result._replace(truncated=result.truncated | was_cut)
 
 
-def _read_words(texts: Sequence[str], limit: int) -> _ColumnPayloads:
+def _read_words(texts: Sequence[str], limit: int) -> _SerializedColumnValues:
     payloads, truncated = [], []
     for words in map(split_words, texts):
         payloads.append(" ".join(words[:limit]).encode())
         truncated.append(len(words) > limit)
-    return _ColumnPayloads(payloads, payloads, np.array(truncated))
+    return _SerializedColumnValues(payloads, payloads, np.array(truncated))
 
 
-def _read_tokens(kind: Text, texts: Sequence[str]) -> _ColumnPayloads:
+def _read_tokens(kind: Text, texts: Sequence[str]) -> _SerializedColumnValues:
     encoder = kind.get_encoder()
     assert hasattr(encoder.processor, "tokenize")
     tokens = encoder.processor.tokenize(texts)
     ids = [row.tobytes() for row in np.split(tokens.ids.astype(np.int32), np.cumsum(tokens.lengths)[:-1])]
     if kind.is_tuned:
-        return _ColumnPayloads(ids, ids, tokens.truncated)
+        return _SerializedColumnValues(ids, ids, tokens.truncated)
     vectors = encoder.embed(tokens.padded()).astype(np.float32)
     payloads = [vector.tobytes() if row else b"" for row, vector in zip(ids, vectors, strict=True)]
-    return _ColumnPayloads(payloads, ids, tokens.truncated)
+    return _SerializedColumnValues(payloads, ids, tokens.truncated)
 
 
-def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows) -> _ColumnPayloads:
+def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows) -> _SerializedColumnValues:
     encoder, payloads, identities = kind.get_encoder(), [b""] * len(values), [b""] * len(values)
     for start in range(0, len(values), IMAGE_ROWS):
         pixels = {}
@@ -145,10 +145,10 @@ def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows
             x = np.stack(list(pixels.values()))
             for row, result in zip(pixels, x if kind.is_tuned else encoder.embed(x).astype(np.float32), strict=True):
                 payloads[row] = result.tobytes()
-    return _ColumnPayloads(payloads, identities)
+    return _SerializedColumnValues(payloads, identities)
 
 
-def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _ColumnPayloads:
+def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _SerializedColumnValues:
     """Read the nonzero entries of Spark ML vectors (type, size, indices, values; type 1 is dense), or of arrays."""
     is_struct = pa.types.is_struct(values.type)
     elements = values.flatten()[3] if is_struct else values
@@ -170,4 +170,4 @@ def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows)
     kept = weights != 0
     offsets = np.searchsorted(rows[kept], np.arange(len(values) + 1))
     cells = Bags(offsets, indices[kept], weights[kept]).to_cells().tolist()
-    return _ColumnPayloads(cells, cells)
+    return _SerializedColumnValues(cells, cells)

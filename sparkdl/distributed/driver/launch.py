@@ -103,7 +103,7 @@ class LaunchMonitor:
                 self._job_over = True
                 self._supervisor.record_job_end(self._get_job_error())
             stop_reason = self._pause_reason if run.stop_reason is None else run.stop_reason
-            for action in self._supervisor.tick(self._get_listening_seconds(), stop_reason):
+            for action in self._supervisor.tick(self._advance_timeout_clock(), stop_reason):
                 if isinstance(action, FinishLaunch):
                     return action
                 self._perform_action(action)
@@ -129,7 +129,7 @@ class LaunchMonitor:
         elif self._supervisor.is_waiting_for_start and self._peers.running():
             self._supervisor.record_ranks_started()
 
-    def _get_listening_seconds(self) -> float:
+    def _advance_timeout_clock(self) -> float:
         """Advance and return the clock used for worker timeouts, in seconds.
 
         Each call adds at most `LONGEST_S`, so a slow callback or a suspended driver does not cause a timeout.

@@ -49,7 +49,7 @@ Action = SendMessage | AbortRanks | CancelJob | FinishLaunch
 
 
 @dataclass
-class _Timestamps:
+class _LaunchEventTimes:
     """The times at which the supervisor first saw each launch event, or None for events still to come."""
 
     started: float | None = None
@@ -88,7 +88,7 @@ class Supervisor:
         self._running = False
         self._answer_due = False
         self._stop_sent = False
-        self._since = _Timestamps()
+        self._since = _LaunchEventTimes()
         self._start_timeout_s = start_timeout_s
         self._progress: StartProgress | None = None  # None if all ranks start together
         self._stalled: InsufficientSlotsError | None = None
@@ -117,7 +117,7 @@ class Supervisor:
         elif kind == GONE:
             self.present.discard(rank)
             if rank not in self._ended and rank not in self._evidence.failed:
-                self._mark_lost(rank, data["reason"])
+                self._mark_rank_lost(rank, data["reason"])
 
     @property
     def is_waiting_for_start(self) -> bool:
@@ -151,9 +151,9 @@ class Supervisor:
         actions = [*self._build_replies(stop_reason), *self._on_failure(now)]
         if self._job_over:
             return [*actions, *self._on_job_over(now, stop_reason is not None)]
-        return [*actions, *self._on_all_ended(now)]
+        return [*actions, *self._cancel_job_if_lingering(now)]
 
-    def _mark_lost(self, rank: int, reason: str) -> None:
+    def _mark_rank_lost(self, rank: int, reason: str) -> None:
         self._evidence.lost.setdefault(rank, reason)
         self._first_failure = self._first_failure or AbortRanks(rank, f"rank {rank} failed: {reason}")
 
@@ -172,7 +172,7 @@ class Supervisor:
             return []
         if not stopping and started >= self._size:
             for rank in sorted({*range(self._size)} - {*self._evidence.hosts}):
-                self._mark_lost(rank, f"it has not connected within {limit_s:g} s of its start")
+                self._mark_rank_lost(rank, f"it has not connected within {limit_s:g} s of its start")
             return []
         reason = f"Only {started} of {self._size} workers got a task slot within {limit_s:g} s"
         reason = "The fit was stopped before all workers had started" if stopping else reason
@@ -188,13 +188,15 @@ class Supervisor:
                 self._since.started = now
             if now - self._since.started > 2 * self._connect_timeout_s:
                 for rank in range(self._size):
-                    self._mark_lost(rank, f"it has not connected within {2 * self._connect_timeout_s:g} s of its start")
+                    self._mark_rank_lost(
+                        rank, f"it has not connected within {2 * self._connect_timeout_s:g} s of its start"
+                    )
             return
         if self._since.connected is None:
             self._since.connected = now
         if now - self._since.connected > self._connect_timeout_s:
             for rank in sorted({*range(self._size)} - {*hosts}):
-                self._mark_lost(rank, f"it has not connected within {self._connect_timeout_s:g} s of the first")
+                self._mark_rank_lost(rank, f"it has not connected within {self._connect_timeout_s:g} s of the first")
 
     def _build_replies(self, stop_reason: str | None) -> list[Action]:
         """Build the messages for rank 0: an acknowledgement of its state snapshot, or else a new stop request."""
@@ -235,7 +237,7 @@ class Supervisor:
             return [FinishLaunch(None)]
         return [FinishLaunch(replace(self._evidence.find_root_cause(self._job_error), survivors=self._survivors))]
 
-    def _on_all_ended(self, now: float) -> list[Action]:
+    def _cancel_job_if_lingering(self, now: float) -> list[Action]:
         """Cancel a job that keeps running after all ranks have finished, as on a hung executor."""
         if len(self._ended) < self._size:
             return []

@@ -123,10 +123,10 @@ def _parse_header(text: bytearray) -> tuple[str, dict[str, Any], list[tuple[str,
     kind, data, specs = json.loads(text)
     if not isinstance(kind, str) or not isinstance(data, dict) or len({name for name, *_ in specs}) < len(specs):
         raise InvalidValueError("the header must hold a message kind, a mapping of values and uniquely named arrays")
-    return kind, data, [(str(name), dtype, shape, _nbytes(dtype, shape)) for name, dtype, shape in specs]
+    return kind, data, [(str(name), dtype, shape, _compute_array_bytes(dtype, shape)) for name, dtype, shape in specs]
 
 
-def _nbytes(dtype: str, shape: list[int]) -> int:
+def _compute_array_bytes(dtype: str, shape: list[int]) -> int:
     valid_shape = len(shape) <= MAX_AXES and all(isinstance(n, int) and n >= 0 for n in shape)
     if dtype not in _DTYPES or not valid_shape or math.prod(n or 1 for n in shape) > MAX_ENTRIES:
         raise InvalidValueError(

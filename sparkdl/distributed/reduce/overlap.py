@@ -93,12 +93,12 @@ class Buckets:
         for names in self._waiting:
             names.difference_update(self._owned[path])
         while len(self._sent) < len(self._bounds) - 2 and not self._waiting[len(self._sent)]:
-            self._send_next()
+            self._send_next_bucket()
 
     def finish(self) -> None:
         """Send the remaining buckets, wait for all reductions and reset for the next step."""
         while len(self._sent) < len(self._bounds) - 2:
-            self._send_next()
+            self._send_next_bucket()
         first, tail, rest = self._first, self._tail, self._rest
         np.concatenate((first, tail), out=rest)
         self._sent.append(self._reductions.send(rest))
@@ -115,7 +115,7 @@ class Buckets:
             self._waiting[sum(start < cut for cut in cuts) - 1].add(name)
         self._sent = []
 
-    def _send_next(self) -> None:
+    def _send_next_bucket(self) -> None:
         at = len(self._sent)
         self._sent.append(self._reductions.send(self._vec[self._bounds[at + 1] : self._bounds[at]]))
 

@@ -78,7 +78,7 @@ class DriverConnection:
             with self._lock:
                 self._wire.send(Message(kind, data or {}, arrays or {}), self._timeout_s)
         except OSError as e:
-            raise self._build_lost_error(e) from e
+            raise self._build_lost_driver_error(e) from e
 
     def poll(self) -> Message | None:
         """Return a pending message from the driver, or None, without blocking."""
@@ -136,9 +136,9 @@ class DriverConnection:
         try:
             return self._wire.receive(self._timeout_s)
         except OSError as e:
-            raise self._build_lost_error(e) from e
+            raise self._build_lost_driver_error(e) from e
 
-    def _build_lost_error(self, error: OSError) -> TrainingError:
+    def _build_lost_driver_error(self, error: OSError) -> TrainingError:
         why = f"it has been silent for {self._timeout_s:g} s" if isinstance(error, TimeoutError) else str(error)
         return TrainingError(f"rank {self._rank} has lost the driver: {why}")
 

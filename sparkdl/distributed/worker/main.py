@@ -232,7 +232,7 @@ class _Reporter(Callback):
         if rows is not None:
             rest = {**rows.take(rest), ROWS: rows.rows}
         self._link.send(kind, {**data, **state.values}, rest)
-        self._apply_reply(self._link.receive().data)
+        self._record_driver_stop_request(self._link.receive().data)
 
     def _sum_skipped_updates(self) -> None:
         """Set `run.skipped` to the number of non-finite updates that all ranks together have skipped."""
@@ -249,9 +249,9 @@ class _Reporter(Callback):
 
     def _poll_driver(self) -> None:
         if (message := self._link.poll()) is not None:
-            self._apply_reply(message.data)
+            self._record_driver_stop_request(message.data)
 
-    def _apply_reply(self, data: Mapping[str, Any]) -> None:
+    def _record_driver_stop_request(self, data: Mapping[str, Any]) -> None:
         self._context.stop_request = data.get("stop") or self._context.stop_request
 
 

@@ -89,8 +89,8 @@ class LakeTable:
         }
         missing = {*trained.values} & current.keys() - before.keys()  # manifest format 1 had no fingerprints
         if trained.version is not None:  # time travel, which works until the old files are vacuumed
-            before |= self._try_compute_fingerprints(trained, missing & rewritten)
-        after = self._try_compute_fingerprints(seen, rewritten & before.keys()) | self._try_compute_fingerprints(
+            before |= self._try_hash_partition_contents(trained, missing & rewritten)
+        after = self._try_hash_partition_contents(seen, rewritten & before.keys()) | self._try_hash_partition_contents(
             seen, missing - rewritten
         )
         unchanged = {value for value in after if value not in rewritten or after[value] == before[value]}
@@ -108,7 +108,7 @@ class LakeTable:
         """
         if isinstance(self._source, FileSource):
             self._source.info = info
-        fresh, read = self._open_window(seen, window)
+        fresh, read = self._open_selected_partitions(seen, window)
         train = read((*window.train, *window.replay))
         check_columns(self._columns, train.columns)
         holdout = _add_missing_columns(read(window.holdout), train)
@@ -116,7 +116,7 @@ class LakeTable:
         return TrainingWindowData(
             _add_missing_columns(fresh, train),
             train.where(
-                (self._build_partition_filter(window.train) | self._is_replayed(train, seen))
+                (self._build_partition_filter(window.train) | self._is_in_replay_sample(train, seen))
                 & ~self._is_held_out(train)
             ),
             holdout.where(~self._build_partition_filter(window.known) | self._is_held_out(holdout))
@@ -158,7 +158,9 @@ class LakeTable:
             self._cached.pop().unpersist()
         self._source.close()
 
-    def _open_window(self, seen: Manifest, window: Window) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
+    def _open_selected_partitions(
+        self, seen: Manifest, window: Window
+    ) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
         """Open the table partitions that a retraining run uses, caching sources that are slow to read.
 
         Return a DataFrame of the new and changed partitions, and a function from partition values to their rows.
@@ -177,7 +179,9 @@ class LakeTable:
         else:
             fresh, rest = self._source.read(seen, window.fresh), self._read_partitions(seen, others)
         check_columns(self._columns, fresh.columns)
-        sampled = self._is_replayed(rest, seen) | (self._build_partition_filter(window.older) & self._is_held_out(rest))
+        sampled = self._is_in_replay_sample(rest, seen) | (
+            self._build_partition_filter(window.older) & self._is_held_out(rest)
+        )
         rest = rest.where(self._build_partition_filter(complete) | sampled).select(*map(quote_column, self._columns))
         self._cached += [df.persist(StorageLevel.DISK_ONLY) for df in (fresh, rest)]
         rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
@@ -203,7 +207,7 @@ class LakeTable:
         fingerprints = {value: f"{self._fingerprint_prefix}{count}:{total}" for value, (count, total) in sums.items()}
         return Counter({value: count for value, (count, _) in sums.items()}), fingerprints
 
-    def _try_compute_fingerprints(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:
+    def _try_hash_partition_contents(self, manifest: Manifest, values: Collection[str]) -> dict[str, str]:
         try:
             return (
                 self._count_and_fingerprint_partitions(self._read_partitions(manifest, sorted(values)))[1]
@@ -220,7 +224,7 @@ class LakeTable:
     def _is_held_out(self, df: DataFrame) -> Column:
         return self._hash_rows(df) < self._config.evaluation.holdout_fraction
 
-    def _is_replayed(self, df: DataFrame, seen: Manifest) -> Column:
+    def _is_in_replay_sample(self, df: DataFrame, seen: Manifest) -> Column:
         return self._hash_rows(df, f"replay {seen.until}") < self._config.window.replay
 
     def _hash_rows(self, df: DataFrame, salt: str = "") -> Column:

@@ -41,8 +41,8 @@ class Window:
     known: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        replay = f", replay a sample of {_format_range(self.replay)}" if self.replay else ""
-        return f"train on {_format_range(self.train)}{replay}, evaluate on {_format_range(self.holdout)}"
+        replay = f", replay a sample of {_format_value_range(self.replay)}" if self.replay else ""
+        return f"train on {_format_value_range(self.train)}{replay}, evaluate on {_format_value_range(self.holdout)}"
 
     @property
     def partition_warnings(self) -> tuple[str, ...]:
@@ -98,7 +98,7 @@ def plan_window(
     overlap = tuple(v for v in holdout if v in used)
     if overlap == holdout and not evaluation.holdout_fraction:
         raise DataError(
-            f"No unseen rows to evaluate on: {_format_range(holdout)} is also used for training. Wait for a new "
+            f"No unseen rows to evaluate on: {_format_value_range(holdout)} is also used for training. Wait for a new "
             "partition, or set evaluation.holdout_fraction above 0."
         )
     return Window(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
@@ -120,16 +120,16 @@ def _explain_no_data(seen: Manifest, champion: Manifest | None, held_out: tuple[
     until = "" if seen.until is None else f" up to {seen.until}"
     if not seen.partitions:
         return f"The lake has no partitions{until}. Check lake.path, lake.partition and the date."
-    reserved = f", apart from {_format_range(held_out)}, reserved for evaluation" if held_out else ""
+    reserved = f", apart from {_format_value_range(held_out)}, reserved for evaluation" if held_out else ""
     return f"No {'' if champion is None else 'new '}data to train on{until}{reserved}. Wait for more partitions."
 
 
 def _describe_partitions(values: tuple[str, ...]) -> str:
     """Describe one or more partitions for the start of a warning message."""
-    return f"partition {values[0]}" if len(values) == 1 else f"each of {_format_range(values)}"
+    return f"partition {values[0]}" if len(values) == 1 else f"each of {_format_value_range(values)}"
 
 
-def _format_range(values: tuple[str, ...]) -> str:
+def _format_value_range(values: tuple[str, ...]) -> str:
     """Format partitions as a count and range, such as "3 partitions (1 to 3)"."""
     if len(values) < 2:
         return f"partition {values[0]}" if values else "nothing"

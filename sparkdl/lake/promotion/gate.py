@@ -68,8 +68,8 @@ class Verdict:
             return f"{self.metric} {new:.4g} on {rows:,} rows"
         low, high = self.interval
         return (
-            f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} rows: {_format_gain(self.gain)} "
-            f"(95% interval: {_format_gain(low)} to {_format_gain(high)})"
+            f"{self.metric} {new:.4g}, previously {old:.4g}, on {rows:,} rows: {_format_metric_improvement(self.gain)} "
+            f"(95% interval: {_format_metric_improvement(low)} to {_format_metric_improvement(high)})"
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -102,7 +102,7 @@ def evaluate_candidate(
     (scores, *rest), compute_metric = accumulate_scores(
         models, metric, [holdout] if older is None else [holdout, older], config.slices
     )
-    score = _compute_score(scores.buckets.sum(axis=1), compute_metric)
+    score = _compute_metric_per_model(scores.buckets.sum(axis=1), compute_metric)
     if score is None and (rows := int(scores.buckets[0, :, 2].sum())):
         raise DataError(
             f"{metric.name} is undefined because all {rows:,} holdout rows have the same label. Check the latest "
@@ -113,10 +113,14 @@ def evaluate_candidate(
             f"There are no usable holdout rows ({scores.unknown:,} have a label that neither version knows). Check "
             "evaluation.holdout and the latest partitions."
         )
-    past = _compute_score(rest[0].buckets.sum(axis=1), compute_metric) if rest else None
-    gains = None if champion is None else _bootstrap_gains(scores, compute_metric, improvement_sign(metric.name))
+    past = _compute_metric_per_model(rest[0].buckets.sum(axis=1), compute_metric) if rest else None
+    gains = (
+        None
+        if champion is None
+        else _bootstrap_metric_improvements(scores, compute_metric, improvement_sign(metric.name))
+    )
     slices = {
-        f"{name} = {value}": _compute_score(sums, compute_metric)
+        f"{name} = {value}": _compute_metric_per_model(sums, compute_metric)
         for (name, value), sums in sorted(scores.slices.items())
     }
     defined = {name: part for name, part in slices.items() if part is not None}
@@ -172,7 +176,7 @@ def _misses_slice_threshold(part: Score, floor: float, sign: int) -> bool:
     return sign * (part.challenger - floor) < 0 and regressed
 
 
-def _format_gain(gain: float) -> str:
+def _format_metric_improvement(gain: float) -> str:
     """Format a gain as "0.01 better" or "0.01 worse"."""
     return f"{abs(gain):.2g} {'better' if gain > 0 else 'worse'}" if gain else "no difference"
 
@@ -182,13 +186,13 @@ def _default_metric(model: TrainedModel) -> Metric:
     return MeanSquaredError() if values else LogLoss()
 
 
-def _compute_score(sums: Array, compute_metric: MetricFunction) -> Score | None:
+def _compute_metric_per_model(sums: Array, compute_metric: MetricFunction) -> Score | None:
     """Compute each model's metric from its row of accumulated statistics. Return None if the metric is undefined."""
     values = [compute_metric(model, part) for model, part in enumerate(sums)]
     return None if values[0] is None else Score(int(sums[0, 2]), values[0], *values[1:])
 
 
-def _bootstrap_gains(scores: Scores, compute_metric: MetricFunction, sign: int) -> Array:
+def _bootstrap_metric_improvements(scores: Scores, compute_metric: MetricFunction, sign: int) -> Array:
     """Return an array with the first model's improvement over the second in each bootstrap resample.
 
     The evaluation rows are grouped into buckets by hash. Each resample draws buckets with replacement, the same for

@@ -190,7 +190,7 @@ class Registry:
         """
         path = self._path("serving", "index.json")
         try:
-            index = {name: Promotion(*fields) for name, fields in self._read_record(path)["promotions"].items()}
+            index = {name: Promotion(*fields) for name, fields in self._read_verified_json(path)["promotions"].items()}
         except (FileNotFoundError, *DAMAGED):
             index = {}
         entries = {
@@ -215,11 +215,13 @@ class Registry:
             The new version.
         """
         number = int(max(self._list_numbered_entries("versions"), default="0")) + 1
-        while not self.files.create(self._path("versions", f"{number:06d}", "begun"), _now().encode()):
+        while not self.files.create(
+            self._path("versions", f"{number:06d}", "begun"), _format_current_utc_time().encode()
+        ):
             number += 1
         name = f"{number:06d}"
         folder = self._path("versions", name)
-        about = {**redact(about), "published": _now(), "format_version": FORMAT_VERSION}
+        about = {**redact(about), "published": _format_current_utc_time(), "format_version": FORMAT_VERSION}
         try:
             write(folder)
             self.files.write_bytes(posixpath.join(folder, VERSION), encode_checksummed_json(about))
@@ -252,7 +254,7 @@ class Registry:
                 int(max(self._list_numbered_entries("serving"), default="0")) + 1
             )  # counts partly written entries too
             by = f"{lock.owner['user']} on {lock.owner['host'].partition(' ')[0]}"
-            promotion = Promotion(version, _now(), by, reason)
+            promotion = Promotion(version, _format_current_utc_time(), by, reason)
             record = encode_checksummed_json(
                 promotion._asdict() | {"token": lock.owner["token"], "format_version": FORMAT_VERSION}
             )
@@ -331,12 +333,12 @@ class Registry:
 
     def _read_promotion(self, name: str) -> Promotion | None:
         try:
-            record = self._read_record(self._path("serving", f"{name}.json"))
+            record = self._read_verified_json(self._path("serving", f"{name}.json"))
             return Promotion(*(record[key] for key in Promotion._fields))
         except DAMAGED:  # a partly written entry never took effect
             return None
 
-    def _read_record(self, path: str) -> dict[str, Any]:
+    def _read_verified_json(self, path: str) -> dict[str, Any]:
         record = read_checksummed_json(self.files, path)
         check_format_version(record, FORMAT_VERSION, path)
         return record
@@ -344,7 +346,7 @@ class Registry:
     def _read_version(self, name: str) -> Version | None:
         folder = self._path("versions", name)
         try:
-            return Version(name, folder, self._read_record(posixpath.join(folder, VERSION)))
+            return Version(name, folder, self._read_verified_json(posixpath.join(folder, VERSION)))
         except (FileNotFoundError, NotADirectoryError):  # not committed yet, or not a version folder
             return None
         except DAMAGED as e:
@@ -365,5 +367,5 @@ class Registry:
         return posixpath.join(self.root, *parts)
 
 
-def _now() -> str:
+def _format_current_utc_time() -> str:
     return datetime.now(timezone.utc).isoformat(timespec="seconds")

@@ -32,11 +32,11 @@ def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Pr
     metric = next((r["evaluation"]["metric"] for r in reversed(shown) if "evaluation" in r), "")
     legend = "Blue: the candidate, hollow if it was not promoted. Gray: the production version at the time."
     charts = [
-        (f"Holdout {metric}", legend, draw_line_chart(dates, _collect_scores(shown, metric), metric)),
+        (f"Holdout {metric}", legend, draw_line_chart(dates, _build_metric_chart_series(shown, metric), metric)),
         (
             "Data drift",
             "Highest population stability index of any column.",
-            draw_bar_chart(dates, _collect_drift(shown), "Data drift"),
+            draw_bar_chart(dates, _build_drift_chart_points(shown), "Data drift"),
         ),
         ("New rows", "", draw_bar_chart(dates, _collect_row_counts(shown), "New rows")),
     ]
@@ -58,7 +58,7 @@ def write_page(registry: Registry) -> str:
     return path
 
 
-def _collect_scores(records: Sequence[RunRecord], metric: str) -> list[list[ChartPoint]]:
+def _build_metric_chart_series(records: Sequence[RunRecord], metric: str) -> list[list[ChartPoint]]:
     """Build two chart series of a metric over retraining runs: the production model's and the new model's.
 
     Runs that used another metric are skipped.
@@ -82,7 +82,7 @@ def _collect_scores(records: Sequence[RunRecord], metric: str) -> list[list[Char
     return [old, new]
 
 
-def _collect_drift(records: Sequence[RunRecord]) -> list[ChartPoint]:
+def _build_drift_chart_points(records: Sequence[RunRecord]) -> list[ChartPoint]:
     points = []
     for i, record in enumerate(records):
         drift: Mapping[str, Any] = (record.get("checks") or {}).get("drift") or {}

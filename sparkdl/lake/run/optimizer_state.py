@@ -54,14 +54,16 @@ class OptimizerState(Callback):
             if name in self._before:
                 slot[...] = self._before[name]
             else:
-                _copy_state(self._layout, slot, select_by_prefix(f"{name}/", self._before))
+                _copy_saved_optimizer_state(self._layout, slot, select_by_prefix(f"{name}/", self._before))
 
     def end(self, run: TrainState) -> None:
         """Capture the final optimizer state."""
         assert self._layout is not None
         for name, slot in run.opt_state.items():
             if slot.shape == (self._layout.num_trainable,):
-                self._final |= {f"{name}/{s.name}": _view_segment(slot, s) for s in self._layout.trainable_segments}
+                self._final |= {
+                    f"{name}/{s.name}": _view_parameter_state(slot, s) for s in self._layout.trainable_segments
+                }
             else:
                 self._final[name] = slot
 
@@ -81,16 +83,16 @@ def read_optimizer_state(files: Files, path: str) -> Slots | None:
     return state
 
 
-def _copy_state(layout: Layout, slot: Array, before: Slots) -> None:
+def _copy_saved_optimizer_state(layout: Layout, slot: Array, before: Slots) -> None:
     """Copy each parameter's saved optimizer state into the flat state vector `slot`, in place.
 
     If a parameter has grown since the state was saved, only its leading entries are filled.
     """
     for segment in layout.trainable_segments:
-        old, new = before.get(segment.name), _view_segment(slot, segment)
+        old, new = before.get(segment.name), _view_parameter_state(slot, segment)
         if old is not None and old.ndim == new.ndim and np.all(np.less_equal(old.shape, new.shape)):
             new[tuple(map(slice, old.shape))] = old
 
 
-def _view_segment(slot: Array, segment: Any) -> Array:
+def _view_parameter_state(slot: Array, segment: Any) -> Array:
     return slot[segment.start : segment.stop].reshape(segment.shape)

@@ -129,7 +129,7 @@ class RetrainRun:
     ) -> None:
         self.config, self.registry, self.lake, self.as_of = config, registry, lake, as_of
         self.force, self.from_scratch = force, from_scratch
-        self.record: RunRecord = {"as_of": as_of, "began": _now()}
+        self.record: RunRecord = {"as_of": as_of, "began": _format_current_utc_time()}
         self.phases = PhaseTimer()
         self._settings = redact(to_dict(config))  # also registers the secrets, so that error messages mask them
         self._models: dict[str, TrainedModel] = {}
@@ -148,7 +148,7 @@ class RetrainRun:
                     raise
                 return self._promote_and_record(version)
             finally:
-                self._run_maintenance()
+                self._prune_versions_and_update_reports()
 
     def plan(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
@@ -183,18 +183,18 @@ class RetrainRun:
 
         Raise DataError if the production version has a later data cutoff (`as_of`) than this run.
         """
-        now, start = self._sort_key(self.as_of), champion
-        if champion is not None and self._sort_key(champion.about["as_of"]) > now:
+        now, start = self._parse_partition_value(self.as_of), champion
+        if champion is not None and self._parse_partition_value(champion.about["as_of"]) > now:
             raise DataError(
                 f"The production version {champion.name} is as of {champion.about['as_of']}, later than {self.as_of}, "
                 "so it may have been trained on this run's holdout. Roll back to an earlier version first: "
                 f"sparkdl registry rollback {self.registry.root} --to VERSION."
             )
-        while start is not None and self._sort_key(start.about["as_of"]) == now:  # happens only with force
+        while start is not None and self._parse_partition_value(start.about["as_of"]) == now:  # happens only with force
             start = None if start.parent is None else self.registry.version(start.parent)
         return None if self.from_scratch else start
 
-    def _sort_key(self, value: str) -> Any:
+    def _parse_partition_value(self, value: str) -> Any:
         assert self.config.lake is not None
         return parse_value(value, self.config.lake.type)
 
@@ -279,7 +279,7 @@ class RetrainRun:
         current_name = None if current is None else current.name
         reasons = about["evaluation"]["reasons"]
         was_promoted = any(promotion.version == version.name for promotion in self.registry.promotions())
-        if current_name == version.name or (not reasons and not was_promoted and self._promote(version)):
+        if current_name == version.name or (not reasons and not was_promoted and self._promote_to_production(version)):
             replacement = f", replacing {about['replaces']}" if about["replaces"] else ""
             decision, reason = "promoted", f"version {version.name} was promoted{replacement}. {about['told']}."
         else:
@@ -294,11 +294,11 @@ class RetrainRun:
         record = {key: value for key, value in about.items() if key not in NOT_RECORDED}
         record["evaluation"] = {k: v for k, v in about["evaluation"].items() if k != "slices"}
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
-        record |= {"version": version.name, "decision": decision, "reason": reason, "ended": _now()}
+        record |= {"version": version.name, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
         delete_checkpoints(self.registry)
         return RetrainResult(record, add_record(self.registry, record))  # written last: it marks the run as complete
 
-    def _promote(self, version: Version) -> bool:
+    def _promote_to_production(self, version: Version) -> bool:
         return self.registry.promote(version.name, version.about["replaces"], version.about["told"])
 
     def _record_failure(self, error: BaseException) -> None:
@@ -307,12 +307,12 @@ class RetrainRun:
         decision = "interrupted" if isinstance(error, KeyboardInterrupt) else decision
         reason, seconds = redact_text(str(error)) or type(error).__name__, self.phases.seconds
         try:
-            outcome = {"seconds": seconds, "decision": decision, "reason": reason, "ended": _now()}
+            outcome = {"seconds": seconds, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
             add_record(self.registry, self.record | outcome)
         except Exception as e:  # keep the original error
             log.warning("Could not write the run record for %s: %s", self.as_of, e)
 
-    def _run_maintenance(self) -> None:
+    def _prune_versions_and_update_reports(self) -> None:
         """Prune old versions, rebuild the HTML report and sync MLflow. Failures are only logged."""
         settings = self.config.registry
         assert settings is not None
@@ -346,5 +346,5 @@ def _iter_partition_groups(window: Window) -> Iterator[tuple[str, tuple[str, ...
     yield from window.changes._asdict().items()
 
 
-def _now() -> str:
+def _format_current_utc_time() -> str:
     return datetime.now(timezone.utc).isoformat(timespec="seconds")

@@ -49,7 +49,7 @@ def cast_partition_column(values: Column, given: DataType, kind: PartitionType) 
 
 def to_partition_literal(value: str, kind: PartitionType) -> Column:
     """Convert a partition value to a Spark literal. Strings bypass the SQL parser, which would expand `${name}`."""
-    return F.lit(value) if kind == "string" else F.expr(_to_sql(value, kind))
+    return F.lit(value) if kind == "string" else F.expr(_format_sql_literal(value, kind))
 
 
 def build_partition_filter(name: str, values: Collection[str], kind: PartitionType) -> Column:
@@ -59,13 +59,13 @@ def build_partition_filter(name: str, values: Collection[str], kind: PartitionTy
     if kind == "string":
         return F.trim(quote_column(name)).isin(*values)
     # One SQL expression instead of `isin`, which calls the JVM once per value.
-    column, listed = f"`{name.replace('`', '``')}`", ", ".join(_to_sql(value, kind) for value in values)
+    column, listed = f"`{name.replace('`', '``')}`", ", ".join(_format_sql_literal(value, kind) for value in values)
     if kind == "timestamp":  # compare wall-clock times, which is what the manifest holds
         column, listed = f"CAST({column} AS TIMESTAMP_NTZ)", listed.replace("TIMESTAMP", "TIMESTAMP_NTZ")
     return F.expr(f"{column} IN ({listed})")
 
 
-def _to_sql(value: str, kind: PartitionType) -> str:
+def _format_sql_literal(value: str, kind: PartitionType) -> str:
     text = normalize_value(value, kind)
     return f"{text}L" if kind == "int" else f"{kind.upper()}'{text}'"
 

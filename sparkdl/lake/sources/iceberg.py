@@ -39,7 +39,7 @@ class IcebergSnapshot:
         self.version = version or str(latest.snapshot_id)
         # A scan of an explicit snapshot uses that snapshot's schema, and would miss a later rename.
         scan = table.scan(snapshot_id=None if int(self.version) == latest.snapshot_id else int(self.version))
-        tasks, schema = _plan_files(scan, lake), scan.projection()
+        tasks, schema = _list_scan_files(scan, lake), scan.projection()
         specs = table.specs()
         fields = {id_: _find_partition_field(specs[id_], schema, lake) for id_ in {t.file.spec_id for t in tasks}}
         units = {None if field is None else field[1] for field in fields.values()}
@@ -54,7 +54,7 @@ class IcebergSnapshot:
         self._tasks: dict[LakeFile, tuple[Any, dict[str, Any]]] = {}
         for task in tasks:
             field, file = fields[task.file.spec_id], _describe_file(task)
-            value = None if field is None else _decode_value(task.file.partition[field[0]], field[1])
+            value = None if field is None else _decode_partition_value(task.file.partition[field[0]], field[1])
             self.files.append((format_partition_value(value, lake.type), file))
             self._tasks[file] = task, {lake.partition: value} if derive else {}
         if derive and not is_column:
@@ -78,7 +78,7 @@ def _load_table(lake: LakeConfig) -> Any:
     return load_catalog(**stringify_options(lake)).load_table(lake.table)
 
 
-def _plan_files(scan: Any, lake: LakeConfig) -> list[Any]:
+def _list_scan_files(scan: Any, lake: LakeConfig) -> list[Any]:
     """List the scan's data files, rejecting equality deletes and formats other than Parquet."""
     fix = "Rewrite its data files, or install Iceberg's Spark connector and set lake.table without lake.format."
     try:
@@ -109,7 +109,7 @@ def _find_partition_field(spec: Any, schema: Any, lake: LakeConfig) -> tuple[int
     return None
 
 
-def _decode_value(value: Any, unit: str) -> Any:
+def _decode_partition_value(value: Any, unit: str) -> Any:
     """Convert an Iceberg partition value to a Python value.
 
     Iceberg stores a time as a count of units, such as days, since 1970. Other values are returned unchanged.

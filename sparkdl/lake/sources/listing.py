@@ -42,7 +42,7 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
         if is_connect_session(spark):
             files = _list_with_spark(spark, path)
         elif (hadoop := HadoopFiles(spark)).scheme(path) == "file":
-            files = list(_walk_local(to_local_path(path), ""))
+            files = list(_walk_local_files(to_local_path(path), ""))
         else:
             files = [LakeFile(*file) for file in hadoop.walk(path)]
         folders = {file.name.partition("/")[0] for file in files}
@@ -63,13 +63,13 @@ def escape_glob(path: str) -> str:
     return re.sub(r"([\\{}\[\]*?])", r"\\\1", path)
 
 
-def _walk_local(folder: str, prefix: str) -> Iterator[LakeFile]:
+def _walk_local_files(folder: str, prefix: str) -> Iterator[LakeFile]:
     for entry in list(os.scandir(folder)):
         name = prefix + entry.name
         if _is_hidden(entry.name) and name not in (STREAM_LOG, DELTA_LOG):
             continue
         if entry.is_dir():
-            yield from _walk_local(entry.path, f"{name}/")
+            yield from _walk_local_files(entry.path, f"{name}/")
             continue
         try:
             status = entry.stat()

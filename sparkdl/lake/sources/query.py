@@ -78,8 +78,8 @@ class QuerySource:
         version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None
         seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
         self.close()
-        df = self._select_cached(seen)
-        aggregation = df.groupBy(self._partition_value(df).cast("string").alias("value")).agg(
+        df = self._select_rows_with_cache(seen)
+        aggregation = df.groupBy(self._cast_partition_column(df).cast("string").alias("value")).agg(
             F.count("*").alias("rows"),
             F.sum(row_hash(df, rounded=True).cast("decimal(38,0)")).alias("hashes"),
             F.max(quote_column(lake.partition).cast("string")).alias("raw_value"),
@@ -97,8 +97,8 @@ class QuerySource:
         return replace(seen, partitions=tuple(partitions))
 
     def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
-        df = self._select_cached(seen)
-        return df.withColumn(self._lake.partition, self._partition_value(df)).where(
+        df = self._select_rows_with_cache(seen)
+        return df.withColumn(self._lake.partition, self._cast_partition_column(df)).where(
             build_partition_filter(self._lake.partition, values, seen.type)
         )
 
@@ -110,7 +110,7 @@ class QuerySource:
             self._cache[1].unpersist()
         self._cache = None
 
-    def _select_cached(self, seen: Manifest) -> DataFrame:
+    def _select_rows_with_cache(self, seen: Manifest) -> DataFrame:
         """Return the rows within the listed range of partition values, reusing the last result for that range."""
         limits = replace(seen, partitions=())
         if self._cache is None or self._cache[0] != limits:
@@ -147,12 +147,12 @@ class QuerySource:
         return df.where(self._is_in_range(df, seen)) if self._lake.partition in df.columns else df
 
     def _is_in_range(self, df: DataFrame, seen: Manifest) -> Column:
-        value = self._partition_value(df)
+        value = self._cast_partition_column(df)
         inside = value <= to_partition_literal(seen.until or "", seen.type)
         if seen.since is not None:
             inside &= value >= to_partition_literal(seen.since, seen.type)
         return value.isNull() | inside
 
-    def _partition_value(self, df: DataFrame) -> Column:
+    def _cast_partition_column(self, df: DataFrame) -> Column:
         name = self._lake.partition
         return cast_partition_column(quote_column(name), df.schema[name].dataType, self._lake.type)

@@ -102,7 +102,7 @@ class SnapshotSource:
         schema = _to_spark_schema(snapshot.schema, columns)
         if isinstance(schema[self._lake.partition].dataType, TimestampType):
             schema[self._lake.partition].dataType = TimestampNTZType()  # partition values are UTC in every session
-        return self._scan(snapshot, [file for value in values for file in groups[value]], schema)
+        return self._read_snapshot_files(snapshot, [file for value in values for file in groups[value]], schema)
 
     def read_all(self, seen: Manifest) -> DataFrame:
         assert seen.until is not None
@@ -113,7 +113,7 @@ class SnapshotSource:
             groups = group_by_partition(lake, seen.until, [pair for pair in snapshot.files if pair[0] is not None])
             files = [file for value, file in snapshot.files if value is None]
             files += [file for group in groups.values() for file in group]
-        return self._scan(snapshot, files, _to_spark_schema(snapshot.schema, None))
+        return self._read_snapshot_files(snapshot, files, _to_spark_schema(snapshot.schema, None))
 
     def close(self) -> None:
         self._snapshots.clear()
@@ -130,7 +130,7 @@ class SnapshotSource:
             self._snapshots[version] = snapshot
         return self._snapshots[version]
 
-    def _scan(self, snapshot: Snapshot, files: Sequence[LakeFile], schema: StructType) -> DataFrame:
+    def _read_snapshot_files(self, snapshot: Snapshot, files: Sequence[LakeFile], schema: StructType) -> DataFrame:
         scans = [
             (scan, sum_rows(part)) for scan, part in snapshot.plan_scans(files, get_default_parallelism(self._spark))
         ]

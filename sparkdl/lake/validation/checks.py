@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 MAX_LISTED = 3  # unseen categories listed in a message
 
 
-class _Measurement(NamedTuple):
+class _DataQualityMeasurement(NamedTuple):
     """A measured value, its limits, and the message to report if it exceeds one."""
 
     value: float
@@ -110,7 +110,7 @@ def check_rows(
     drift = {name: c.stability for name, c in compared.items() if c is not None}
     measurements = [*_measure_row_counts(rows, seen.duplicate_fraction, old.partitions, config)]
     for name, d in now.items():
-        measurements += _measure_column(name, seen, d, old.columns.get(name), config)
+        measurements += _measure_column_quality(name, seen, d, old.columns.get(name), config)
     labels = label if isinstance(label, tuple) else (label,)
     drift_checks = {
         name: _measure_drift(name, v, old.drift.get(name, ()), config, name in labels) for name, v in drift.items()
@@ -129,23 +129,25 @@ def check_rows(
 
 def _measure_row_counts(
     rows: Mapping[str, int], copies: float, recent: Mapping[str, int], config: ChecksConfig
-) -> Iterator[_Measurement]:
+) -> Iterator[_DataQualityMeasurement]:
     """Measure each partition's row count relative to the median, and the fraction of duplicate rows."""
     usual = median([*(n for value, n in recent.items() if value not in rows), *rows.values()])
     for value, n in rows.items():
         factor = max(n, usual) / max(1, min(n, usual))
-        yield _Measurement(factor, config.rows, f"partition {value} has {n:,} rows; the median is {usual:,.0f}.")
-    yield _Measurement(copies, config.duplicates, f"{copies:.1%} of the rows are duplicates.")
+        yield _DataQualityMeasurement(
+            factor, config.rows, f"partition {value} has {n:,} rows; the median is {usual:,.0f}."
+        )
+    yield _DataQualityMeasurement(copies, config.duplicates, f"{copies:.1%} of the rows are duplicates.")
 
 
-def _measure_column(
+def _measure_column_quality(
     name: str, seen: DataProfile, now: ColumnHistogram, before: ColumnHistogram | None, config: ChecksConfig
-) -> Iterator[_Measurement]:
+) -> Iterator[_DataQualityMeasurement]:
     """Measure a column's missing values, out-of-range numbers and unseen categories."""
     total = max(1.0, now.rows)
     if before is not None:
         then, share = before.missing / max(1.0, before.rows), now.missing / total
-        yield _Measurement(
+        yield _DataQualityMeasurement(
             share - then, config.nulls, f"{name} is missing in {share:.1%} of the rows, up from {then:.1%}."
         )
     if isinstance(now, NumericHistogram) and now.low is not None:
@@ -154,17 +156,21 @@ def _measure_column(
         if low is not None and high is not None:
             share = seen.estimate_out_of_range_fraction(name, low, high)
             where = f"{name} is outside {low:g} to {high:g} in {share:.2%} of the rows"
-            yield _Measurement(share, config.outside, f"{where}: it ranges from {now.low:g} to {now.high:g}.")
+            yield _DataQualityMeasurement(
+                share, config.outside, f"{where}: it ranges from {now.low:g} to {now.high:g}."
+            )
     elif isinstance(now, CategoryCounts) and isinstance(before, CategoryCounts):
         new = before.unseen(now)
         listed = ", ".join([*new][:MAX_LISTED]) + (", ..." if len(new) > MAX_LISTED else "")
         share = sum(new.values()) / total
-        yield _Measurement(share, config.unseen, f"{name} has unseen values in {share:.1%} of the rows: {listed}.")
+        yield _DataQualityMeasurement(
+            share, config.unseen, f"{name} has unseen values in {share:.1%} of the rows: {listed}."
+        )
 
 
 def _measure_drift(
     name: str, index: float, recent: Sequence[float], config: ChecksConfig, is_label: bool
-) -> _Measurement:
+) -> _DataQualityMeasurement:
     """Build the drift check of one column from its population stability index.
 
     Drift counts only if the index is higher than in all recent runs, because some columns, like weather, vary every
@@ -173,7 +179,9 @@ def _measure_drift(
     maximum = max(recent, default=0.0)
     usual = f", at most {maximum:.2f} in recent runs" if recent else ""
     text = f"{name} has drifted: its population stability index is {index:.2f}{usual}."
-    return _Measurement(index if index > maximum else 0.0, config.label_drift if is_label else config.drift, text)
+    return _DataQualityMeasurement(
+        index if index > maximum else 0.0, config.label_drift if is_label else config.drift, text
+    )
 
 
 def _compare_histograms(before: ColumnHistogram, now: ColumnHistogram) -> HistogramComparison | None:

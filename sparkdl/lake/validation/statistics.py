@@ -242,7 +242,7 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
     profiles = selected.coalesce(slots).mapInArrow(partial(_profile_partition, kinds), "profile string")
     if slots > MAX_DIRECT_TASKS:
         profiles = profiles.repartition(math.isqrt(slots)).mapInArrow(
-            partial(_merge_partition, kinds), "profile string"
+            partial(_merge_profiles_in_task, kinds), "profile string"
         )
     try:
         results = profiles.collect()
@@ -267,7 +267,7 @@ def _profile_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -
     exclude_modules_from_gc()
 
 
-def _merge_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _merge_profiles_in_task(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     total = merge_profiles(kinds, (serialized for batch in batches for serialized in batch.column(0).to_pylist()))
     yield pa.RecordBatch.from_arrays([pa.array([total.to_json()])], ["profile"])
 

@@ -225,7 +225,7 @@ class Graph(Container):
         shapes = self._infer_shapes(in_shape)
         layers = self._map_node_layers()
         for node in self.nodes:
-            if owner := _find_layer_owner(node):
+            if owner := _find_node_owning_parameters(node):
                 yield Child(
                     owner, layers[owner], infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
                 )
@@ -271,7 +271,7 @@ class Graph(Container):
             depths[node.name] = (
                 max(depths[name] for name in node.inputs) + estimate_merge_cost(node.merge, inputs).depth
             )
-            if owner := _find_layer_owner(node):
+            if owner := _find_node_owning_parameters(node):
                 cost = layers[owner].cost(infer_merged_shape(node.merge, inputs))
                 depths[node.name] += cost.depth
                 total = total.in_parallel_with(replace(cost, parameters=cost.parameters * (owner == node.name)))
@@ -283,7 +283,7 @@ class Graph(Container):
         remaining_uses = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
         for node in self.nodes:
             y, cache.merges[node.name] = merge(node.merge, [values[name] for name in node.inputs])
-            if owner := _find_layer_owner(node):
+            if owner := _find_node_owning_parameters(node):
                 y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, ctx.child(owner))
             values[node.name], cache.shapes[node.name] = y, y.shape
             remaining_uses.subtract(node.inputs)
@@ -294,15 +294,15 @@ class Graph(Container):
         return outs[0] if len(outs) == 1 else np.concatenate([_flatten_samples(y) for y in outs], axis=1), cache
 
     def backward(self, p: Params, cache: _GraphCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        d, layers = self._split_outputs(cache.shapes, dy), self._map_node_layers()
-        grads = _SharedBuffers(self, cache.shapes, g)
-        needs_grad = self._find_needed_grads(g, ctx.dx)
-        uses = Counter(_find_layer_owner(node) for node in self.nodes)
+        d, layers = self._split_output_gradient(cache.shapes, dy), self._map_node_layers()
+        grads = _SharedLayerBufferAverager(self, cache.shapes, g)
+        needs_grad = self._find_nodes_needing_gradients(g, ctx.dx)
+        uses = Counter(_find_node_owning_parameters(node) for node in self.nodes)
         for node in reversed(self.nodes):
             if not needs_grad[node.name]:
                 continue
             dnode, needs_dx = d.pop(node.name), any(needs_grad[name] for name in node.inputs)
-            if owner := _find_layer_owner(node):
+            if owner := _find_node_owning_parameters(node):
                 inner, params = ctx.child(owner, needs_dx), p.get(owner, {})
                 uses[owner] -= 1
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
@@ -320,14 +320,14 @@ class Graph(Container):
         dxs = [d[name] if name in d else np.zeros(cache.shapes[name], dy.dtype) for name in self._list_input_names()]
         return np.concatenate([_flatten_samples(dx) for dx in dxs], axis=1) if self.inputs else dxs[0]
 
-    def _find_needed_grads(self, g: Grads, dx: bool) -> dict[str, bool]:
+    def _find_nodes_needing_gradients(self, g: Grads, dx: bool) -> dict[str, bool]:
         """Determine which node outputs need a gradient in the backward pass.
 
         An output needs a gradient if it depends on a trainable layer, or on a graph input whose gradient is requested.
         """
         needs_grad = dict.fromkeys(self._list_input_names(), dx)
         for node in self.nodes:
-            needs_grad[node.name] = needs_gradient(g.get(_find_layer_owner(node) or "", {})) or any(
+            needs_grad[node.name] = needs_gradient(g.get(_find_node_owning_parameters(node) or "", {})) or any(
                 needs_grad[name] for name in node.inputs
             )
         return needs_grad
@@ -350,7 +350,7 @@ class Graph(Container):
         for node in self.nodes:
             try:
                 shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
-                if owner := _find_layer_owner(node):
+                if owner := _find_node_owning_parameters(node):
                     own = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
                     if specs.setdefault(owner, own) != own:
                         raise InvalidValueError(
@@ -385,7 +385,7 @@ class Graph(Container):
             parts = [part if i.sparse else part.astype(np.float64) for i, part in zip(self.inputs, parts, strict=True)]
         return {i.name: part.reshape(len(x), *i.shape) for i, part in zip(self.inputs, parts, strict=True)}
 
-    def _split_outputs(self, shapes: Mapping[str, Shape], dy: Array) -> Values:
+    def _split_output_gradient(self, shapes: Mapping[str, Shape], dy: Array) -> Values:
         """Split the output gradient into one array per output node."""
         d: Values = {}
         widths = [math.prod(shapes[name][1:]) for name in self.outputs]
@@ -395,11 +395,11 @@ class Graph(Container):
         return d
 
 
-class _SharedBuffers:
+class _SharedLayerBufferAverager:
     """Averages the buffer updates (such as BatchNorm statistics) of layers that several nodes share."""
 
     def __init__(self, graph: Graph, shapes: Mapping[str, Shape], g: Grads) -> None:
-        uses = Counter(owner for node in graph.nodes if (owner := _find_layer_owner(node)))
+        uses = Counter(owner for node in graph.nodes if (owner := _find_node_owning_parameters(node)))
         layers, first = graph._map_node_layers(), {node.name: node for node in graph.nodes}
         self.g, self.redirected = g, dict[str, Grads]()
         self.moved: list[tuple[Array, Array, int]] = []
@@ -432,7 +432,7 @@ class _SharedBuffers:
         return redirected
 
 
-def _find_layer_owner(node: Node) -> str | None:
+def _find_node_owning_parameters(node: Node) -> str | None:
     """Return the name of the node whose parameters this node uses, or None if this node has no layer."""
     return node.name if node.layer is not None else node.shares
 

@@ -88,7 +88,7 @@ class Softmax(Layer):
     """
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _require_last_axis(self, in_shape)
+        return _require_non_scalar_shape(self, in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         y = soft.softmax(x)
@@ -117,7 +117,7 @@ class LogSoftmax(Layer):
     """Numerically stable log of the softmax over the last axis: `y_k = x_k - log(sum_j exp(x_j))`."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _require_last_axis(self, in_shape)
+        return _require_non_scalar_shape(self, in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         y = soft.log_softmax(x)
@@ -141,7 +141,7 @@ class LogSoftmax(Layer):
         )
 
 
-def _require_last_axis(layer: Layer, in_shape: Shape) -> Shape:
+def _require_non_scalar_shape(layer: Layer, in_shape: Shape) -> Shape:
     """Return `in_shape`, or raise ValueError if samples are scalars."""
     if not in_shape:
         raise InvalidValueError(

@@ -207,7 +207,7 @@ class Conv2DTranspose(Layer):
             raise InvalidValueError(
                 f"Conv2DTranspose(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
-        win, extra = self._build_adjoint_window((1, 1)), self._resolve_output_padding()
+        win, extra = self._build_forward_conv_window((1, 1)), self._resolve_output_padding()
         if any(e >= s for e, s in zip(extra, win.stride, strict=True)):
             raise InvalidValueError(
                 f"Conv2DTranspose(output_padding={self.output_padding}) must be less than the stride {win.stride}."
@@ -227,7 +227,7 @@ class Conv2DTranspose(Layer):
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self._check_input(in_shape)
-        kernel = self._build_adjoint_window((1, 1)).kernel
+        kernel = self._build_forward_conv_window((1, 1)).kernel
         specs = {"W": ParamSpec((*kernel, in_shape[2] // self.groups, self.filters), self.init)}
         if self.bias:
             specs["b"] = ParamSpec((self.filters,), Zeros())
@@ -242,11 +242,11 @@ class Conv2DTranspose(Layer):
             )
         x = np.ascontiguousarray(x, W.dtype)
         bias = p["b"] if self.bias else None
-        return conv2d_transpose(x, W, (oh, ow), self._build_adjoint_window((oh, ow)), self.groups, bias), x
+        return conv2d_transpose(x, W, (oh, ow), self._build_forward_conv_window((oh, ow)), self.groups, bias), x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         dy = np.ascontiguousarray(dy)
-        win = self._build_adjoint_window((dy.shape[1], dy.shape[2]))
+        win = self._build_forward_conv_window((dy.shape[1], dy.shape[2]))
         g["W"] += conv2d_transpose_grad_weights(cache, dy, win, self.groups)
         if self.bias:
             g["b"] += channel_sum(dy)
@@ -261,7 +261,7 @@ class Conv2DTranspose(Layer):
         Returns:
             The estimated `Cost` of one sample's forward pass.
         """
-        win = self._build_adjoint_window((1, 1))
+        win = self._build_forward_conv_window((1, 1))
         madds = math.prod(in_shape) * math.prod(win.kernel) * self.filters // self.groups
         # The elements of a window that meet in one output lie stride / gcd(stride, dilation) apart.
         axes = zip(in_shape, win.kernel, win.stride, win.dilation, strict=False)
@@ -279,14 +279,14 @@ class Conv2DTranspose(Layer):
     def _resolve_output_padding(self) -> Pair:
         return to_height_width("Conv2DTranspose: output_padding", self.output_padding, 0)
 
-    def _build_adjoint_window(self, out_size: Pair) -> Window:
+    def _build_forward_conv_window(self, out_size: Pair) -> Window:
         """Return the window of the forward convolution that maps this layer's output to its input."""
         return build_image_window(
             "Conv2DTranspose", (*out_size, 1), self.kernel, self.stride, self.padding, self.dilation
         )
 
     def _compute_output_size(self, size: Pair) -> Pair:
-        win = self._build_adjoint_window((1, 1))
+        win = self._build_forward_conv_window((1, 1))
         if self.padding == "same":
             return size[0] * win.stride[0], size[1] * win.stride[1]
         axes = zip(size, win.stride, win.pads, win.extent, self._resolve_output_padding(), strict=True)

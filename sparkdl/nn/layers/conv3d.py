@@ -129,7 +129,7 @@ class Conv3D(Layer):
                 f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; got input shape {in_shape}."
             )
         options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
-        k, s, d = (_to_triple("Conv3D", name, value) for name, value in options.items())
+        k, s, d = (_to_depth_height_width("Conv3D", name, value) for name, value in options.items())
         over_depth, over_plane = _split_padding("Conv3D", self.padding)
         depth = build_image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), over_depth, (d[0], 1))
         return _Window3D(depth, build_image_window("Conv3D", in_shape[1:], k[1:], s[1:], over_plane, d[1:]))
@@ -186,8 +186,8 @@ class _Pool3D(Layer):
     def _split_pooling_options(self) -> tuple[_Options, _Options]:
         """Return the size, stride, padding and ceil_mode of each of the two 2D pooling stages."""
         name = type(self).__name__
-        k = _to_triple(name, "size", self.size)
-        s = _to_triple(name, "stride", self.size if self.stride is None else self.stride)
+        k = _to_depth_height_width(name, "size", self.size)
+        s = _to_depth_height_width(name, "stride", self.size if self.stride is None else self.stride)
         over_depth, over_plane = _split_padding(name, self.padding)
         return (k[1:], s[1:], over_plane, self.ceil_mode), ((k[0], 1), (s[0], 1), over_depth, self.ceil_mode)
 
@@ -210,7 +210,10 @@ class MaxPool3D(_Pool3D):
 
     @property
     def _pooling_stages(self) -> tuple[Layer, Layer]:
-        d, (over_plane, over_depth) = _to_triple("MaxPool3D", "dilation", self.dilation), self._split_pooling_options()
+        d, (over_plane, over_depth) = (
+            _to_depth_height_width("MaxPool3D", "dilation", self.dilation),
+            self._split_pooling_options(),
+        )
         return MaxPool2D(*over_plane, d[1:]), MaxPool2D(*over_depth, (d[0], 1))
 
 
@@ -241,7 +244,7 @@ def _check_volume_shape(layer: str, in_shape: Shape) -> None:
         raise InvalidValueError(f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Reshape first?")
 
 
-def _to_triple(layer: str, name: str, value: Any) -> Triple:
+def _to_depth_height_width(layer: str, name: str, value: Any) -> Triple:
     """Expand one or three positive integers to (depth, height, width)."""
     values = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
     if len(values) != 3 or not all(isinstance(n, int | np.integer) and n > 0 for n in values):

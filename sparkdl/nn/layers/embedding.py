@@ -56,7 +56,7 @@ class Embedding(Layer):
         return {"E": ParamSpec((self.size, self.dim), self.init)}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
-        indices = self._to_indices(x)
+        indices = self._to_validated_indices(x)
         y = embed(p["E"], indices.reshape(-1)).reshape(*x.shape, self.dim)
         if self.padding_idx is not None:
             y[indices == self.padding_idx] = 0
@@ -86,7 +86,7 @@ class Embedding(Layer):
         rows = math.prod(in_shape)
         return Cost(moved=rows + 2 * rows * self.dim, parameters=self.size * self.dim)
 
-    def _to_indices(self, x: Array) -> Array:
+    def _to_validated_indices(self, x: Array) -> Array:
         exact = x.dtype.kind in "iu" or self.size <= 2 ** (np.finfo(x.dtype).nmant + 1)
         if not exact:
             raise InvalidValueError(

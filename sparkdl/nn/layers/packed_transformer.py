@@ -142,7 +142,7 @@ class PackedTransformer(Layer):
         self._max_tokens(x.shape[1:])
         y = np.zeros((len(x), self.width), p["norm"]["gamma"].dtype)
         lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
-        for rows in _split_by_length(lengths):
+        for rows in _chunk_sequences_by_length(lengths):
             per_token = 8 * self.width + 3 * self.hidden + self.heads * lengths[rows]
             budget -= self.depth * int(per_token @ lengths[rows])
             seed = int(ctx.rng.integers(2**63)) if ctx.train and self.dropout and ctx.rng is not None else 0
@@ -179,7 +179,7 @@ def _create_chunk_context(ctx: Ctx, seed: int, keep: bool) -> Ctx:
     return Ctx(ctx.train, np.random.default_rng(seed) if seed else None, keep=keep)
 
 
-def _split_by_length(lengths: Array) -> list[Array]:
+def _chunk_sequences_by_length(lengths: Array) -> list[Array]:
     """Sort the non-empty samples by length, and split them into chunks of about CHUNK_TOKENS tokens."""
     order = np.argsort(lengths, kind="stable")
     order = order[lengths[order] > 0]
@@ -226,13 +226,13 @@ class _TransformerPass:
         d = self._backprop_layer(self.dropout, {}, d, {})
         return d if pre_norm else self._backprop_layer(self.norm, p["norm"], d, g["norm"])
 
-    def _push_cache(self, cache: Any) -> None:
+    def _save_for_backward(self, cache: Any) -> None:
         if self.ctx.keep:
             self.tape.append(cache)
 
     def _apply_layer(self, layer: Layer, p: Params, x: Array) -> Array:
         y, cache = layer.forward(p, x, self.ctx)
-        self._push_cache(cache)
+        self._save_for_backward(cache)
         return y
 
     def _backprop_layer(self, layer: Layer, p: Params, dy: Array, g: Grads) -> Array:
@@ -244,7 +244,7 @@ class _TransformerPass:
         if self.net.lora_rank:
             low = LORA_SCALE * matmul(x, p["lora_A"])
             add_matmul(low, p["lora_B"], y)
-            self._push_cache((x, low))
+            self._save_for_backward((x, low))
         return y
 
     def _backprop_dense(self, p: Params, dy: Array, g: Grads) -> Array:
@@ -268,7 +268,7 @@ class _TransformerPass:
     def _apply_attention(self, p: Params, x: Array) -> Array:
         qkv, joined = self._apply_dense(p["qkv"], x), np.empty(x.shape, x.dtype)
         weights = [attention(q, k, v, None, False, out) for q, k, v, out in self._iter_length_groups(qkv, joined)]
-        self._push_cache((qkv, weights))
+        self._save_for_backward((qkv, weights))
         return self._apply_dense(p["out"], joined)
 
     def _backprop_attention(self, p: Params, dy: Array, g: Grads) -> Array:
@@ -301,7 +301,7 @@ class _TransformerPass:
         norms = np.maximum(np.linalg.norm(y, axis=1, keepdims=True), MIN_NORM)
         if self.net.normalize:
             y /= norms
-        self._push_cache((y, norms, chosen))
+        self._save_for_backward((y, norms, chosen))
         return y
 
     def _backprop_pooling(self, dy: Array) -> Array:

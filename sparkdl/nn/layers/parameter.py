@@ -88,17 +88,17 @@ class Expand(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
         self.out_shape(x.shape[1:])
-        return np.broadcast_to(x.reshape(self._align_rank(x.shape)), (len(x), *self.shape)), x.shape
+        return np.broadcast_to(x.reshape(self._insert_broadcast_axes(x.shape)), (len(x), *self.shape)), x.shape
 
     def backward(self, p: Params, cache: Shape, dy: Array, g: Params, ctx: Ctx) -> Array:
-        old = self._align_rank(cache)
+        old = self._insert_broadcast_axes(cache)
         repeated = tuple(i for i, (a, b) in enumerate(zip(old, dy.shape, strict=True)) if i and a != b)
         return dy.sum(axis=repeated, keepdims=True).reshape(cache) if repeated else dy.reshape(cache)
 
     def cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
-    def _align_rank(self, shape: Shape) -> Shape:
+    def _insert_broadcast_axes(self, shape: Shape) -> Shape:
         """Insert axes of length 1 after the batch axis until `shape` has the output's rank."""
         return (shape[0], *(1,) * (len(self.shape) + 1 - len(shape)), *shape[1:])
 

@@ -220,7 +220,7 @@ class _SequenceInput(NamedTuple):
         return _SequenceInput(self.x[which], keep, kept)
 
 
-class _TimeSegment(NamedTuple):
+class _TimeSegmentCache(NamedTuple):
     """Values saved for backpropagation through the time steps [start, stop) of stacked RNN cells.
 
     The initial states are always saved. Activations are saved unless the backward pass recomputes them.
@@ -236,7 +236,7 @@ class _CellStackCache(NamedTuple):
     """Values saved for the backward pass after running stacked RNN cells in one direction."""
 
     steps: _SequenceInput
-    segments: list[_TimeSegment]
+    segments: list[_TimeSegmentCache]
 
 
 @dataclass(frozen=True)
@@ -382,7 +382,7 @@ class _Recurrent(Layer):
             initial_states = states
             y, states, caches = self._forward_time_segment(p, names, steps.at(slice(start, stop)), states)
             ys = [*ys, y] if keep_outputs else [y]
-            segments.append(_TimeSegment(start, stop, initial_states, None if self.recompute else caches))
+            segments.append(_TimeSegmentCache(start, stop, initial_states, None if self.recompute else caches))
         return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _CellStackCache(steps, segments)
 
     def _backprop_cell_stack(

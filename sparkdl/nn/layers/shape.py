@@ -274,19 +274,19 @@ class Reduce(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         self.out_shape(x.shape[1:])
         if self.how in ("max", "min"):
-            return getattr(x, self.how)(axis=self._axes_in_batch), x
-        return getattr(x, self.how)(axis=self._axes_in_batch), np.broadcast_to(
+            return getattr(x, self.how)(axis=self._reduced_array_axes), x
+        return getattr(x, self.how)(axis=self._reduced_array_axes), np.broadcast_to(
             np.zeros((), x.dtype), x.shape
         )  # the shape
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Params, ctx: Ctx) -> Array:
-        expanded = np.expand_dims(dy, self._axes_in_batch)
+        expanded = np.expand_dims(dy, self._reduced_array_axes)
         if self.how in ("max", "min"):
-            chosen = cache == getattr(cache, self.how)(axis=self._axes_in_batch, keepdims=True)
-            dx: Array = chosen * (expanded / chosen.sum(axis=self._axes_in_batch, keepdims=True).astype(dy.dtype))
+            chosen = cache == getattr(cache, self.how)(axis=self._reduced_array_axes, keepdims=True)
+            dx: Array = chosen * (expanded / chosen.sum(axis=self._reduced_array_axes, keepdims=True).astype(dy.dtype))
             return dx
         if self.how == "mean":
-            expanded = expanded / math.prod(cache.shape[axis] for axis in self._axes_in_batch)
+            expanded = expanded / math.prod(cache.shape[axis] for axis in self._reduced_array_axes)
         return np.broadcast_to(expanded, cache.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -296,6 +296,6 @@ class Reduce(Layer):
         return add_memory_cost(self, in_shape, Cost(work=work, depth=compute_reduction_depth(terms) + mean))
 
     @property
-    def _axes_in_batch(self) -> tuple[int, ...]:
+    def _reduced_array_axes(self) -> tuple[int, ...]:
         """The reduced axes, shifted by one for the batch axis."""
         return tuple(axis + 1 for axis in self.axes)

@@ -76,7 +76,7 @@ class FeatureTokens(Layer):
         tokens, embedded, values = list[Array](), None, None
         if self._embedding_layer is not None:
             y, embedded = self._embedding_layer.forward(p, x[:, inner], ctx)
-            tokens.append(y.reshape(len(x), int(self._is_embedded.sum()), self.dim))
+            tokens.append(y.reshape(len(x), int(self._embedded_column_mask.sum()), self.dim))
         if len(others):
             W, b = p["values"]["W"], p["values"]["b"]
             values = x[:, others].astype(W.dtype)
@@ -84,15 +84,15 @@ class FeatureTokens(Layer):
         if len(tokens) == 1:
             return tokens[0], _TokenCache(embedded, values)
         y = np.empty((len(x), *self.out_shape(x.shape[1:])), tokens[0].dtype)
-        y[:, self._is_embedded], y[:, ~self._is_embedded] = tokens
+        y[:, self._embedded_column_mask], y[:, ~self._embedded_column_mask] = tokens
         return y, _TokenCache(embedded, values)
 
     def backward(self, p: Params, cache: _TokenCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         if self._embedding_layer is not None:
-            rows = dy[:, self._is_embedded].reshape(len(dy), int(self._is_embedded.sum()) * self.dim)
+            rows = dy[:, self._embedded_column_mask].reshape(len(dy), int(self._embedded_column_mask.sum()) * self.dim)
             self._embedding_layer.backward(p, cache.embedded, rows, g, replace(ctx, dx=False))
         if cache.values is not None:
-            dtokens, columns = dy[:, ~self._is_embedded], len(self._column_positions[1])
+            dtokens, columns = dy[:, ~self._embedded_column_mask], len(self._column_positions[1])
             owners = np.searchsorted(self._weight_row_offsets, np.arange(columns), side="right") - 1
             add_gradient(g["values"]["W"], np.einsum("ns,nsd->sd", cache.values, dtokens[:, owners]))
             add_gradient(g["values"]["b"], dtokens.sum(axis=0))
@@ -112,25 +112,27 @@ class FeatureTokens(Layer):
         return add_memory_cost(self, in_shape, work.in_parallel_with(Cost(work=2 * tokens, depth=1)))
 
     @cached_property
-    def _is_embedded(self) -> Array:
+    def _embedded_column_mask(self) -> Array:
         """A boolean array with one entry per column: True for categorical and binned numeric columns."""
         return np.array([bool(part.size or part.bins) for part in self.inputs])
 
     @cached_property
     def _embedding_layer(self) -> TableEmbedding | None:
-        parts = [replace(part, dim=0) for part, inner in zip(self.inputs, self._is_embedded, strict=True) if inner]
+        parts = [
+            replace(part, dim=0) for part, inner in zip(self.inputs, self._embedded_column_mask, strict=True) if inner
+        ]
         return TableEmbedding(parts, self.dim) if parts else None
 
     @cached_property
     def _column_positions(self) -> tuple[Array, Array]:
         """Two sets of positions in an input row: the embedded features and the linearly projected features."""
-        inner = np.repeat(self._is_embedded, [part.width for part in self.inputs])
+        inner = np.repeat(self._embedded_column_mask, [part.width for part in self.inputs])
         return np.flatnonzero(inner), np.flatnonzero(~inner)
 
     @cached_property
     def _weight_row_offsets(self) -> Array:
         """For each linearly projected feature, the index of its first row in the projection matrix `values/W`."""
-        widths = [part.width for part, inner in zip(self.inputs, self._is_embedded, strict=True) if not inner]
+        widths = [part.width for part, inner in zip(self.inputs, self._embedded_column_mask, strict=True) if not inner]
         return np.cumsum([0, *widths], dtype=np.intp)[:-1]
 
 

@@ -72,14 +72,14 @@ class Standardized(Loss):
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(f"Standardized takes a target for each of the {len(z)} rows; got {len(y)}.")
-        mean, std = self._reshape_stats(z.shape[1:])
+        mean, std = self._reshape_mean_and_std(z.shape[1:])
         errors = std * z + (mean - y.reshape(z.shape))  # in float64, to avoid cancellation for large targets
         loss, d = self._compute_residual_losses(errors)
         units = self._target_loss_scales.reshape(z.shape[1:])
         return apply_sample_weights(loss / units, (d * (std / units)).astype(z.dtype), w)
 
     def link(self, z: Array) -> Array:
-        mean, std = self._reshape_stats(z.shape[1:])
+        mean, std = self._reshape_mean_and_std(z.shape[1:])
         return np.asarray(std * z + mean)
 
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
@@ -107,7 +107,7 @@ class Standardized(Loss):
         assert isinstance(self.loss, ElementwiseLoss)
         return self.loss.terms(errors, np.zeros_like(errors))
 
-    def _reshape_stats(self, shape: Shape) -> tuple[Array, Array]:
+    def _reshape_mean_and_std(self, shape: Shape) -> tuple[Array, Array]:
         """Return the means and standard deviations as float64 arrays of the given shape."""
         return np.array(self.mean).reshape(shape), np.array(self.std).reshape(shape)
 

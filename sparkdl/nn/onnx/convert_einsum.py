@@ -29,19 +29,21 @@ def _convert_einsum(r: GraphReader, op: Operator) -> None:
     if (letters[0] ^ letters[1]) != (letters[0] ^ letters[1]) & letters[2]:
         raise InvalidValueError(f"each summed index must occur in both operands; got {text!r}")
     a, b = r.get_operand(op, 0), r.get_operand(op, 1)
-    sizes = dict(zip("".join(names), (*_get_shape(r, a), *_get_shape(r, b)), strict=True))
+    sizes = dict(zip("".join(names), (*_get_operand_shape(r, a), *_get_operand_shape(r, b)), strict=True))
     rows = {name for x, part in ((a, names[0]), (b, names[1])) for name in part if _is_batch_axis(x, part.index(name))}
     both = letters[0] & letters[1]
     batch = "".join(name for name in out if name in both or name in rows)
     summed = "".join(name for name in names[0] if name in both and name not in out)
     left, right = ("".join(name for name in part if name not in batch + summed) for part in names)
-    a = _to_matrix_stack(r, a, names[0], [batch, left, summed], sizes)
-    b = _to_matrix_stack(r, b, names[1], [batch, summed, right], sizes)
+    a = _reshape_for_batched_matmul(r, a, names[0], [batch, left, summed], sizes)
+    b = _reshape_for_batched_matmul(r, b, names[1], [batch, summed, right], sizes)
     y = r.tensors.reshape(add_matmul(r, a, b), [sizes[name] for name in batch + left + right])
     r.set_output(op, y._replace(axes=tuple(y.axes[(batch + left + right).index(name)] for name in out)))
 
 
-def _to_matrix_stack(r: GraphReader, x: Operand, names: str, parts: list[str], sizes: dict[str, int]) -> Operand:
+def _reshape_for_batched_matmul(
+    r: GraphReader, x: Operand, names: str, parts: list[str], sizes: dict[str, int]
+) -> Operand:
     """Transpose and reshape an operand to (*batch, rows, columns). Missing batch axes get length 1."""
     batch, *matrix = parts
     order = [names.index(name) for name in "".join(parts) if name in names]
@@ -52,7 +54,7 @@ def _to_matrix_stack(r: GraphReader, x: Operand, names: str, parts: list[str], s
     return r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape)
 
 
-def _get_shape(r: GraphReader, x: Operand) -> tuple[int, ...]:
+def _get_operand_shape(r: GraphReader, x: Operand) -> tuple[int, ...]:
     return r.tensors.sizes(x) if isinstance(x, Tensor) else x.shape
 
 

@@ -39,7 +39,7 @@ def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: 
     assert isinstance(c, np.ndarray)
     if c.size == 1:
         x = x._replace(axes=((),) * (c.ndim - len(x.axes)) + x.axes)
-        for layer in _build_scalar_layers(how, shorten_float32(c.item()), isinstance(a, Tensor)):
+        for layer in _build_scalar_arithmetic_layers(how, shorten_float32(c.item()), isinstance(a, Tensor)):
             x = r.tensors.layer(layer, x)
         return x
     wide = np.broadcast_shapes(c.shape, r.tensors.sizes(x))
@@ -52,7 +52,7 @@ def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: 
     return r.tensors.merge(how, [x, y] if isinstance(a, Tensor) else [y, x])
 
 
-def _build_scalar_layers(how: Merge, c: float, first: bool) -> list[Layer]:
+def _build_scalar_arithmetic_layers(how: Merge, c: float, first: bool) -> list[Layer]:
     """Return layers that compute `x <op> c` if `first` is true, else `c <op> x`, for a scalar c."""
     if how == "add":
         return [Affine(1.0, c)]
@@ -131,7 +131,7 @@ def _convert_power(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.layer(Power(shorten_float32(exponent.item())), r.value(op)))
 
 
-def _make_chain_converter(*layers: Callable[[Operator], Layer]) -> Converter:
+def _make_layer_sequence_converter(*layers: Callable[[Operator], Layer]) -> Converter:
     """Create a converter that applies several layers in sequence."""
 
     def convert(r: GraphReader, op: Operator) -> None:
@@ -232,7 +232,7 @@ MATH: dict[str, Converter] = {
     **{name: _make_fixed_layer_converter(Elementwise(function)) for function, name in FUNCTIONS.items()},
     "Add": _make_arithmetic_converter("add"),
     "Cast": _convert_cast,
-    "Celu": _make_chain_converter(
+    "Celu": _make_layer_sequence_converter(
         lambda op: Affine(1 / op.get_attribute("alpha")), lambda op: ELU(), lambda op: Affine(op.get_attribute("alpha"))
     ),
     "Clip": _make_layer_converter(_convert_clip),
@@ -240,7 +240,7 @@ MATH: dict[str, Converter] = {
     "Dropout": _convert_dropout,
     "Elu": _make_layer_converter(lambda r, op: ELU(op.get_attribute("alpha"))),
     "Gelu": _make_layer_converter(lambda r, op: GELU(op.get_attribute("approximate") == "tanh")),
-    "HardSigmoid": _make_chain_converter(
+    "HardSigmoid": _make_layer_sequence_converter(
         lambda op: Affine(op.get_attribute("alpha"), op.get_attribute("beta")), lambda op: Clip(0.0, 1.0)
     ),
     "HardSwish": _make_fixed_layer_converter(HardSwish()),
@@ -253,7 +253,7 @@ MATH: dict[str, Converter] = {
     "PRelu": _convert_prelu,
     "Pow": _convert_power,
     "Reciprocal": _make_fixed_layer_converter(Power(-1.0)),
-    "Selu": _make_chain_converter(
+    "Selu": _make_layer_sequence_converter(
         lambda op: ELU(op.get_attribute("alpha")), lambda op: Affine(op.get_attribute("gamma"))
     ),
     "Softmax": _convert_softmax,

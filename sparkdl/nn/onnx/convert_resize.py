@@ -53,7 +53,7 @@ def _convert_resize(r: GraphReader, op: Operator) -> None:
     changes = _read_axis_resizes(r, op, r.tensors.sizes(x))
     if layer := _match_upsample(mode, str(attributes["coordinate_transformation_mode"]), changes, len(x.axes)):
         x = to_channels_last(r, x)
-        if mode != "nearest" or _repeats_pixels(mode, attributes, changes):
+        if mode != "nearest" or _is_uniform_pixel_repetition(mode, attributes, changes):
             r.set_output(op, r.tensors.layer(layer, x))
             return
     for axis, change in changes.items():
@@ -104,7 +104,7 @@ def _match_upsample(mode: str, coordinates: str, changes: dict[int, _AxisResize]
     return UpSample2D(scale, "bilinear") if mode == "linear" and coordinates in CENTRES else None
 
 
-def _repeats_pixels(mode: str, attributes: dict[str, Any], changes: dict[int, _AxisResize]) -> bool:
+def _is_uniform_pixel_repetition(mode: str, attributes: dict[str, Any], changes: dict[int, _AxisResize]) -> bool:
     """Return whether nearest-neighbor resizing repeats every pixel equally often."""
     return all(
         np.array_equal(_compute_resize_matrix(mode, attributes, c)[0].argmax(axis=0), np.arange(c.m) // (c.m // c.n))

@@ -23,7 +23,7 @@ __all__ = ["SHAPE_CONVERTERS", "select_indices"]
 PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
 
 
-def _isolate_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[Tensor, int]:
+def _store_as_single_array_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[Tensor, int]:
     """Rearrange a tensor's storage so that the given ONNX axis is a single array axis.
 
     Return the tensor and the index of that array axis, not counting the batch axis.
@@ -43,7 +43,7 @@ def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -
         raise InvalidValueError(f"the selection along axis {axis} is empty; empty tensors are not supported")
     if 0 in x.axes[axis]:
         raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this node slices the batch axis {axis}.")
-    x, place = _isolate_axis(r, x, axis)
+    x, place = _store_as_single_array_axis(r, x, axis)
     step = which[1] - which[0] if len(which) > 1 else 1
     if step and list(which) == list(range(which[0], which[-1] + (1 if step > 0 else -1), step)):
         stop = which[-1] + (1 if step > 0 else -1)
@@ -226,7 +226,7 @@ def _convert_pad(r: GraphReader, op: Operator) -> None:
 
 def _add_constant_padding(r: GraphReader, x: Tensor, sides: dict[int, tuple[int, int]], value: float) -> Tensor:
     for axis in sides:
-        x, _ = _isolate_axis(r, x, axis)
+        x, _ = _store_as_single_array_axis(r, x, axis)
     by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
     last = len(x.shape) - 1
     if value == 0 and last in by_sample_axis:

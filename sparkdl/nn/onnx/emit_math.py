@@ -19,7 +19,7 @@ ROUNDING_CASTS = {"trunc": INT64, "float16": FLOAT16, "bfloat16": BFLOAT16}
 UNBOUNDED = 2**62  # a slice bound beyond the end of any axis
 
 
-def _add_scalar(w: GraphWriter, value: float) -> str:
+def _add_scalar_constant(w: GraphWriter, value: float) -> str:
     """Add a float32 scalar constant and return its name."""
     return w.weight(f"number_{value!r}", np.array(value, np.float32))
 
@@ -33,18 +33,18 @@ def _emit_elementwise(w: GraphWriter, layer: Elementwise, p: Params, x: Exported
 
 def _emit_affine(w: GraphWriter, layer: Affine, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     if layer.scale != 1:
-        x = w.node("Mul", [x.name, _add_scalar(w, layer.scale)], x.shape, x.order)
+        x = w.node("Mul", [x.name, _add_scalar_constant(w, layer.scale)], x.shape, x.order)
     if layer.shift != 0:
-        x = w.node("Add", [x.name, _add_scalar(w, layer.shift)], x.shape, x.order)
+        x = w.node("Add", [x.name, _add_scalar_constant(w, layer.shift)], x.shape, x.order)
     return x
 
 
 def _emit_power(w: GraphWriter, layer: Power, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.node("Pow", [x.name, _add_scalar(w, layer.exponent)], x.shape, x.order)
+    return w.node("Pow", [x.name, _add_scalar_constant(w, layer.exponent)], x.shape, x.order)
 
 
 def _emit_clip(w: GraphWriter, layer: Clip, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    limits = ["" if limit is None else _add_scalar(w, limit) for limit in (layer.low, layer.high)]
+    limits = ["" if limit is None else _add_scalar_constant(w, limit) for limit in (layer.low, layer.high)]
     return w.node("Clip", [x.name, *limits], x.shape, x.order)
 
 
@@ -91,7 +91,9 @@ def _emit_take(w: GraphWriter, layer: Take, p: Params, x: ExportedTensor, path: 
 def _emit_pad(w: GraphWriter, layer: Pad, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     at = x.axis(layer.axis + 1)
     pads = [n if axis == at else 0 for n in (layer.before, layer.after) for axis in range(len(x.order))]
-    return w.node("Pad", [x.name, w.integers(*pads), _add_scalar(w, layer.value)], layer.out_shape(x.shape), x.order)
+    return w.node(
+        "Pad", [x.name, w.integers(*pads), _add_scalar_constant(w, layer.value)], layer.out_shape(x.shape), x.order
+    )
 
 
 def _emit_reduce(w: GraphWriter, layer: Reduce, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:

@@ -128,7 +128,7 @@ def _trace_graph(
         except (ArithmeticError, LookupError, TypeError, ValueError) as e:  # a damaged model may cause any of these
             raise op.build_error(str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}") from e
     return _assemble_network(
-        reader, [_resolve_output(reader, o.name, rows) for o in source.graph.output]
+        reader, [_get_batch_first_output(reader, o.name, rows) for o in source.graph.output]
     ), reader.row_count_used
 
 
@@ -154,7 +154,7 @@ def _create_inputs(source: LoadedGraph, count: int, rows: int | None, channels_l
     return tensors
 
 
-def _resolve_output(reader: GraphReader, name: str, rows: int | None) -> Tensor:
+def _get_batch_first_output(reader: GraphReader, name: str, rows: int | None) -> Tensor:
     """Return a graph output, rearranged to batch-first with the other axes in ONNX order."""
     try:
         if name in reader.constants:

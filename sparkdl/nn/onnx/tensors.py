@@ -150,7 +150,7 @@ class TensorOps:
         for group, n in zip(x.axes, sizes, strict=True):
             if 0 not in group and shape[group[0] - 1] == 1:
                 shape[group[0] - 1] = n
-        return Tensor(*self._expand_samples(x.node_output, tuple(shape)), x.axes)
+        return Tensor(*self._broadcast_to_sample_shape(x.node_output, tuple(shape)), x.axes)
 
     def broadcast(self, xs: Sequence[Tensor], own: Sequence[int] = ()) -> list[Tensor]:
         """Broadcast tensors to a common shape and memory layout.
@@ -206,7 +206,7 @@ class TensorOps:
         """
         first = next((i for i, n in enumerate(array.shape) if n != 1), max(array.ndim - 1, 0))
         y = self.net.add_parameter(array.reshape(array.shape[first:]), learned)
-        return Tensor(*self._expand_samples(y, x.shape), x.axes)
+        return Tensor(*self._broadcast_to_sample_shape(y, x.shape), x.axes)
 
     def constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
         """Add a constant array to the imported network and return it as a tensor.
@@ -223,7 +223,7 @@ class TensorOps:
         axes = tuple((next(places),) if n != 1 else () for n in array.shape)
         return Tensor(*self.net.add_parameter(array.reshape(lengths), learned), axes)
 
-    def _expand_samples(self, x: NodeOutput, shape: Shape) -> NodeOutput:
+    def _broadcast_to_sample_shape(self, x: NodeOutput, shape: Shape) -> NodeOutput:
         return x if x.shape == shape else self.net.layer(Expand(shape), x)
 
     def _split_axis(self, x: Tensor, axis: int, n: int, after: Sequence[int]) -> Tensor:
@@ -260,4 +260,4 @@ class TensorOps:
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is broadcast against another axis.")
         y = self.rearrange(fine, [parts.get(axis, ()) for axis in range(1, len(lead.shape) + 1)])
         shape = (*lead.shape[: len(lead.shape) - k], *y.shape[len(y.shape) - k :])
-        return Tensor(*self._expand_samples(y.node_output, shape), lead.axes)
+        return Tensor(*self._broadcast_to_sample_shape(y.node_output, shape), lead.axes)

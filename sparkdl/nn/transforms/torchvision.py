@@ -82,7 +82,9 @@ def from_torchvision(
     for ours, theirs in names.items():
         layer = ours.rpartition("/")[0]
         if theirs in state and (head or layer not in dense[-1:]):
-            arrays[ours] = _convert_weight(state[theirs], _count_last_channels(shapes) if layer in dense[:1] else 0)
+            arrays[ours] = _convert_weight(
+                state[theirs], _count_last_conv_channels(shapes) if layer in dense[:1] else 0
+            )
             if strict and arrays[ours].shape != shapes[ours]:
                 raise InvalidValueError(
                     f"{theirs} {state[theirs].shape} does not fit {ours} {shapes[ours]}. "
@@ -133,7 +135,7 @@ def _parse_layer_index(layer: str) -> int:
     return int(LAYER_NAME.findall(layer)[-1][1])
 
 
-def _count_last_channels(shapes: Mapping[str, Shape]) -> int:
+def _count_last_conv_channels(shapes: Mapping[str, Shape]) -> int:
     """Return the number of output channels of the last convolution."""
     return [shape[3] for name, shape in shapes.items() if name.endswith("/W") and len(shape) == 4][-1]
 

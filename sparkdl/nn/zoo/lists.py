@@ -52,7 +52,7 @@ def list_gru(
         The network as a layer. It holds no weights.
     """
     body = [GRU(units, layers, mask_value=0.0)]
-    return _build_list_model("list_gru", in_shape, classes, dim, body, dim, hidden, dropout)
+    return _build_model_with_list_columns("list_gru", in_shape, classes, dim, body, dim, hidden, dropout)
 
 
 def list_lstm(
@@ -79,7 +79,7 @@ def list_lstm(
         The network as a layer. It holds no weights.
     """
     body = [LSTM(units, layers, mask_value=0.0)]
-    return _build_list_model("list_lstm", in_shape, classes, dim, body, dim, hidden, dropout)
+    return _build_model_with_list_columns("list_lstm", in_shape, classes, dim, body, dim, hidden, dropout)
 
 
 def list_transformer(
@@ -110,10 +110,10 @@ def list_transformer(
     check_limit("blocks", blocks, MAX_BLOCKS)
     block = TransformerBlock(heads, dropout=dropout, mask_value=0.0)
     body = [PositionalEncoding(mask_value=0.0), *[block] * blocks, GlobalAvgPool(0.0)]
-    return _build_list_model("list_transformer", in_shape, classes, width, body, dim, hidden, dropout)
+    return _build_model_with_list_columns("list_transformer", in_shape, classes, width, body, dim, hidden, dropout)
 
 
-def _build_list_model(
+def _build_model_with_list_columns(
     name: str,
     in_shape: Shape,
     classes: int,

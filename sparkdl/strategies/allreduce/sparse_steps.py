@@ -26,7 +26,7 @@ from sparkdl.train.sparse.working_set import WorkingSet
 __all__ = ["ShardedEmbeddingSteps", "SparseEmbeddingSteps"]
 
 
-class _LookupSteps(WorkerSteps):
+class _BaseEmbeddingSteps(WorkerSteps):
     """Base class of sparse steps, which sets up the allreduce and synchronized batch normalization."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
@@ -41,7 +41,7 @@ class _LookupSteps(WorkerSteps):
         self.context.worker.exchange = CommunicationHooks()
 
 
-class SparseEmbeddingSteps(_LookupSteps):
+class SparseEmbeddingSteps(_BaseEmbeddingSteps):
     """Steps with replicated embedding tables: ranks allgather their row indices and train on the union."""
 
     def step(self, epoch: int, index: int) -> Step:
@@ -66,7 +66,7 @@ class SparseEmbeddingSteps(_LookupSteps):
         return self.context.run.changed_rows()
 
 
-class ShardedEmbeddingSteps(_LookupSteps):
+class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
     """Steps with sharded embedding tables: each rank owns some rows and their optimizer state."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:

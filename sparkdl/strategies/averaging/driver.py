@@ -64,7 +64,7 @@ def get_outer_optimizer_state(outer: OuterOptimizer, run: TrainState, trainable:
 
 
 @dataclass(frozen=True)
-class _RoundVector:
+class _LocalSgdUpdateVector:
     """The flat vector that is summed over the workers after each round of local SGD steps.
 
     The vector holds a worker's parameter changes and optimizer state. Both are multiplied by the total weight of the
@@ -109,7 +109,7 @@ class RoundSteps(Steps):
         run, layout = loop.run, loop.task.model.layout
         self._outer = get_outer_optimizer_state(rounds.outer, run, layout.num_trainable)
         self._slots = _list_float_optimizer_states(run)
-        nbytes = _RoundVector.length(layout, self._slots) * run.params.itemsize
+        nbytes = _LocalSgdUpdateVector.length(layout, self._slots) * run.params.itemsize
         self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
         self._pace, self._evaluation_pace = AdaptiveTimeout(rounds.timeout_s), AdaptiveTimeout(rounds.timeout_s)
 
@@ -122,11 +122,15 @@ class RoundSteps(Steps):
             params = stack.enter_context(self._backend.share(run.params))
             slots = {n: stack.enter_context(self._backend.share(a)) for n, a in sorted(run.opt_state.items())}
             state = {"run": run.get_progress_counters(), "schedule": run.schedule_state}
-            fn = functools.partial(_run_measured_round, self._task, params, slots, state, epoch, index, count)
+            fn = functools.partial(
+                _run_local_steps_and_record_usage, self._task, params, slots, state, epoch, index, count
+            )
             part = self._backend.tree_aggregate(self._shards, fn, PartialResult.plus, self._depth, self._pace)
         run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
-            sums = self._apply_averaged_update(_RoundVector.over(loop.task.model.layout, self._slots, part.vec), count)
+            sums = self._apply_averaged_update(
+                _LocalSgdUpdateVector.over(loop.task.model.layout, self._slots, part.vec), count
+            )
         return Step(sums, part.metrics, part.profile, updates=count)
 
     def evaluate(self, params: Array) -> Array:
@@ -137,7 +141,7 @@ class RoundSteps(Steps):
             )
             return part.metrics
 
-    def _apply_averaged_update(self, reduced: _RoundVector, count: int) -> StepSums:
+    def _apply_averaged_update(self, reduced: _LocalSgdUpdateVector, count: int) -> StepSums:
         """Apply the reduced result of `count` local steps to the training state, in place."""
         rounds, run, sums = self._rounds, self._loop.run, reduced.step
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
@@ -154,7 +158,7 @@ class RoundSteps(Steps):
         return StepSums(sums.loss, sums.weight, sums.rows, learning_rate(self._loop.task, run), 0.0)
 
 
-def _run_measured_round(*args: Any) -> PartialResult:
+def _run_local_steps_and_record_usage(*args: Any) -> PartialResult:
     """Run `_run_local_round` and record its resource usage."""
     return PartialResult.compute_with_usage(args[-1].part, functools.partial(_run_local_round, *args))
 
@@ -188,7 +192,9 @@ def _run_local_round(
         summary = apply_update(own, run, sums)
         loss, weight, rows = loss + summary.loss, weight + summary.weight, rows + summary.rows
     names = _list_float_optimizer_states(run)
-    total = _RoundVector.over(layout, names, np.empty(_RoundVector.length(layout, names), run.params.dtype))
+    total = _LocalSgdUpdateVector.over(
+        layout, names, np.empty(_LocalSgdUpdateVector.length(layout, names), run.params.dtype)
+    )
     total.step.set_totals(loss, weight, rows)
     np.subtract(run.params, params.value, out=total.step.gradient_and_buffer_sums)
     total.step.gradient_and_buffer_sums[...] *= weight

@@ -175,7 +175,7 @@ class _AveragingSteps(WorkerSteps):
             summary, stop_requests, exposed_s = self._step_synchronously()
         else:
             part, summary = self._step_locally(epoch, index)
-            stop_requests, exposed_s = self._end_round()
+            stop_requests, exposed_s = self._average_weights_if_due()
             changed = None if self._changed is None else self._changed.rows
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
@@ -244,7 +244,7 @@ class _AveragingSteps(WorkerSteps):
             self._changed.add(working)
         return part, summary._replace(rows=context.task.rows_in_update(index))
 
-    def _end_round(self) -> tuple[float, float]:
+    def _average_weights_if_due(self) -> tuple[float, float]:
         """Average the weights if a round is complete; return stop requests and communication time."""
         if self.context.run.step % self._strategy.period:
             return 0.0, 0.0
@@ -301,7 +301,7 @@ class _AveragingSteps(WorkerSteps):
             shared[:m] += pull
             self.allreduce(delta[m:])
         else:
-            self._reduce_delta(delta)
+            self._allreduce_parameter_changes(delta)
             delta[:m] += shared[:m]
             lr = learning_rate(self.context.task, self.context.run)
             strategy.outer.step(shared[:m], delta[:m], dict(weights.outer), lr, self.context.comm.size)
@@ -311,7 +311,7 @@ class _AveragingSteps(WorkerSteps):
             params[m:] = shared[m:]
         self._merge_optimizer_state(weights.slots, share)
 
-    def _reduce_delta(self, delta: Array) -> None:
+    def _allreduce_parameter_changes(self, delta: Array) -> None:
         if self._compressed is None:
             self.allreduce(delta)
         else:

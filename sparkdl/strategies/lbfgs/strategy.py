@@ -120,7 +120,7 @@ class LBFGS(PeerStrategy):
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
         with backend.share(loop.task) as task:
-            loop.train(_DriverSteps(self, loop, shards, backend, task))
+            loop.train(_DriverLbfgsSteps(self, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the allreduce-based iteration for one rank.
@@ -131,7 +131,7 @@ class LBFGS(PeerStrategy):
         Returns:
             The object that runs this rank's training steps.
         """
-        return _PeerSteps(self, context)
+        return _AllReduceLbfgsSteps(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
         """Describe the reduction of one gradient to the performance simulator. See `Strategy.simulated`.
@@ -172,7 +172,7 @@ class _StopOnConvergence(Callback):
             run.stop(f"L-BFGS converged after {run.epoch} iterations")
 
 
-class _PeerSteps(WorkerSteps):
+class _AllReduceLbfgsSteps(WorkerSteps):
     """Runs the same solver on every rank, with gradients summed by allreduce."""
 
     def __init__(self, options: LBFGS, context: WorkerContext) -> None:
@@ -200,7 +200,7 @@ class _PeerSteps(WorkerSteps):
         return part
 
 
-class _DriverSteps(Steps):
+class _DriverLbfgsSteps(Steps):
     """Runs the solver on the driver, with one backend job per evaluation of the objective."""
 
     def __init__(

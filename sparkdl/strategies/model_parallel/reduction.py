@@ -50,7 +50,7 @@ class StageReduction:
         layout, parts = stages[own].layout, stages[own].parts
         compresses = compressor != Uncompressed()
         self._size = BucketSizeTuner(0 if compresses or grid.data * grid.tensor == 1 else bucket_mb, context, together)
-        shared = zip(_create_groups(grid, context, self._size.may_overlap), parts, strict=False)
+        shared = zip(_create_gradient_process_groups(grid, context, self._size.may_overlap), parts, strict=False)
         self._groups = [GroupGradientReducer(context, ranks, comm, part) for (ranks, comm), part in shared if part]
 
         length = max(StepVector.length(stage.layout) for stage in stages)  # shared buffers must be equal
@@ -122,7 +122,9 @@ class StageReduction:
             group.set_bucket_size(self.sums.gradient_and_buffer_sums, self._size.nbytes)
 
 
-def _create_groups(grid: Grid, context: WorkerContext, dedicated: bool) -> list[tuple[tuple[int, ...], Transport]]:
+def _create_gradient_process_groups(
+    grid: Grid, context: WorkerContext, dedicated: bool
+) -> list[tuple[tuple[int, ...], Transport]]:
     """Create the process groups for replicated and for sharded parameters. Collective.
 
     With `dedicated`, each group gets separate connections.

@@ -114,7 +114,7 @@ class GatherFeatures(Layer):
         return ctx.exchange.rows.to_slices(dy)
 
 
-class _HeadCache(NamedTuple):
+class _AttentionBackwardCache(NamedTuple):
     inner: Any
     keep: Array | None  # padding mask of the local rows
 
@@ -147,17 +147,17 @@ class HeadParallelAttention(Layer):
         """Compute this worker's attention heads and sum the outputs over the workers. `keep` is the padding mask."""
         assert ctx.exchange.rows is not None
         steps = None if keep is None else ctx.exchange.rows.gather(keep.astype(np.uint8)).astype(bool)
-        terms, cache = self._local_attention.attend(_without_bias(p), ctx.exchange.rows.gather(x), steps, ctx)
+        terms, cache = self._local_attention.attend(_drop_output_bias(p), ctx.exchange.rows.gather(x), steps, ctx)
         y = ctx.exchange.rows.sum_rows(terms)
         if self.whole.bias:
             y += p["bo"]
-        return y, _HeadCache(cache, keep)
+        return y, _AttentionBackwardCache(cache, keep)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
         assert ctx.exchange.rows is not None
         if self.whole.bias:
             g["bo"] += fill_masked_steps(dy, cache.keep, 0).sum(axis=(0, 1))
-        dx = self._local_attention.backward(_without_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
+        dx = self._local_attention.backward(_drop_output_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
         return ctx.exchange.rows.sum_rows(dx) if ctx.dx else dy
 
     @property
@@ -186,6 +186,6 @@ class TensorParallelBlock(Container):
         return self.block.backward_with_sublayers(dict(self.parts), p, cache, dy, g, ctx)
 
 
-def _without_bias(p: Params) -> Params:
+def _drop_output_bias(p: Params) -> Params:
     """Drop the output bias, which is added once after the reduction."""
     return {name: value for name, value in p.items() if name != "bo"}

@@ -106,7 +106,7 @@ class TensorParallelBuilder:
                 self._add_row_parallel(name, layer)
             elif self._width and _is_featurewise(layer):
                 self.named.append((name, layer))
-                self._record_slices(name, layer.specs(in_shape), (..., self._local_range(self._width)))
+                self._record_slices(name, layer.specs(in_shape), (..., self._get_local_shard_slice(self._width)))
             else:
                 self.finish(name)
                 if name not in names:
@@ -129,7 +129,7 @@ class TensorParallelBuilder:
 
     def _add_column_parallel(self, name: str, layer: Layer, in_shape: Shape) -> None:
         self._width = layer.out_shape(in_shape)[-1]
-        at = self._local_range(self._width)
+        at = self._get_local_shard_slice(self._width)
         narrow = replace(layer, **{OUTPUTS[type(layer)]: at.stop - at.start})  # type: ignore[type-var]
         self.named.append((name, ColumnParallel(narrow)))
         self._record_slices(name, layer.specs(in_shape), (..., at))
@@ -137,7 +137,7 @@ class TensorParallelBuilder:
     def _add_row_parallel(self, name: str, layer: Layer) -> None:
         assert isinstance(layer, Dense | Conv2D)
         self.named.append((name, RowParallel(replace(layer, bias=False), layer.bias)))
-        self._record_slices(name, ["W"], (..., self._local_range(self._width), slice(None)))
+        self._record_slices(name, ["W"], (..., self._get_local_shard_slice(self._width), slice(None)))
         self._width = 0
 
     def _add_head_parallel_attention(self, name: str, layer: Layer, in_shape: Shape) -> None:
@@ -154,7 +154,7 @@ class TensorParallelBuilder:
             self.slices |= inner.slices | mlp.slices
             return
         assert isinstance(layer, MultiHeadAttention)
-        at, each = self._local_range(layer.heads), width // layer.heads
+        at, each = self._get_local_shard_slice(layer.heads), width // layer.heads
         self.named.append((name, HeadParallelAttention(layer, at.stop - at.start)))
         self._record_slices(name, ["W"], (..., at, slice(None)), (width, 3, layer.heads, each))
         self._record_slices(name, ["Wo"], (at,), (layer.heads, each, width))
@@ -167,7 +167,7 @@ class TensorParallelBuilder:
         for key in keys:
             self.slices[f"{self.prefix}{name}/{key}"] = ParameterSlice(at, shape)
 
-    def _local_range(self, size: int) -> slice:
+    def _get_local_shard_slice(self, size: int) -> slice:
         ends = chunk_bounds(size, self.count)
         return slice(ends[self.number], ends[self.number + 1])
 

@@ -25,7 +25,7 @@ def pop_significant_updates(pending: Array, weights: Array, threshold: float) ->
     return indices, values
 
 
-def _use_bitmap(count: int, size: int) -> bool:
+def _should_send_indices_as_bitmap(count: int, size: int) -> bool:
     """Return whether a bitmap is smaller than 32-bit indices, or such indices would overflow."""
     return 32 * count > size or size > 1 << 32
 
@@ -57,11 +57,11 @@ class CrossSiteWeightShard(WeightSlice):
         super().step(mean, buffers, factor * self._share, step)
         self._pending += self.params - before
         self._send(*pop_significant_updates(self._pending, self.params, self._threshold / math.sqrt(self.epoch)))
-        self._receive_until(self._staleness)
+        self._apply_remote_updates(self._staleness)
 
     def synchronize(self) -> None:
         """Deliver all withheld updates, so that all sites have equal weights. Collective; the server must be idle."""
-        self._receive_until(0)
+        self._apply_remote_updates(0)
         # Apart from its pending updates, each copy equals site 0's up to rounding.
         own = self._pending if self.mirrors.rank else self.params
         merged = np.concatenate([own, self._share * self.buffers])
@@ -71,7 +71,7 @@ class CrossSiteWeightShard(WeightSlice):
 
     def _send(self, indices: Array, values: Array) -> None:
         positions: Array = indices.astype(np.uint32)
-        if _use_bitmap(len(indices), self.params.size):
+        if _should_send_indices_as_bitmap(len(indices), self.params.size):
             mask = np.zeros(self.params.size, np.bool_)
             mask[indices] = True
             positions = np.packbits(mask)
@@ -80,7 +80,7 @@ class CrossSiteWeightShard(WeightSlice):
                 self.mirrors.isend(peer, TAG, array)  # never modified, so there is no need to wait
         self._in_flight += 1
 
-    def _receive_until(self, in_flight: int) -> None:
+    def _apply_remote_updates(self, in_flight: int) -> None:
         """Apply updates from other sites, oldest first, until at most `in_flight` steps remain unapplied."""
         while self._in_flight > in_flight:
             self._in_flight -= 1
@@ -99,7 +99,7 @@ class CrossSiteWeightShard(WeightSlice):
                 peer=peer,
             )
         indices: Array
-        if _use_bitmap(count, size):
+        if _should_send_indices_as_bitmap(count, size):
             comm.recv(peer, TAG, bitmap := np.empty(-(-size // 8), np.uint8))
             indices = np.flatnonzero(np.unpackbits(bitmap, count=size).view(np.bool_))
         else:

@@ -86,14 +86,14 @@ class MultiSite(PeerStrategy):
     def _assign_sites(self, comm: Transport) -> list[list[int]]:
         """List the ranks of each non-empty site, starting with the site of rank 0. Collective."""
         site_ids = np.zeros(comm.size, np.int64)
-        site_ids[comm.rank] = self._match_host() if self.hosts else comm.rank * self.sites // comm.size
+        site_ids[comm.rank] = self._find_site_of_local_host() if self.hosts else comm.rank * self.sites // comm.size
         allreduce(comm, site_ids, algorithm="tree")
         return sorted(np.flatnonzero(site_ids == site).tolist() for site in np.unique(site_ids))
 
-    def _match_host(self) -> int:
+    def _find_site_of_local_host(self) -> int:
         name = socket.gethostname()
         for site, pattern in enumerate(self.hosts):
-            if _has_address_in(pattern) if "/" in pattern else fnmatchcase(name, pattern):
+            if _is_host_in_subnet(pattern) if "/" in pattern else fnmatchcase(name, pattern):
                 return site
         raise ConfigError(
             f"Every worker must match an entry of strategy.hosts; host {name!r} matches none of {list(self.hosts)}. "
@@ -108,7 +108,9 @@ class _SiteSteps(WorkerSteps):
         super().__init__(context)
         rank, info = context.comm.rank, context.task.info
         if context.own:  # resume with this site's optimizer state, which its first rank saved
-            context.restore_rank_state(_prefix_state(context.run.opt_state), next(s[0] for s in sites if rank in s))
+            context.restore_rank_state(
+                _prefix_optimizer_state_keys(context.run.opt_state), next(s[0] for s in sites if rank in s)
+            )
         self._cell = cell = ParameterServerGroup(ParameterServer("bsp", servers=min(map(len, sites))), context, sites)
         shard = cell.node.shard
         copies = [] if shard is None else [site[cell.comm.rank] for site in sites]
@@ -149,7 +151,7 @@ class _SiteSteps(WorkerSteps):
         return self._cell.node.optimizer_state()
 
     def per_rank_state(self) -> Mapping[str, Array]:
-        return _prefix_state(self.optimizer_state()) if self._cell.index else {}
+        return _prefix_optimizer_state_keys(self.optimizer_state()) if self._cell.index else {}
 
     def reports_skipped_updates(self) -> bool:
         return True
@@ -166,10 +168,10 @@ class _SiteSteps(WorkerSteps):
         self._cell.node.close(error)
 
 
-def _prefix_state(state: Mapping[str, Array]) -> dict[str, Array]:
+def _prefix_optimizer_state_keys(state: Mapping[str, Array]) -> dict[str, Array]:
     return {f"opt/{name}": array for name, array in state.items()}
 
 
-def _has_address_in(subnet: str) -> bool:
+def _is_host_in_subnet(subnet: str) -> bool:
     network = ipaddress.ip_network(subnet, strict=False)
     return any(address in network for _, address in iter_network_interfaces())

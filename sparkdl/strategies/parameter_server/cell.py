@@ -47,7 +47,7 @@ class ParameterServerGroup:
         self.index = next(i for i, ranks in enumerate(cells) if context.comm.rank in ranks)
         self.comm = Subgroup(context.comm, cells[self.index])
         task = replace(context.task, training=replace(context.task.training, embedding_updates="dense"))
-        new_group = _restrict_groups(context.new_group, [len(ranks) for ranks in cells], self.index)
+        new_group = _create_subgroup_factory(context.new_group, [len(ranks) for ranks in cells], self.index)
         self._outer, self._context = context, replace(context, task=task, comm=self.comm, new_group=new_group)
         self._settings = replace(options.resolve_server_settings(self._context), layout=layout)
         group = WorkerGroup(self.comm, new_group)
@@ -77,7 +77,7 @@ class ParameterServerGroup:
         return self.node.pull_all(self.pusher.clock, int(progress[0]), None)
 
 
-def _restrict_groups(new_group: NewGroup, sizes: Sequence[int], index: int) -> NewGroup:
+def _create_subgroup_factory(new_group: NewGroup, sizes: Sequence[int], index: int) -> NewGroup:
     """Wrap a process group factory so that one subset of the ranks sees only itself, numbered from 0.
 
     `sizes` holds the number of ranks in each subset, and `index` selects the subset. All subsets create each process

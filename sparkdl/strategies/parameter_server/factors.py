@@ -121,7 +121,7 @@ class GradientFactors:
     """
 
     def __init__(self, layout: Layout, bounds: Sequence[int]) -> None:
-        self.codecs = [_build_codec(layout, slice(a, b)) for a, b in pairwise(bounds)]
+        self.codecs = [_build_factor_codec(layout, slice(a, b)) for a, b in pairwise(bounds)]
         pieces = [p for codec in self.codecs for p in codec.pieces if p.columns]
         self._shapes = {s.start: s.shape for s in layout.trainable_segments if len(s.shape) == 2}
         self._parts = {p.tensor: sum(q.tensor == p.tensor for q in pieces) for p in pieces}
@@ -172,7 +172,7 @@ class GradientFactors:
         return self.codecs[k].encode(vec, self._pairs)
 
 
-def _build_codec(layout: Layout, part: slice) -> FactorCodec:
+def _build_factor_codec(layout: Layout, part: slice) -> FactorCodec:
     pieces = []
     for s in layout.trainable_segments:
         start, stop = max(s.start, part.start), min(s.stop, part.stop)

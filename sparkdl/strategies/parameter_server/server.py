@@ -171,7 +171,7 @@ class Server:
                 pull.until = shard.version if self._neighbours is not None else 0
             if pull.until is not None and self._copied >= pull.until:
                 del self._waiting[rank]
-                (self._answer_observer if wanted.kind == RequestKind.WATCH else self._answer_pull)(rank, wanted)
+                (self._send_progress_and_loss if wanted.kind == RequestKind.WATCH else self._answer_pull)(rank, wanted)
 
     def _answer_pull(self, rank: int, request: Request) -> None:
         t, shard = self._t, self._shard
@@ -186,7 +186,7 @@ class Server:
         if weights.size > n:
             self._t.isend(rank, TAG, weights[n:])
 
-    def _answer_observer(self, rank: int, request: Request) -> None:
+    def _send_progress_and_loss(self, rank: int, request: Request) -> None:
         self._t.isend(rank, TAG, np.array([self._shard.progress, self._stop.is_stop_reached(request.clock)]))
         self._t.isend(rank, TAG, self._shard.get_cumulative_loss(request.need))
 

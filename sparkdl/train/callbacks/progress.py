@@ -123,7 +123,7 @@ class Progress(Callback):
         self.quiet = quiet
         self._lines = ThrottledWriter(stream, interval_s, rare)
         self._bar: Any = None
-        self._status: _StatusTicker | None = None
+        self._status: _PeriodicStatusRefresher | None = None
         self._in_main_thread = True
         self._depth = 0  # nesting depth of `with` blocks: a job may open one around the fit's
         self._started = 0.0
@@ -147,7 +147,7 @@ class Progress(Callback):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._close()
+        self._close_progress_bars()
         self._depth -= 1
 
     def start_phase(self, name: str) -> None:
@@ -156,15 +156,15 @@ class Progress(Callback):
         Args:
             name: Text to show, such as "reading the data".
         """
-        self._close()
+        self._close_progress_bars()
         if self.quiet or not self._in_main_thread:
             return
         if _supports_bar(self._lines.out):
             bar = _get_bar_class()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
-            self._status = _StatusTicker(bar.refresh, bar.close)
+            self._status = _PeriodicStatusRefresher(bar.refresh, bar.close)
         else:
             self._lines.write_if_due(name)
-            self._status = _StatusTicker(partial(self._report_phase, name, time.monotonic()))
+            self._status = _PeriodicStatusRefresher(partial(self._report_phase, name, time.monotonic()))
 
     def write_header_line(self, line: Callable[[], str]) -> None:
         """Write a header line, such as the dashboard URL, before any further progress output.
@@ -176,7 +176,7 @@ class Progress(Callback):
             return
         self._lines.first = line
         if not self._lines.rare:
-            self._close()
+            self._close_progress_bars()
             self._lines.write_pending_header()
 
     def begin(self, run: TrainState) -> None:
@@ -197,7 +197,7 @@ class Progress(Callback):
             run: The current training state.
         """
         if not self.quiet and self._in_main_thread and run.epoch < run.epochs:
-            self._close()
+            self._close_progress_bars()
             within = f", after step {run.step_in_epoch}" if run.step_in_epoch else ""
             self._lines.write_if_due(f"resuming in epoch {run.epoch + 1}{within}")
 
@@ -211,15 +211,17 @@ class Progress(Callback):
         if self.quiet or not self._in_main_thread:
             return
         if self._status is not None:
-            self._close()
+            self._close_progress_bars()
         if self._bar is None and _supports_bar(self._lines.out):
             self._bar = _create_bar(self._lines.out, run)
         if self._bar is not None:
-            self._bar.set_postfix_str(_format_step(logs), refresh=False)
+            self._bar.set_postfix_str(_format_step_metrics(logs), refresh=False)
             self._bar.update()
         elif self._lines.is_line_due:
             total_suffix = f"/{run.steps_per_epoch}" if run.steps_per_epoch else ""
-            self._lines.write(f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}  {_format_step(logs)}")
+            self._lines.write(
+                f"epoch {run.epoch + 1}  step {run.step_in_epoch}{total_suffix}  {_format_step_metrics(logs)}"
+            )
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Write the epoch's summary line, subject to the rate limit.
@@ -228,7 +230,7 @@ class Progress(Callback):
             run: The current training state.
             logs: The epoch's metrics by name.
         """
-        self._close()
+        self._close_progress_bars()
         spaced = (
             not run.epochs
             or MAX_EPOCH_LINES * run.epoch // run.epochs > MAX_EPOCH_LINES * self._reported_epoch // run.epochs
@@ -249,7 +251,7 @@ class Progress(Callback):
         Args:
             run: The current training state.
         """
-        self._close()
+        self._close_progress_bars()
         if self.quiet or (self._lines.rare and not self._lines.count):
             return
         if len(run.history) and self._reported_epoch != run.epoch:
@@ -267,14 +269,14 @@ class Progress(Callback):
         if self._lines.is_line_due:
             self._lines.write(f"{phase}  {_format_duration(time.monotonic() - began)}")
 
-    def _close(self) -> None:
+    def _close_progress_bars(self) -> None:
         for shown in (self._status, self._bar):
             if shown is not None:
                 shown.close()
         self._status = self._bar = None
 
 
-class _StatusTicker:
+class _PeriodicStatusRefresher:
     """Calls `refresh` every second from a background thread, and `clear` when closed."""
 
     def __init__(self, refresh: Callable[[], object], clear: Callable[[], object] = lambda: None) -> None:
@@ -327,7 +329,7 @@ def _format_metric(name: str, value: float) -> str:
     return f"{value:.3f}" if abs(value) < 1e4 else f"{value:.4g}"
 
 
-def _format_step(logs: Logs) -> str:
+def _format_step_metrics(logs: Logs) -> str:
     # A dedicated parameter server processes no rows and reports a loss of 0, which is not shown.
     parts = [f"{name} {_format_metric(name, value)}" for name, value in logs.items() if name == "loss" and value]
     if "samples_per_s" in logs:

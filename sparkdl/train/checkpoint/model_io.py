@@ -152,7 +152,7 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
             return _read_model_folder(files, folder, layers, losses)
         except FileNotFoundError as e:
             if not retries_left:
-                raise _build_missing_error(files, path) from e
+                raise _build_missing_model_error(files, path) from e
         except ModelFormatError:
             raise
         except Exception as e:  # a corrupt or malicious description can make constructors raise anything
@@ -179,8 +179,8 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     if record["dtype"] not in ("float32", "float64"):
         raise InvalidValueError(f'dtype must be "float32" or "float64"; got {record["dtype"]!r}')
     max_bytes = model.layout.size * np.dtype(record["dtype"]).itemsize + HEADER_BYTES
-    weights = _read_verified(files, posixpath.join(path, WEIGHTS), record["weights"], max_bytes)
-    history = _read_verified(files, posixpath.join(path, HISTORY), record.get("history"), MAX_HISTORY_BYTES)
+    weights = _read_checksummed_file(files, posixpath.join(path, WEIGHTS), record["weights"], max_bytes)
+    history = _read_checksummed_file(files, posixpath.join(path, HISTORY), record.get("history"), MAX_HISTORY_BYTES)
     tensors, matrices = split_int8_tensors(unpack(weights))
     if matrices:
         if any(model.layout.shapes().get(name) != matrix.shape for name, matrix in matrices.items()):
@@ -193,7 +193,7 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     return ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
 
 
-def _read_verified(files: Files, path: str, expected: Mapping[str, Any] | None, max_bytes: int) -> bytes:
+def _read_checksummed_file(files: Files, path: str, expected: Mapping[str, Any] | None, max_bytes: int) -> bytes:
     """Read a file after checking its size limit, and verify its checksum if one is expected."""
     if (size := files.size(path)) > max_bytes:
         raise InvalidValueError(f"{path} has {size:,} bytes, more than the limit of {max_bytes:,}")
@@ -203,7 +203,7 @@ def _read_verified(files: Files, path: str, expected: Mapping[str, Any] | None, 
     return data
 
 
-def _build_missing_error(files: Files, path: str) -> ModelFormatError:
+def _build_missing_model_error(files: Files, path: str) -> ModelFormatError:
     if not files.exists(path):
         return ModelFormatError(f"There is no model in {path}: the folder does not exist.")
     entries = files.listdir(path)

@@ -102,7 +102,7 @@ class CheckpointFolder:
         names = list_checkpoint_names(self.files, self.folder, entries=entries)
         past = [name for name in names if parse_step(name) <= parse_step(newest) and self._read_summary(name).own]
         full = [name for name in past if self._read_summary(name).base is None]
-        keep = {*past[: self.keep_last], *full[: self.keep_last], *self._find_best(past)}
+        keep = {*past[: self.keep_last], *full[: self.keep_last], *self._find_best_checkpoint(past)}
         keep |= {base for name in keep if (base := self._read_summary(name).base) is not None}
         for name in entries:
             if name.startswith(".step-") or (name in names and name not in keep):
@@ -127,7 +127,7 @@ class CheckpointFolder:
     def _get_checkpoint_bytes(self, name: str) -> int:
         return sum(self.files.size(self.path(name, file)) for file in (STATE, TENSORS))
 
-    def _find_best(self, names: list[str]) -> list[str]:
+    def _find_best_checkpoint(self, names: list[str]) -> list[str]:
         """Return a list with the best checkpoint (the earliest on ties), or an empty list if none has a score."""
         best = max(reversed(names), key=lambda name: self._read_summary(name).score)
         return [best] if self._read_summary(best).score > -math.inf else []

@@ -96,7 +96,7 @@ class Checkpoints:
             run: The training state to save.
             updates: Number of updates in the latest step.
         """
-        if self._is_due(run, updates):
+        if self._is_step_checkpoint_due(run, updates):
             self.save(run)
 
     def epoch_end(self, run: TrainState, updates: int = 1) -> None:
@@ -106,7 +106,9 @@ class Checkpoints:
             run: The training state to save.
             updates: Number of updates in the latest step.
         """
-        if self._is_due(run, updates) or (self.every_epochs is not None and run.epoch % self.every_epochs == 0):
+        if self._is_step_checkpoint_due(run, updates) or (
+            self.every_epochs is not None and run.epoch % self.every_epochs == 0
+        ):
             self.save(run)
 
     def finish(self, run: TrainState) -> None:
@@ -140,7 +142,7 @@ class Checkpoints:
     def _write(self, name: str, run: TrainState) -> None:
         """Write an incremental checkpoint if that is possible and cheaper, otherwise a full one."""
         arrays, state = _collect_tensors(run), self._build_state(run)
-        increment = self._build_increment(name, run, arrays)
+        increment = self._build_incremental_checkpoint(name, run, arrays)
         if increment is not None:
             try:
                 base_reference = {"format_version": FORMAT_VERSION, "builds_on": increment.builds_on}
@@ -156,7 +158,9 @@ class Checkpoints:
             self._last_full = FullCheckpoint(name, checksum, hash_callback_arrays(arrays))
             run.marks.clear()
 
-    def _build_increment(self, name: str, run: TrainState, arrays: Mapping[str, Array]) -> CheckpointDelta | None:
+    def _build_incremental_checkpoint(
+        self, name: str, run: TrainState, arrays: Mapping[str, Array]
+    ) -> CheckpointDelta | None:
         rows, base = run.changed_rows(), self._last_full
         if rows is None or base is None or not self._retention.is_valid_base(name, base.name):
             return None
@@ -218,7 +222,9 @@ class Checkpoints:
         opt_state = select_by_prefix("opt/", tensors)
         if not same and opt_state.keys() != run.opt_state.keys():
             opt_state = run.opt_state
-        _check_arrays(found.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state)
+        _check_shapes_and_dtypes_match(
+            found.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state
+        )
         _warn_of_library_changes(found, run.params)
         others = {name: a for name, a in tensors.items() if not name.startswith("opt/")}
         if not same and state["schedule"].keys() != run.schedule_state.keys():
@@ -234,7 +240,7 @@ class Checkpoints:
         log.info("resuming from %s: epoch %d, step %d", found.path, run.epoch, run.step)
         return True
 
-    def _is_due(self, run: TrainState, updates: int) -> bool:
+    def _is_step_checkpoint_due(self, run: TrainState, updates: int) -> bool:
         return self.every_steps is not None and run.step % self.every_steps < updates
 
     def _build_state(self, run: TrainState) -> dict[str, Any]:
@@ -274,7 +280,7 @@ def _collect_tensors(run: TrainState) -> dict[str, Array]:
     return arrays
 
 
-def _check_arrays(path: str, stored: Mapping[str, Array], expected: Mapping[str, Array]) -> None:
+def _check_shapes_and_dtypes_match(path: str, stored: Mapping[str, Array], expected: Mapping[str, Array]) -> None:
     specs = [{name: f"{a.dtype} {a.shape}" for name, a in arrays.items()} for arrays in (stored, expected)]
     if specs[0] != specs[1]:
         name = next(n for n in [*specs[1], *sorted(specs[0])] if specs[0].get(n) != specs[1].get(n))

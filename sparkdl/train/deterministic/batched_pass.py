@@ -93,7 +93,9 @@ class BatchedPass:
             for vec in sums.values():
                 vec[: layout.size] = 0
             return
-        _PassState(self, params, parts, held, {subtree: layout.tree(vec) for subtree, vec in sums.items()}).run()
+        _ForwardBackwardState(
+            self, params, parts, held, {subtree: layout.tree(vec) for subtree, vec in sums.items()}
+        ).run()
 
     def layer(self, place: int, shape: Shape, dtype: str) -> Layer:
         """Return the layer at index `place`, with the convolution algorithm fixed for the nominal batch size."""
@@ -114,11 +116,11 @@ class BatchedPass:
         return self._batch_invariant[place]
 
 
-class _PerWorkerCaches(list[Any]):
+class _PerWorkerActivations(list[Any]):
     """A layer's saved forward activations, with one entry for each minibatch slice that ran separately."""
 
 
-class _PassState:
+class _ForwardBackwardState:
     """The activations and gradient buffers of one forward and backward pass over several minibatch slices."""
 
     def __init__(
@@ -157,7 +159,7 @@ class _PassState:
                     for part, at in zip(self.parts, self.rows, strict=True)
                 ]
             x = np.concatenate([y for y, _ in results])
-            self.caches.append(_PerWorkerCaches([cache for _, cache in results]))
+            self.caches.append(_PerWorkerActivations([cache for _, cache in results]))
         return x
 
     def _backward(self, dy: Array) -> None:
@@ -170,7 +172,11 @@ class _PassState:
             name, layer = named[place]
             p, cache, dx = self.p.get(name, {}), self.caches.pop(), place > first
             if isinstance(layer, BY_ROWS):
-                each = cache if isinstance(cache, _PerWorkerCaches) else [_slice_cache(cache, at) for at in self.rows]
+                each = (
+                    cache
+                    if isinstance(cache, _PerWorkerActivations)
+                    else [_slice_saved_activations(cache, at) for at in self.rows]
+                )
                 if isinstance(layer, Dense):
                     self._sum_dense_gradients(name, each, dy)
                 else:
@@ -178,7 +184,7 @@ class _PassState:
                 if dx:
                     with batch_invariant_matmul():
                         dy = self._input_gradient(name, layer, p, cache, dy)
-            elif isinstance(cache, _PerWorkerCaches):
+            elif isinstance(cache, _PerWorkerActivations):
                 dy = self._backward_separately(name, layer, p, cache, dy, dx)
             else:
                 dy = self._input_gradient(name, layer, p, cache, dy)
@@ -186,7 +192,7 @@ class _PassState:
     def _input_gradient(self, name: str, layer: Layer, p: Any, cache: Any, dy: Array) -> Array:
         """Compute a layer's input gradient without its parameter gradients."""
         none, ctx = _make_readonly_gradients(p), self.parts[0].ctx.child(name)
-        if not isinstance(cache, _PerWorkerCaches):
+        if not isinstance(cache, _PerWorkerActivations):
             return run_backward(layer, p, cache, dy, none, ctx)
         parts = zip(cache, self.rows, strict=True)
         return np.concatenate([run_backward(layer, p, own, dy[at], none, ctx) for own, at in parts])
@@ -217,7 +223,7 @@ class _PassState:
         if "b" in like:
 
             def sum_rows(i: int, g: Any) -> None:
-                _sum_into(g["b"], dy[self.rows[i]])
+                _sum_rows_into(g["b"], dy[self.rows[i]])
 
             self._tree_reduce({first: {"b": each["b"]} for first, each in own.items()}, sum_rows)
         if not like["W"].flags.writeable:
@@ -243,7 +249,7 @@ class _PassState:
         like = next(iter(own.values()))
         for number in self.held:
             g = own[number] if number in own else _allocate_like(like)
-            arrays = tuple(_iter_writable(g))
+            arrays = tuple(_iter_writable_gradients(g))
             if number in at:
                 make(at[number], g)
             else:
@@ -252,7 +258,7 @@ class _PassState:
             tree.add((0, number), arrays)
 
 
-def _slice_cache(cache: Any, at: slice) -> Any:
+def _slice_saved_activations(cache: Any, at: slice) -> Any:
     """Select rows from the forward cache of a dense layer or a convolution."""
     return cache[at] if isinstance(cache, np.ndarray) else (cache[0][at], *cache[1:])
 
@@ -290,11 +296,11 @@ def _allocate_like(tree: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _iter_writable(tree: Mapping[str, Any]) -> Iterable[Array]:
+def _iter_writable_gradients(tree: Mapping[str, Any]) -> Iterable[Array]:
     """Yield the writable arrays in a nested dict of gradient buffers, which skips frozen parameters."""
     for value in tree.values():
         if isinstance(value, Mapping):
-            yield from _iter_writable(value)
+            yield from _iter_writable_gradients(value)
         elif value.flags.writeable:
             yield value
 
@@ -304,6 +310,6 @@ def _flatten_leading_axes(x: Array) -> Array:
     return x.reshape(-1, x.shape[-1])
 
 
-def _sum_into(out: Array, rows: Array) -> None:
+def _sum_rows_into(out: Array, rows: Array) -> None:
     if out.flags.writeable:
         np.sum(_flatten_leading_axes(rows), axis=0, out=out)

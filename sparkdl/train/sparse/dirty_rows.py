@@ -77,10 +77,10 @@ class EmbeddingRowSelection:
         return result
 
     def _gather_rows(self, whole: Array) -> Array:
-        return np.concatenate([values[at].reshape(-1) for values, at in self._iter_views(whole)])
+        return np.concatenate([values[at].reshape(-1) for values, at in self._iter_parameter_views(whole)])
 
     def _scatter_rows(self, own: Array, whole: Array) -> None:
-        places = list(self._iter_views(whole))
+        places = list(self._iter_parameter_views(whole))
         ends = np.cumsum([len(at) * values.shape[1] for values, at in places])
         if len(own) != ends[-1]:
             raise InvalidValueError(
@@ -89,7 +89,7 @@ class EmbeddingRowSelection:
         for (values, at), part in zip(places, np.split(own, ends[:-1]), strict=True):
             values[at] = part.reshape(len(at), values.shape[1])
 
-    def _iter_views(self, whole: Array) -> Iterator[tuple[Array, Array]]:
+    def _iter_parameter_views(self, whole: Array) -> Iterator[tuple[Array, Array]]:
         """Yield each parameter as an (n, width) view with its selected rows; a dense parameter is one row.
 
         Optimizer state vectors end before the buffers, which come last in the layout.

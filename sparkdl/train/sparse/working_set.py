@@ -148,9 +148,11 @@ class WorkingSet:
         """
         params, slots = run.params, run.opt_state
         own = ParameterShard(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
-        dense = sum(place.stop - place.start for place in self._dense_slices)
+        dense = sum(place.stop - place.start for place in self._non_embedding_slices)
         if dense > MAX_GATHERED and not sums.buffers.size:
-            return apply_update(task, run, sums, own=replace(own, step=partial(self._step_in_place, task, run)))
+            return apply_update(
+                task, run, sums, own=replace(own, step=partial(self._run_optimizer_in_place, task, run))
+            )
         run.params = self.take(params) if taken is None else taken
         run.opt_state = {name: slot if name == "t" else self.take(slot) for name, slot in slots.items()}  # t is a count
         try:
@@ -161,11 +163,11 @@ class WorkingSet:
                 self.put(run.opt_state[name], slots[name])
             run.params, run.opt_state = params, slots
 
-    def _step_in_place(self, task: FitSpec, run: TrainState, mean: Array, lr: float) -> None:
+    def _run_optimizer_in_place(self, task: FitSpec, run: TrainState, mean: Array, lr: float) -> None:
         """Run the optimizer on one parameter range at a time, so that only the selected embedding rows are copied."""
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
-        for local, full, rows in self._copy_plan:
-            views = [_view_segment(vec, full) for vec in (run.params, *slots.values())]
+        for local, full, rows in self._parameter_ranges_to_copy:
+            views = [_view_parameter_range(vec, full) for vec in (run.params, *slots.values())]
             pieces = views if rows is None else [view[rows] for view in views]
             params, *moments = (piece.reshape(-1) for piece in pieces)
             state = dict(zip(slots, moments, strict=True), t=run.opt_state["t"].copy())
@@ -186,7 +188,7 @@ class WorkingSet:
         Returns:
             The values as a new flat array.
         """
-        return np.concatenate([*(vec[place] for place in self._dense_slices), vec[self.layout.size :]])
+        return np.concatenate([*(vec[place] for place in self._non_embedding_slices), vec[self.layout.size :]])
 
     def set_dense_entries(self, vec: Array, values: Array) -> None:
         """Overwrite all values of the vector that do not belong to a sparse embedding table, in place.
@@ -196,7 +198,7 @@ class WorkingSet:
             values: New values, in the order that `copy_dense_entries` returns.
         """
         at = 0
-        for place in (*self._dense_slices, slice(self.layout.size, len(vec))):
+        for place in (*self._non_embedding_slices, slice(self.layout.size, len(vec))):
             count = place.stop - place.start
             vec[place] = values[at : at + count]
             at += count
@@ -271,13 +273,13 @@ class WorkingSet:
         own = WorkingSet(self.whole, self.tables, part.rows)
         values = np.zeros(StepVector.length(self.layout), part.vec.dtype)
         for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
-            place = _view_segment(values, target)
+            place = _view_parameter_range(values, target)
             if target.name in self._rows_by_parameter:
                 place[np.searchsorted(self._rows_by_parameter[target.name], own._rows_by_parameter[target.name])] = (
-                    _view_segment(part.vec, source)
+                    _view_parameter_range(part.vec, source)
                 )
             else:
-                place[...] = _view_segment(part.vec, source)
+                place[...] = _view_parameter_range(part.vec, source)
         values[self.layout.size :] = part.vec[own.layout.size :]
         return part._replace(vec=values, rows=self.rows)
 
@@ -291,7 +293,7 @@ class WorkingSet:
         ends = np.searchsorted(at, self._table_start_offsets)
         for table, start, (a, b) in zip(self.tables.tables, self._table_start_offsets, pairwise(ends), strict=False):
             for name in table.names:
-                yield _view_segment(vec, self._segments_by_name[name]), at[a:b] - start
+                yield _view_parameter_range(vec, self._segments_by_name[name]), at[a:b] - start
 
     @cached_property
     def _segments_by_name(self) -> dict[str, Segment]:
@@ -299,9 +301,9 @@ class WorkingSet:
         return {segment.name: segment for segment in self.layout.segments}
 
     @cached_property
-    def _dense_slices(self) -> list[slice]:
+    def _non_embedding_slices(self) -> list[slice]:
         """Slices of the flat parameter vector that lie outside the sparse embedding tables."""
-        return [slice(local.start, local.stop) for local, _, rows in self._copy_plan if rows is None]
+        return [slice(local.start, local.stop) for local, _, rows in self._parameter_ranges_to_copy if rows is None]
 
     @cached_property
     def _rows_by_parameter(self) -> dict[str, Array]:
@@ -311,7 +313,7 @@ class WorkingSet:
         return {name: piece - first for table, piece, first in per_table for name in table.names}
 
     @cached_property
-    def _copy_plan(self) -> list[tuple[Segment, Segment, Array | None]]:
+    def _parameter_ranges_to_copy(self) -> list[tuple[Segment, Segment, Array | None]]:
         """The ranges to copy between the reduced and the full model, as (reduced range, full range, rows)."""
         runs: list[tuple[Segment, Segment, Array | None]] = []
         for local, full in zip(self.layout.segments, self.whole.layout.segments, strict=True):
@@ -327,9 +329,9 @@ class WorkingSet:
 
         Optimizer state vectors have no entries for buffers such as BatchNorm statistics.
         """
-        for local, full, rows in self._copy_plan:
+        for local, full, rows in self._parameter_ranges_to_copy:
             if local.stop <= own.size:
-                yield _view_segment(own, local), _view_segment(whole, full), rows
+                yield _view_parameter_range(own, local), _view_parameter_range(whole, full), rows
 
 
 def _merge_segments(first: Segment, last: Segment) -> Segment:
@@ -337,5 +339,5 @@ def _merge_segments(first: Segment, last: Segment) -> Segment:
     return Segment(first.name, first.start, last.stop, (last.stop - first.start,), first.trainable)
 
 
-def _view_segment(vec: Array, segment: Segment) -> Array:
+def _view_parameter_range(vec: Array, segment: Segment) -> Array:
     return vec[segment.start : segment.stop].reshape(segment.shape)

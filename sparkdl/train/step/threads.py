@@ -72,7 +72,11 @@ class Threads:
         first: bool = False,
     ) -> tuple[BatchTotals, Array]:
         """Run `Model.accumulate` with the rows split across the threads."""
-        if self._pool is None or ctx.exchange.outer is not None or not self._should_split(model, len(x), passes=3):
+        if (
+            self._pool is None
+            or ctx.exchange.outer is not None
+            or not self._should_split_batch(model, len(x), passes=3)
+        ):
             return model.accumulate(params, grad, x, y, w, ctx, objective, first)
         size = model.layout.size
         if self._grads.shape != (self.count - 1, size) or self._grads.dtype != grad.dtype:
@@ -84,7 +88,7 @@ class Threads:
 
     def outputs(self, model: Model, params: Array, x: Array) -> Array:
         """Run `Model.outputs` with the rows split across the threads."""
-        if self._pool is None or not self._should_split(model, len(x), passes=1):
+        if self._pool is None or not self._should_split_batch(model, len(x), passes=1):
             return model.outputs(params, x)
         parts = [x[rows] for rows in _split_evenly(len(x), self.count)]
         futures = [
@@ -97,7 +101,7 @@ class Threads:
         """Map `function` over `items` in parallel, preserving their order."""
         return map(function, items) if self._pool is None else self._pool.map(function, items)
 
-    def _should_split(self, model: Model, rows: int, passes: int) -> bool:
+    def _should_split_batch(self, model: Model, rows: int, passes: int) -> bool:
         """Return whether splitting the batch across threads is faster. If so, limit BLAS to one thread.
 
         `passes` is the amount of work in forward passes. A backward pass counts as two.
@@ -173,7 +177,7 @@ class _ThreadedForwardBackward:
             first = self.first or i > 0  # the extra gradient buffers are always overwritten
             model.backward(self.params, cache, self.dz[rows], self.grads[i], replace(ctx, dx=False), first)
             self._wait_at_barrier(i, _do_nothing)
-            self._reduce_remaining(i)
+            self._sum_remaining_gradients(i)
             self._wait_at_barrier(i, _do_nothing)
         except BaseException:
             self.barrier.abort()
@@ -192,18 +196,18 @@ class _ThreadedForwardBackward:
 
     def _allreduce(self, i: int, array: Array) -> None:
         self.operands[i] = array
-        self._wait_at_barrier(i, self._sum_operands)
+        self._wait_at_barrier(i, self._sum_allreduce_inputs)
         array[...] = self.total
 
-    def _sum_operands(self) -> None:
+    def _sum_allreduce_inputs(self) -> None:
         self.total = functools.reduce(np.add, self.operands[1:], self.operands[0])
         if self.ctx.exchange.allreduce is not None:
             self.ctx.exchange.allreduce(self.total)
 
     def _on_gradients_ready(self, i: int, path: str) -> None:
-        self._wait_at_barrier(i, functools.partial(self._reduce_layer, path))
+        self._wait_at_barrier(i, functools.partial(self._sum_layer_gradients, path))
 
-    def _reduce_layer(self, path: str) -> None:
+    def _sum_layer_gradients(self, path: str) -> None:
         """Sum a layer's gradients across threads, and call the strategy's `ready` hook."""
         for segment in self.model.layout.trainable_segments:
             if segment.name not in self.reduced and (not path or segment.name.startswith(f"{path}/")):
@@ -212,7 +216,7 @@ class _ThreadedForwardBackward:
         if self.ctx.exchange.ready is not None:
             self.ctx.exchange.ready(path)
 
-    def _reduce_remaining(self, i: int) -> None:
+    def _sum_remaining_gradients(self, i: int) -> None:
         """Sum thread i's portion of the gradients that have not been reduced yet."""
         if not self.reduced:
             share = _split_evenly(len(self.grads[0]), len(self.grads))[i]

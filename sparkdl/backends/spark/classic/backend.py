@@ -130,7 +130,7 @@ def tree_sum(values: RDD[T], plus: Callable[[T, T], T], depth: int) -> T:
     """
     count = values.getNumPartitions()
     fan_in = max(2, math.ceil(count ** (1 / depth)))
-    keyed: RDD[Any] = values.mapPartitionsWithIndex(_with_index)
+    keyed: RDD[Any] = values.mapPartitionsWithIndex(_key_by_partition_index)
     while count > fan_in:
         count = math.ceil(count / fan_in)
         keyed = keyed.map(functools.partial(_key_by_parent_node, fan_in)).partitionBy(count, int)
@@ -143,7 +143,7 @@ def _get_partition_index(item: tuple[int, Any]) -> int:
     return item[0]
 
 
-def _with_index(index: int, values: Iterable[T]) -> Iterator[tuple[int, T]]:
+def _key_by_partition_index(index: int, values: Iterable[T]) -> Iterator[tuple[int, T]]:
     for value in values:
         yield index, value
 

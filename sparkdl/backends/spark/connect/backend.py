@@ -107,7 +107,7 @@ class ConnectBackend(BaseSparkBackend):
         return functools.reduce(plus, sums)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
-        results = self._spark.range(0, count, 1, count).mapInArrow(partial(_run_indexed, fn), VALUES)
+        results = self._spark.range(0, count, 1, count).mapInArrow(partial(_call_for_each_task_index, fn), VALUES)
         return [value for _, value in decode_values(results.toArrow().to_batches())]
 
     @property
@@ -197,7 +197,7 @@ def _probe_connection(address: tuple[str, int], batches: Iterator[pa.RecordBatch
     yield pa.RecordBatch.from_arrays([pa.array([reached])], ["reached"])
 
 
-def _run_indexed(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _call_for_each_task_index(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for batch in batches:
         for i in batch.column(0).to_pylist():
             yield from encode_value(0, i, fn(i))
