@@ -101,3 +101,11 @@ def digits_folder() -> Path:
 def digits(spark: SparkSession, digits_folder: Path) -> tuple[DataFrame, DataFrame]:
     """(train, test): columns `pixels` array<tinyint> of 64, and `label` int."""
     return tuple(spark.read.parquet(str(digits_folder / f"{part}.parquet")) for part in ("train", "test"))
+
+
+@pytest.fixture(autouse=True)
+def _forget_secrets() -> None:
+    """Keep one test's passwords from being masked in the messages of the next."""
+    from sparkdl import credentials
+
+    credentials._known_secrets.clear()

@@ -106,8 +106,9 @@ class FailureEvidence:
 
     def find_root_cause(self, job_error: Exception) -> Failure:
         """Find the root cause: a rank's own exception, otherwise a lost rank, otherwise the job's error."""
-        for rank, failure in self.failed.items():
-            if failure.own:
+        # A rank's own server thread also aborts when it loses a peer, so such a report is the weakest evidence.
+        for rank, failure in sorted(self.failed.items(), key=lambda item: item[1].kind == PeerAborted.__name__):
+            if failure.own and not (failure.kind == PeerAborted.__name__ and self.lost):
                 return self._rebuild_failure(rank, failure)
         if isinstance(job_error, DriverUnreachableError):  # if no rank reached the driver, a restart will not help
             return Failure(job_error, transient=bool(self.hosts), unreachable=True)

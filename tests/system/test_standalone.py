@@ -67,7 +67,7 @@ def test_job_survives_a_killed_and_a_hung_executor(cluster: StandaloneCluster, t
     assert re.search(r"was lost.*restart 1 of 3", text), text
     assert re.search(r"executor \d+ does not answer; replacing it", text), text
 
-    reference = load(CONF, overrides(tmp_path / "calm", training__master="threads", training__workers=2)[1::2])
+    reference = load(CONF, overrides(tmp_path / "calm", training__backend="threads", training__workers=2)[1::2])
     job.train(reference, None)
     assert read_metrics(tmp_path / "hit") == read_metrics(tmp_path / "calm")
     assert read_metrics(tmp_path / "hit")["test.accuracy"] > 0.95

@@ -47,7 +47,7 @@ class ParameterServerGroup:
         self.index = next(i for i, ranks in enumerate(cells) if context.comm.rank in ranks)
         self.comm = Subgroup(context.comm, cells[self.index])
         task = replace(context.task, training=replace(context.task.training, embedding_updates="dense"))
-        new_group = _create_subgroup_factory(context.new_group, [len(ranks) for ranks in cells], self.index)
+        new_group = _create_subgroup_factory(context.new_group, cells, self.index)
         self._outer, self._context = context, replace(context, task=task, comm=self.comm, new_group=new_group)
         self._settings = replace(options.resolve_server_settings(self._context), layout=layout)
         group = WorkerGroup(self.comm, new_group)
@@ -77,7 +77,7 @@ class ParameterServerGroup:
         return self.node.pull_all(self.pusher.clock, int(progress[0]), None)
 
 
-def _create_subgroup_factory(new_group: NewGroup, sizes: Sequence[int], index: int) -> NewGroup:
+def _create_subgroup_factory(new_group: NewGroup, cells: Sequence[Sequence[int]], index: int) -> NewGroup:
     """Wrap a process group factory so that one subset of the ranks sees only itself, numbered from 0.
 
     `sizes` holds the number of ranks in each subset, and `index` selects the subset. All subsets create each process
@@ -86,11 +86,15 @@ def _create_subgroup_factory(new_group: NewGroup, sizes: Sequence[int], index: i
     """
 
     def join(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
-        services = endpoints[0].size - sizes[index]
-        offset, total = sum(sizes[:index]) + index * services, sum(sizes) + len(sizes) * services
-        shifted = [
-            Endpoint(offset + rank, total, tuple(offset + p for p in peers or ())) for rank, _, peers in endpoints
+        own, size = cells[index], sum(map(len, cells))
+        services = endpoints[0].size - len(own)
+        hosts = sorted(rank for ranks in cells for rank in ranks[:services])
+        # Workers keep their global ranks, so that errors name the right worker. Services follow in host order.
+        numbers = [*own, *(size + hosts.index(rank) for rank in own[:services])]
+        renumbered = [
+            Endpoint(numbers[rank], size + len(hosts), tuple(numbers[peer] for peer in peers or ()))
+            for rank, _, peers in endpoints
         ]
-        return [Subgroup(comm, range(offset, offset + endpoints[0].size)) for comm in new_group(name, shifted)]
+        return [Subgroup(comm, numbers) for comm in new_group(name, renumbered)]
 
     return join

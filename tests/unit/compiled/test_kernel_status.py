@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+
+import numba
 import numpy as np
 import pyarrow as pa
 import pytest
 
 import sparkdl
+from sparkdl.backends import ProcessBackend
 from sparkdl.compiled import KernelStatus
 from sparkdl.strategies import STRATEGIES
 from sparkdl.train import Callback, TrainState
@@ -16,6 +20,12 @@ class RecordKernels(Callback):
     def end(self, run: TrainState) -> None:
         assert run.workers is not None
         self.ranks = [status for status in run.workers.kernels if status is not None]
+
+
+def disable_jit(rank: int) -> None:
+    """Run in each worker: the fork server keeps the environment with which an earlier test started it."""
+    os.environ["NUMBA_DISABLE_JIT"] = "1"
+    numba.config.reload_config()
 
 
 def fit_and_record(strategy: str, *, processes: bool = False) -> list[KernelStatus]:
@@ -28,7 +38,7 @@ def fit_and_record(strategy: str, *, processes: bool = False) -> list[KernelStat
         strategy=STRATEGIES[strategy](),
         callbacks=[callback],
         workers=2,
-        backend="processes" if processes else "threads",
+        backend=ProcessBackend(2, disable_jit) if processes else "threads",
     )
     return callback.ranks
 
@@ -39,10 +49,6 @@ def test_every_rank_reports_compiled_kernels(strategy: str) -> None:
 
 
 @pytest.mark.long
-def test_driver_warns_once_if_workers_cannot_compile(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert fit_and_record("allreduce")[0].path == "compiled"  # the driver decides before the environment changes
-    monkeypatch.setenv("NUMBA_DISABLE_JIT", "1")
+def test_driver_warns_once_if_workers_cannot_compile(caplog: pytest.LogCaptureFixture) -> None:
     assert [status.path for status in fit_and_record("allreduce", processes=True)] == ["numpy"] * 2
     assert caplog.text.count("uses the slower NumPy kernels: NUMBA_DISABLE_JIT is set. Remove it") == 1

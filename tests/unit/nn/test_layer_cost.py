@@ -394,6 +394,8 @@ def test_memory_cost_counts_activations_and_parameters(case: LayerCase) -> None:
     if isinstance(layer, nn.Embedding):
         rows = math.prod(case.in_shape)
         assert cost.moved == rows + rows * layer.dim + math.prod(layer.out_shape(case.in_shape))
+    elif isinstance(layer, nn.EmbeddingBag):
+        assert cost.moved == 1 + 2 * layer.dim  # one index, its row and the output
     elif not isinstance(layer, (nn.Container, nn.MultiHeadAttention, nn.CrossAttention, nn.LSTM, nn.GRU, nn.SimpleRNN)):
         whole = math.prod(case.in_shape) + cost.parameters + math.prod(layer.out_shape(case.in_shape))
         assert cost.moved == (0 if isinstance(layer, views) else whole)

@@ -243,5 +243,5 @@ def test_typo_in_environment_variable_is_reported(monkeypatch: pytest.MonkeyPatc
 
 
 def test_layer_rejects_unknown_algorithm() -> None:
-    with pytest.raises(ValueError, match=r"Conv2D\(algorithm='gemm'\): algorithm must be one of auto, direct"):
+    with pytest.raises(ValueError, match=r"Conv2D\(algorithm='gemm'\): algorithm must be one of 'auto', .*'direct'"):
         Conv2D(4, 3, algorithm="gemm")

@@ -151,7 +151,7 @@ def test_corrupt_base_falls_back_to_the_previous_full_checkpoint(
         file.write_bytes(file.read_bytes()[:-1] + b"?")
     back = restored(tmp_path)
     assert (back.step, contents(back)) == (whole[-2], found[whole[-2]])
-    assert f"step-{run.step:08d} is damaged (it builds on" in caplog.text
+    assert f"step-{run.step:08d} is damaged (the incremental checkpoint builds on" in caplog.text
     assert f"step-{whole[-1]:08d}, which cannot be used: " in caplog.text
 
 
@@ -210,7 +210,7 @@ def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed:
     names = checkpoint_files.list_checkpoint_names(LocalFiles(), str(folder))
     for name in names:  # each can be read
         assert newest_checkpoint(LocalFiles(), str(folder)) is not None
-        tensors = checkpoint_files._read(LocalFiles(), str(folder / name)).tensors
+        tensors = checkpoint_files._read_checkpoint(LocalFiles(), str(folder / name)).tensors
         own = {key: a.tobytes() for key, a in tensors.items()}
         assert own == found[checkpoint_files.parse_step(name)]
 
@@ -318,7 +318,7 @@ def test_workers_report_only_modified_rows(
     found = fit(strategy, (*NET, Does(fall)), checkpoints=plan)
     sizes = [*sent]
     assert "failed: OSError: disk; resuming from epoch 1, step 32" in caplog.text
-    monkeypatch.setattr(changed_rows, "FEW", -1)
+    monkeypatch.setattr(changed_rows, "MAX_DIRTY_FRACTION", -1)
     assert found.params.tobytes() == fit(strategy, (*NET, Does())).params.tobytes()
     assert [i for i, size in enumerate(sizes) if size > 0.9 * max(sizes)] == [0, 8]  # after steps 4 and 36
     assert np.median(sizes) < max(sizes) / 4

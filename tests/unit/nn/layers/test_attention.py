@@ -163,7 +163,7 @@ def test_graph_appends_sequences_for_cross_attention() -> None:
 
 @pytest.mark.parametrize("in_shape", [(2, 8), (6, 7)])
 def test_cross_attention_requires_context_steps(in_shape: tuple[int, int]) -> None:
-    with pytest.raises(ValueError, match=r"CrossAttention\(heads=2, queries=2\) needs more steps than queries"):
+    with pytest.raises(ValueError, match="multiple of heads" if in_shape[1] % 2 else "more steps than queries"):
         CrossAttention(2, 2).out_shape(in_shape)
 
 
