@@ -111,7 +111,7 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpe
         TrainingError: If training fails, or the model had to be saved to a fallback location.
     """
     data, output = config.data, config.output
-    check_output_paths(output)
+    check_output_paths(output, checkpoints=config.checkpoint.folder)
     rows, valid, test = open_splits(data, spark, weights=config.model.weights)
     checkpoints = config.checkpoint.folder
     history: list[Callback] = (

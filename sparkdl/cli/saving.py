@@ -28,12 +28,12 @@ REPORT = "report.html"
 METRICS = "metrics.json"
 
 
-def check_output_paths(output: OutputConfig) -> None:
+def check_output_paths(output: OutputConfig, *, checkpoints: str | None = None) -> None:
     """Raise ConfigError if the model or metrics file exists and output.overwrite is false.
 
-    A path that holds something other than a model is never overwritten.
+    A path that holds something other than a model and this job's `checkpoints` folder is never overwritten.
     """
-    if output.model is not None and _contains_non_model_files(output.model, output):
+    if output.model is not None and _contains_non_model_files(output.model, output, checkpoints):
         raise ConfigError(
             f"output.model: {output.model} exists and is not a model, so saving there would delete other files. "
             "Choose another path."
@@ -48,12 +48,14 @@ def check_output_paths(output: OutputConfig) -> None:
             raise ConfigError(f"output.{name}: {path} exists. Choose another path, or set output.overwrite = true.")
 
 
-def _contains_non_model_files(path: str, output: OutputConfig) -> bool:
+def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str | None) -> bool:
     try:
         names = {name for name in resolve_filesystem(path).listdir(path) if not name.startswith(".")}
     except OSError:
         return resolve_filesystem(path).exists(path)
     own = {posixpath.basename(file) for file in (output.history, output.metrics, METRICS, REPORT) if file}
+    if checkpoints:
+        own.add(posixpath.relpath(checkpoints, path))
     return names.isdisjoint(FILES) and not names <= own
 
 

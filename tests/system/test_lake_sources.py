@@ -268,7 +268,7 @@ def test_ten_thousand_partitions_are_listed_once(spark: SparkSession, tmp_path: 
 def test_braces_in_queries_and_partition_values_are_literal(spark: SparkSession, tmp_path: Path) -> None:
     put(tmp_path / "day=d$%7Bx}e/p.parquet", s=["aa", "ab"])
     sql = r"""SELECT day, s, '{lake} {{}} ${x}' AS text, r'${y}\d' AS raw -- it's {a comment}
-        FROM {lake} WHERE s RLIKE 'a{2}' AND day = :end"""
+        FROM {lake} WHERE s RLIKE 'a{2}' AND s RLIKE r'\p{{L}}{{1,2}}' AND day = :end"""
     source = open_source(spark, LakeConfig("day", path=str(tmp_path), type="string", sql=sql))
     df = source.read(source.manifest("d${x}e"), ["d${x}e"])
     assert rows(df, "day", "s", "text", "raw") == [("d${x}e", "aa", "{lake} {{}} ${x}", r"${y}\d")]

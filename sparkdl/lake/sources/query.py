@@ -55,6 +55,8 @@ def escape_sql(spark: SparkSession, sql: str, has_lake: bool) -> str:
             for name in re.findall(r"\$\{([^\s}]+)\}", token):
                 if ":" not in name and spark.conf.get(name, None) is None:
                     token = token.replace(f"${{{name}}}", f"${token[-1]} {opening[0]}{{{name}}}")
+        if has_lake:  # Queries stored by 0.1.0 had to double the braces of a regex quantifier or character class.
+            token = re.sub(r"\{(\{\d+,?\d*\})\}|(?<=\\[pP])\{(\{\w+\})\}", r"\1\2", token)
         return token.replace("{", "{{").replace("}", "}}") if has_lake else token
 
     return SQL_TOKEN.sub(escape, sql)

@@ -17,7 +17,8 @@ import pytest
 import sparkdl
 from sparkdl.cli import job
 from sparkdl.cli.commands import predict
-from sparkdl.config import from_dict
+from sparkdl.cli.saving import check_output_paths
+from sparkdl.config import OutputConfig, from_dict
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.train import FitSpec
 
@@ -125,3 +126,11 @@ def test_overwrite_never_replaces_the_data(rows: str, tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="would delete"):
             predict.run(predict.parse_args(["model", rows, out, "--overwrite"]))
     assert os.listdir(tmp_path) == ["rows.parquet"]
+
+
+def test_interrupted_job_may_have_its_checkpoints_in_the_model_folder(tmp_path: Path) -> None:
+    (tmp_path / "checkpoints").mkdir()
+    output = OutputConfig(model=str(tmp_path), overwrite=True)
+    check_output_paths(output, checkpoints=str(tmp_path / "checkpoints"))
+    with pytest.raises(ConfigError, match="is not a model"):
+        check_output_paths(output)
