@@ -1,6 +1,8 @@
 """DistBelief and multi-site training, which are composed of parameter server cells."""
 
 import itertools
+import os
+import signal
 
 import numpy as np
 import pytest
@@ -128,3 +130,17 @@ def test_skipped_steps_are_counted_on_all_ranks(strategy, expected):
     recorder = Recorder()
     train(strategy, epochs=2, batch_size=100, on_nonfinite="skip", loss=InfiniteLoss(), callbacks=[recorder])
     assert recorder.skipped == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strategy", [DistBelief(), MultiSite()], ids=["distbelief", "multi_site"])
+def test_training_survives_a_killed_replica(strategy, caplog):
+    class KillLastWorker(sparkdl.Callback):
+        def epoch_end(self, run, logs):
+            if run.epoch == 1:
+                os.kill(int(run.workers.places[-1].split()[-1]), signal.SIGKILL)
+
+    model = train(strategy, epochs=6, backend="processes", callbacks=[KillLastWorker()])
+    assert "(restart 1 of 3)" in caplog.text
+    assert model.history["epoch"] == [1, 2, 3, 4, 5, 6]
+    assert model.history["val_accuracy"][-1] > 0.7

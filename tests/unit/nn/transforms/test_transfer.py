@@ -135,10 +135,10 @@ def test_backward_stops_at_first_trainable_layer(monkeypatch: pytest.MonkeyPatch
 
 
 def test_custom_layer_can_be_frozen() -> None:
-    from tests.unit.nn.test_custom_layer import Affine
+    from tests.unit.nn.test_custom_layer import Projection
 
-    model, params = model_of(nn.Sequential([nn.Dense(4), Affine(5), nn.Dense(3)]), (2,))
-    frozen, vec = nn.freeze(model, params, ["affine_1"])
+    model, params = model_of(nn.Sequential([nn.Dense(4), Projection(5), nn.Dense(3)]), (2,))
+    frozen, vec = nn.freeze(model, params, ["projection_1"])
     whole, part = gradient(model, params), gradient(frozen, vec)
     for name, value in part.items():
         np.testing.assert_array_equal(value, whole[name])
