@@ -13,7 +13,7 @@ __all__ = ["resolve_filesystem", "resolve_read_path"]
 
 
 def resolve_filesystem(path: str) -> Files:
-    """Return the `Files` implementation for a path, using the active Spark session's settings if there is one."""
+    """Return the file system (local, Hadoop or object store) for a path, using the active Spark session if any."""
     if sys.modules.get("pyspark.sql") is None:
         return open_files(path)
     from pyspark.errors import PySparkException

@@ -319,7 +319,7 @@ class TrainedModel:
         return {name: count / max(rows, 1) for name, count in zip(names, counts, strict=True)}
 
     def tolerant(self) -> TrainedModel:
-        """Return a copy that gives invalid rows a missing prediction instead of raising DataError."""
+        """Return a copy of the model that gives invalid rows a missing prediction instead of raising DataError."""
         return replace(self, data=replace(self.data, spec=replace(self.data.spec, handle_invalid="skip")))
 
     def quantized(self) -> TrainedModel:
@@ -433,14 +433,14 @@ class TrainedModel:
             ConfigError: If the path exists and `overwrite` is false.
         """
         path = os.fspath(path)
-        save_model(resolve_filesystem(path), path, self._state, overwrite)
+        save_model(resolve_filesystem(path), path, self._serializable_state, overwrite)
 
     def files(self) -> dict[str, bytes]:
         """Serialize the model in memory, as a mapping from file name to the bytes that `save` would write."""
-        return serialize_model_files(self._state)
+        return serialize_model_files(self._serializable_state)
 
     @property
-    def _state(self) -> ModelState:
+    def _serializable_state(self) -> ModelState:
         data, encoders = self.data.to_json(), pack_encoders(self.data)
         return ModelState(self.model, self.params, data, self.metrics, self.history, encoders=encoders)
 
@@ -521,7 +521,10 @@ def load(
 
 
 def parse_data_info(data: Any, path: str) -> DataInfo:
-    """Parse and validate the `DataInfo` stored with a model or checkpoint, or raise ModelFormatError."""
+    """Parse the description of the training data (columns, classes, preprocessing) saved with a model or checkpoint.
+
+    Raise ModelFormatError if the description is corrupt.
+    """
     try:
         info = DataInfo.from_json(data)
         if (
@@ -529,7 +532,10 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
             and info.preprocess.mean is not None
             and np.broadcast_shapes(info.preprocess.mean.shape, info.shape) != info.shape
         ):
-            raise InvalidValueError(f"mean of shape {info.preprocess.mean.shape} must broadcast to {info.shape}")
+            raise InvalidValueError(
+                f"the stored feature mean of shape {info.preprocess.mean.shape} must broadcast to the sample "
+                f"shape {info.shape}"
+            )
         preprocess = info.preprocess
         with np.errstate(all="ignore"):  # a dummy row exposes stored values of the wrong type
             if isinstance(preprocess, TableEncoder):

@@ -71,7 +71,7 @@ def create_backend(data: object, workers: int = 0, master: Master | Backend = "t
 
 
 def to_tabular_spec(data: object, spec: DataSpec) -> DataSpec:
-    """Adapt a spec for a tabular model: each element of a Spark vector or array column becomes its own feature."""
+    """Return a `DataSpec` in which each element of a Spark vector or array column is a separate tabular feature."""
     if not is_spark_frame(data):
         return spec
     from sparkdl.data.spark.vector_metadata import expand_vector_columns
@@ -157,24 +157,28 @@ def _write_temporary_local_shards(
     **fitted: Any,
 ) -> Iterator[LocalShards]:
     train = _open_local_data(data, spec, info)
-    spec = spec if refine is None else refine(spec, partial(_detect_column_kinds, train))
+    spec = spec if refine is None else refine(spec, partial(_detect_text_and_sparse_columns, train))
     files = train if isinstance(train, FileTable) else None
     held_out = None if valid is None else _open_local_data(valid, spec, info, files)
     with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
 
-        def write(spec: DataSpec, ranks: Placement, **known: Any) -> LocalShards:
+        def write_shard_files(spec: DataSpec, ranks: Placement, **known: Any) -> LocalShards:
             valid_batches = None if held_out is None else _iterate_batches(held_out)
             shards = write_local_shards(_iterate_batches(train), spec, ranks, folder, valid=valid_batches, **known)
             if files is not None:
                 shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
             return shards
 
-        with write_with_nonempty_splits(partial(write, ranks=placement, **fitted), spec) as local:
-            local.over = partial(write, local.info.spec, labels=local.info.labels, preprocess=local.info.preprocess)
+        with write_with_nonempty_splits(partial(write_shard_files, ranks=placement, **fitted), spec) as local:
+            local.over = partial(
+                write_shard_files, local.info.spec, labels=local.info.labels, preprocess=local.info.preprocess
+            )
             yield local
 
 
-def _detect_column_kinds(table: FileTable | pa.Table, names: Sequence[str], missing: Sequence[str]) -> dict[str, Kind]:
+def _detect_text_and_sparse_columns(
+    table: FileTable | pa.Table, names: Sequence[str], missing: Sequence[str]
+) -> dict[str, Kind]:
     """Find free text and wide sparse vectors among the named columns, from the first rows."""
     schema, batches, remaining = table.schema, [], SAMPLE_ROWS
     names = [name for name in names if schema.names.count(name) == 1 and needs_value_sample(schema.field(name).type)]

@@ -60,7 +60,7 @@ def add_verbose_option(parser: argparse.ArgumentParser) -> None:
 
 
 def add_master_option(parser: argparse.ArgumentParser) -> None:
-    """Add the `--master` option."""
+    """Add the `--master` option, which sets the Spark master URL."""
     parser.add_argument("--master", metavar="URL", help="Spark master (default: spark.master, or all local cores)")
 
 
@@ -73,7 +73,7 @@ def add_config_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_model_options(parser: argparse.ArgumentParser) -> None:
-    """Add `--allow-code` for commands that build or load a model."""
+    """Add the `--allow-code` option, which permits importing a module with custom networks, layers or losses."""
     parser.add_argument(
         "--allow-code",
         action="append",
@@ -92,7 +92,7 @@ def add_reader_options(parser: argparse.ArgumentParser) -> None:
 def add_mapping_option(parser: argparse.ArgumentParser, name: str, help: str) -> None:
     """Add a repeatable KEY=VALUE option whose values are collected in a dict."""
 
-    class AddEntry(argparse.Action):
+    class StoreKeyValueAction(argparse.Action):
         def __call__(self, parser: Any, namespace: Any, text: Any, option: str | None = None) -> None:
             key, equals, value = text.partition("=")
             if not equals:
@@ -100,7 +100,7 @@ def add_mapping_option(parser: argparse.ArgumentParser, name: str, help: str) ->
             redact(value, f"options.{key}")  # registers a credential, so that later messages mask it
             setattr(namespace, self.dest, {**getattr(namespace, self.dest), key: value})
 
-    parser.add_argument(name, action=AddEntry, default={}, metavar="KEY=VALUE", help=help)
+    parser.add_argument(name, action=StoreKeyValueAction, default={}, metavar="KEY=VALUE", help=help)
 
 
 def parse_columns(text: str) -> tuple[str, ...]:
@@ -183,28 +183,28 @@ def _handle_interrupts_quietly() -> Iterator[None]:
     """
     previous_hook, handlers = sys.unraisablehook, logging.getLogger().handlers[:]
 
-    def resend(lost: sys.UnraisableHookArgs) -> None:
-        if lost.exc_type is KeyboardInterrupt:
+    def resend_swallowed_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
+        if unraisable.exc_type is KeyboardInterrupt:
             main = threading.main_thread().ident or 0
             threading.Timer(RESEND_DELAY_S, signal.pthread_kill, (main, signal.SIGINT)).start()  # also wakes it
         else:
-            previous_hook(lost)
+            previous_hook(unraisable)
 
-    def is_unrelated(record: logging.LogRecord) -> bool:
+    def is_unrelated_to_interrupt(record: logging.LogRecord) -> bool:
         error = record.exc_info[1] if record.exc_info else None
         while error is not None and not isinstance(error, KeyboardInterrupt):
             error = error.__context__
         return error is None
 
-    sys.unraisablehook = resend
+    sys.unraisablehook = resend_swallowed_interrupt
     for handler in handlers:
-        handler.addFilter(is_unrelated)
+        handler.addFilter(is_unrelated_to_interrupt)
     try:
         yield
     finally:
         sys.unraisablehook = previous_hook
         for handler in handlers:
-            handler.removeFilter(is_unrelated)
+            handler.removeFilter(is_unrelated_to_interrupt)
 
 
 def run_job(main: Callable[[argparse.Namespace], int], args: argparse.Namespace, argv: Sequence[str] = ()) -> int:

@@ -125,7 +125,7 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpe
         weights=config.model.weights,
         checkpoints=None if checkpoints is None else build_checkpoint_config(config, checkpoints),
         callbacks=[*history, *trackers, Progress()],
-        on_start=partial(_check_saveable_and_notify_start, output.model, on_start),
+        on_start=partial(_check_model_saveable_and_call_hook, output.model, on_start),
     )
     outcome = save_and_test_model(config, model, test)
     if model.stop_reason != INTERRUPTED:
@@ -154,10 +154,10 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> JobOu
     """
     output, checkpoints = config.output, config.checkpoint.folder
     metrics = {
-        f"train.{name}": value for name, value in _get_last_epoch_record(model).items() if not name.startswith("val_")
+        f"train.{name}": value for name, value in _get_last_epoch_metrics(model).items() if not name.startswith("val_")
     }
     metrics |= {
-        f"valid.{n.removeprefix('val_')}": v for n, v in _get_last_epoch_record(model).items() if n.startswith("val_")
+        f"valid.{n.removeprefix('val_')}": v for n, v in _get_last_epoch_metrics(model).items() if n.startswith("val_")
     }
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
         return JobOutcome(model, metrics, None, None, checkpoints)
@@ -206,11 +206,13 @@ def infer_file_format(path: str) -> str:
     return detect_format([path]) or "parquet"
 
 
-def _check_saveable_and_notify_start(path: str | None, then: Callable[[FitSpec], None] | None, task: FitSpec) -> None:
+def _check_model_saveable_and_call_hook(
+    path: str | None, on_start: Callable[[FitSpec], None] | None, task: FitSpec
+) -> None:
     if path is not None:
         check_model_can_be_saved(task, path)
-    if then is not None:
-        then(task)
+    if on_start is not None:
+        on_start(task)
 
 
 def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | None = None) -> tuple[Any, Any, Any]:
@@ -223,7 +225,7 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
         return (table if spark is None else create_dataframe(spark, table)), None, None
     if data.train is None:
         raise ConfigError("data.train is required. To train on the [lake] section, use `sparkdl retrain`.")
-    info = None if weights is None or spark is None else _read_data_info(resolve_read_path(weights))
+    info = None if weights is None or spark is None else _read_training_data_description(resolve_read_path(weights))
 
     def open_split(path: str | None, like: Any = None) -> Any:
         if path is None or spark is None:
@@ -238,8 +240,8 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
     return train, valid, test
 
 
-def _read_data_info(weights: str) -> DataInfo | None:
-    saved = read_weights(resolve_filesystem(weights), weights)
+def _read_training_data_description(model_path: str) -> DataInfo | None:
+    saved = read_weights(resolve_filesystem(model_path), model_path)
     return parse_data_info(saved.data, saved.path) if saved.data else None
 
 
@@ -257,6 +259,6 @@ def _generate_synthetic_rows(rows: int, data: DataConfig) -> pa.Table:
     return table.rename_columns([columns.features[0], columns.label])
 
 
-def _get_last_epoch_record(model: TrainedModel) -> Mapping[str, Any]:
+def _get_last_epoch_metrics(model: TrainedModel) -> Mapping[str, Any]:
     """Return the history record of the last epoch, or an empty dict if no epoch finished."""
     return model.history[-1] if len(model.history) else {}

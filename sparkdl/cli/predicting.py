@@ -92,7 +92,7 @@ def write_predictions(scored: DataFrame, inputs: Sequence[str], output: Predicti
     for name in output.partition_by:
         if name not in names:
             raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
-    writer = _create_writer(scored, names, output)
+    writer = _create_dataframe_writer(scored, names, output)
     files, path = resolve_filesystem(output.path), to_spark_url(output.path, scored.sparkSession)
     with translate_spark_errors():
         if output.single_file:
@@ -109,20 +109,20 @@ def write_predictions(scored: DataFrame, inputs: Sequence[str], output: Predicti
                 writer.save(draft)
 
 
-def _create_writer(scored: DataFrame, names: Sequence[str], output: PredictionOutput) -> DataFrameWriter:
+def _create_dataframe_writer(scored: DataFrame, names: Sequence[str], output: PredictionOutput) -> DataFrameWriter:
     is_csv = output.format == "csv"
     options = {
         key.lower(): value for key, value in merge_options(STANDARD_CSV if is_csv else {}, output.options).items()
     }
     escape = is_csv and str(options.pop("escapeformulas", True)).lower() != "false"
     rows = scored.select(
-        *(_format_column(scored.schema[n], is_csv, escape and n not in output.partition_by) for n in names)
+        *(_convert_column_for_output(scored.schema[n], is_csv, escape and n not in output.partition_by) for n in names)
     )
     rows = rows.coalesce(1) if output.single_file else rows
     return rows.write.format(output.format).options(**options).partitionBy(*output.partition_by)
 
 
-def _format_column(column: T.StructField, flatten: bool, escape_formulas: bool) -> Column:
+def _convert_column_for_output(column: T.StructField, flatten: bool, escape_formulas: bool) -> Column:
     value, data_type = quote_column(column.name), column.dataType
     if isinstance(data_type, VectorUDT):
         value, data_type = F.when(value.isNotNull(), vector_to_array(value)), T.ArrayType(T.DoubleType())
@@ -149,7 +149,7 @@ def _write_single_file(writer: DataFrameWriter, files: Files, path: str) -> None
 
 
 def _check_partition_folders(entries: Sequence[str], output: PredictionOutput) -> None:
-    """Raise ConfigError if the output folder has entries that readers would mix up with the new partitions."""
+    """Raise ConfigError if the output folder holds data that is not partitioned by the first partition column."""
     first = output.partition_by[0]
     for entry in entries:
         if not entry.startswith((f"{first}=", "_", ".")):

@@ -63,13 +63,13 @@ def run_registry_command(args: argparse.Namespace) -> str:
         return _format_versions(registry)
     if args.command == "rollback":
         version = registry.rollback(args.to, args.reason)
-        _sync_mlflow(registry, version, args.registry)
+        _update_mlflow_champion_alias(registry, version, args.registry)
         return f"version {version.name}, as of {version.about.get('as_of')}, is now in production"
     if args.command == "show":
-        return json.dumps(redact(_get_version(registry, args.version).about), indent=1)
+        return json.dumps(redact(_get_named_or_production_version(registry, args.version).about), indent=1)
     if len(args.versions) not in (0, 2):
         raise ConfigError("diff takes two versions, or none to compare the production version with its parent.")
-    new = _get_version(registry, args.versions[1] if args.versions else None)
+    new = _get_named_or_production_version(registry, args.versions[1] if args.versions else None)
     if not args.versions and new.parent is None:
         raise ConfigError(f"version {new.name} has no parent. Specify two versions to compare.")
     old = registry.version(args.versions[0] if args.versions else str(new.parent))
@@ -87,7 +87,7 @@ def open_registry(place: str) -> Registry:
         if config.registry is None:
             raise ConfigError(f"{place} has no [registry] section. Pass the registry's folder instead.")
         place = posixpath.join(config.registry.path, config.registry.name)
-    if _needs_spark(place):
+    if _needs_spark_to_access(place):
         start_session("sparkdl registry")
     registry = Registry.at(*posixpath.split(place.rstrip("/")))
     if registry.latest() is None:
@@ -99,7 +99,7 @@ def open_registry(place: str) -> Registry:
     return registry
 
 
-def _needs_spark(path: str) -> bool:
+def _needs_spark_to_access(path: str) -> bool:
     """Return whether a Spark session is needed to access a URL.
 
     A session is needed if only Hadoop supports the URL's scheme, or if a Spark or Hadoop configuration on this machine
@@ -109,9 +109,9 @@ def _needs_spark(path: str) -> bool:
     return is_remote(path) and (has_site_config or path.partition(":")[0] not in OBJECT_SCHEMES)
 
 
-def _sync_mlflow(registry: Registry, version: Version, argument: str) -> None:
+def _update_mlflow_champion_alias(registry: Registry, version: Version, registry_or_config_path: str) -> None:
     """After a rollback, point MLflow's "champion" alias at the restored model version, if MLflow is configured."""
-    configured = load(argument).registry if argument.endswith(".toml") else None
+    configured = load(registry_or_config_path).registry if registry_or_config_path.endswith(".toml") else None
     uri = (configured and configured.mlflow) or (version.about.get("config") or {}).get("registry", {}).get("mlflow")
     if is_masked(uri):
         log.warning(
@@ -124,7 +124,7 @@ def _sync_mlflow(registry: Registry, version: Version, argument: str) -> None:
         sync_champion_alias(registry, uri)
 
 
-def _get_version(registry: Registry, name: str | None) -> Version:
+def _get_named_or_production_version(registry: Registry, name: str | None) -> Version:
     if name is not None:
         return registry.version(name)
     if (current := registry.current()) is None:
@@ -133,7 +133,7 @@ def _get_version(registry: Registry, name: str | None) -> Version:
 
 
 def _format_versions(registry: Registry) -> str:
-    """Format the versions as a table, oldest first."""
+    """Format the registry's model versions as a text table, oldest first."""
     current = registry.current()
     promoted_at = {promotion.version: promotion.when for promotion in registry.promotions()}
     rows = [("version", "as of", "parent", "metric", "status")]
@@ -148,7 +148,7 @@ def _format_versions(registry: Registry) -> str:
 
 
 def _diff_versions(registry: Registry, old: Version, new: Version) -> Iterator[str]:
-    """Yield one line for each difference between two versions."""
+    """Yield one line for each difference in data, configuration or metrics between two model versions."""
     yield f"{old.name} -> {new.name}"
     before, after = (Manifest.from_json(registry.read_version_json(version, "manifest.json")) for version in (old, new))
     yield str(after.diff(before))
@@ -161,14 +161,19 @@ def _diff_versions(registry: Registry, old: Version, new: Version) -> Iterator[s
 def _flatten_metadata(version: Version) -> dict[str, Any]:
     about = redact(version.about)
     results = {key: value for key, value in about.items() if key not in NOT_COMPARED}
-    return dict([*_flatten("", upgrade_keys(about["config"], warn=False)), *_flatten("run", results)])
+    return dict(
+        [
+            *_flatten_to_dotted_keys("", upgrade_keys(about["config"], warn=False)),
+            *_flatten_to_dotted_keys("run", results),
+        ]
+    )
 
 
-def _flatten(key: str, value: Any) -> Iterator[tuple[str, Any]]:
+def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the leaves of nested mappings with dotted keys."""
     if isinstance(value, Mapping) and value:
         for name, item in value.items():
-            yield from _flatten(f"{key}.{name}".removeprefix("."), item)
+            yield from _flatten_to_dotted_keys(f"{key}.{name}".removeprefix("."), item)
     else:
         yield key, value
 

@@ -51,17 +51,17 @@ def apply_overrides(
         ConfigError: If a key is unknown or a value is invalid.
     """
     module = (value.function or "").partition(":")[0] if isinstance(value, ModelConfig) else ""
-    kind, where = SECTIONS[section], ConfigLocation(source, section, allow_code=(module,), python=python)
-    where.check_nesting_depth(keys)
+    kind, location = SECTIONS[section], ConfigLocation(source, section, allow_code=(module,), python=python)
+    location.check_nesting_depth(keys)
     overrides = {resolve_key(f"{section}.{key}").partition(".")[2]: item for key, item in keys.items()}
     if "" in overrides:
-        value = SCHEMA.convert(kind, overrides.pop(""), where)
+        value = SCHEMA.convert(kind, overrides.pop(""), location)
     if not overrides:
         return value
     try:
         table = {} if find_network_keys(overrides) else SCHEMA.dump(value, kind)
     except NotSerializableError:
-        return _replace_fields(value, overrides, where)
+        return _replace_fields(value, overrides, location)
     if overrides.keys() & {*WARM_UP}:  # warmup_steps and warmup_epochs replace each other
         table = {key: old for key, old in table.items() if key not in WARM_UP}
     for key, new in overrides.items():
@@ -70,16 +70,19 @@ def apply_overrides(
         for name in outer:
             inner = inner.setdefault(name, {})
             if not isinstance(inner, dict):
-                raise where.at(key).error(f"cannot be set, because {name} has no nested keys.")
+                raise location.at(key).error(f"cannot be set, because {name} has no nested keys.")
         inner[last] = new
-    return SCHEMA.convert(kind, table, where)
+    return SCHEMA.convert(kind, table, location)
 
 
-def _replace_fields(value: Any, keys: Mapping[str, Any], where: ConfigLocation) -> Any:
-    """Override fields of a custom dataclass that the schema does not know."""
+def _replace_fields(value: Any, keys: Mapping[str, Any], location: ConfigLocation) -> Any:
+    """Return a copy of a user-defined dataclass, such as a custom optimizer, with the fields in `keys` replaced."""
     if not is_dataclass(value) or isinstance(value, type):
-        raise ConfigError(f"{where.source}: cannot override {where.key}: {type(value).__name__} is not a dataclass.")
+        raise ConfigError(
+            f"{location.source}: cannot override {location.key}: {type(value).__name__} is not a dataclass. "
+            "Set the value in its constructor instead."
+        )
     try:
         return replace(value, **keys)
     except (TypeError, ValueError) as e:
-        raise where.wrap_error(e, keys) from e
+        raise location.wrap_error(e, keys) from e

@@ -72,7 +72,7 @@ class ModelConfig:
             {}
             if self.layers
             else {
-                **get_parameter_defaults(_find_model_builder(self, _make_location_allowing_builder_import(self))),
+                **get_parameter_defaults(_find_model_builder(self, _allow_model_function_import(self))),
                 **self.args,
             }
         )
@@ -92,7 +92,7 @@ class ModelConfig:
         """
         if self.layers:
             return Sequential(self.layers)
-        builder = _find_model_builder(self, _make_location_allowing_builder_import(self))
+        builder = _find_model_builder(self, _allow_model_function_import(self))
         given = {
             key: value
             for key, value in zip(INFERRED_ARGUMENTS, (in_shape, classes), strict=True)
@@ -151,7 +151,7 @@ def find_network_keys(table: Mapping[str, Any]) -> list[str]:
     return [key for key in FORMS if key in table and not (key == "layers" and isinstance(table[key], int))]
 
 
-def _read_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
+def _parse_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
     if not isinstance(value, str | Mapping):
         raise where.build_value_error(f"a name or {where.mapping_type_name}", value)
     table = {"name": value} if isinstance(value, str) else value
@@ -180,11 +180,13 @@ def _read_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
         for key, value in where.drop_stale_keys({**rest, form: table[form]}, form, known).items()
         if key != form
     }
-    return ModelConfig(**fields, args=_convert_arguments(builder, rest, where))
+    return ModelConfig(**fields, args=_convert_network_builder_arguments(builder, rest, where))
 
 
-def _convert_arguments(builder: Callable[..., Any], table: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
-    """Validate and convert the builder's keyword arguments, using its signature and annotations."""
+def _convert_network_builder_arguments(
+    builder: Callable[..., Any], table: Mapping[str, Any], where: ConfigLocation
+) -> dict[str, Any]:
+    """Validate and convert [model] options against the signature of the function that builds the network."""
     parameters, hints = inspect.signature(builder).parameters, _resolve_type_hints(builder)
     named = {
         n: p
@@ -209,12 +211,12 @@ def _resolve_type_hints(builder: Callable[..., Any]) -> dict[str, Any]:
         return {}
 
 
-def _write_model_section(model: ModelConfig) -> dict[str, Any]:
+def _serialize_model_section(model: ModelConfig) -> dict[str, Any]:
     fields = {"name": model.name, "function": model.function, "weights": model.weights, "freeze": list(model.freeze)}
     table = {key: value for key, value in fields.items() if value}
     if model.layers:
         return table | {"layers": SCHEMA.dump(model.layers, tuple[Layer, ...])}
-    hints = _resolve_type_hints(_find_model_builder(model, _make_location_allowing_builder_import(model)))
+    hints = _resolve_type_hints(_find_model_builder(model, _allow_model_function_import(model)))
     return table | {key: SCHEMA.dump(value, hints.get(key, Any)) for key, value in model.args.items()}
 
 
@@ -222,16 +224,16 @@ def _find_model_builder(model: ModelConfig, where: ConfigLocation) -> Callable[.
     return ZOO[model.name] if model.name else import_allowed_function(model.function or "", where.at("function"))
 
 
-def _make_location_allowing_builder_import(model: ModelConfig) -> ConfigLocation:
-    """Return a ConfigLocation that permits importing the model's builder function.
+def _allow_model_function_import(model: ModelConfig) -> ConfigLocation:
+    """Return a parsing context (`ConfigLocation`) that permits importing the module named in `model.function`.
 
     The user already allowed this import when the configuration was loaded.
     """
     return ConfigLocation("configuration", "model", allow_code=((model.function or "").partition(":")[0],))
 
 
-def _read_schedule(value: Any, where: ConfigLocation) -> Schedule:
-    """Parse a named schedule, a warm-up, or a warm-up followed by a named schedule."""
+def _parse_lr_schedule(value: Any, where: ConfigLocation) -> Schedule:
+    """Parse the [schedule] section into a learning rate schedule, with a warm-up if one is configured."""
     if not isinstance(value, Mapping):
         return _SCHEDULES.convert(Schedule, value, where)  # type: ignore[no-any-return]
     rest = {key: item for key, item in value.items() if key not in WARM_UP} or {"name": "constant"}
@@ -251,7 +253,7 @@ def _read_schedule(value: Any, where: ConfigLocation) -> Schedule:
         raise where.wrap_error(e, WARM_UP) from e
 
 
-def _write_schedule(schedule: Schedule) -> dict[str, Any]:
+def _serialize_lr_schedule(schedule: Schedule) -> dict[str, Any]:
     if not isinstance(schedule, WarmUp):
         return _SCHEDULES.dump(schedule, Schedule)  # type: ignore[no-any-return]
     warm = {key: n for key, name in WARM_UP.items() if (n := getattr(schedule, name))} or {"warmup_steps": 0}
@@ -269,11 +271,11 @@ SCHEMA = Schema(
         Layer: NamedVariants(LAYERS, tag="kind"),
         Loss: NamedVariants(LOSSES, usual="softmax_cross_entropy"),
         Metric: NamedVariants(METRICS),
-        ModelConfig: Codec(_read_model_section, _write_model_section),
+        ModelConfig: Codec(_parse_model_section, _serialize_model_section),
         Optimizer: NamedVariants(OPTIMIZERS, usual="adam"),
         OuterOptimizer: NamedVariants(OUTER),
         Sampler: NamedVariants(SAMPLERS),
-        Schedule: Codec(_read_schedule, _write_schedule),
+        Schedule: Codec(_parse_lr_schedule, _serialize_lr_schedule),
         Space: Codec(read_space, write_space),
         Strategy: NamedVariants(STRATEGIES),
         Topology: NamedVariants(TOPOLOGIES),

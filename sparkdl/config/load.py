@@ -82,7 +82,7 @@ def find_relative_paths(path: str | Path | None, overrides: Sequence[str] = ()) 
     for text in overrides:
         _apply_override(table, text, {}, "")
     relative = {}
-    for key, kind in _list_path_keys().items():
+    for key, kind in _list_path_valued_keys().items():
         section, _, name = key.partition(".")
         value = table[section].get(name) if isinstance(table.get(section), dict) else None
         if isinstance(value, str) and SCHEMA.convert(kind, value, ConfigLocation(str(path), key, os.sep)) != value:
@@ -183,7 +183,7 @@ def load_links(path: str | Path) -> LinksConfig:
     return SCHEMA.build(LinksConfig, table, ConfigLocation(str(path)))
 
 
-def _parse_file(path: str | Path, form: str = "TOML") -> dict[str, Any]:
+def _parse_file(path: str | Path, file_format: str = "TOML") -> dict[str, Any]:
     where = ConfigLocation(str(path))
     try:
         with open(path, "rb") as file:
@@ -193,20 +193,20 @@ def _parse_file(path: str | Path, form: str = "TOML") -> dict[str, Any]:
                 f"{path}: a configuration may have at most {MAX_CONFIG_BYTES:,} bytes. Is this a data file?"
             )
         text = content.decode("utf-8-sig")  # some editors write a byte order mark
-        _check_nesting(text, where)
-        table = json.loads(text) if form == "JSON" else tomllib.loads(text)
+        _check_nesting_depth(text, where)
+        table = json.loads(text) if file_format == "JSON" else tomllib.loads(text)
     except ConfigError:
         raise
     except OSError as e:
         raise ConfigError(f"{path}: cannot be read: {e.strerror}.") from e
     except ValueError as e:  # syntax, or bytes that are not UTF-8
-        raise ConfigError(f"{path}: is not {form}: {e}.") from e
+        raise ConfigError(f"{path}: is not {file_format}: {e}.") from e
     if not isinstance(table, dict):
         raise ConfigError(f"{path}: must contain a JSON object; got {format_value(table)}.")
     return table
 
 
-def _check_nesting(text: str, where: ConfigLocation) -> None:
+def _check_nesting_depth(text: str, where: ConfigLocation) -> None:
     """Reject deep nesting before parsing: tomllib recurses on brackets and takes quadratic time on dotted keys."""
     depth = dots = start = 0
     section = ""
@@ -224,8 +224,11 @@ def _check_nesting(text: str, where: ConfigLocation) -> None:
 
 
 def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, SectionOverride], folder: str) -> None:
-    """Apply one `section.key=value` override in place and record it. Paths are resolved against `folder`, if set."""
-    _check_nesting(text, ConfigLocation("--set"))
+    """Apply one `section.key=value` assignment to the configuration dict in place, and note it in `overridden`.
+
+    Relative paths are resolved against `folder`, if set.
+    """
+    _check_nesting_depth(text, ConfigLocation("--set"))
     path, equals, value = text.partition("=")
     *sections, key = resolve_key(".".join(part.strip() for part in path.split("."))).split(".")
     if not sections and key in NAMED:
@@ -243,25 +246,25 @@ def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Sect
             )
     record = overridden.setdefault(".".join(sections), SectionOverride(dict(table), set()))
     record.keys.add(key)
-    name, parsed = ".".join((*sections, key)), _parse_value(value.strip())
-    kind = _list_path_keys().get(name)
+    name, parsed = ".".join((*sections, key)), _parse_override_value(value.strip())
+    kind = _list_path_valued_keys().get(name)
     table[key] = SCHEMA.convert(kind, parsed, ConfigLocation("--set", name, folder)) if kind and folder else parsed
 
 
-def _parse_value(text: str) -> Any:
+def _parse_override_value(text: str) -> Any:
     try:
         parsed = tomllib.loads(f"value = {text}")
     except ValueError:  # invalid TOML, or an integer with too many digits
         if text[:1] == "[" and text[-1:] == "]" and not QUOTED.search(text[1:-1]):  # the shell removed the quotes
-            return [_parse_value(item.strip()) for item in text[1:-1].split(",")]
+            return [_parse_override_value(item.strip()) for item in text[1:-1].split(",")]
         return text
     if len(parsed) > 1 or isinstance(parsed["value"], date | time):  # dates are configured as strings
         return text
     return parsed["value"]
 
 
-def _list_path_keys() -> dict[str, Any]:
-    """Return the annotations of all keys that hold paths, by dotted key."""
+def _list_path_valued_keys() -> dict[str, Any]:
+    """Map each configuration key that holds a file path, such as "data.train", to its type annotation."""
     hints = get_type_hints(Config)
     kinds = {
         f"{section.name}.{name}": config_key.kind

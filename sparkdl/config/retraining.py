@@ -58,7 +58,8 @@ class LakeConfig:
             raise InvalidValueError("path is required unless lake.table or lake.sql is set.")
         if self.sql is not None and ("{lake}" in self.sql) != (self.path is not None or self.table is not None):
             raise InvalidValueError(
-                "sql must contain {lake} if lake.path or lake.table is set, and must not otherwise."
+                "sql must contain {lake} if lake.path or lake.table is set, and must not otherwise. "
+                "The placeholder stands for that source, as in SELECT * FROM {lake}."
             )
         if (self.format == "delta" and self.path is None) or (
             self.format == "iceberg" and not (self.path or self.table)
@@ -104,7 +105,10 @@ class Limits:
 
     def __post_init__(self) -> None:
         if self.warn is not None and self.stop is not None and self.stop < self.warn:
-            raise InvalidValueError(f"stop must not be below warn; got {self.stop:g} and {self.warn:g}.")
+            raise InvalidValueError(
+                f"stop must not be below warn; got {self.stop:g} and {self.warn:g}. "
+                "Raise the data check's stop threshold, or lower its warn threshold."
+            )
 
 
 @dataclass(frozen=True)

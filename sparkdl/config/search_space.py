@@ -27,8 +27,8 @@ def read_space(table: Any, where: ConfigLocation) -> Space:
 
 
 def write_space(space: Space) -> dict[str, Any]:
-    """Convert a search space to the plain data that `read_space` accepts."""
-    return {key: _write_distribution(distribution) for key, distribution in space.distributions.items()}
+    """Convert a hyperparameter search space to a dict in the format of the [tune.space] section."""
+    return {key: _serialize_distribution(distribution) for key, distribution in space.distributions.items()}
 
 
 def _flatten_space(table: Mapping[str, Any], prefix: str, where: ConfigLocation) -> Iterator[tuple[str, Distribution]]:
@@ -37,10 +37,10 @@ def _flatten_space(table: Mapping[str, Any], prefix: str, where: ConfigLocation)
         if isinstance(value, Mapping) and value and not value.keys() & DISTRIBUTIONS.keys():
             yield from _flatten_space(value, key, here)
         else:
-            yield resolve_key(key), _read_distribution(value, here)
+            yield resolve_key(key), _parse_distribution(value, here)
 
 
-def _read_distribution(value: Any, where: ConfigLocation) -> Distribution:
+def _parse_distribution(value: Any, where: ConfigLocation) -> Distribution:
     if isinstance(value, list | tuple) and value:
         return OneOf(tuple(value))
     if not isinstance(value, Mapping) or len(value) != 1:
@@ -57,7 +57,7 @@ def _read_distribution(value: Any, where: ConfigLocation) -> Distribution:
         raise where.error(f"is not a valid range: {e}") from e
 
 
-def _write_distribution(distribution: Distribution) -> Any:
+def _serialize_distribution(distribution: Distribution) -> Any:
     if isinstance(distribution, OneOf):
         return list(distribution.values)
     name = next(name for name, cls in DISTRIBUTIONS.items() if cls is type(distribution))

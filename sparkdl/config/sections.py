@@ -196,13 +196,13 @@ class LinkConfig:
 
     @property
     def link(self) -> LinkCost:
-        """The link in the cost model's units: seconds per message and seconds per byte."""
+        """The network latency and bandwidth, converted to seconds per message and seconds per byte."""
         return LinkCost(self.alpha_us * 1e-6, 8e-9 / self.gbit_s, self.gamma)
 
 
 @dataclass(frozen=True)
 class LinksConfig:
-    """Measured network links, as stored in `simulate.link_file`.
+    """Measured network latency and bandwidth for the cluster simulator, as stored in `simulate.link_file`.
 
     Args:
         between: The link between hosts.

@@ -100,12 +100,14 @@ def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) 
     overrides = [name for name in OVERRIDE_SECTIONS if f"{name}.name" not in old and f"{name}.name" not in new]
     for key in [*new, *(key for key in old if key not in new)]:
         before, after = old.get(key), new.get(key)
-        if before == after or any(key.startswith(f"{object_}.") for object_ in map(_strip_type_suffix, messages)):
+        if before == after or any(
+            key.startswith(f"{object_}.") for object_ in map(_strip_name_or_kind_suffix, messages)
+        ):
             continue
         asynchronous = any(settings.get("strategy.asynchronous") for settings in (old, new))
         if key == "strategy.name" and {before, after} <= {*EXACT_STRATEGIES} and not asynchronous:
             continue
-        if _strip_type_suffix(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
+        if _strip_name_or_kind_suffix(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
             messages[key] = f"{key} was {_format_value(before)}, is {_format_value(after)}"
     lines = list(messages.values())
     return (
@@ -115,8 +117,8 @@ def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) 
     )
 
 
-def _strip_type_suffix(key: str) -> str:
-    """Return the prefix of a key that ends in ".name" or ".kind", or "" for any other key."""
+def _strip_name_or_kind_suffix(key: str) -> str:
+    """Return the parent of a key that selects a class, such as "optimizer" for "optimizer.name", or else ""."""
     rest, _, last = key.rpartition(".")
     return rest if last in ("name", "kind") else ""
 
@@ -127,10 +129,10 @@ def _format_value(value: Any) -> str:
 
 def _flatten_to_dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, Training):  # nested objects such as Clip have their keys directly under [training]
-        for name, slot in list_config_keys(TrainingConfig).items():
-            if slot.path[0] == "settings":
+        for name, config_key in list_config_keys(TrainingConfig).items():
+            if config_key.path[0] == "settings":
                 field_value = value
-                for attribute in slot.path[1:]:
+                for attribute in config_key.path[1:]:
                     field_value = getattr(field_value, attribute)
                 yield from _flatten_to_dotted_keys(f"{key}.{name}", field_value)
     elif is_dataclass(value) and not isinstance(value, type):

@@ -1,1 +1,1 @@
-"""Training dashboard: collects a size-bounded record of each fit and shows it live or as an HTML report."""
+"""Training dashboard: collects metrics and timings in bounded memory, and shows them live or as an HTML report."""

@@ -1,4 +1,4 @@
-"""The process-wide dashboard, which serves all fits on one port."""
+"""The process-wide dashboard, which shows all training runs on one HTTP port."""
 
 from __future__ import annotations
 
@@ -71,10 +71,10 @@ class DashboardRegistry:
         if path == "/":
             return ResponseBody("text/html", render_page().encode())
         if path == "/data":
-            return ResponseBody("application/json", self._encode_data(query))
+            return ResponseBody("application/json", self._get_cached_json_response(query))
         return None
 
-    def _encode_data(self, query: Mapping[str, str]) -> bytes:
+    def _get_cached_json_response(self, query: Mapping[str, str]) -> bytes:
         """Return the dashboard data for a browser request as JSON bytes.
 
         The result is cached for `CACHE_S` seconds, or until a training run changes status.
@@ -87,7 +87,7 @@ class DashboardRegistry:
         return self._cached[2]
 
     def data(self, query: Mapping[str, str]) -> dict[str, Any]:
-        """Return the full record of the selected fit, followed by summaries of all other fits.
+        """Return the dashboard data of the selected training run, followed by summaries of all other runs.
 
         Args:
             query: URL parameters. "fit" selects a fit by number (default: the newest). "known" is the number of a fit
@@ -101,12 +101,12 @@ class DashboardRegistry:
         record = selected.to_json(about=query.get("known") != str(selected.number))
         if len(fits) == 1:
             return {"fits": [record]}
-        keys = _find_differing_keys([fit.settings for fit in fits.values()])
+        keys = _find_differing_hyperparameters([fit.settings for fit in fits.values()])
         others = [fit.summarize(keys) for fit in reversed(fits.values()) if fit is not selected]
         return {"fits": [record, *others], "differing": keys}
 
 
-def _find_differing_keys(settings: Sequence[Mapping[str, str]]) -> list[str]:
+def _find_differing_hyperparameters(settings: Sequence[Mapping[str, str]]) -> list[str]:
     """Return up to `MAX_DIFFERENCES` configuration keys whose values differ between fits."""
     keys = dict.fromkeys(key for each in settings for key in each if not key.endswith(".kind"))
     differing = (key for key in keys if len({each.get(key) for each in settings if each}) > 1)

@@ -36,7 +36,7 @@ _numbers = itertools.count(1)
 
 
 def record_from_history(name: str, history: History, about: Mapping[str, Any]) -> dict[str, Any]:
-    """Build a dashboard record from the epoch history alone, as for a model loaded from disk."""
+    """Build a training run's dashboard data from its per-epoch metrics alone, as for a model loaded from disk."""
     collector, run = Collector(name), TrainState(np.zeros(0), history=history)
     last = history[-1] if len(history) else {}
     run.epoch, run.step = last.get("epoch", 0), last.get("step", 0)
@@ -47,17 +47,17 @@ def record_from_history(name: str, history: History, about: Mapping[str, Any]) -
     return collector.to_json() | {"about": about, "seconds": round_for_display(float(seconds)), "began": None}
 
 
-def _log_errors(method: F) -> F:
+def _log_and_suppress_errors(method: F) -> F:
     """Wrap a method to log its exceptions, so that a dashboard failure never fails the fit."""
 
     @functools.wraps(method)
-    def guarded(self: Collector, *args: Any) -> None:
+    def call_and_log_errors(self: Collector, *args: Any) -> None:
         try:
             method(self, *args)
         except Exception as e:
             log.info("dashboard update failed: %s: %s", type(e).__name__, e)
 
-    return guarded  # type: ignore[return-value]
+    return call_and_log_errors  # type: ignore[return-value]
 
 
 class Collector(Callback):
@@ -99,16 +99,16 @@ class Collector(Callback):
         """Whether the fit has finished, stopped or failed."""
         return self._ended is not None
 
-    @_log_errors
+    @_log_and_suppress_errors
     def record_fit_metadata(self, task: FitSpec, settings: Mapping[str, Any]) -> None:
         """Record the network, data and hyperparameters of the fit."""
         self._about = describe_fit(task.model, task.info, settings)
 
-    @_log_errors
+    @_log_and_suppress_errors
     def start_phase(self, name: str) -> None:
         self._phase = name
 
-    @_log_errors
+    @_log_and_suppress_errors
     def begin(self, run: TrainState) -> None:
         with self._lock:
             self._run = run
@@ -120,7 +120,7 @@ class Collector(Callback):
             self._record_progress(run)
         self.status, self._phase = "training", ""
 
-    @_log_errors
+    @_log_and_suppress_errors
     def step_end(self, run: TrainState, logs: Logs) -> None:
         epoch, rows, seconds = self._previous
         if epoch != run.epoch or run.epoch_rows < rows:
@@ -132,17 +132,17 @@ class Collector(Callback):
             self._updates.add(run.step, now, logs, run.epoch_rows - rows, run.epoch_seconds - seconds)
             self._record_progress(run)
 
-    @_log_errors
+    @_log_and_suppress_errors
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         with self._lock:
             self._epochs.add(logs)
             self._record_progress(run)
 
-    @_log_errors
+    @_log_and_suppress_errors
     def end(self, run: TrainState) -> None:
         self._record_final_status("done" if run.stop_reason is None else "stopped", run.stop_reason or "")
 
-    @_log_errors
+    @_log_and_suppress_errors
     def failed(self, run: TrainState, error: BaseException) -> None:
         self._record_final_status("failed", f"{type(error).__name__}: {error}")
 

@@ -25,7 +25,7 @@ def describe_network(model: Model) -> list[dict[str, Any]]:
     """
     for depth in (None, 2, 1):
         builder = _LayerGraphBuilder(depth)
-        builder.add("input", "input", model.in_shape, ())
+        builder.add_node("input", "input", model.in_shape, ())
         builder.add_layer(model.net, model.in_shape, "", (0,), 0)
         if len(builder.layers) <= MAX_LAYERS:
             break
@@ -42,8 +42,10 @@ class _LayerGraphBuilder:
         self.layers: list[dict[str, Any]] = []
         self._depth = depth
 
-    def add(self, path: str, kind: str, shape: Shape, inputs: Sequence[int], parameters: int = 0, work: int = 0) -> int:
-        """Append one node and return its index."""
+    def add_node(
+        self, path: str, kind: str, shape: Shape, inputs: Sequence[int], parameters: int = 0, work: int = 0
+    ) -> int:
+        """Append a node for one layer to the dashboard's network diagram, and return the node's index."""
         dims = [] if isinstance(shape, Inputs) else [*shape]
         self.layers.append(
             {
@@ -66,13 +68,13 @@ class _LayerGraphBuilder:
             cost = layer.cost(shape)
             label = path or config_name_of(type(layer))
             return (
-                self.add(
+                self.add_node(
                     label, config_name_of(type(layer)), layer.out_shape(shape), sources, cost.parameters, cost.work
                 ),
             )
         prefix = f"{path}/" if path else ""
         if isinstance(layer, Graph):
-            return self._add_graph(layer, shape, prefix, sources, depth)
+            return self._add_graph_layer_nodes(layer, shape, prefix, sources, depth)
         parallel = isinstance(layer, Residual | Concat)
         ends = list[int]()
         for name, child, in_shape in layer.children(shape):
@@ -84,9 +86,9 @@ class _LayerGraphBuilder:
         if isinstance(layer, Residual) and layer.shortcut is None:
             ends += sources
         kind = "add" if isinstance(layer, Residual) else "concat"
-        return (self.add(f"{prefix}{kind}", kind, layer.out_shape(shape), ends, 0, layer.own_cost(shape).work),)
+        return (self.add_node(f"{prefix}{kind}", kind, layer.out_shape(shape), ends, 0, layer.own_cost(shape).work),)
 
-    def _add_graph(
+    def _add_graph_layer_nodes(
         self, graph: Graph, shape: Shape, prefix: str, sources: Sequence[int], depth: int
     ) -> tuple[int, ...]:
         """Append the nodes of a `Graph` layer and return the output node indices."""
@@ -100,6 +102,6 @@ class _LayerGraphBuilder:
                     child, in_shape, f"{prefix}{name}", input_indices, depth + 1
                 )
             else:
-                outputs_by_name[node.name] = (self.add(f"{prefix}{node.name}", node.merge, (), input_indices),)
+                outputs_by_name[node.name] = (self.add_node(f"{prefix}{node.name}", node.merge, (), input_indices),)
         outputs = [index for name in graph.outputs for index in outputs_by_name.get(name, sources)]
         return tuple(outputs)

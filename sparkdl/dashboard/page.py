@@ -47,11 +47,13 @@ def extract_data(text: str) -> dict[str, Any]:
 
 @functools.cache
 def _load_template() -> jinja2.Template:
-    def read(name: str) -> str:
+    def read_asset(name: str) -> str:
         return (files("sparkdl.dashboard") / "assets" / name).read_text("utf-8")
 
-    script = "\n".join(map(read, SCRIPTS))
+    script = "\n".join(map(read_asset, SCRIPTS))
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     environment = jinja2.Environment(autoescape=True, undefined=jinja2.StrictUndefined)
     environment.policies["json.dumps_kwargs"] = {"allow_nan": False, "separators": (",", ":")}
-    return environment.from_string(read("page.html"), {"style": read("page.css"), "script": script, "digest": digest})
+    return environment.from_string(
+        read_asset("page.html"), {"style": read_asset("page.css"), "script": script, "digest": digest}
+    )

@@ -62,14 +62,14 @@ class StepSeries:
         self.stride *= 2
 
     def to_json(self) -> dict[str, list[Any]]:
-        """Return one list of values per name in `COLUMNS`."""
+        """Return the downsampled step metrics as a dict of lists, keyed by names such as "step", "loss" and "lr"."""
         self._rounded += [[round_for_display(value) for value in point] for point in self.points[len(self._rounded) :]]
         columns = zip(*self._rounded, strict=True) if self._rounded else ((),) * len(self.COLUMNS)
         return {name: list(column) for name, column in zip(self.COLUMNS, columns, strict=True)}
 
 
 class EpochSeries:
-    """Up to `capacity` epoch records: evenly spaced epochs plus the latest one."""
+    """Per-epoch metrics for the dashboard, thinned to at most `capacity` epochs: evenly spaced ones plus the latest."""
 
     def __init__(self, capacity: int = 400) -> None:
         self.capacity = capacity
@@ -77,7 +77,7 @@ class EpochSeries:
         self.records: list[Mapping[str, Any]] = []
 
     def add(self, record: Mapping[str, Any]) -> None:
-        """Append an epoch's history record, dropping older records as needed."""
+        """Append one epoch's metrics. Beyond the capacity, drop every second earlier epoch."""
         if self.records and (self.records[-1]["epoch"] - 1) % self.stride:
             self.records.pop()  # it was kept only because it was the latest
         self.records.append(record)
@@ -87,7 +87,7 @@ class EpochSeries:
             self.records = [*kept, record]
 
     def to_json(self) -> list[dict[str, Any]]:
-        """Return the records with their scalar metrics only."""
+        """Return one dict of rounded scalar metrics for each retained epoch."""
         return [{k: round_for_display(v) for k, v in r.items() if isinstance(v, int | float)} for r in self.records]
 
 
@@ -99,6 +99,6 @@ def round_for_display(value: float) -> float | None:
 
 
 def _merge_points(a: Sequence[float], b: Sequence[float]) -> tuple[float, ...]:
-    """Merge two adjacent points of a `StepSeries`."""
+    """Combine the metrics of two consecutive ranges of training steps into one chart point, for downsampling."""
     extremes = min(a[3], b[3]), max(a[4], b[4])
     return (b[0], b[1], (a[2] + b[2]) / 2, *extremes, (a[5] + b[5]) / 2, b[6], a[7] + b[7], a[8] + b[8])

@@ -55,14 +55,14 @@ class PageServer:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._socket = socket.create_server((host, port), family=family, backlog=MAX_CONNECTIONS)
         self.port: int = self._socket.getsockname()[1]
-        threading.Thread(target=self._run, name="sparkdl-dashboard", daemon=True).start()
+        threading.Thread(target=self._run_event_loop, name="sparkdl-dashboard", daemon=True).start()
 
     @property
     def url(self) -> str:
         """The URL to open in a browser, including the token if one is required."""
         if self.host in LOOPBACK:
-            return f"http://{_format_host(self.host)}:{self.port}/"
-        name = socket.gethostname() if self.host in ("", "0.0.0.0", "::") else _format_host(self.host)
+            return f"http://{_bracket_ipv6_host(self.host)}:{self.port}/"
+        name = socket.gethostname() if self.host in ("", "0.0.0.0", "::") else _bracket_ipv6_host(self.host)
         return f"http://{name}:{self.port}/?token={self.token}"
 
     @property
@@ -70,7 +70,7 @@ class PageServer:
         """The number of open connections."""
         return len(self._open)
 
-    def _run(self) -> None:
+    def _run_event_loop(self) -> None:
         try:
             asyncio.run(self._serve())
         except Exception as e:
@@ -90,7 +90,9 @@ class PageServer:
         self._open[task] = None
         try:
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_TIMEOUT_S)
-            await asyncio.wait_for(_send(writer, *self._build_response(request.decode("latin-1"))), RESPONSE_TIMEOUT_S)
+            await asyncio.wait_for(
+                _send_response(writer, *self._build_response(request.decode("latin-1"))), RESPONSE_TIMEOUT_S
+            )
         except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, asyncio.CancelledError, asyncio.TimeoutError):
             pass  # the client disconnected, timed out or did not send HTTP
         finally:
@@ -122,7 +124,7 @@ class PageServer:
         return self.host in LOOPBACK and (urlsplit(f"//{name}").hostname or "localhost") in LOOPBACK
 
 
-async def _send(writer: asyncio.StreamWriter, status: str, content: ResponseBody) -> None:
+async def _send_response(writer: asyncio.StreamWriter, status: str, content: ResponseBody) -> None:
     writer.write(HEAD.format(status=status, kind=content.kind, length=len(content.body)).encode())
     for start in range(0, len(content.body), CHUNK_BYTES):
         writer.write(content.body[start : start + CHUNK_BYTES])
@@ -131,7 +133,7 @@ async def _send(writer: asyncio.StreamWriter, status: str, content: ResponseBody
     await writer.wait_closed()
 
 
-def _format_host(host: str) -> str:
+def _bracket_ipv6_host(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 

@@ -19,7 +19,7 @@ MIN_INTERVAL_S = 1.0  # between snapshots
 DATA, COMPUTE, EXPOSED, CPU, SENT, MEMORY = range(len(Usage._fields))
 
 
-class _UsageSnapshot(NamedTuple):
+class _ResourceUsageSnapshot(NamedTuple):
     """Cumulative resource usage of all workers at one time."""
 
     time: float
@@ -39,8 +39,8 @@ class WorkerTimeline:
         self._interval = MIN_INTERVAL_S
         self._warm_at = np.inf
         self._table: WorkerUsage | None = None
-        self._timeline: list[_UsageSnapshot] = []
-        self._recent: list[_UsageSnapshot] = []
+        self._timeline: list[_ResourceUsageSnapshot] = []
+        self._recent: list[_ResourceUsageSnapshot] = []
 
     def sample(self, table: WorkerUsage | None, now: float) -> None:
         """Record the workers' resource usage if a snapshot is due. The timeline resets when workers restart."""
@@ -48,8 +48,8 @@ class WorkerTimeline:
             return
         if table is not self._table:
             self._table, self._interval, self._warm_at = table, MIN_INTERVAL_S, np.inf
-            self._timeline = self._recent = [_UsageSnapshot(table.began, np.zeros_like(table.spent))]
-        snapshot = _UsageSnapshot(now, table.spent.copy())
+            self._timeline = self._recent = [_ResourceUsageSnapshot(table.began, np.zeros_like(table.spent))]
+        snapshot = _ResourceUsageSnapshot(now, table.spent.copy())
         if table.spent[:, :CPU].any():
             self._warm_at = min(self._warm_at, now + WARMUP_S)
         # Keep the previous snapshot even if one step takes longer than the window.
@@ -73,7 +73,7 @@ class WorkerTimeline:
         if table is None or not table.spent[:, :CPU].any():
             return None
         warm = [m for m in self._recent if self._warm_at <= m.time <= now - MIN_STEADY_S]
-        first, last = (warm or self._recent)[0], _UsageSnapshot(now, table.spent)
+        first, last = (warm or self._recent)[0], _ResourceUsageSnapshot(now, table.spent)
         spent, elapsed = last.spent - first.spent, max(last.time - first.time, 1e-9)
         busy = [_encode_utilization_as_digits(after.spent - before.spent) for before, after in pairwise(self._timeline)]
         digits = np.stack(busy, axis=1) if busy else np.zeros((len(table.spent), 0), np.int64)
@@ -107,10 +107,10 @@ def split_time_by_activity(spent: Array) -> dict[str, list[float]]:
     return {name: _round_to_list(column) for name, column in columns.items()}
 
 
-def _encode_utilization_as_digits(spent: Array) -> Array:
+def _encode_utilization_as_digits(usage: Array) -> Array:
     """Return each worker's utilization as a digit from 0 to 9."""
-    own = spent[:, DATA] + spent[:, COMPUTE]
-    share = own / np.maximum(own + spent[:, EXPOSED], 1e-9)
+    busy = usage[:, DATA] + usage[:, COMPUTE]
+    share = busy / np.maximum(busy + usage[:, EXPOSED], 1e-9)
     return np.asarray(np.clip(10 * share, 0, 9), np.int64)
 
 

@@ -1,4 +1,4 @@
-"""Turn the measurements from the executors into check results."""
+"""Evaluate the environment and network measurements of the executors as "ok", "warning" or "error"."""
 
 from __future__ import annotations
 
@@ -48,11 +48,11 @@ def check_hosts(
         container_bytes: Memory limit for each task's Python process, or None if the cluster manager sets none.
     """
     return [
-        _check_python(facts, driver),
-        _check_packages(facts, driver),
-        _check_sparkdl(facts, driver),
+        _report_python_versions(facts, driver),
+        _check_package_versions(facts, driver),
+        _check_sparkdl_version(facts, driver),
         _check_compiled_kernels(facts),
-        _check_blas(facts, cpus),
+        _check_blas_thread_count(facts, cpus),
         _check_memory(facts, container_bytes),
         _check_scratch_folder(facts),
     ]
@@ -62,19 +62,19 @@ def check_network(trials: Sequence[NetworkProbeResult]) -> list[CheckResult]:
     """Check driver reachability, connections between tasks, clock skew and compute speed."""
     return [
         _check_driver_reachable(trials),
-        _check_connections(trials),
+        _check_connections_between_tasks(trials),
         _check_clock_skew(trials),
         _check_compute_speed(trials),
     ]
 
 
-def _check_python(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
+def _report_python_versions(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     hosts = len({fact.host for fact in facts})
     details = ", ".join(f"{python} ({path})" for python, path in sorted({(f.python, f.executable) for f in facts}))
     return CheckResult("Python", "ok", f"{details} on {hosts} host{'s' * (hosts != 1)}; {driver.python} on the driver")
 
 
-def _check_packages(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
+def _check_package_versions(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     absent = [(name, f.host) for f in facts for name in PACKAGES if isinstance(f.packages[name], tuple)]
     if absent:
         names = ", ".join(dict.fromkeys(name for name, _ in absent))
@@ -91,7 +91,7 @@ def _check_packages(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     return CheckResult("packages", "ok", ", ".join(f"{name} {driver.packages[name]}" for name in PACKAGES))
 
 
-def _check_sparkdl(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
+def _check_sparkdl_version(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     remedy = "run the job with `sparkdl submit`, or install the same sparkdl version on every node"
     if absent := [f for f in facts if isinstance(f.sparkdl, tuple)]:
         return CheckResult(
@@ -111,7 +111,7 @@ def _check_compiled_kernels(facts: Sequence[HostInfo]) -> CheckResult:
     return CheckResult("compiled kernels", "warning", value, "make numba available to the executors for full speed")
 
 
-def _check_blas(facts: Sequence[HostInfo], cpus: int) -> CheckResult:
+def _check_blas_thread_count(facts: Sequence[HostInfo], cpus: int) -> CheckResult:
     if unknown := [f for f in facts if isinstance(f.blas_threads, tuple)]:
         value = f"unknown on {_format_hosts(f.host for f in unknown)}: {_format_probe_result(unknown[0].blas_threads)}"
         return CheckResult("BLAS threads", "warning", value, "install threadpoolctl")
@@ -161,16 +161,16 @@ def _check_scratch_folder(facts: Sequence[HostInfo]) -> CheckResult:
     )
 
 
-def _check_driver_reachable(trials: Sequence[NetworkProbeResult]) -> CheckResult:
-    if lost := [trial for trial in trials if trial.unreached]:
-        value = f"unreachable from {_format_hosts(trial.host for trial in lost)}: {lost[0].unreached}"
+def _check_driver_reachable(probes: Sequence[NetworkProbeResult]) -> CheckResult:
+    if lost := [probe for probe in probes if probe.unreached]:
+        value = f"unreachable from {_format_hosts(probe.host for probe in lost)}: {lost[0].unreached}"
         remedy = 'open a port range and set strategy.network.port_range, or train with strategy.name = "tree_aggregate"'
         return CheckResult("driver", "error", value, remedy)
     return CheckResult("driver", "ok", "reachable from every task")
 
 
-def _check_connections(trials: Sequence[NetworkProbeResult]) -> CheckResult:
-    check, first = "connections", trials[0]
+def _check_connections_between_tasks(probes: Sequence[NetworkProbeResult]) -> CheckResult:
+    check, first = "connections", probes[0]
     if first.separated:
         remedy = (
             "open a port range and set strategy.network.port_range, or select the network with strategy.network.cidr"
@@ -185,21 +185,21 @@ def _check_connections(trials: Sequence[NetworkProbeResult]) -> CheckResult:
     return CheckResult(check, "warning", f"{value}; tasks on one host cannot share memory and use TCP", remedy)
 
 
-def _check_clock_skew(trials: Sequence[NetworkProbeResult]) -> CheckResult:
-    reached = [trial for trial in trials if not trial.unreached]
+def _check_clock_skew(probes: Sequence[NetworkProbeResult]) -> CheckResult:
+    reached = [probe for probe in probes if not probe.unreached]
     if not reached:
         return CheckResult(
             "clocks", "warning", "unknown, since no task reaches the driver", "fix the driver check first"
         )
-    worst = max(reached, key=lambda trial: trial.apart_s)
+    worst = max(reached, key=lambda probe: probe.apart_s)
     if worst.apart_s <= MAX_CLOCK_SKEW_S:
         return CheckResult("clocks", "ok", "synchronized")
     value = f"the clocks of {worst.host} and the driver differ by {worst.apart_s:.1f} s"
     return CheckResult("clocks", "warning", value, "synchronize all nodes with NTP (chrony, systemd-timesyncd)")
 
 
-def _check_compute_speed(trials: Sequence[NetworkProbeResult]) -> CheckResult:
-    hosts = {host: median(t.gflops for t in trials if t.host == host) for host in {t.host for t in trials}}
+def _check_compute_speed(probes: Sequence[NetworkProbeResult]) -> CheckResult:
+    hosts = {host: median(t.gflops for t in probes if t.host == host) for host in {t.host for t in probes}}
     typical = median(hosts.values())
     value = f"{typical:.0f} GFLOP/s per task with all tasks running"
     slow = sorted((host for host in hosts if hosts[host] < MIN_SPEED_RATIO * typical), key=hosts.__getitem__)
@@ -221,5 +221,5 @@ def _format_probe_result(value: Any) -> str:
     return str(value[0] if isinstance(value, tuple) else value)
 
 
-def _format_gigabytes(count: float) -> str:
-    return f"{count / 1e9:,.1f} GB"
+def _format_gigabytes(num_bytes: float) -> str:
+    return f"{num_bytes / 1e9:,.1f} GB"

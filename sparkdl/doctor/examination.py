@@ -49,7 +49,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
     if is_connect_session(spark):
         raise ConfigError("Cluster checks do not work over Spark Connect. Run `sparkdl submit doctor` on the cluster.")
     context, backend = spark.sparkContext, SparkBackend(spark)
-    findings = [*_check_versions(context)]
+    findings = [*_check_java_and_spark_versions(context)]
     slots = wait_for_slots(backend, workers)
     findings.append(CheckResult("dynamic allocation", "ok", "on" if slots.dynamic else "off"))
     if slots.dynamic:  # executors start on demand
@@ -68,7 +68,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
     return Diagnosis(tuple(findings))
 
 
-def _check_versions(context: SparkContext) -> Iterator[CheckResult]:
+def _check_java_and_spark_versions(context: SparkContext) -> Iterator[CheckResult]:
     jvm: Any = context._jvm
     yield CheckResult("Java", "ok", str(jvm.java.lang.System.getProperty("java.version")))
     value = f"{context.version} at {context.master}"

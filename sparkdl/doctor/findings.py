@@ -45,7 +45,7 @@ class Diagnosis(NamedTuple):
         """Convert the results to a JSON object.
 
         Returns:
-            A dict with the boolean "fit" and a list of "findings", each with the fields of `CheckResult`.
+            A dict with the boolean "fit" (whether training can start) and "findings", one dict per `CheckResult`.
         """
         return {"fit": self.fit, "findings": [finding._asdict() for finding in self.findings]}
 

@@ -33,8 +33,8 @@ def inspect_host(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
         "python": platform.python_version(),
         "executable": sys.executable,
         "packages": {name: _call_or_describe_error(lambda name=name: _get_package_version(name)) for name in PACKAGES},  # type: ignore[misc]
-        "sparkdl": _call_or_describe_error(_sparkdl_version),
-        "kernels": _call_or_describe_error(_get_kernel_status),
+        "sparkdl": _call_or_describe_error(_get_sparkdl_version),
+        "kernels": _call_or_describe_error(_get_numba_kernel_status),
         "blas_threads": _call_or_describe_error(_count_blas_threads),
         "memory_bytes": _call_or_describe_error(available_memory),
         "scratch": _call_or_describe_error(_probe_scratch_folder),
@@ -55,15 +55,18 @@ def _get_package_version(name: str) -> str:
     return str(getattr(module, "__version__", None) or importlib.metadata.version(name))
 
 
-def _sparkdl_version() -> str:
+def _get_sparkdl_version() -> str:
     package = importlib.import_module("sparkdl")
     if "fit" not in dir(package):
-        raise ImportError(f"{package.__file__} belongs to a different package that is also named sparkdl")
+        raise ImportError(
+            f"{package.__file__} belongs to a different package that is also named sparkdl; "
+            "uninstall it and install sparkdl-train"
+        )
     return str(package.__version__)
 
 
-def _get_kernel_status() -> str:
-    """Return "ready", or the reason why compiled kernels are unavailable."""
+def _get_numba_kernel_status() -> str:
+    """Return "ready" if the numba-compiled kernels work on this host, or else the reason why they do not."""
     status = importlib.import_module("sparkdl.compiled").kernel_status()
     return "ready" if status.path == "compiled" else str(status.problem or "disabled by SPARKDL_COMPILED=0")
 
@@ -76,7 +79,7 @@ def _count_blas_threads() -> int:
 
 
 def _probe_scratch_folder() -> tuple[str, int]:
-    """Check that the shard folder is writable, and return its path and free bytes."""
+    """Check that Spark's local scratch folder is writable, and return its path and free bytes."""
     folder = os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or tempfile.gettempdir()
     with tempfile.TemporaryFile(dir=folder) as file:
         file.write(b"sparkdl")

@@ -83,7 +83,7 @@ def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -
     """
     secret, barrier, messages = secrets.token_bytes(32), threading.Barrier(size), [""] * size
 
-    class Handler(socketserver.StreamRequestHandler):
+    class ClockAndAllgatherHandler(socketserver.StreamRequestHandler):
         timeout = CONNECT_S
 
         def handle(self) -> None:
@@ -97,7 +97,7 @@ def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -
                     barrier.wait(CONNECT_S)  # all replies are built before the next round overwrites a message
                     self.wfile.write(reply)
 
-    with socketserver.ThreadingTCPServer(("", 0), Handler, bind_and_activate=False) as server:
+    with socketserver.ThreadingTCPServer(("", 0), ClockAndAllgatherHandler, bind_and_activate=False) as server:
         server.socket.close()
         server.socket, server.daemon_threads = listen(options), True
         thread = threading.Thread(target=server.serve_forever, args=(0.1,), name="sparkdl-probe", daemon=True)
@@ -117,19 +117,19 @@ def probe_network(setup: NetworkProbeConfig, numbers: Iterable[int]) -> Iterator
     """
     (rank,), host = numbers, socket.gethostname()
     try:
-        trial = NetworkProbeResult(host, "", _measure_clock_skew(setup.driver), 0.0)
+        result = NetworkProbeResult(host, "", _measure_clock_skew(setup.driver), 0.0)
     except OSError as e:
         yield NetworkProbeResult(host, str(e), 0.0, _measure_gflops(), "not tested, because the driver is unreachable")
         return
     try:
-        _allgather(setup, rank, "")  # so that all tasks compute at the same time
+        _allgather_via_driver(setup, rank, "")  # so that all tasks compute at the same time
     except OSError as e:
-        yield trial._replace(gflops=_measure_gflops(), separated=str(e))
+        yield result._replace(gflops=_measure_gflops(), separated=str(e))
     else:
-        yield _measure_links(setup, rank, trial._replace(gflops=_measure_gflops()))
+        yield _measure_latency_and_bandwidth(setup, rank, result._replace(gflops=_measure_gflops()))
 
 
-def _allgather(setup: NetworkProbeConfig, rank: int, message: str) -> list[str]:
+def _allgather_via_driver(setup: NetworkProbeConfig, rank: int, message: str) -> list[str]:
     """Send a message to the driver and return the messages of all ranks."""
     with socket.create_connection(setup.driver, CONNECT_S) as connection, connection.makefile("rb") as stream:
         connection.sendall(hashlib.sha256(setup.secret).digest() + json.dumps([rank, message]).encode() + b"\n")
@@ -149,7 +149,7 @@ def _measure_clock_skew(driver: tuple[str, int]) -> float:
         text = answer.read(TIME.size)
     after = time.time()
     if len(text) < TIME.size:
-        raise ConnectionError("the driver closed the connection")
+        raise ConnectionError("the driver closed the connection before sending its time for the clock skew check")
     (driver_time,) = TIME.unpack(text)
     return float(max(0.0, before - driver_time, driver_time - after))
 
@@ -164,18 +164,20 @@ def _measure_gflops() -> float:
     return 2e-9 * MATRIX_SIZE**3 / best
 
 
-def _measure_links(setup: NetworkProbeConfig, rank: int, trial: NetworkProbeResult) -> NetworkProbeResult:
+def _measure_latency_and_bandwidth(
+    setup: NetworkProbeConfig, rank: int, result: NetworkProbeResult
+) -> NetworkProbeResult:
     """Connect to the other Spark tasks, and return this task's results with latency and bandwidth added."""
-    size, allgather = setup.size, partial(_allgather, setup, rank)
+    size, allgather = setup.size, partial(_allgather_via_driver, setup, rank)
     options = replace(setup.options, connect_timeout_s=CONNECT_S, timeout_s=CONNECT_S, operation_timeout_s=CONNECT_S)
     try:
         with connect(rank, size, allgather, setup.secret, job_id="doctor", options=options) as t:
             hosts = Hosts.of(t.hosts)
             leaders = [ranks[0] for ranks in hosts.ranks_by_host]
-            return trial._replace(
+            return result._replace(
                 between=measure_link(t, [leaders]) if len(leaders) > 1 else None,
                 within=measure_link(t, hosts.ranks_by_host) if len(leaders) < size else None,
                 shares_memory=len(group_ranks_by_arena(t).ranks_by_host) == len(leaders),
             )
     except (SparkdlError, OSError) as e:
-        return trial._replace(separated=str(e))
+        return result._replace(separated=str(e))

@@ -56,13 +56,13 @@ def run_in_spark_tasks(
     numbers: Any = context.parallelize(range(count), count)
     job = (numbers.barrier() if barrier else numbers).mapPartitions(fn)
 
-    def cancel() -> None:
+    def cancel_on_timeout() -> None:
         timed_out.set()
         with suppress(Py4JError, OSError):  # the JVM has ended, and the job with it
             jobs.cancel()
 
     timeout_s = JOB_S + (SCALE_UP_S if is_dynamic(context.getConf().get) else 0)
-    timer = threading.Timer(timeout_s, cancel)
+    timer = threading.Timer(timeout_s, cancel_on_timeout)
     timer.start()
     try:
         with jobs:
@@ -73,7 +73,10 @@ def run_in_spark_tasks(
             raise translate_spark_error(e) from e
         where = ", ".join(map(str, jobs.running()[:3])) or "no task started"
         jobs.clear()
-        raise TrainingError(f"{count} probe tasks did not finish within {timeout_s:.0f} s: {where}") from e
+        raise TrainingError(
+            f"{count} probe tasks did not finish within {timeout_s:.0f} s: {where}. "
+            "Check in the Spark UI that the executors are running and have free cores."
+        ) from e
     finally:
         timer.cancel()
 

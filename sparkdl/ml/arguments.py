@@ -72,7 +72,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     return {
         "net": network,
         "spec": spec,
-        "classes": _list_classes(df, spec.label, values) if loss is None or loss.target == "classes" else None,
+        "classes": _list_declared_classes(df, spec.label, values) if loss is None or loss.target == "classes" else None,
         "loss": loss,
         "optimizer": optimizer,
         "schedule": values.get("schedule"),
@@ -99,24 +99,24 @@ def open_initial_model(model: Any) -> Iterator[str | None]:
         yield f"file:{folder}/model"
 
 
-def _choose_strategy(values: Mapping[str, Any]) -> Any:
+def _choose_strategy(param_values: Mapping[str, Any]) -> Any:
     """Choose the training strategy from the `solver` and `tol` params.
 
     As in MLlib, a network defined by `layers` uses L-BFGS by default, unless a minibatch param is set.
     """
-    strategy = values.get("strategy")
-    minibatch_params = [name for name in ("optimizer", "schedule", "batchSize") if name in values]
+    strategy = param_values.get("strategy")
+    minibatch_params = [name for name in ("optimizer", "schedule", "batchSize") if name in param_values]
     if strategy is not None and not isinstance(strategy, LBFGS):
         minibatch_params.append("strategy")
-    if "solver" in values and minibatch_params:
+    if "solver" in param_values and minibatch_params:
         raise ConfigError(f'solver="l-bfgs" cannot be combined with {minibatch_params[0]}. Remove one of them.')
-    if ("solver" in values or "layers" in values) and not minibatch_params:
+    if ("solver" in param_values or "layers" in param_values) and not minibatch_params:
         strategy = strategy or LBFGS()
-    if "tol" not in values:
+    if "tol" not in param_values:
         return strategy
     if not isinstance(strategy, LBFGS):
         raise ConfigError('tol requires solver="l-bfgs". For minibatch training, use callbacks=[EarlyStopping()].')
-    return replace(strategy, tol=values["tol"])
+    return replace(strategy, tol=param_values["tol"])
 
 
 def _choose_loss(loss: Loss | None, default: Loss | None) -> Loss | None:
@@ -133,7 +133,7 @@ def _choose_loss(loss: Loss | None, default: Loss | None) -> Loss | None:
     return loss
 
 
-def _list_classes(df: DataFrame, label: object, values: Mapping[str, Any]) -> tuple[float, ...] | None:
+def _list_declared_classes(df: DataFrame, label: object, values: Mapping[str, Any]) -> tuple[float, ...] | None:
     """Return the classes implied by `layers` or a StringIndexer, or None to learn them from the data."""
     if not isinstance(label, str):
         return None
@@ -152,7 +152,7 @@ def _build_data_spec(df: DataFrame, features: list[str], values: Mapping[str, An
 
 
 def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], full_batch: bool) -> tuple[DataSpec, Any]:
-    """Return the adjusted spec and the network. The default network depends on the feature types."""
+    """Return the `DataSpec` and the network to train. If the params name no network, the feature types select one."""
     if "layers" in values:
         if "network" in values:
             raise ConfigError("layers and network both define the network. Set only one of them.")
@@ -177,14 +177,14 @@ def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], fu
     return replace(spec, standardize=True) if numeric and not scaled else spec, "mlp"
 
 
-def _has_sparse_vector_feature(df: DataFrame, spec: DataSpec, initial: Any) -> bool:
+def _has_sparse_vector_feature(df: DataFrame, spec: DataSpec, initial_model: Any) -> bool:
     """Return whether the feature column holds wide sparse vectors that should go through an embedding layer.
 
-    When fine-tuning the model `initial`, the result is False if that model read the vectors as dense arrays.
+    When fine-tuning the model `initial_model`, the result is False if that model read the vectors as dense arrays.
     """
     if spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or not detect_column_kinds(df, spec.features):
         return False
-    model = load(initial) if isinstance(initial, str) else getattr(initial, "trained", initial)
+    model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
     return model is None or bool(model.data.spec.columns)
 
 

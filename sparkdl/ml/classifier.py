@@ -55,7 +55,7 @@ class _ClassifierParams(Params):
         self._setDefault(predictedLabelCol="predictedLabel", indexByLabel=True, topK=0)
 
     def getTopK(self) -> int:
-        """Return the value of `topK`."""
+        """Return `topK`, the number of most probable labels to output per row."""
         return self.getOrDefault(self.topK)
 
     def getIndexByLabel(self) -> bool:
@@ -63,7 +63,7 @@ class _ClassifierParams(Params):
         return self.getOrDefault(self.indexByLabel)
 
     def getPredictedLabelCol(self) -> str:
-        """Return the value of `predictedLabelCol`."""
+        """Return the name of the output column for predicted string or boolean labels."""
         return self.getOrDefault(self.predictedLabelCol)
 
 
@@ -166,7 +166,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
     def create_model(self) -> tuple[NeuralNetworkClassificationModel, None]:
-        """Return an unfitted classification model and the default loss, which is None so that the network decides."""
+        """Return an unfitted classification model, and None as the loss so that `fit` chooses its default."""
         return NeuralNetworkClassificationModel(), None
 
 
@@ -264,11 +264,14 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
         )
 
     def _get_thresholds(self) -> tuple[float, ...]:
-        """Return the thresholds in the order of the network's outputs."""
+        """Validate the per-class decision thresholds and return them in the order of the network's outputs."""
         if not (thresholds := self.getThresholds() if self.isDefined("thresholds") else []):
             return ()
         if self.trained.targets:
-            raise ConfigError("thresholds need one class per row. For several labels, threshold the probabilities.")
+            raise ConfigError(
+                "thresholds need one class per row, but this is a multi-label model. Clear the thresholds param and "
+                "apply your cutoffs to the probability column."
+            )
         if len(thresholds) not in (self.numClasses, len(self._classes)):
             raise ConfigError(f"thresholds must have one entry per class ({self.numClasses}); got {len(thresholds)}.")
         if not all(threshold >= 0 for threshold in thresholds):

@@ -102,12 +102,12 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
         """Return a reader for saved stages of this class."""
         return _EncoderReader(cls)
 
-    def _get_load_arguments(self) -> tuple[Any, ...]:
+    def _get_encoder_load_arguments(self) -> tuple[Any, ...]:
         return tuple(self.getOrDefault(name) if self.isDefined(name) else None for name in LOAD_PARAMS)
 
     def _load_encoder(self) -> pretrained.Encoder:
         """Load the encoder, unless the one in memory matches the current params."""
-        key = name, revision, max_length, image_size, int8 = self._get_load_arguments()
+        key = name, revision, max_length, image_size, int8 = self._get_encoder_load_arguments()
         if name is None:
             raise ConfigError("PretrainedEncoder needs a model. Set encoder to a Hub name or a local folder.")
         if key not in self._loaded:
@@ -137,11 +137,11 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
 
 
 def _encode_batches(
-    shared: SharedValue[pretrained.Encoder], batches: Iterator[tuple[pa.Array, ...]]
+    broadcast_encoder: SharedValue[pretrained.Encoder], batches: Iterator[tuple[pa.Array, ...]]
 ) -> Iterator[pa.Array]:
     retain_freed_memory(USUAL)
     for (values,) in batches:
-        vectors = shared.value.encode(value.as_py() for value in values)
+        vectors = broadcast_encoder.value.encode(value.as_py() for value in values)
         yield pa.ListArray.from_arrays(np.arange(len(vectors) + 1, dtype=np.int32) * vectors.shape[1], vectors.ravel())
 
 
@@ -163,5 +163,5 @@ class _EncoderReader(StageReader[PretrainedEncoder]):
             verify_checksum(data, json.loads(files.read_bytes(posixpath.join(path, CHECKSUM_FILE))))
         except (FileNotFoundError, ValueError, KeyError) as e:
             raise ModelFormatError(f"The encoder saved in {path} cannot be read: {e}") from e
-        stage._loaded = {stage._get_load_arguments(): pretrained.Encoder.from_tensors(unpack(data))}
+        stage._loaded = {stage._get_encoder_load_arguments(): pretrained.Encoder.from_tensors(unpack(data))}
         return stage

@@ -40,11 +40,15 @@ def make_param_converter(name: str) -> Callable[[Any], Any]:
     An object that cannot be serialized, such as a function defined in a notebook, is kept unchanged.
     """
 
-    def convert(value: Any) -> Any:
+    def validate_and_serialize(value: Any) -> Any:
         obj = build_param_object(name, value)
-        return [_dump_param(name, item) for item in obj] if name == "callbacks" else _dump_param(name, obj)
+        return (
+            [_serialize_param_value(name, item) for item in obj]
+            if name == "callbacks"
+            else _serialize_param_value(name, obj)
+        )
 
-    return convert
+    return validate_and_serialize
 
 
 def build_param_object(name: str, value: Any) -> Any:
@@ -52,14 +56,14 @@ def build_param_object(name: str, value: Any) -> Any:
 
     Raise ValueError or TypeError if the value is invalid.
     """
-    where = ConfigLocation(SOURCE, name, python=True)
-    where.check_nesting_depth(value)
+    location = ConfigLocation(SOURCE, name, python=True)
+    location.check_nesting_depth(value)
     if name in DICT_PARAMS:
-        return _normalize_dict_param(value, *DICT_PARAMS[name], where)
+        return _normalize_dict_param(value, *DICT_PARAMS[name], location)
     if name == "network":
-        return _parse_network_param(value, where)
+        return _parse_network_param(value, location)
     if name == "callbacks":
-        return SCHEMA.convert(list[Callback], list(value), where)
+        return SCHEMA.convert(list[Callback], list(value), location)
     if isinstance(value, BASE_CLASSES[name]):
         return value
     if name == "loss" and isinstance(value, Mapping) and "kind" in value:
@@ -69,8 +73,8 @@ def build_param_object(name: str, value: Any) -> Any:
     return resolve_component(name, value, SOURCE)
 
 
-def _dump_param(name: str, value: Any) -> Any:
-    """Convert an object to plain data, or return it unchanged if it cannot be serialized."""
+def _serialize_param_value(name: str, value: Any) -> Any:
+    """Convert a param value, such as an optimizer, to JSON-compatible data. Return it unchanged if that fails."""
     if isinstance(value, str | Mapping):
         return value
     try:
@@ -85,27 +89,27 @@ def _dump_param(name: str, value: Any) -> Any:
     return {"function": f"{module}:{function}"} if importable else value
 
 
-def _normalize_dict_param(value: Any, cls: type, excluded: tuple[str, ...], where: ConfigLocation) -> dict[str, Any]:
+def _normalize_dict_param(value: Any, cls: type, excluded: tuple[str, ...], location: ConfigLocation) -> dict[str, Any]:
     """Validate a dict that sets some fields of a dataclass, and convert its values to plain data."""
     if isinstance(value, Training):
         # Compare types too: an explicit epochs=10 must override a preset, unlike the default DefaultInt(10).
         defaults, items = SCHEMA.dump(TrainingConfig()), SCHEMA.dump(TrainingConfig(value)).items()
         value = {k: v for k, v in items if v != defaults.get(k) or type(v) is not type(defaults[k])}
     if not isinstance(value, Mapping):
-        raise where.build_value_error("a dict", value)
+        raise location.build_value_error("a dict", value)
     kinds = {name: key.kind for name, key in list_config_keys(cls).items() if name not in excluded}
     for key in value:
         if key not in kinds:
-            raise where.build_unknown_key_error(key, kinds)
-    converted = {key: SCHEMA.convert(kinds[key], item, where.at(key)) for key, item in value.items()}
+            raise location.build_unknown_key_error(key, kinds)
+    converted = {key: SCHEMA.convert(kinds[key], item, location.at(key)) for key, item in value.items()}
     return {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
 
 
-def _parse_network_param(value: Any, where: ConfigLocation) -> Any:
+def _parse_network_param(value: Any, location: ConfigLocation) -> Any:
     """Convert the `network` param to a zoo name, a layer, a builder function or a ModelConfig."""
     if isinstance(value, str) and ":" not in value:
         if value not in ZOO:
-            raise where.build_choice_error(ZOO, value)
+            raise location.build_choice_error(ZOO, value)
         return value
     if isinstance(value, str):
         value = {"function": value}
@@ -113,11 +117,11 @@ def _parse_network_param(value: Any, where: ConfigLocation) -> Any:
         return decode_layer(value)
     if isinstance(value, Mapping):
         module = str(value.get("function", "")).partition(":")[0]  # the caller could import this module anyway
-        return SCHEMA.convert(ModelConfig, value, where._replace(allow_code=(module,)))
+        return SCHEMA.convert(ModelConfig, value, location._replace(allow_code=(module,)))
     if isinstance(value, list | tuple):
-        return Sequential(SCHEMA.convert(tuple[Layer, ...], value, where))
+        return Sequential(SCHEMA.convert(tuple[Layer, ...], value, location))
     if isinstance(value, Layer | ModelConfig) or callable(value):
         return value
-    raise where.build_value_error(
+    raise location.build_value_error(
         'a name, layers, "module:function", or a function (in_shape, classes) -> layer', value
     )

@@ -32,21 +32,23 @@ NetworkLike = Layer | NameOrDict | Sequence[Layer | NameOrDict] | ModelConfig | 
 
 def add_param_getters(cls: C) -> C:
     """Class decorator that adds a missing `getX` method for each param `x`."""
-    return _add_accessors(cls, "get", lambda name: lambda self: self.getOrDefault(name), "Return the value of `{}`.")
+    return _add_param_accessors(
+        cls, "get", lambda name: lambda self: self.getOrDefault(name), "Return the value of `{}`."
+    )
 
 
 def add_param_setters(cls: C) -> C:
     """Class decorator that adds a missing `setX` method for each param `x`."""
-    return _add_accessors(
+    return _add_param_accessors(
         cls, "set", lambda name: lambda self, value: self._set(**{name: value}), "Set the param `{}`."
     )
 
 
-def _add_accessors(cls: C, verb: str, make: Callable[[str], Any], doc: str) -> C:
+def _add_param_accessors(cls: C, prefix: str, make_accessor: Callable[[str], Any], doc: str) -> C:
     for name in [name for name in dir(cls) if isinstance(getattr(cls, name), Param)]:
-        method = f"{verb}{name[0].upper()}{name[1:]}"
+        method = f"{prefix}{name[0].upper()}{name[1:]}"
         if not hasattr(cls, method):
-            accessor = make(name)
+            accessor = make_accessor(name)
             accessor.__name__, accessor.__qualname__, accessor.__doc__ = (
                 method,
                 f"{cls.__name__}.{method}",
@@ -86,28 +88,28 @@ def _to_layer_sizes(value: Any) -> list[int]:
     return sizes
 
 
-def _to_label(value: Any) -> Any:
+def _convert_to_class_label(value: Any) -> Any:
     return value if isinstance(value, str | int) else TypeConverters.toFloat(value)
 
 
-def _to_solver(value: Any) -> str:
+def _validate_solver_name(value: Any) -> str:
     if value != "l-bfgs":
         raise InvalidValueError(f'solver must be "l-bfgs"; got {value!r}. For gradient descent, set optimizer="sgd".')
     return str(value)
 
 
-def _to_model_or_path(value: Any) -> Any:
+def _convert_pathlike_to_str(value: Any) -> Any:
     return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
-def _make_count_converter(name: str) -> Callable[[Any], int]:
-    def convert(value: Any) -> int:
+def _make_positive_int_converter(name: str) -> Callable[[Any], int]:
+    def to_positive_int(value: Any) -> int:
         number = TypeConverters.toInt(value)
         if number < 1:
             raise InvalidValueError(f"{name} must be an integer >= 1; got {number}.")
         return number
 
-    return convert
+    return to_positive_int
 
 
 class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStepSize, HasSeed):
@@ -123,16 +125,20 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
         "attributionsCol", "output column that maps each feature to its attribution", TypeConverters.toString
     )
     attributionTarget = declare_param(
-        "attributionTarget", "the class, tag, label column or quantile that attributionsCol explains", _to_label
+        "attributionTarget",
+        "the class, tag, label column or quantile that attributionsCol explains",
+        _convert_to_class_label,
     )
     maxIter = declare_param(
-        "maxIter", "maximum number of epochs; the default depends on the network", _make_count_converter("maxIter")
+        "maxIter",
+        "maximum number of epochs; the default depends on the network",
+        _make_positive_int_converter("maxIter"),
     )
     batchSize = declare_param(
-        "batchSize", "minibatch size, summed over all workers", _make_count_converter("batchSize")
+        "batchSize", "minibatch size, summed over all workers", _make_positive_int_converter("batchSize")
     )
     numWorkers = declare_param(
-        "numWorkers", "number of training tasks; defaults to all task slots", _make_count_converter("numWorkers")
+        "numWorkers", "number of training tasks; defaults to all task slots", _make_positive_int_converter("numWorkers")
     )
     network = declare_param(
         "network",
@@ -157,10 +163,12 @@ class NetworkParams(HasWeightCol, HasValidationIndicatorCol, HasMaxIter, HasStep
         "strategy", "a distributed training strategy, its name or a dict", make_param_converter("strategy")
     )
     layers = declare_param("layers", "layer sizes of a sigmoid MLP from input to output, as in MLlib", _to_layer_sizes)
-    solver = declare_param("solver", '"l-bfgs" for full-batch training, which is the default with layers', _to_solver)
+    solver = declare_param(
+        "solver", '"l-bfgs" for full-batch training, which is the default with layers', _validate_solver_name
+    )
     tol = declare_param("tol", "convergence tolerance of L-BFGS", TypeConverters.toFloat)
     blockSize = declare_param(
-        "blockSize", "accepted for compatibility with MLlib, and ignored", _make_count_converter("blockSize")
+        "blockSize", "accepted for compatibility with MLlib, and ignored", _make_positive_int_converter("blockSize")
     )
 
     def __init__(self) -> None:
@@ -180,7 +188,7 @@ class FitParams(Params):
     initialModel = declare_param(
         "initialModel",
         "model to fine-tune: a fitted Spark ML model, a TrainedModel, or the path of a TrainedModel",
-        _to_model_or_path,
+        _convert_pathlike_to_str,
     )
 
 

@@ -1,4 +1,4 @@
-"""Save and load stages in Spark ML's folder layout. A folder appears only when it is complete.
+"""Save and load pipeline stages in Spark ML's folder format. A partly written folder is never visible.
 
 Besides `metadata`, a fitted model has a `model` subfolder in the format of `TrainedModel.save`. An estimator has an
 `initialModel` subfolder if that param holds an in-memory model.

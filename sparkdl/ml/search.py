@@ -36,7 +36,7 @@ def _serialize_search_space(value: Any) -> dict[str, Any]:
     return write_space(Space.of({key: parsed.get(key, choices) for key, choices in value.items()}))
 
 
-def _serialize_sampler(value: Any) -> dict[str, Any]:
+def _serialize_search_algorithm(value: Any) -> dict[str, Any]:
     table: dict[str, Any] = SCHEMA.dump(SCHEMA.convert(Sampler, value, ConfigLocation(SOURCE, "sampler")), Sampler)
     return table
 
@@ -49,7 +49,9 @@ class _SearchParams(Params):
         'values to try for each configuration key, such as {"optimizer.lr": [0.001, 0.01]}',
         _serialize_search_space,
     )
-    sampler = declare_param("sampler", 'a search algorithm, its name or a dict; defaults to "asha"', _serialize_sampler)
+    sampler = declare_param(
+        "sampler", 'a search algorithm, its name or a dict; defaults to "asha"', _serialize_search_algorithm
+    )
     monitor = declare_param("monitor", "metric that ranks the trials, such as val_auc", TypeConverters.toString)
     mode = declare_param(
         "mode", '"min", "max", or "auto" to infer the direction from the metric', TypeConverters.toString

@@ -139,7 +139,9 @@ class NetworkModel(NetworkParams, PersistentStage):
         """
         info = self.trained.data
         if is_spark_frame(dataset):
-            dataset = select_inputs(dataset, info, info.evaluation_spec.read_columns, self._map_column_names())
+            dataset = select_inputs(
+                dataset, info, info.evaluation_spec.read_columns, self._map_training_columns_to_current_names()
+            )
         return self.trained.evaluate(dataset)
 
     def predict(self, value: Vector) -> float:
@@ -161,19 +163,19 @@ class NetworkModel(NetworkParams, PersistentStage):
 
     @abstractmethod
     def _get_output_columns(self) -> OutputColumns:
-        """Return the output columns and decision rule that the current params select."""
+        """Return the output column names and, for classifiers, the decision thresholds, as set by the params."""
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
         outputs, values = self._get_output_columns(), get_param_values(self)
         if "attributionsCol" in values:
             explainer = Explainer.create(self._create_scorer(outputs), target=values.get("attributionTarget"))
             outputs = replace(outputs, attributions=values["attributionsCol"], explainer=explainer)
-        return transform(dataset, self._create_scorer(outputs), renamed=self._map_column_names())
+        return transform(dataset, self._create_scorer(outputs), renamed=self._map_training_columns_to_current_names())
 
     def _create_scorer(self, outputs: OutputColumns) -> Scorer:
         return Scorer(self.trained.model, self.trained.params, self.trained.data, outputs)
 
-    def _map_column_names(self) -> dict[str, str]:
+    def _map_training_columns_to_current_names(self) -> dict[str, str]:
         """Map column names from training to the names in the current params."""
         info, values = self.trained.data, get_param_values(self)
         trained, current = info.scoring_spec.read_columns, list_feature_columns(self)

@@ -54,16 +54,16 @@ class Stopwatch(Callback):
         self._phase, self._phase_start = "preparing", time.monotonic()
 
     def start_phase(self, name: str) -> None:
-        """End the current phase and start the phase `name`."""
+        """Record the duration of the current phase of the fit, and start timing the phase `name`."""
         now = time.monotonic()
         self.seconds[self._phase] = self.seconds.get(self._phase, 0.0) + now - self._phase_start
         self._phase, self._phase_start = name, now
 
     def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
-        """Start the "training" phase at the first optimizer step."""
+        """Start timing the "training" phase once the first optimizer step has finished."""
         if self._phase != "training":
             self.start_phase("training")
 
     def end(self, run: TrainState) -> None:
-        """Start the "finishing" phase."""
+        """Stop timing the training, and count the rest of the fit as the "finishing" phase."""
         self.start_phase("finishing")

@@ -1,4 +1,4 @@
-"""A background thread for tracker calls, so that a slow server does not delay training."""
+"""A background thread for experiment tracking requests, so that a slow MLflow server does not delay training."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class BackgroundQueue:
     def __init__(self, name: str) -> None:
         self.name = name
         self._calls: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
-        threading.Thread(target=self._run, name=f"sparkdl-{name}", daemon=True).start()
+        threading.Thread(target=self._run_queued_calls, name=f"sparkdl-{name}", daemon=True).start()
 
     def call(self, function: Callable[[], object]) -> None:
         """Queue a function without waiting for it. An exception is logged as a warning."""
@@ -34,13 +34,13 @@ class BackgroundQueue:
         """Queue a function and wait for its result. Raise `concurrent.futures.TimeoutError` after `timeout_s`."""
         future: Future[T] = Future()
 
-        def run_and_resolve() -> None:
+        def run_and_complete_future() -> None:
             try:
                 future.set_result(function())
             except BaseException as e:
                 future.set_exception(e)
 
-        self._calls.put(run_and_resolve)
+        self._calls.put(run_and_complete_future)
         return future.result(timeout_s)
 
     def close(self, timeout_s: float) -> bool:
@@ -50,7 +50,7 @@ class BackgroundQueue:
         self._calls.put(_stop_sentinel)
         return done.wait(timeout_s)
 
-    def _run(self) -> None:
+    def _run_queued_calls(self) -> None:
         while (function := self._calls.get()) is not _stop_sentinel:
             try:
                 function()

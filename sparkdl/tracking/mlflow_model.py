@@ -160,7 +160,7 @@ def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, 
     for package in {"sparkdl", *(name.partition(".")[0] for name in modules)}:
         module: Any = sys.modules[package]
         if hasattr(module, "__path__"):
-            _copy_sources(resources.files(package), code / package, with_data=package == "sparkdl")
+            _copy_package_sources(resources.files(package), code / package, with_data=package == "sparkdl")
         else:
             (code / f"{package}.py").write_bytes(module.__loader__.get_data(module.__file__))
     pyfunc.save_model(
@@ -175,13 +175,16 @@ def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, 
     return packaged
 
 
-def _copy_sources(package: Any, target: Path, with_data: bool) -> None:
-    """Copy a package from a folder or zip file. Data files of users' packages may hold secrets and are left out."""
+def _copy_package_sources(package: Any, target: Path, with_data: bool) -> None:
+    """Copy a Python package from a folder or zip file to `target`.
+
+    Non-Python files are copied only if `with_data` is set, because those of a user's package may hold secrets.
+    """
     target.mkdir()
     for entry in package.iterdir():
         if entry.is_dir():
             if entry.name.isidentifier() and entry.name != "__pycache__":
-                _copy_sources(entry, target / entry.name, with_data)
+                _copy_package_sources(entry, target / entry.name, with_data)
         elif with_data or entry.name.endswith(".py"):
             (target / entry.name).write_bytes(entry.read_bytes())
 
@@ -189,7 +192,7 @@ def _copy_sources(package: Any, target: Path, with_data: bool) -> None:
 def _list_custom_modules(model: TrainedModel) -> list[str]:
     """List the importable modules that define the model's custom layers and losses."""
     modules = set()
-    for cls in set(_find_dataclasses((model.model.net, model.model.loss))):
+    for cls in set(_find_nested_dataclasses((model.model.net, model.model.loss))):
         if cls.__module__ == "__main__" or not getattr(sys.modules.get(cls.__module__), "__file__", None):
             log.warning(
                 "The MLflow model does not include the class %s, because it is defined in a script or notebook. Move "
@@ -201,13 +204,13 @@ def _list_custom_modules(model: TrainedModel) -> list[str]:
     return sorted(modules)
 
 
-def _find_dataclasses(value: Any) -> Iterator[type]:
+def _find_nested_dataclasses(value: Any) -> Iterator[type]:
     if dataclasses.is_dataclass(type(value)):
         yield type(value)
         value = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
     if isinstance(value, Mapping | list | tuple):
         for item in value.values() if isinstance(value, Mapping) else value:
-            yield from _find_dataclasses(item)
+            yield from _find_nested_dataclasses(item)
 
 
 def _pin_requirements(model: TrainedModel) -> Iterator[str]:

@@ -110,13 +110,15 @@ def _read_csv_as_text(lines: Iterable[str]) -> pd.DataFrame:
     header, *rows = [row for row in csv.reader(lines, strict=True) if row] or [[]]
     for number, row in enumerate(rows, 1):
         if len(row) != len(header):
-            raise DataError(f"each row must have {len(header)} fields, like the header; row {number} has {len(row)}.")
+            raise DataError(
+                f"each CSV row must have {len(header)} fields, like the header; row {number} has {len(row)}."
+            )
     names = [name.removeprefix("\ufeff") for name in header]
     return pd.DataFrame([[cell or None for cell in row] for row in rows], columns=names, dtype=object)
 
 
 def _choose_label_type(model: TrainedModel) -> str:
-    """Return the MLflow name of the scalar type that `transform` uses for predictions."""
+    """Return the MLflow data type of the model's predicted labels, for the model signature."""
     if any(type(label) is int and abs(label) > MAX_EXACT_INTEGER for label in model.classes):
         return "long"
     names: dict[type, str] = {str: "string", bool: "boolean"}

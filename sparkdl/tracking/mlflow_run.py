@@ -71,7 +71,7 @@ class MlflowRun(Tracker):
         self._client, self.run_id, self._pending = create_client(self.uri, "tracking.mlflow", self.register), None, []
         self._last_logged = time.monotonic()
         if not run.step:
-            self._start(run)
+            self._connect_and_start_run(run)
 
     def resumed(self, run: TrainState) -> None:
         """Continue the checkpoint's MLflow run, or start a new one if it was deleted.
@@ -79,7 +79,7 @@ class MlflowRun(Tracker):
         Args:
             run: The current training state.
         """
-        self._start(run)
+        self._connect_and_start_run(run)
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
         """Log the step's metrics, at most once per `interval_s`.
@@ -106,7 +106,9 @@ class MlflowRun(Tracker):
         Args:
             run: The current training state.
         """
-        self._close("KILLED" if run.stop_reason == INTERRUPTED else "FINISHED", "stop_reason", run.stop_reason)
+        self._flush_and_end_run(
+            "KILLED" if run.stop_reason == INTERRUPTED else "FINISHED", "stop_reason", run.stop_reason
+        )
 
     def failed(self, run: TrainState, error: BaseException) -> None:
         """Mark the MLflow run as failed and tag it with the error.
@@ -115,7 +117,7 @@ class MlflowRun(Tracker):
             run: The current training state.
             error: The exception that ended training.
         """
-        self._close("FAILED", "error", f"{type(error).__name__}: {error}")
+        self._flush_and_end_run("FAILED", "error", f"{type(error).__name__}: {error}")
 
     def state(self) -> dict[str, Any]:
         """Return the run ID for storage in checkpoints."""
@@ -175,15 +177,17 @@ class MlflowRun(Tracker):
             raise InvalidValueError("This tracker has no MLflow run yet. Pass it to fit(callbacks=[...]) first.")
         return self.run_id
 
-    def _start(self, run: TrainState) -> None:
+    def _connect_and_start_run(self, run: TrainState) -> None:
         """Start the background thread and open a run, with a timeout because MLflow retries for many minutes."""
         self._background = BackgroundQueue("MLflow")
         try:
-            self.run_id = self._background.ask(partial(self._open_run, run.settings, self.run_id), START_TIMEOUT_S)
+            self.run_id = self._background.ask(
+                partial(self._resume_or_create_run, run.settings, self.run_id), START_TIMEOUT_S
+            )
         except Exception as e:
             raise build_connection_error(self.uri, e) from e
 
-    def _open_run(self, settings: Mapping[str, Any], previous_id: str | None) -> str:
+    def _resume_or_create_run(self, settings: Mapping[str, Any], previous_id: str | None) -> str:
         """Reopen the run `previous_id` if possible, otherwise create a run with these settings. Return its ID."""
         from mlflow.entities import Param
 
@@ -215,7 +219,7 @@ class MlflowRun(Tracker):
             self._client.log_batch(self.run_id, self._pending[:BATCH_SIZE])
             del self._pending[:BATCH_SIZE]
 
-    def _close(self, status: str, tag: str, reason: str | None) -> None:
+    def _flush_and_end_run(self, status: str, tag: str, reason: str | None) -> None:
         """Send the remaining metrics and set the run's final status."""
         background, self._background = self._background, None
         if background is None:

@@ -69,7 +69,7 @@ class TensorBoard(Tracker):
             logs: The step's loss, lr, grad_norm and samples_per_s.
         """
         if time.monotonic() - self._last_written >= self.interval_s:
-            self._write({f"update/{name}": value for name, value in logs.items()}, run)
+            self._write_scalars({f"update/{name}": value for name, value in logs.items()}, run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Write the epoch's numeric metrics.
@@ -79,7 +79,7 @@ class TensorBoard(Tracker):
             logs: The epoch's metrics by name.
         """
         metrics = {name: value for name, value in logs.items() if name not in ("epoch", "step")}
-        self._write({_format_tag(name, metrics): value for name, value in metrics.items()}, run)
+        self._write_scalars({_convert_metric_name_to_tag(name, metrics): value for name, value in metrics.items()}, run)
         self._writer.flush()
 
     def end(self, run: TrainState) -> None:
@@ -101,7 +101,7 @@ class TensorBoard(Tracker):
         self.end(run)
 
     def state(self) -> dict[str, Any]:
-        """Return the fit's subfolder for storage in checkpoints."""
+        """Return this training run's log subfolder, which checkpoints store so that a resumed run can reuse it."""
         return {"path": self.path}
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -122,14 +122,14 @@ class TensorBoard(Tracker):
         """
         if self.path is not None:
             rows = "\n".join(f"| {name} | {value:.6g} |" for name, value in figures.items() if _is_finite_number(value))
-            with self._open(0) as writer:
+            with self._open_event_file(0) as writer:
                 writer.add_text("figures", f"| | |\n|---|---|\n{rows}")
 
-    def _write(self, metrics: Mapping[str, Any], run: TrainState) -> None:
+    def _write_scalars(self, metrics: Mapping[str, Any], run: TrainState) -> None:
         if self._writer is None:
             if self.path is None:
                 self.path = _create_run_folder(self.folder)
-            self._writer = self._open(run.step)
+            self._writer = self._open_event_file(run.step)
             settings = redact(run.settings)
             rows = "\n".join(f"| {name} | {value} |" for name, value in settings.items() if value is not None)
             self._writer.add_text("settings", f"| | |\n|---|---|\n{rows}")
@@ -138,7 +138,7 @@ class TensorBoard(Tracker):
             if _is_finite_number(value):
                 self._writer.add_scalar(name, value, run.step)
 
-    def _open(self, step: int) -> Any:
+    def _open_event_file(self, step: int) -> Any:
         """Open a new event file and return its SummaryWriter.
 
         If `step` is above 0, TensorBoard hides the points that an interrupted run logged at or after that step.
@@ -163,7 +163,7 @@ def _create_run_folder(parent: str) -> str:
             return path
 
 
-def _format_tag(name: str, metrics: Mapping[str, Any]) -> str:
+def _convert_metric_name_to_tag(name: str, metrics: Mapping[str, Any]) -> str:
     """Map `val_loss` to the tag `loss/valid`, and `loss` to `loss/train` if `val_loss` exists."""
     if name.startswith("val_"):
         return f"{name.removeprefix('val_')}/valid"

@@ -27,7 +27,7 @@ def create_udf(function: BatchFunction, return_type: T.DataType) -> Any:
         return _create_pandas_udf(function, return_type)
 
     def predict(batches: Iterator[Any]) -> Iterator[pa.Array]:
-        return function(map(_as_tuple, batches))
+        return function(map(_wrap_single_argument_in_tuple, batches))
 
     # Spark infers the kind of UDF from the annotations.
     predict.__annotations__ = {"batches": Iterator[pa.Array], "return": Iterator[pa.Array]}
@@ -39,7 +39,9 @@ def _create_pandas_udf(function: BatchFunction, return_type: T.DataType) -> Any:
     import pandas as pd
 
     def predict(batches: Iterator[Any]) -> Iterator[Any]:
-        for result in function(tuple(map(_from_pandas, _as_tuple(batch))) for batch in batches):
+        for result in function(
+            tuple(map(_convert_pandas_to_arrow, _wrap_single_argument_in_tuple(batch))) for batch in batches
+        ):
             columns = pa.RecordBatch.from_struct_array(result) if pa.types.is_struct(result.type) else result
             yield columns.to_pandas(integer_object_nulls=True, maps_as_pydicts="strict")
 
@@ -48,15 +50,15 @@ def _create_pandas_udf(function: BatchFunction, return_type: T.DataType) -> Any:
     return functions.pandas_udf(predict, return_type)
 
 
-def _as_tuple(arguments: Any) -> tuple[Any, ...]:
+def _wrap_single_argument_in_tuple(arguments: Any) -> tuple[Any, ...]:
     return arguments if isinstance(arguments, tuple) else (arguments,)
 
 
-def _from_pandas(column: Any) -> pa.Array:
+def _convert_pandas_to_arrow(column: Any) -> pa.Array:
     """Convert a pandas Series, or the DataFrame that represents a struct column, to Arrow."""
     if column.ndim == 1:
         return pa.Array.from_pandas(column)
-    fields = [_from_pandas(column[name]) for name in column]
+    fields = [_convert_pandas_to_arrow(column[name]) for name in column]
     struct = pa.StructArray.from_arrays(fields, names=[*column])
     if not is_vector(struct.type):
         return struct

@@ -26,7 +26,7 @@ __all__ = ["embed", "get_encoder"]
 
 
 def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFrame | Array:
-    """Score `data` with the network's output layer removed. See `TrainedModel.embed`."""
+    """Compute each row's embedding by running the network without its output layer. See `TrainedModel.embed`."""
     check_choice("embed", "output_types", output_types, ("ml", "plain"))
     outputs = OutputColumns(column, "", plain_types=output_types == "plain")
     extractor = Scorer(*remove_head(scorer.model, scorer.params), replace(scorer.data, labels=None), outputs)
@@ -39,10 +39,10 @@ def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFram
 
 
 def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
-    """Return a column's encoder with the model's current weights. See `TrainedModel.get_encoder`."""
+    """Return the pretrained encoder of a text or image column, including any fine-tuning of its weights."""
     encoders, model = scorer.data.encoders, scorer.model
     if not encoders:
-        raise ConfigError("This model has no column with a pretrained encoder.")
+        raise ConfigError("This model has no column with a pretrained encoder. For row embeddings, call embed instead.")
     if column is None and len(encoders) == 1:
         (column,) = encoders
     if column is None or column not in encoders:

@@ -27,11 +27,11 @@ __all__ = ["read_features"]
 
 
 def read_features(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
-    """Return named columns as Arrow batches, and unnamed samples as an array."""
+    """Convert the input of `predict` to Arrow batches if it has named columns, and otherwise to a NumPy array."""
     if is_spark_frame(x):
         raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")
     if isinstance(x, Mapping) or (isinstance(x, list | tuple) and x and isinstance(x[0], Mapping)):
-        return read_rows(_to_pandas(x), info)
+        return read_rows(_convert_dicts_to_dataframe(x), info)
     if not isinstance(x, np.ndarray | list | tuple):
         return read_rows(x, info)
     try:
@@ -42,8 +42,8 @@ def read_features(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatc
         raise DataError(f"An array of samples must contain numbers, in rows of equal length: {e}") from e
 
 
-def _to_pandas(rows: Any) -> pd.DataFrame:
-    """Convert a list of dicts, a dict of columns, or a dict that holds one row."""
+def _convert_dicts_to_dataframe(rows: Any) -> pd.DataFrame:
+    """Build a pandas DataFrame from a list of dicts, a dict of columns, or a dict that holds one row."""
     import pandas as pd
 
     if isinstance(rows, Mapping):

@@ -39,17 +39,17 @@ MAX_STD_ROUNDING, MAX_BIN_ROUNDING = 1e-4, 1e-3
 
 def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str = "auto") -> Any:
     """Build the `onnx.ModelProto` for `TrainedModel.save_onnx`."""
-    w, dtypes = GraphWriter(), _choose_input_dtypes(data, input_dtype)
+    writer, dtypes = GraphWriter(), _choose_input_dtypes(data, input_dtype)
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
-            w.parts[feature.column.name] = _emit_feature_input(w, feature, dtypes[feature.column.name])
-        x = emit_tabular_input(w, data.preprocess.shape)
+            writer.parts[feature.column.name] = _emit_feature_input(writer, feature, dtypes[feature.column.name])
+        x = emit_tabular_input(writer, data.preprocess.shape)
     else:
-        x = _emit_preprocess(w, data.preprocess, dtypes, data.shape)
+        x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape)
     loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
-    z = emit_network(w, *for_inference(*thaw(model, params)), x)
-    return w.model(
-        _emit_output_activation(w, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT
+    z = emit_network(writer, *for_inference(*thaw(model, params)), x)
+    return writer.model(
+        _emit_output_activation(writer, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT
     )
 
 
@@ -60,7 +60,7 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
     }
     if isinstance(data.preprocess, TableEncoder):
         for feature in data.preprocess.features:
-            inputs[feature.column.name] |= _describe_feature(feature)
+            inputs[feature.column.name] |= _describe_feature_encoding(feature)
     return {
         "format_version": FORMAT_VERSION,
         "inputs": inputs,
@@ -69,7 +69,7 @@ def describe_inputs(data: DataInfo, input_dtype: str = "auto") -> dict[str, Any]
     }
 
 
-def _describe_feature(feature: Feature) -> dict[str, Any]:
+def _describe_feature_encoding(feature: Feature) -> dict[str, Any]:
     if feature.column.is_variable_length:
         raise build_export_error(feature.column.name, "text, image and sparse vector columns have no ONNX equivalent.")
     kind = feature.column.kind
@@ -125,67 +125,81 @@ def _estimate_float32_spacing(x: Array | float) -> Array:
     return np.asarray(np.abs(x) * float(np.finfo(np.float32).eps))
 
 
-def _emit_cast(w: GraphWriter, x: ExportedTensor, source: str, target: str) -> ExportedTensor:
-    return x if source == target else w.node("Cast", [x.name], x.shape, to=ELEMENT_TYPES[target])
+def _emit_cast(writer: GraphWriter, x: ExportedTensor, source: str, target: str) -> ExportedTensor:
+    return x if source == target else writer.node("Cast", [x.name], x.shape, to=ELEMENT_TYPES[target])
 
 
-def _emit_preprocess(w: GraphWriter, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape) -> ExportedTensor:
+def _emit_preprocess(
+    writer: GraphWriter, preprocess: Preprocess, dtypes: dict[str, str], shape: Shape
+) -> ExportedTensor:
     """Add the ONNX inputs and feature scaling nodes of a model whose features are all numeric."""
-    dtype, each = "float64" if "float64" in dtypes.values() else "float32", shape if len(dtypes) == 1 else (1,)
-    columns = [_emit_cast(w, w.input(name, each, ELEMENT_TYPES[own]), own, dtype) for name, own in dtypes.items()]
-    x = columns[0] if len(columns) == 1 else w.reshape(w.concatenate(columns), shape)
+    dtype, column_shape = "float64" if "float64" in dtypes.values() else "float32", shape if len(dtypes) == 1 else (1,)
+    columns = [
+        _emit_cast(writer, writer.input(name, column_shape, ELEMENT_TYPES[input_dtype]), input_dtype, dtype)
+        for name, input_dtype in dtypes.items()
+    ]
+    x = columns[0] if len(columns) == 1 else writer.reshape(writer.concatenate(columns), shape)
     steps = [("Mul", "scale", np.array(preprocess.scale))] if preprocess.scale != 1 else []
     if preprocess.mean is not None and preprocess.std is not None:
         steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]
     for op, name, value in steps:
-        x = w.node(op, [x.name, w.weight(f"input/{name}", value.astype(dtype), exact=True)], x.shape)
-    return _emit_cast(w, x, dtype, "float32")
+        x = writer.node(op, [x.name, writer.weight(f"input/{name}", value.astype(dtype), exact=True)], x.shape)
+    return _emit_cast(writer, x, dtype, "float32")
 
 
-def _emit_feature_input(w: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
+def _emit_feature_input(writer: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
     """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
     name, part = feature.column.name, feature.part
     if isinstance(feature, NumberFeature):
-        return _emit_cast(w, _NumericColumnExporter(w, name, (1,), dtype).encode_number(feature), dtype, "float32")
+        return _emit_cast(
+            writer, _NumericColumnExporter(writer, name, (1,), dtype).encode_number(feature), dtype, "float32"
+        )
     if isinstance(feature, SequenceFeature):
         return _emit_cast(
-            w, _NumericColumnExporter(w, name, (part.shape[0], 1), dtype).encode_sequence(feature), dtype, "float32"
+            writer,
+            _NumericColumnExporter(writer, name, (part.shape[0], 1), dtype).encode_sequence(feature),
+            dtype,
+            "float32",
         )
-    return w.input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
+    return writer.input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
 
 
 class _NumericColumnExporter:
     """Builds the ONNX input and the preprocessing nodes of one numeric column, in the input's dtype."""
 
-    def __init__(self, w: GraphWriter, name: str, shape: Shape, dtype: str) -> None:
-        self.w, self.dtype = w, dtype
-        self.x = w.input(name, shape, ELEMENT_TYPES[dtype])
+    def __init__(self, writer: GraphWriter, name: str, shape: Shape, dtype: str) -> None:
+        self.writer, self.dtype = writer, dtype
+        self.x = writer.input(name, shape, ELEMENT_TYPES[dtype])
         self.missing = self._emit_operator("IsNaN", self.x)
 
     def encode_sequence(self, feature: SequenceFeature) -> ExportedTensor:
         """Emit ONNX nodes that encode each time step as [standardized value, 1], or [0, 0] if missing."""
-        present = _emit_cast(self.w, self._emit_operator("Not", self.missing), "bool", self.dtype)
-        return self.w.concatenate([self._fill_missing(self._standardize(self.x, feature), 0.0), present])
+        present = _emit_cast(self.writer, self._emit_operator("Not", self.missing), "bool", self.dtype)
+        return self.writer.concatenate(
+            [self._emit_missing_value_fill(self._emit_standardization(self.x, feature), 0.0), present]
+        )
 
     def encode_number(self, feature: NumberFeature) -> ExportedTensor:
         """Add ONNX nodes that fill in the missing values of a scalar column and then scale or bin the column."""
         scale = cast(Number, feature.column.kind).scale
         if scale == "bins":
-            z = self._emit_operator("Clip", self._standardize(self.x, feature), *feature.range)
-            position = self._interpolate(self.x, feature.knots, np.arange(len(feature.knots)))
-            return self.w.concatenate([self._fill_missing(position, -1.0), self._fill_missing(z, 0.0)])
-        x = self._fill_missing(self.x, feature.fill)
+            z = self._emit_operator("Clip", self._emit_standardization(self.x, feature), *feature.range)
+            position = self._emit_interpolation(self.x, feature.knots, np.arange(len(feature.knots)))
+            return self.writer.concatenate(
+                [self._emit_missing_value_fill(position, -1.0), self._emit_missing_value_fill(z, 0.0)]
+            )
+        x = self._emit_missing_value_fill(self.x, feature.fill)
         if scale == "quantile":
-            return self._interpolate(x, feature.knots, feature.ranks)
-        return self._standardize(x, feature) if scale == "standard" else x
+            return self._emit_interpolation(x, feature.knots, feature.ranks)
+        return self._emit_standardization(x, feature) if scale == "standard" else x
 
-    def _interpolate(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
+    def _emit_interpolation(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
         """Emit ONNX nodes for piecewise linear interpolation, equal to `np.interp(x, knots, values)`."""
-        reached = self.w.node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
-        count = self.w.node(
-            "ReduceSum", [_emit_cast(self.w, reached, "bool", "float32").name, self.w.integers(1)], (1,)
+        reached = self.writer.node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
+        count = self.writer.node(
+            "ReduceSum", [_emit_cast(self.writer, reached, "bool", "float32").name, self.writer.integers(1)], (1,)
         )
-        index = _emit_cast(self.w, count, "float32", "int64")
+        index = _emit_cast(self.writer, count, "float32", "int64")
         lower, width, base, rise = (
             self._emit_operator("Gather", per_bin, index)
             for per_bin in (knots, np.diff(knots), values, np.diff(values))
@@ -195,52 +209,56 @@ class _NumericColumnExporter:
         )
         return self._emit_operator("Add", base, self._emit_operator("Mul", fraction, rise))
 
-    def _standardize(self, x: ExportedTensor, feature: NumberFeature | SequenceFeature) -> ExportedTensor:
+    def _emit_standardization(self, x: ExportedTensor, feature: NumberFeature | SequenceFeature) -> ExportedTensor:
         return self._emit_operator("Div", self._emit_operator("Sub", x, feature.mean), feature.std)
 
-    def _fill_missing(self, x: ExportedTensor, value: float) -> ExportedTensor:
+    def _emit_missing_value_fill(self, x: ExportedTensor, value: float) -> ExportedTensor:
         return self._emit_operator("Where", self.missing, value, x)
 
     def _emit_operator(self, op: str, *operands: ExportedTensor | Array | float) -> ExportedTensor:
         names = [x.name if isinstance(x, ExportedTensor) else self._add_constant(x) for x in operands]
-        return self.w.node(op, names, self.x.shape)
+        return self.writer.node(op, names, self.x.shape)
 
     def _add_constant(self, value: Array | float) -> str:
-        return self.w.weight(f"{self.x.name}/constant_{len(self.w.weights)}", np.array(value, self.dtype), exact=True)
+        return self.writer.weight(
+            f"{self.x.name}/constant_{len(self.writer.weights)}", np.array(value, self.dtype), exact=True
+        )
 
 
-def _emit_sort(w: GraphWriter, x: ExportedTensor) -> ExportedTensor:
-    """Sort the last axis in ascending order."""
-    return w.outputs("TopK", [x.name, w.integers(x.shape[-1])], [(x.shape, x.order)] * 2, axis=-1, largest=0)[0]
+def _emit_sort(writer: GraphWriter, x: ExportedTensor) -> ExportedTensor:
+    """Add an ONNX node that sorts the last axis of `x` in ascending order."""
+    return writer.outputs("TopK", [x.name, writer.integers(x.shape[-1])], [(x.shape, x.order)] * 2, axis=-1, largest=0)[
+        0
+    ]
 
 
-def _emit_output_activation(w: GraphWriter, loss: Loss, z: ExportedTensor) -> ExportedTensor:
-    """Emit the equivalent of `Loss.link`, which turns network outputs into predictions."""
+def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) -> ExportedTensor:
+    """Add the ONNX nodes, such as softmax, that turn the network outputs `z` into predictions for this loss."""
     if isinstance(loss, MemberMean):
-        y = w.restore_order(_emit_output_activation(w, loss.loss, z))
-        return w.node("ReduceMean", [y.name, w.integers(1)], y.shape[1:], keepdims=0)
+        y = writer.restore_order(_emit_output_activation(writer, loss.loss, z))
+        return writer.node("ReduceMean", [y.name, writer.integers(1)], y.shape[1:], keepdims=0)
     if isinstance(loss, Standardized):
-        y = w.node("Cast", [w.restore_order(z).name], z.shape, to=DOUBLE)
+        y = writer.node("Cast", [writer.restore_order(z).name], z.shape, to=DOUBLE)
         suffixes = (z.shape[at:] for at in range(len(z.shape), -1, -1))
         target_shape = next(shape for shape in suffixes if math.prod(shape) == len(loss.std))  # skips the ensemble axis
         for op, values in (("Mul", loss.std), ("Add", loss.mean)):
-            y = w.node(
-                op, [y.name, w.weight(f"output/{op}", np.array(values).reshape(target_shape), exact=True)], z.shape
+            y = writer.node(
+                op, [y.name, writer.weight(f"output/{op}", np.array(values).reshape(target_shape), exact=True)], z.shape
             )
         return y
     if isinstance(loss, Quantile):
-        y = _emit_sort(w, w.node("Cast", [w.restore_order(z).name], z.shape, to=DOUBLE))
+        y = _emit_sort(writer, writer.node("Cast", [writer.restore_order(z).name], z.shape, to=DOUBLE))
         for op, constant in (("Mul", np.array(float(loss.std))), ("Add", np.add(loss.mean, loss.offsets or 0.0))):
-            y = w.node(op, [y.name, w.weight(f"output/{op}", np.asarray(constant), exact=True)], z.shape)
-        return _emit_sort(w, y)
+            y = writer.node(op, [y.name, writer.weight(f"output/{op}", np.asarray(constant), exact=True)], z.shape)
+        return _emit_sort(writer, y)
     if isinstance(loss, LogLinkLoss):
-        bounds = [w.weight(f"output/clip_{sign}", np.array(sign * MAX_LOG_MEAN)) for sign in (-1, 1)]
-        y = w.node("Exp", [w.node("Clip", [w.restore_order(z).name, *bounds], z.shape).name], z.shape)
-        return w.node("Mul", [y.name, w.weight("output/Mul", np.array(loss.scale))], z.shape)
+        bounds = [writer.weight(f"output/clip_{sign}", np.array(sign * MAX_LOG_MEAN)) for sign in (-1, 1)]
+        y = writer.node("Exp", [writer.node("Clip", [writer.restore_order(z).name, *bounds], z.shape).name], z.shape)
+        return writer.node("Mul", [y.name, writer.weight("output/Mul", np.array(loss.scale))], z.shape)
     if isinstance(loss, SoftmaxCrossEntropy):
-        return w.node("Softmax", [w.restore_order(z).name], z.shape, axis=-1)
+        return writer.node("Softmax", [writer.restore_order(z).name], z.shape, axis=-1)
     if isinstance(loss, BinaryCrossEntropy):
-        return w.node("Sigmoid", [z.name], z.shape, z.order)
+        return writer.node("Sigmoid", [z.name], z.shape, z.order)
     probe = np.linspace(-2, 2, 3 * math.prod(z.shape)).reshape(3, *z.shape)
     if not np.array_equal(loss.link(probe), probe):
         raise build_export_error(

@@ -44,7 +44,7 @@ UNSEEN_WARNING_SHARE = 0.01
 
 
 class SupportsExplain(Protocol):
-    """An attribution method, such as `attributions.Explainer`."""
+    """Protocol for feature attribution methods, which compute each feature's contribution to a prediction."""
 
     @property
     def features(self) -> Mapping[str, slice]:
@@ -149,12 +149,12 @@ class Scorer:
 
     @property
     def output_width(self) -> int:
-        """Length of the vector outputs, such as the probabilities."""
+        """Number of values in one row's prediction vector, such as its class probabilities."""
         return int(max(self.classes)) + 1 if self.outputs.index_by_label else math.prod(self.prediction_shape)
 
     @property
     def chunk_rows(self) -> int:
-        """Number of rows whose network inputs and outputs fit into CHUNK_BYTES."""
+        """Number of rows to score at once, so that their inputs and outputs fit the memory budget `CHUNK_BYTES`."""
         input_bytes = 8 if isinstance(self.data.shape, Inputs) else self.params.itemsize
         width = max(math.prod(self.model.out_shape), self.output_width)
         rows = max(1, CHUNK_BYTES // (math.prod(self.data.shape) * input_bytes + width * BYTES_PER_OUTPUT))
@@ -163,21 +163,21 @@ class Scorer:
     @property
     def arrow_schema(self) -> pa.Schema:
         """Arrow schema of the output columns, with fields named after the attributes of `OutputColumns`."""
-        types = {"prediction": self._prediction_type}
+        types = {"prediction": self._prediction_arrow_type}
         if self.predicts_probabilities:
             types |= {"probability": DOUBLE_LIST, "raw": DOUBLE_LIST}
         if self.classes:
             types["label"] = LABEL_TYPES[type(self.classes[0])]
         if self.outputs.top_k:
             self._check_top_k(self.outputs.top_k)
-            types |= {"top_labels": self._label_list_type, "top_probabilities": pa.list_(pa.float64())}
+            types |= {"top_labels": self._label_list_arrow_type, "top_probabilities": pa.list_(pa.float64())}
         types |= {"attributions": FEATURE_MAP, "baseline": pa.float64()}
         types["unseen"] = pa.list_(pa.string())
         return pa.schema({name: dtype for name, dtype in types.items() if getattr(self.outputs, name)})
 
     @property
     def schema(self) -> StructType:
-        """`arrow_schema` converted to Spark types."""
+        """Spark schema of the output columns, such as the prediction and the probabilities."""
         return from_arrow_schema(self.arrow_schema)
 
     @property
@@ -203,12 +203,14 @@ class Scorer:
         With `split=True`, a large input batch may give several smaller results. Otherwise it gives exactly one.
         """
         schema, pending = self.arrow_schema, []
-        for x, valid, ends_batch in self._encode_chunks(batches):
+        for x, valid, ends_batch in self._preprocess_in_chunks(batches):
             columns = {} if schema.names == ["unseen"] else self._compute_output_columns(x, valid, schema)
             if self.outputs.explainer is not None:
                 columns |= self._compute_attributions(self.outputs.explainer, x, valid)
             if "unseen" in schema.names:
-                columns["unseen"] = _insert_nulls(_list_flagged_names(self.find_unseen_categories(x), len(x)), valid)
+                columns["unseen"] = _insert_nulls_for_invalid_rows(
+                    _convert_masks_to_name_lists(self.find_unseen_categories(x), len(x)), valid
+                )
             pending.append(pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)))
             if split or ends_batch:
                 yield pa.concat_arrays(pending) if len(pending) > 1 else pending[0]
@@ -227,11 +229,14 @@ class Scorer:
         return self.model.loss.link(self._run_network(x))
 
     def map_rows(self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array) -> Array:
-        """Apply `function` to chunks of encoded rows and concatenate the results, with NaN for invalid rows."""
+        """Preprocess `rows` in chunks, apply `function` to each chunk of network inputs, and concatenate its outputs.
+
+        Invalid rows get NaN.
+        """
         if isinstance(rows, np.ndarray):
             return self._apply_to_array_chunks(function, rows)
         chunks = []
-        for x, valid, _ in self._encode_chunks(
+        for x, valid, _ in self._preprocess_in_chunks(
             rows.combine_chunks().to_batches() if isinstance(rows, pa.Table) else rows
         ):
             y = function(x)
@@ -255,7 +260,10 @@ class Scorer:
         return np.concatenate([function(self.data.preprocess(x[start : start + step])) for start in starts])
 
     def select_top_k(self, y: Array, k: int) -> tuple[Array, Array]:
-        """Return the labels and probabilities (N, k) of the k largest entries of `y`. Ties go to the lowest index."""
+        """Return each row's k most probable labels and their probabilities, each of shape (N, k).
+
+        `y` holds the predicted probabilities of N rows. Ties go to the lowest class index.
+        """
         self._check_top_k(k)
         y = _expand_binary_probabilities(y) if self.classes else y
         order = np.argsort(-y, axis=1, kind="stable")[:, :k]
@@ -274,7 +282,7 @@ class Scorer:
     def decode_labels(self, y: Array) -> Array:
         """Convert the probabilities from `predict` to class labels (N,), with None for invalid rows."""
         y = _expand_binary_probabilities(y)
-        labels: Array = np.array(self.classes)[self._choose_classes(y)]
+        labels: Array = np.array(self.classes)[self._choose_class_indices(y)]
         if (invalid := np.isnan(y).any(axis=1)).any():
             labels = labels.astype(object)
             labels[invalid] = None
@@ -301,8 +309,8 @@ class Scorer:
         """For each categorical feature, return a mask (N,) of the encoded rows with an out-of-vocabulary value."""
         return {name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.vocabulary_slices.items()}
 
-    def _encode_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
-        """Encode the batches in chunks of rows.
+    def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
+        """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time.
 
         Each item holds the network inputs of the chunk's valid rows, the mask of valid rows, and whether the chunk is
         the last of its batch.
@@ -331,7 +339,7 @@ class Scorer:
                 values["raw"] = self._compute_raw_predictions(z, y)
         if self.classes:
             values["probability"] = _expand_binary_probabilities(y)
-            index = self._choose_classes(values["probability"])
+            index = self._choose_class_indices(values["probability"])
             values["label"] = (self.data.labels or LabelMap(self.classes)).decode(index)
             values["prediction"] = index if self.outputs.indexed else values["label"]
         if self.data.spec.tags and self.predicts_probabilities:
@@ -342,27 +350,36 @@ class Scorer:
             for name, fill in (("probability", 0.0), ("raw", ABSENT_CLASS_LOGIT)):
                 if name in schema.names:
                     values[name] = _scatter_columns(values[name], np.array(self.classes, np.int64), fill)
-        return {f.name: _insert_nulls(_to_arrow(values[f.name], f.type), valid) for f in schema if f.name in values}
+        return {
+            f.name: _insert_nulls_for_invalid_rows(_to_arrow(values[f.name], f.type), valid)
+            for f in schema
+            if f.name in values
+        }
 
     def _compute_attributions(self, explainer: SupportsExplain, x: Array, valid: Array) -> dict[str, pa.Array]:
         result, valid = _drop_nan_rows(explainer.explain(self, x), valid)
         count = len(explainer.features)
         keys = pa.array(list(explainer.features)).take(np.tile(np.arange(count), len(result)))
         maps = pa.MapArray.from_arrays(np.arange(len(result) + 1, dtype=np.int32) * count, keys, result[:, :-1].ravel())
-        return {"attributions": _insert_nulls(maps, valid), "baseline": _insert_nulls(pa.array(result[:, -1]), valid)}
+        return {
+            "attributions": _insert_nulls_for_invalid_rows(maps, valid),
+            "baseline": _insert_nulls_for_invalid_rows(pa.array(result[:, -1]), valid),
+        }
 
     def _check_top_k(self, k: int) -> None:
         if not self.predicts_probabilities or len(self.prediction_shape) > 1:
-            raise ConfigError("Top-k output requires a classifier with one probability per label.")
+            raise ConfigError(
+                "Top-k output requires a classifier with one probability per label. Omit top_k, or call predict."
+            )
         if not isinstance(k, int | np.integer) or k < 1:
             raise ConfigError(f"Top-k output needs an integer k >= 1; got {k!r}.")
 
     @property
-    def _label_list_type(self) -> pa.DataType:
+    def _label_list_arrow_type(self) -> pa.DataType:
         return pa.list_(LABEL_TYPES[type(self.output_labels[0])])
 
-    def _choose_classes(self, y: Array) -> Array:
-        """Convert probabilities (N, K) to class indices (N,), applying the thresholds."""
+    def _choose_class_indices(self, y: Array) -> Array:
+        """Return each row's predicted class index: the largest probability, divided by its class threshold if set."""
         if self.outputs.thresholds:
             thresholds = np.array(self.outputs.thresholds)
             with np.errstate(divide="ignore", invalid="ignore"):
@@ -383,10 +400,10 @@ class Scorer:
         return np.asarray(z - z.mean(axis=1, keepdims=True))
 
     @property
-    def _prediction_type(self) -> pa.DataType:
+    def _prediction_arrow_type(self) -> pa.DataType:
         labels = self.data.labels
         if self.data.spec.tags and self.predicts_probabilities:
-            return self._label_list_type
+            return self._label_list_arrow_type
         if labels is None:
             return pa.float64() if self.prediction_shape in ((), (1,)) else DOUBLE_LIST
         exact = labels.type is int and all(abs(int(label)) <= MAX_EXACT_INTEGER for label in labels.classes)
@@ -408,13 +425,16 @@ def log_unseen_categories(counts: dict[str, int], rows: int) -> None:
 
 @cache
 def _get_thread_pool() -> Threads:
-    """Return the process's scoring thread pool, and let the allocator reuse memory between batches."""
+    """Return the process-wide thread pool for inference. The first call also makes malloc keep freed memory."""
     retain_freed_memory(USUAL)
     return Threads(get_worker_core_count())
 
 
 def _reshape_samples(x: Array, shape: Shape) -> Array:
-    """Reshape to (N, *shape) by flattening, unflattening or changing axes of length 1. Reject other layouts."""
+    """Reshape N samples to the model's input shape (N, *shape).
+
+    Only flattening, unflattening and changing axes of length 1 are allowed. Anything else raises DataError.
+    """
     actual, expected = ([size for size in sizes if size != 1] for sizes in (x.shape[1:], shape))
     flat = min(len(actual), len(expected)) <= 1 and math.prod(actual) == math.prod(expected)
     if x.ndim and (actual == expected or flat or not len(x)):
@@ -433,7 +453,7 @@ def _expand_binary_probabilities(y: Array) -> Array:
 
 
 def _scatter_columns(values: Array, positions: Array, fill: float) -> Array:
-    """Move column k to `positions[k]` and fill the remaining columns."""
+    """Return a matrix that has column k of `values` at index `positions[k]`, and `fill` in all other columns."""
     wide = np.full((len(values), positions.max() + 1), fill, values.dtype)
     wide[:, positions] = values
     return wide
@@ -450,7 +470,7 @@ def _drop_nan_rows(z: Array, valid: Array) -> tuple[Array, Array]:
     return z[keep], valid
 
 
-def _list_flagged_names(masks: dict[str, Array], rows: int) -> pa.Array:
+def _convert_masks_to_name_lists(masks: dict[str, Array], rows: int) -> pa.Array:
     """Turn one boolean row mask per name into an Arrow column that lists, per row, the names marked True."""
     flags = np.array(list(masks.values()), bool).reshape(len(masks), rows).T
     offsets = np.append(0, flags.sum(axis=1).cumsum()).astype(np.int32)
@@ -464,6 +484,6 @@ def _to_arrow(values: Array, dtype: pa.DataType) -> pa.Array:
     return pa.array(values.ravel().astype(np.float64) if dtype == pa.float64() else values, dtype)
 
 
-def _insert_nulls(column: pa.Array, valid: Array) -> pa.Array:
-    """Expand a column of the valid rows to all rows, with null for the invalid ones."""
+def _insert_nulls_for_invalid_rows(column: pa.Array, valid: Array) -> pa.Array:
+    """Expand an Arrow column that covers only the valid rows to all rows, with null where `valid` is False."""
     return column if valid.all() else column.take(pa.array(np.cumsum(valid) - 1, mask=~valid))

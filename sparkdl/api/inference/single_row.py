@@ -58,13 +58,13 @@ class RowEncoder:
             return None
         values = [row[name] for name in self._info.spec.features]
         if not self._columns:
-            return self._encode_numbers(values)
+            return self._encode_numeric_row(values)
         try:
             return np.array([[x for encode, value in zip(self._columns, values, strict=True) for x in encode(value)]])
         except (DataError, ValueError, TypeError, OverflowError, NotImplementedError):
             return None
 
-    def _encode_numbers(self, values: list[Any]) -> Array | None:
+    def _encode_numeric_row(self, values: list[Any]) -> Array | None:
         """Preprocess one row of an all-numeric model. Return None unless each input is a plain int or float."""
         if len(values) != math.prod(self._info.shape) or not all(map(_is_plain_number, values)):
             return None
@@ -90,7 +90,7 @@ class ColumnEncoder:
         return self._info.preprocess(pack_features(batch, self._packings[column.type])[0])
 
     def specialize(self) -> Callable[[Any], Sequence[float]]:
-        """Return the fastest function that encodes one value of this feature."""
+        """Return a function that preprocesses a single value of this column, optimized for the column's type."""
         feature = self._feature
         if isinstance(feature, NumberFeature):
             self._knots, self._range = feature.knots.tolist(), feature.range
@@ -99,12 +99,12 @@ class ColumnEncoder:
             values = feature.vocabulary.values[: MAX_CACHED // 2].to_pylist()
             codes = self.encode_batch(values).tolist() if values else []
             self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
-        return self._encode_time if isinstance(feature, TimeFeature) else self._encode_cached
+        return self._encode_time if isinstance(feature, TimeFeature) else self._encode_value_with_cache
 
     def _encode_number(self, value: Any) -> Sequence[float]:
         """Scale or bin a single numeric value, with exactly the same result as batch preprocessing."""
         if not _is_plain_number(value):
-            return self._encode_cached(None if isinstance(value, float) and math.isnan(value) else value)
+            return self._encode_value_with_cache(None if isinstance(value, float) and math.isnan(value) else value)
         feature, x = cast(NumberFeature, self._feature), float(value)
         scale, z = cast(Number, feature.column.kind).scale, (x - feature.mean) / feature.std
         if scale == "standard":
@@ -119,9 +119,9 @@ class ColumnEncoder:
         is_iso = isinstance(value, str) and LOCAL_TIME.fullmatch(value) and value not in self._info.spec.missing
         if is_iso or (type(value) is datetime and value.tzinfo is None):
             return list(self._feature.encode(np.array([value], "datetime64[us]").view(np.int64))[0])
-        return self._encode_cached(value)
+        return self._encode_value_with_cache(value)
 
-    def _encode_cached(self, value: Any) -> Sequence[float]:
+    def _encode_value_with_cache(self, value: Any) -> Sequence[float]:
         cacheable = len(value) <= MAX_CACHED_CHARS if isinstance(value, str) else isinstance(value, int | None)
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached

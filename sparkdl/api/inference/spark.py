@@ -44,7 +44,10 @@ VECTOR = T.ArrayType(T.DoubleType(), False)  # the UDF returns arrays, which the
 
 
 def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | None = None) -> DataFrame:
-    """Append the scorer's output columns. `renamed` maps column names from training to their names in `df`."""
+    """Add a model's prediction columns to a Spark DataFrame.
+
+    `renamed` maps the column names used in training to their names in `df`.
+    """
     normalize: Callable[[str], str] = str if is_case_sensitive(df.sparkSession) else str.lower
     taken = set(map(normalize, df.columns))
     outputs = {key: getattr(scorer.outputs, key) for key in scorer.schema.names}
@@ -68,7 +71,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     for field in scorer.schema:
         column = F.col(f"{struct}.{field.name}")
         as_vector = field.dataType == VECTOR and not scorer.outputs.plain_types
-        columns.append((_to_vector(column) if as_vector else column).alias(outputs[field.name]))
+        columns.append((_convert_array_to_ml_vector(column) if as_vector else column).alias(outputs[field.name]))
     return scored.select("*", *columns).drop(struct)
 
 
@@ -86,7 +89,7 @@ def is_case_sensitive(spark: SparkSession) -> bool:
 
 
 def match_column_names(columns: Sequence[str], wanted: Iterable[str], case_sensitive: bool) -> list[str]:
-    """Respell `columns` to match the names in `wanted` that differ only in case, unless `case_sensitive`."""
+    """Return `columns`, with each name changed to its letter case in `wanted` unless `case_sensitive` is set."""
     present = set(columns)
     spellings = {} if case_sensitive else {name.lower(): name for name in wanted if name not in present}
     return [spellings.get(column.lower(), column) for column in columns]
@@ -114,20 +117,20 @@ def create_scoring_udf(
     `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns.
     """
     model, params = for_inference(scorer.model, scorer.params)
-    shared, outputs = broadcast_cached(spark, Scorer(model, params, scorer.data)), scorer.outputs
-    split = _prepare_split_output(spark, scorer)
+    broadcast, outputs = broadcast_cached(spark, Scorer(model, params, scorer.data)), scorer.outputs
+    split = _enable_batch_splitting_for_large_outputs(spark, scorer)
 
-    def score(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
+    def score_argument_batches(arguments: Iterator[tuple[pa.Array, ...]]) -> Iterator[pa.Array]:
         batches = itertools.starmap(to_batch, arguments)
-        for scored in replace(_load_scorer(shared), outputs=outputs).score_batches(batches, split):
+        for scored in replace(_load_broadcast_scorer(broadcast), outputs=outputs).score_batches(batches, split):
             yield scored if output is None else scored.field(output)
         exclude_modules_from_gc()
 
-    return create_udf(score, scorer.schema if output is None else scorer.schema[output].dataType)
+    return create_udf(score_argument_batches, scorer.schema if output is None else scorer.schema[output].dataType)
 
 
-def _prepare_split_output(spark: SparkSession, scorer: Scorer) -> bool:
-    """Configure Spark to accept UDF results in smaller batches if they are large. Return whether to split.
+def _enable_batch_splitting_for_large_outputs(spark: SparkSession, scorer: Scorer) -> bool:
+    """Return whether predictions are so large that the UDF must yield smaller batches. If so, configure Spark for it.
 
     The columnar UDF operator of recent Spark versions keeps a full input batch's results on the JVM heap, however the
     UDF splits them. It can only be disabled for the whole session, which does not change any query's result.
@@ -178,10 +181,10 @@ def _plan_udf_arguments(
         names.append(name)
         arguments.append(column)
         casts.append(types)
-    return arguments, partial(_rebuild_batch, names, groups, casts)
+    return arguments, partial(_rebuild_batch_from_udf_arguments, names, groups, casts)
 
 
-def _rebuild_batch(
+def _rebuild_batch_from_udf_arguments(
     names: Sequence[str], groups: Groups, casts: Sequence[Sequence[pa.DataType]], *arguments: pa.Array
 ) -> pa.RecordBatch:
     columns = list(arguments)
@@ -191,9 +194,9 @@ def _rebuild_batch(
     return unbundle_columns(pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))]), names, groups)
 
 
-def _load_scorer(shared: SharedValue[Scorer]) -> Scorer:
+def _load_broadcast_scorer(broadcast: SharedValue[Scorer]) -> Scorer:
     try:
-        return shared.value
+        return broadcast.value
     except ModuleNotFoundError as e:
         raise ConfigError(
             f"The model uses a custom layer or loss from the module {e.name}, which this executor cannot import. "
@@ -202,7 +205,7 @@ def _load_scorer(shared: SharedValue[Scorer]) -> Scorer:
         ) from None
 
 
-def _to_vector(column: Column) -> Column:
+def _convert_array_to_ml_vector(column: Column) -> Column:
     from pyspark.ml.functions import array_to_vector  # imports pandas and SciPy, which costs each worker a second
 
     return F.when(column.isNotNull(), array_to_vector(column))

@@ -35,10 +35,10 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     zoned = [] if has_arrow_udf() else list_zoned_columns(scorer.data)
     zone = str(spark.conf.get("spark.sql.session.timeZone"))
 
-    def to_batch(*columns: pa.Array) -> pa.RecordBatch:
+    def build_feature_batch(*columns: pa.Array) -> pa.RecordBatch:
         return restore_session_time_zone(_build_batch_from_arguments(names, columns, case_sensitive), zoned, zone)
 
-    udf = create_scoring_udf(spark, scorer, to_batch, wanted[0] if len(wanted) == 1 else None)
+    udf = create_scoring_udf(spark, scorer, build_feature_batch, wanted[0] if len(wanted) == 1 else None)
 
     @functools.wraps(udf)  # copies the attributes that spark.udf.register reads
     def predict(*columns: Column | str) -> Any:

@@ -76,15 +76,15 @@ class Explainer:
         features, values = locate_features(scorer.data, "Attribution"), {} if baseline is None else dict(baseline)
         if permutations < 1 or len(features) > MAX_FEATURES:
             raise ConfigError(
-                f"Attribution needs permutations >= 1 and at most {MAX_FEATURES:,} features; got {permutations} and "
-                f"{len(features):,}."
+                f"Attribution needs permutations >= 1 and at most {MAX_FEATURES:,} features; got {permutations} "
+                f"permutations and {len(features):,} features."
             )
         for name in values:
             if name not in features:
                 raise ConfigError(
                     f"baseline names {name!r}, which is not a feature. {format_suggestion(name, features)}"
                 )
-        encoded = _encode_baseline(scorer.data, list(features), values)
+        encoded = _encode_baseline_row(scorer.data, list(features), values)
         return cls(
             features,
             encoded,
@@ -153,8 +153,11 @@ def _find_explained_output_index(scorer: Scorer, target: Label | None) -> int | 
     raise ConfigError(f"The attribution target must be one of {listed}; got {target!r}.")
 
 
-def _encode_baseline(info: DataInfo, names: list[str], values: Mapping[str, Any]) -> Array:
-    """Encode the baseline row (1, width). Features that are not in `values` take a typical training value."""
+def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, Any]) -> Array:
+    """Preprocess the reference row that attributions are relative to into a network input (1, width).
+
+    Features that are not in `values` take a typical training value.
+    """
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
         row = {feature: values.get(feature.column.name, _choose_baseline_value(feature)) for feature in fitted.features}

@@ -147,8 +147,8 @@ class Calibration:
         return save_figure(fig, path)
 
 
-def _divide_or_none(part: Any, whole: Any) -> float | None:
-    return float(part / whole) if whole else None
+def _divide_or_none(numerator: Any, denominator: Any) -> float | None:
+    return float(numerator / denominator) if denominator else None
 
 
 def _format_optional_metric(value: float | None) -> str:
@@ -168,7 +168,7 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
 
 @dataclass(frozen=True)
 class _ProbabilityHistogram(Metric):
-    """Accumulates the histogram stored in `Calibration.counts`."""
+    """Metric that bins predicted probabilities, and counts the negative and positive rows in each bin."""
 
     target = "classes"
 

@@ -60,11 +60,13 @@ def _sample_reservoir(batches: Iterator[pa.RecordBatch], limit: int) -> Iterator
 
 
 def _keep_rows_with_smallest_keys(
-    batches: list[pa.RecordBatch], keys: Array, limit: int
+    batches: list[pa.RecordBatch], random_keys: Array, limit: int
 ) -> tuple[list[pa.RecordBatch], Array]:
-    """Keep the `limit` rows with the smallest keys, in their original order."""
-    positions = np.sort(np.argpartition(keys, limit)[:limit])
-    return pa.Table.from_batches(batches).take(pa.array(positions)).combine_chunks().to_batches(), keys[positions]
+    """Keep the `limit` rows with the smallest random sampling keys, in order. Return the rows and their keys."""
+    positions = np.sort(np.argpartition(random_keys, limit)[:limit])
+    return pa.Table.from_batches(batches).take(pa.array(positions)).combine_chunks().to_batches(), random_keys[
+        positions
+    ]
 
 
 def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
@@ -97,19 +99,19 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
             for i in worst
         ]
     positions = np.flatnonzero(rows.usable)[worst]
-    previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_rows(batch.take(pa.array(positions)))
+    previews = _encode_thumbnails(x[worst]) if x.ndim == 4 else _format_row_previews(batch.take(pa.array(positions)))
     return analysis | {"mistakes": [{**each, **row} for each, row in zip(mistakes, previews, strict=True)]}
 
 
-def _summarize_classification(p: Array, index: Array, names: list[str]) -> dict[str, Any]:
+def _summarize_classification(probabilities: Array, y_true: Array, class_names: list[str]) -> dict[str, Any]:
     """Compute accuracy, the confusion matrix (rows are true classes) and accuracy by confidence bin."""
-    y_pred, confidence = p.argmax(axis=1), p.max(axis=1)
-    analysis: dict[str, Any] = {"accuracy": float((y_pred == index).mean()) if len(p) else 0.0}
-    if len(names) <= MAX_CLASSES:
-        counts = np.bincount(index * len(names) + y_pred, minlength=len(names) ** 2)
-        analysis |= {"classes": names, "confusion": counts.reshape(len(names), -1).tolist()}
+    y_pred, confidence = probabilities.argmax(axis=1), probabilities.max(axis=1)
+    analysis: dict[str, Any] = {"accuracy": float((y_pred == y_true).mean()) if len(probabilities) else 0.0}
+    if len(class_names) <= MAX_CLASSES:
+        counts = np.bincount(y_true * len(class_names) + y_pred, minlength=len(class_names) ** 2)
+        analysis |= {"classes": class_names, "confusion": counts.reshape(len(class_names), -1).tolist()}
     level = np.clip((confidence * CONFIDENCE_BINS).astype(np.int64), 0, CONFIDENCE_BINS - 1)
-    rows, right, total = (np.bincount(level, w, CONFIDENCE_BINS) for w in (None, y_pred == index, confidence))
+    rows, right, total = (np.bincount(level, w, CONFIDENCE_BINS) for w in (None, y_pred == y_true, confidence))
     levels = [(total[i] / rows[i], right[i] / rows[i], int(rows[i])) for i in np.flatnonzero(rows)]
     return analysis | {"calibration": [(round(float(a), 4), round(float(b), 4), n) for a, b, n in levels]}
 
@@ -123,7 +125,7 @@ def _summarize_regression(predicted: Array, actual: Array) -> dict[str, Any]:
     return {"points": np.round(points, 5).tolist(), "off": [float(f"{value:.4g}") for value in quantiles]}
 
 
-def _format_rows(rows: pa.RecordBatch) -> list[dict[str, Any]]:
+def _format_row_previews(rows: pa.RecordBatch) -> list[dict[str, Any]]:
     names = rows.schema.names[:MAX_COLUMNS]
     return [{"row": {name: _format_value(row[name]) for name in names}} for row in rows.to_pylist()]
 

@@ -74,40 +74,38 @@ def aggregate_rows(
 
 
 def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches) -> Array:
-    """Accumulate the loss and metric sums of one shard."""
+    """Run the model on the batches of one data shard, and return the sums from which loss and metrics are computed."""
     sums = metrics.zeros()
     for x, y, w in batches:
         metrics.update(sums, scorer.model.outputs(scorer.params, x), y, w)
     return sums
 
 
-def _report_unseen_labels(trained: LabelMap, extended: LabelMap, excluded: int, rows: int) -> None:
-    example = extended.classes[len(trained.classes)]
-    problem = (
-        f"{excluded:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {trained.label_preview}."
-    )
-    if excluded == rows:
+def _report_unseen_labels(training_labels: LabelMap, all_labels: LabelMap, excluded_rows: int, rows: int) -> None:
+    example = all_labels.classes[len(training_labels.classes)]
+    problem = f"{excluded_rows:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {training_labels.label_preview}."
+    if excluded_rows == rows:
         raise DataError(f"{problem} Labels must be spelled as in the training data.")
     log.warning("%s These rows are excluded from the metrics.", problem)
 
 
 def _evaluate_data_shard(
-    shared: BroadcastRef[tuple[Scorer, ShardReducer]], classes: int, handle: ShardHandle
+    broadcast: BroadcastRef[tuple[Scorer, ShardReducer]], num_classes: int, shard: ShardHandle
 ) -> PartialResult:
     """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""
-    scorer, reducer = shared.value
-    reader, counts = ShardReader(handle, scorer.data), np.zeros(2 + len(scorer.vocabulary_slices))
+    scorer, reducer = broadcast.value
+    reader, counts = ShardReader(shard, scorer.data), np.zeros(2 + len(scorer.vocabulary_slices))
 
     def read_batches() -> Batches:
         for x, y, w in reader.train_chunks(
             min(scorer.chunk_rows, scorer.model.inference_chunk_rows(scorer.params.dtype))
         ):
-            keep = y < classes if classes else np.ones(len(y), bool)
+            keep = y < num_classes if num_classes else np.ones(len(y), bool)
             counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]
             yield (x, y, w) if keep.all() else (x[keep], y[keep], None if w is None else w[keep])
 
     try:
-        sums = reducer(scorer, handle.part, read_batches())
+        sums = reducer(scorer, shard.part, read_batches())
     finally:
         reader.close()
     return PartialResult(np.zeros(0, scorer.params.dtype), np.concatenate([sums, counts]))

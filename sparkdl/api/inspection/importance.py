@@ -54,7 +54,7 @@ class Importance:
         return [(name, statistics.fmean(changes), statistics.pstdev(changes)) for name, changes in self.columns.items()]
 
     def to_json(self) -> dict[str, Any]:
-        """Return the result as a JSON-serializable dict."""
+        """Return the metric, its unshuffled score and the feature importances as a JSON-serializable dict."""
         return asdict(self)
 
     def plot(self, path: str | os.PathLike[str] | None = None, most: int = 30) -> Figure:
@@ -101,7 +101,9 @@ def permutation_importance(
     (metric,) = metrics.metrics
     sign = improvement_sign(metric.name)
     size = (1 + len(columns) * repeats) * metrics.size
-    reducer = functools.partial(_sum_shuffled_metrics, metrics, tuple(columns.values()), repeats, rows, seed)
+    reducer = functools.partial(
+        _sum_metrics_with_shuffled_features, metrics, tuple(columns.values()), repeats, rows, seed
+    )
     sums = aggregate_rows(scorer, data, reducer, size, workers)[0].reshape(-1, metrics.size)
     if not sums[0].any():
         raise DataError("importance requires rows with a positive weight; all rows have weight 0.")
@@ -111,7 +113,7 @@ def permutation_importance(
     return Importance(metric.name, score, dict(sorted(by_feature.items(), key=lambda item: -math.fsum(item[1]))))
 
 
-def _sum_shuffled_metrics(
+def _sum_metrics_with_shuffled_features(
     metrics: MetricSet,
     columns: Sequence[slice],
     repeats: int,

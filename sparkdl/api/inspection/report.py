@@ -61,7 +61,7 @@ class ModelReport:
 
 
 def build_report(scorer: Scorer, history: History, record: Mapping[str, Any] | None, data: Any) -> ModelReport:
-    """Build the report of one model. See `TrainedModel.report`."""
+    """Build the HTML report of a model's training history and, if `data` is given, its errors on that data."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
         record = record_from_history(scorer.data.spec.label_name, history, about)
@@ -69,12 +69,12 @@ def build_report(scorer: Scorer, history: History, record: Mapping[str, Any] | N
         table = sample_rows(scorer, data)
         record = {
             **record,
-            "evaluation": analyze_errors(scorer, table) | {"importance": _compute_importance(scorer, table)},
+            "evaluation": analyze_errors(scorer, table) | {"importance": _compute_feature_importance(scorer, table)},
         }
     return ModelReport((record,))
 
 
-def _compute_importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | None:
+def _compute_feature_importance(scorer: Scorer, table: pa.Table) -> dict[str, Any] | None:
     """Compute permutation feature importance, or return None for non-tabular inputs such as images."""
     columns, repeats = max(len(scorer.data.spec.features), math.prod(scorer.data.shape)), 3
     rows = min(table.num_rows, IMPORTANCE_ROW_BUDGET // (columns * repeats))

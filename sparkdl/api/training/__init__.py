@@ -1,1 +1,1 @@
-"""The `fit` entry point, its presets and resumption."""
+"""The `fit` function, its default hyperparameters, and resuming from checkpoints."""

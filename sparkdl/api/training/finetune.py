@@ -46,7 +46,7 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, chosen: FitComponents) 
     encoders = find_encoders(net, info.shape)
     if not encoders:
         return chosen
-    lrs = {f"{glob.escape(prefix)}*": _choose_lr(child.layer) for prefix, child in encoders.items()}
+    lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer) for prefix, child in encoders.items()}
     base, training = min(lrs.values()), chosen.training
     rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
     if isinstance(training.epochs, DefaultInt):
@@ -92,38 +92,38 @@ def load_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> No
 def fit_output_layer(
     task: FitSpec, run: TrainState, encoders: Sequence[Encoder], shards: Shards, backend: Backend
 ) -> None:
-    """Fit the output layer on the pretrained features, in place, if it is a trainable Dense layer.
+    """Fit the final Dense layer in place on the pretrained encoders' outputs (linear probing), if it is trainable.
 
-    The gradients of a random output layer would distort those features (Kumar et al. 2022, arXiv:2202.10054).
+    The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054).
     """
     model, head = task.model, find_linear_head(task.model.net)
     views = model.layout.views(run.params)
     if not encoders or len(model.out_shape) != 1 or not {f"{head}W", f"{head}b"} <= views.keys():
         return
     log.info("fitting the output layer on %s rows before fine-tuning", f"{min(PROBE_ROWS, task.info.train_rows):,}")
-    with backend.share((*remove_head(model, run.params), task.info)) as shared:
-        batches = backend.tree_aggregate(shards, partial(_extract_features, shared), operator.add, 1)
+    with backend.share((*remove_head(model, run.params), task.info)) as broadcast:
+        batches = backend.tree_aggregate(shards, partial(_compute_output_layer_inputs, broadcast), operator.add, 1)
     x, y, w = (np.concatenate(arrays) for arrays in zip(*batches, strict=True))
     views[f"{head}W"][...], views[f"{head}b"][...] = fit_linear_probe(model.loss, x, y, w, model.out_shape[0])
 
 
-def _choose_lr(encoder: Layer) -> float:
+def _choose_finetuning_lr(encoder: Layer) -> float:
     body = encoder.body if isinstance(encoder, ImageEncoder) else encoder
     if not isinstance(body, PackedTransformer):
         return RESNET_LR
     return LORA_LR if body.lora_rank else FULL_LR * min(1.0, FULL_LR_WIDTH / body.width)
 
 
-def _extract_features(
-    shared: BroadcastRef[tuple[Model, Array, DataInfo]], handle: ShardHandle
+def _compute_output_layer_inputs(
+    broadcast: BroadcastRef[tuple[Model, Array, DataInfo]], shard: ShardHandle
 ) -> list[tuple[Array, ...]]:
     """Compute the output layer's inputs for a sample of one shard's rows, with their targets and sample weights."""
-    model, params, info = shared.value
-    stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.get_shard_start_row(handle.part)
+    model, params, info = broadcast.value
+    stride, offset = math.ceil(info.train_rows / PROBE_ROWS), info.get_shard_start_row(shard.part)
     batches = list[tuple[Array, ...]]()
-    with closing(ShardReader(handle, info)) as reader:
+    with closing(ShardReader(shard, info)) as reader:
         index, step = (
-            np.arange(-offset % stride, info.train_counts[handle.part], stride),
+            np.arange(-offset % stride, info.train_counts[shard.part], stride),
             model.inference_chunk_rows(np.float64),
         )
         for start in range(0, len(index), step):

@@ -70,21 +70,24 @@ R = TypeVar("R")
 
 
 def with_argument_hints(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Make a function reject misplaced keywords with advice. `hints` maps each keyword to the correct usage."""
+    """Return a decorator that explains unsupported keyword arguments, such as `fit(epochs=3)`, in a TypeError.
 
-    def decorate(call: Callable[P, R]) -> Callable[P, R]:
-        known = inspect.signature(call).parameters
+    `hints` maps each such keyword to what the caller should write instead.
+    """
 
-        @functools.wraps(call)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+    def add_keyword_check(function: Callable[P, R]) -> Callable[P, R]:
+        known = inspect.signature(function).parameters
+
+        @functools.wraps(function)
+        def call_with_keyword_check(*args: P.args, **kwargs: P.kwargs) -> R:
             for name in kwargs:
                 if name not in known and name in hints:
-                    raise InvalidTypeError(f"{call.__name__}() has no argument {name!r}. Write {hints[name]}.")
-            return call(*args, **kwargs)
+                    raise InvalidTypeError(f"{function.__name__}() has no argument {name!r}. Write {hints[name]}.")
+            return function(*args, **kwargs)
 
-        return wrapper
+        return call_with_keyword_check
 
-    return decorate
+    return add_keyword_check
 
 
 log = logging.getLogger(__name__)
@@ -201,7 +204,7 @@ def fit(
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
         # Hashed n-grams need dropout, which L-BFGS rejects.
         infer = start.is_from_scratch and config.detects_text and not isinstance(strategy, LBFGS)
-        options["refine"] = _build_text_spec_adapter(config, from_python(DataSpec, spec, "spec"), plan, infer)
+        options["refine"] = _build_text_column_detector(config, from_python(DataSpec, spec, "spec"), plan, infer)
         with materialize_shards(data, start.spec(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).partition_ranks)
             task, callbacks = config.task(shards.info, training_workers, start.net)
@@ -233,19 +236,21 @@ def _report_untrained_or_interrupted_fit(
         propagate_signal(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
 
 
-def _build_text_spec_adapter(config: FitSettings, given: DataSpec, plan: CheckpointPlan | None, infer: bool) -> Refine:
-    """Build a function that adds detected text columns to a `DataSpec`. `given` is the user's original spec."""
+def _build_text_column_detector(
+    config: FitSettings, user_spec: DataSpec, plan: CheckpointPlan | None, infer: bool
+) -> Refine:
+    """Build a function that adds detected text columns to a `DataSpec`. `user_spec` is the user's original spec."""
     monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
     return functools.partial(
         declare_text_columns,
         infer=infer,
-        choose_holdout=isinstance(given.valid_fraction, DefaultFloat),
+        choose_holdout=isinstance(user_spec.valid_fraction, DefaultFloat),
         monitored=any([*monitors, plan and plan.keep_best, getattr(config.schedule, "monitored_metric", None)]),
     )
 
 
 def _to_checkpoint_config(value: object) -> CheckpointPlan | None:
-    """Convert a folder or a dict to a `CheckpointPlan`."""
+    """Convert the `checkpoints` argument of `fit`, such as a folder path or a dict, to a `CheckpointPlan`."""
     if isinstance(value, str | os.PathLike):
         return CheckpointPlan(os.fspath(value))
     return None if value is None else from_python(CheckpointPlan, value, "checkpoints")
@@ -299,7 +304,7 @@ def _log_training_setup(task: FitSpec, workers: int) -> None:
 
 
 def _warn_of_idle_workers(training: Training, workers: int) -> None:
-    """Warn if the number of virtual workers leaves some real or virtual workers without rows."""
+    """Warn if `training.virtual_workers`, a fixed number of pieces per minibatch, leaves workers without rows."""
     virtual = training.virtual_workers or workers
     if virtual < workers:
         log.warning("only %d of %d workers train, since training.virtual_workers = %d", virtual, workers, virtual)

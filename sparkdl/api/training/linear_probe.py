@@ -22,7 +22,10 @@ ITERATIONS, HISTORY, LINE_EVALUATIONS, TOLERANCE = 50, 8, 12, 1e-4
 
 
 def fit_linear_probe(loss: Loss, x: Array, y: Array, w: Array, outputs: int) -> tuple[Array, Array]:
-    """Minimize `loss(x W + b, y, w)` plus an L2 penalty chosen on held-out rows. Return W (D, outputs) and b."""
+    """Fit a linear layer to features `x` (N, D), targets `y` and sample weights `w`.
+
+    The L2 penalty is chosen on held-out rows. Return the weight matrix (D, outputs) and the bias.
+    """
     mean, std = x.mean(axis=0), x.std(axis=0)
     scale = np.maximum(std, max(float(std.mean()), 1e-3)) * math.sqrt(x.shape[1])  # does not amplify rare features
     x, w = (x - mean) / scale, w / (w.mean() or 1.0)
@@ -44,35 +47,35 @@ def fit_linear_probe(loss: Loss, x: Array, y: Array, w: Array, outputs: int) -> 
 
 
 def _compute_loss_and_gradient(
-    loss: Loss, x: Array, y: Array, w: Array, penalty: float, vec: Array
+    loss: Loss, x: Array, y: Array, w: Array, penalty: float, params: Array
 ) -> tuple[float, Array]:
-    """Return the penalized loss and its gradient. `vec` holds the rows of W, followed by b."""
-    rows = vec.reshape(x.shape[1] + 1, -1)
+    """Return a linear layer's L2-penalized loss and its gradient. `params` is the flat weight matrix, then the bias."""
+    rows = params.reshape(x.shape[1] + 1, -1)
     W, b = rows[:-1], rows[-1]
     with np.errstate(all="ignore"):  # the line search rejects steps that overflow
         value, _, dz = loss(x @ W + b, y, w)
         gradient = np.vstack([x.T @ dz + penalty * W, dz.sum(axis=0)])
-    return value + penalty / 2 * deterministic_dot(W, W), gradient.reshape(-1).astype(vec.dtype)
+    return value + penalty / 2 * deterministic_dot(W, W), gradient.reshape(-1).astype(params.dtype)
 
 
-def _minimize_with_lbfgs(objective: Objective, vec: Array) -> Array:
-    """Run L-BFGS from `vec` until the objective stops decreasing."""
-    s, y = np.zeros((2, HISTORY, vec.size), vec.dtype)
-    history, (value, gradient) = CurvatureHistory(s, y, np.zeros(HISTORY)), objective(vec)
+def _minimize_with_lbfgs(objective: Objective, params: Array) -> Array:
+    """Run L-BFGS from the initial `params` until the objective stops decreasing, and return the final parameters."""
+    s, y = np.zeros((2, HISTORY, params.size), params.dtype)
+    history, (value, gradient) = CurvatureHistory(s, y, np.zeros(HISTORY)), objective(params)
     gradients = dict[float, Array]()  # by step size
 
-    def probe(step: float) -> LinePoint:
-        trial_value, gradients[step] = objective(vec + step * direction)
+    def evaluate_step_size(step: float) -> LinePoint:
+        trial_value, gradients[step] = objective(params + step * direction)
         return LinePoint(step, trial_value, deterministic_dot(gradients[step], direction))
 
     for _ in range(ITERATIONS):
         direction = history.compute_direction(gradient)
         point = search_strong_wolfe(
-            probe, LinePoint(0.0, value, deterministic_dot(gradient, direction)), LINE_EVALUATIONS
+            evaluate_step_size, LinePoint(0.0, value, deterministic_dot(gradient, direction)), LINE_EVALUATIONS
         )
         if not value - point.value > TOLERANCE * abs(value):
             break
         history.append(point.step * direction, gradients[point.step] - gradient)
-        vec, value, gradient = vec + point.step * direction, point.value, gradients[point.step]
+        params, value, gradient = params + point.step * direction, point.value, gradients[point.step]
         gradients.clear()
-    return vec
+    return params

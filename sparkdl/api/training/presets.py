@@ -1,4 +1,4 @@
-"""Hyperparameter presets that come with a named network, currently only "tabular"."""
+"""Default hyperparameters ("presets") that come with a named network, currently only "tabular"."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ class FitComponents(NamedTuple):
 
 @dataclass(frozen=True)
 class TabularRecipe:
-    """Preset for the `tabular` network: data-dependent sizes, AdamW, warm-up, cosine decay, early stopping.
+    """Chooses default hyperparameters for the `tabular` network from the size of the data set.
+
+    The defaults cover layer sizes, AdamW, warm-up, cosine decay and early stopping.
 
     The values were tuned on data sets of 5,000 to 130,000 rows.
 
@@ -57,12 +59,12 @@ class TabularRecipe:
     args: Mapping[str, Any] = field(default_factory=dict)
 
     def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
-        """Return a copy of the data spec with the tabular preset's defaults filled in.
+        """Return a copy of a `DataSpec` with the tabular network's default preprocessing filled in.
 
         Numeric features are binned by quantile. If there is no other validation data, 15 % of the rows are held out.
         """
         current = spec.defaults_version > 1
-        spec = _fill_defaults(spec, CATEGORY_DEFAULTS) if current else spec
+        spec = _fill_unset_spec_fields(spec, CATEGORY_DEFAULTS) if current else spec
         bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=current)
         explicit = held_out or spec.valid_column is not None or not isinstance(spec.valid_fraction, DefaultFloat)
         return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
@@ -81,7 +83,7 @@ class TabularRecipe:
         return {**{name: getattr(preset, name) for name in ("members", "hidden", "dim", "dropout")}, **self.args}
 
     def fill_unset_components(self, info: DataInfo, chosen: FitComponents) -> FitComponents:
-        """Fill in the preset's values for every component that the user did not specify."""
+        """Add the default loss, optimizer, schedule, batch size, epochs and early stopping where the user set none."""
         preset = select_hyperparameters(info)
         training = _fill_batch_size_and_epochs(chosen.training, info, preset)
         loss = chosen.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
@@ -106,7 +108,7 @@ class TabularRecipe:
         The fallback is "val_loss", which rises as soon as single members overfit. The fallback applies if the loss has
         class weights or no matching metric.
         """
-        metric = _find_loss_metric(loss or SoftmaxCrossEntropy(), version)
+        metric = _find_metric_matching_loss(loss or SoftmaxCrossEntropy(), version)
         return (
             "val_loss" if metric is None or getattr(loss, "class_weights", None) is not None else f"val_{metric.name}"
         )
@@ -114,12 +116,12 @@ class TabularRecipe:
     def metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors."""
         loss = chosen or SoftmaxCrossEntropy()
-        monitored = _find_loss_metric(unwrap_loss(loss), version)
+        monitored = _find_metric_matching_loss(unwrap_loss(loss), version)
         metrics = tuple(given) or default_metrics(loss)
         return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
 
 
-def _find_loss_metric(loss: Loss, version: int) -> Metric | None:
+def _find_metric_matching_loss(loss: Loss, version: int) -> Metric | None:
     """Return the metric that computes the training loss from final predictions, or None if there is none.
 
     `version` is the version of the preset's defaults. Version 1 returns log loss or MSE instead of None.
@@ -130,25 +132,30 @@ def _find_loss_metric(loss: Loss, version: int) -> Metric | None:
     return metric
 
 
-def _fill_batch_size_and_epochs(given: Training, info: DataInfo, preset: Hyperparameters) -> Training:
-    """Choose the batch size and the epochs, and skip a last minibatch whose gradient would be mostly noise."""
-    rows = preset.batch_size if isinstance(given.batch_size, DefaultInt) else given.batch_size
+def _fill_batch_size_and_epochs(training: Training, info: DataInfo, preset: Hyperparameters) -> Training:
+    """Fill in the batch size and number of epochs unless the user set them.
+
+    Also drop each epoch's last minibatch if it is so small that its gradient would be mostly noise.
+    """
+    rows = preset.batch_size if isinstance(training.batch_size, DefaultInt) else training.batch_size
     epochs = min(max(round(preset.updates * rows / info.train_rows), preset.min_epochs), preset.max_epochs)
-    full_steps, rest = divmod(info.train_rows, rows * given.accumulate)
+    full_steps, rest = divmod(info.train_rows, rows * training.accumulate)
     if info.spec.defaults_version > 1 and full_steps and 0 < rest < MIN_LAST_BATCH * rows:
-        given = replace(given, steps_per_epoch=given.steps_per_epoch or full_steps)
-    return replace(given, batch_size=rows, epochs=epochs if isinstance(given.epochs, DefaultInt) else given.epochs)
+        training = replace(training, steps_per_epoch=training.steps_per_epoch or full_steps)
+    return replace(
+        training, batch_size=rows, epochs=epochs if isinstance(training.epochs, DefaultInt) else training.epochs
+    )
 
 
-def _fill_defaults(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
-    """Apply `values` to the fields that the user did not set."""
+def _fill_unset_spec_fields(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
+    """Return a copy of a `DataSpec` in which the fields that the user left unset are taken from `values`."""
     unset = [name for name in values if isinstance(getattr(spec, name), DefaultInt | DefaultFloat)]
     return replace(spec, **{name: values[name] for name in unset})
 
 
 def inherit_defaults(spec: DataSpec, stored: DataSpec) -> DataSpec:
-    """Replace the defaults in `spec` with those that a stored model was trained with."""
-    spec = _fill_defaults(spec, {name: getattr(stored, name) for name in CATEGORY_DEFAULTS})
+    """Copy a saved model's preprocessing defaults into the unset fields of a `DataSpec`, to resume or fine-tune."""
+    spec = _fill_unset_spec_fields(spec, {name: getattr(stored, name) for name in CATEGORY_DEFAULTS})
     return replace(spec, defaults_version=stored.defaults_version)
 
 
@@ -164,7 +171,7 @@ def find_legacy_target_scale(net: Settings) -> TargetScale | None:
 
 
 def _infer_layer_sizes(net: Settings) -> dict[str, Any]:
-    """Recover the size arguments of `tabular` from a network's flattened settings."""
+    """Read the ensemble size, hidden width and embedding size from a saved tabular network's flat configuration."""
     kinds = _map_layer_types_to_config_keys(net)
     sources = {"members": ("members", "count"), "dense": ("hidden", "units"), "table_embedding": ("dim", "dim")}
     sizes = {name: net[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds}
@@ -172,7 +179,7 @@ def _infer_layer_sizes(net: Settings) -> dict[str, Any]:
 
 
 def _map_layer_types_to_config_keys(net: Settings) -> dict[str, str]:
-    """Map each layer type to the configuration key prefix of the network's last layer of that type."""
+    """Map each layer type in a flat network configuration, such as "dense", to the dotted key of its last layer."""
     return {str(kind): key.removesuffix(".kind") for key, kind in net.items() if key.endswith(".kind")}
 
 
@@ -180,5 +187,5 @@ RECIPES = {"tabular": TabularRecipe}
 
 
 def find_preset(model: ModelConfig) -> TabularRecipe | None:
-    """Return the hyperparameter preset of a zoo network, or None if it has none."""
+    """Return the object that chooses default hyperparameters for a built-in network, or None if it has none."""
     return RECIPES[model.name](model.args) if model.name in RECIPES else None

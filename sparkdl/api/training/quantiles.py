@@ -35,7 +35,7 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
     model, inner, rows = trained.model, unwrap_loss(trained.model.loss), task.info.valid_rows
     if not (isinstance(inner, Quantile) and inner.calibrate and rows) or trained.stop_reason == INTERRUPTED:
         return trained
-    metrics = MetricSet(model.loss, (_ResidualQuantiles(inner),), model.out_shape)
+    metrics = MetricSet(model.loss, (_ResidualQuantileMetric(inner),), model.out_shape)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model, metrics=metrics)
     depth = choose_tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(trained.params) as params:
@@ -47,7 +47,7 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
 
 
 @dataclass(frozen=True)
-class _ResidualQuantiles(Metric):
+class _ResidualQuantileMetric(Metric):
     """Metric that estimates quantiles of the residual `y - prediction` from histograms summed over workers."""
 
     target = "values"

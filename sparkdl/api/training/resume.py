@@ -164,13 +164,13 @@ class StartingPoint:
         return {"standardize_target": True, "target_mean": scale[0], "target_std": scale[1]}
 
     def labels(self, classes: Sequence[Any] | None) -> LabelMap | None:
-        """Return the stored classes followed by any new ones in `classes`, or None to infer all from the data."""
+        """Return the saved model's class labels followed by new ones in `classes`, or None if both are empty."""
         old = () if self.known is None or self.known.labels is None else self.known.labels.classes
         new = [label for label in classes or () if label not in old]
         return LabelMap((*old, *new), grows=classes is None) if old or new else None
 
     def preprocess(self, dtype: str) -> Preparation | None:
-        """Return the stored scaling and vocabularies, if any. Vocabularies may grow only when fine-tuning."""
+        """Return the saved model's feature scaling and vocabularies, if any. Only fine-tuning may add categories."""
         if self.known is None:
             return None
         known = self.known.preprocess
@@ -203,7 +203,8 @@ class StartingPoint:
             frozen = [*finetune.list_freeze_patterns(task.model.net, info.shape), *frozen]
             if self.weights is None and not all(encoder.weights for encoder in tuned):
                 raise ConfigError(
-                    "A new network cannot reuse a fine-tuned encoder. Export the encoder and use its folder."
+                    "A new network cannot reuse a fine-tuned encoder from another model's DataSpec, which lacks the "
+                    "weights. Export model.get_encoder() to a folder, and name that folder as the column's encoder."
                 )
             finetune.load_weights(task.model, params, tuned)
             task = task if self.is_from_scratch else replace(task, info=drop_tuned_weights(info))
@@ -285,7 +286,7 @@ def find_starting_point(
         checkpoint = newest_checkpoint(backend.files(plan.folder), plan.folder)
         if plan.resume != "auto":
             same = checkpoint is not None and _is_same_run(checkpoint, plan.resume, settings)
-            checkpoint = checkpoint if same else _read_resume_folder(plan.resume, epochs, backend)
+            checkpoint = checkpoint if same else _read_checkpoint_to_resume(plan.resume, epochs, backend)
     source = checkpoint or saved
     data = None if source is None else source.data
     known = None if source is None or not data else parse_data_info(data, source.path)
@@ -307,7 +308,7 @@ def find_starting_point(
 
 
 def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainState) -> None:
-    """Warn if a different run length moves the learning rate, as it does with cosine or one-cycle schedules."""
+    """Warn if resuming with a different number of epochs changes the current learning rate, as with cosine decay."""
     if (old_total := checkpoint.get_run_metadata("total_steps")) is not None:
         step = run.step
         old_rate = task.optimizer.lr * task.schedule.factor(step, task.steps_per_epoch, old_total, run.schedule_state)
@@ -339,11 +340,13 @@ def lock_checkpoint_folder(plan: CheckpointPlan | None, backend: Backend) -> Ite
         yield lock
 
 
-def _read_resume_folder(folder: str, epochs: int | None, backend: Backend) -> Checkpoint:
+def _read_checkpoint_to_resume(folder: str, epochs: int | None, backend: Backend) -> Checkpoint:
     """Read the newest checkpoint of an explicit resume folder, and check that it has epochs left to train."""
     checkpoint = newest_checkpoint(backend.files(folder), folder)
     if checkpoint is None:
-        raise ConfigError(f"checkpoint.resume: there is no checkpoint in {folder}.")
+        raise ConfigError(
+            f'checkpoint.resume: there is no checkpoint in {folder}. Use a checkpoint folder, "auto" or "never".'
+        )
     if epochs is not None and checkpoint.state["run"]["epoch"] >= epochs:
         raise ConfigError(
             f"Cannot resume from {checkpoint.path}: it has completed {checkpoint.state['run']['epoch']} epochs, and "

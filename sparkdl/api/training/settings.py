@@ -75,7 +75,8 @@ class FitSettings:
         if isinstance(self.net, str):
             if self.net not in ZOO:
                 raise ConfigError(
-                    f"There is no network {self.net!r}. {format_suggestion(self.net, ZOO, noun='networks')}"
+                    f"There is no network {self.net!r} in the model zoo. "
+                    f"{format_suggestion(self.net, ZOO, noun='networks')}"
                 )
             object.__setattr__(self, "net", RECIPES[self.net]() if self.net in RECIPES else ZOO[self.net])
         if isinstance(self.net, Mapping):
@@ -95,7 +96,7 @@ class FitSettings:
 
     @property
     def hyperparameter_preset(self) -> TabularRecipe | None:
-        """The network's hyperparameter preset, or None if it has none."""
+        """The object that chooses default hyperparameters from the data. None unless the network is "tabular"."""
         return self.net if isinstance(self.net, TabularRecipe) else None
 
     @property
@@ -104,7 +105,11 @@ class FitSettings:
 
         A component is None if the network's hyperparameter preset will choose it from the data.
         """
-        return self._user_components if self.hyperparameter_preset else self._apply_defaults(self._user_components)
+        return (
+            self._user_specified_components
+            if self.hyperparameter_preset
+            else self._apply_defaults(self._user_specified_components)
+        )
 
     @property
     def detects_text(self) -> bool:
@@ -117,7 +122,7 @@ class FitSettings:
         )
 
     @property
-    def _user_components(self) -> FitComponents:
+    def _user_specified_components(self) -> FitComponents:
         loss, optimizer, schedule = (
             cast(Any, None if isinstance(v, Mapping) else v) for v in (self.loss, self.optimizer, self.schedule)
         )
@@ -132,7 +137,7 @@ class FitSettings:
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
     def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
-        """Adapt a data specification to the loss, dtype and preset.
+        """Return a copy of a `DataSpec` with the loss's target type, the training dtype and the network's defaults.
 
         Args:
             spec: The user's specification.
@@ -150,7 +155,7 @@ class FitSettings:
         return spec
 
     def task(self, info: DataInfo, workers: int, known: Settings | None = None) -> tuple[FitSpec, Sequence[Callback]]:
-        """Build the model for the data, and return the description of the fit with its callbacks.
+        """Build the model for the data. Return a `FitSpec` (model, optimizer, schedule, metrics) and the callbacks.
 
         Args:
             info: Description of the prepared data.
@@ -167,7 +172,9 @@ class FitSettings:
             metrics = self.hyperparameter_preset.metrics(metrics, chosen.loss, version=info.spec.defaults_version)
         elif list_tuned_encoders(info):
             chosen = self._apply_defaults(
-                finetune.fill_finetuning_defaults(_build_network(cast(Any, net), info, 1), info, self._user_components)
+                finetune.fill_finetuning_defaults(
+                    _build_network(cast(Any, net), info, 1), info, self._user_specified_components
+                )
             )
         loss, optimizer, schedule, training, callbacks = chosen
         assert loss is not None
@@ -185,9 +192,9 @@ class FitSettings:
         sections = {"optimizer": self.optimizer, "schedule": self.schedule}
         return {section: value for section, value in sections.items() if isinstance(value, Mapping)}
 
-    def _apply_defaults(self, chosen: FitComponents) -> FitComponents:
-        """Fill in defaults for unset components, then apply the optimizer and schedule overrides."""
-        filled = chosen.with_defaults()
+    def _apply_defaults(self, components: FitComponents) -> FitComponents:
+        """Fill in the default loss, optimizer and schedule where unset, then apply overrides such as {"lr": 0.01}."""
+        filled = components.with_defaults()
         new = {
             section: apply_overrides(section, getattr(filled, section), keys)
             for section, keys in self._optimizer_and_schedule_overrides.items()
@@ -221,7 +228,7 @@ def resolve_component(section: str, value: Any, source: str = "fit") -> Any:
 
 
 def resolve_training(value: Training | Mapping[str, Any] | None) -> Training:
-    """Convert a dict or None to a `Training` object."""
+    """Convert the `training` argument of `fit` to a `Training` options object. None gives the defaults."""
     return Training() if value is None else from_python(Training, value, "training")
 
 
@@ -242,7 +249,7 @@ def resolve_loss(spec: DataSpec, loss: Any) -> Loss | None:
 
 
 def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo) -> tuple[Model, MetricSet, DataInfo]:
-    """Build the model and metrics. The returned `DataInfo` has a target scale only if the model uses it.
+    """Return the model, its metrics and the data description, without target scaling if the model cannot use it.
 
     Raises:
         ConfigError: If the network, loss or metrics do not fit the data.
@@ -268,7 +275,7 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
 
 
 def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
-    """Build the network, prepending a `TableEmbedding` if it cannot read tabular input fields itself."""
+    """Build the network. For tabular data, prepend a layer that embeds the columns unless the network has one."""
     shape = info.shape
     built = net if isinstance(net, Layer) else net(shape, outputs)
     first = built

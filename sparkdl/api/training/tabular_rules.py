@@ -41,11 +41,14 @@ class Hyperparameters(NamedTuple):
 
 
 def select_hyperparameters(info: DataInfo) -> Hyperparameters:
-    """Choose the hyperparameters for a data set. The high learning rate and low beta2 follow arXiv:2407.04491."""
+    """Choose the tabular network's hyperparameters from the numbers of rows, columns and classes.
+
+    The high learning rate and Adam's low beta2 follow arXiv:2407.04491.
+    """
     rows, wide = info.train_rows + info.valid_rows, len(info.spec.features) > MANY_COLUMNS
     classes = 0 if info.labels is None else len(info.labels.classes)
     if info.spec.defaults_version == 1:
-        return _select_v1_hyperparameters(rows, wide, classes)
+        return _select_legacy_hyperparameters(rows, wide, classes)
     scale = min(1.0, MANY_ROWS / rows)  # beyond MANY_ROWS, the number of updates grows with the rows
     return Hyperparameters(
         members=4 if rows < FEW_ROWS else 2,
@@ -64,7 +67,7 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
     )
 
 
-def _select_v1_hyperparameters(rows: int, wide: bool, classes: int) -> Hyperparameters:
+def _select_legacy_hyperparameters(rows: int, wide: bool, classes: int) -> Hyperparameters:
     large = (1, 128, 512, 8e-3, 450) if classes else (4, 128, 256, 2e-3, 900)
     members, hidden, batch_size, lr, updates = (8, 256, 128, 5e-3, 900) if rows < FEW_ROWS else large
     return Hyperparameters(

@@ -1,4 +1,4 @@
-"""Choice of the loss and the tag vocabulary for labels with several values per row."""
+"""Choose the loss and collect the class names ("tags") for multi-label and multi-target training."""
 
 from __future__ import annotations
 
@@ -35,11 +35,13 @@ def resolve_targets(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataS
     multilabel = loss is None or (loss.target == "values" and loss.from_logits)
     if multilabel and isinstance(spec.label, str) and not spec.tags:
         if is_spark_frame(data):
-            values = _collect_spark_tags(data, spec.label)
+            values = _collect_multilabel_classes_on_spark(data, spec.label)
         else:
-            values = _collect_local_tags(_read_label(data, spec, parse_text=loss is not None), spec.label)
+            values = _collect_multilabel_classes_locally(
+                _read_label_column(data, spec, parse_text=loss is not None), spec.label
+            )
         if values is not None:
-            spec = replace(spec, tags=_build_vocabulary(spec.label, values))
+            spec = replace(spec, tags=_build_multilabel_vocabulary(spec.label, values))
     if not spec.tags and len(spec.label_columns) < 2:
         return spec, loss
     if loss is not None and not multilabel and (spec.tags or loss.target == "classes"):
@@ -50,7 +52,7 @@ def resolve_targets(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataS
     return spec, loss or BinaryCrossEntropy()
 
 
-def _build_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:
+def _build_multilabel_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:
     if len(values) > MAX_TAGS:
         raise DataError(
             f"column {name!r} has more than {MAX_TAGS:,} distinct tags. List those to predict in data.tags."
@@ -60,7 +62,7 @@ def _build_vocabulary(name: str, values: set[str]) -> tuple[str, ...]:
     return tuple(sorted(tags))
 
 
-def _collect_spark_tags(df: DataFrame, name: str) -> set[str] | None:
+def _collect_multilabel_classes_on_spark(df: DataFrame, name: str) -> set[str] | None:
     """Collect up to MAX_TAGS + 1 distinct class names from a multi-label column of a Spark DataFrame.
 
     Return None if the column does not hold lists of strings.
@@ -75,7 +77,7 @@ def _collect_spark_tags(df: DataFrame, name: str) -> set[str] | None:
     return {row[0] for row in tags.limit(MAX_TAGS + 1).collect()}
 
 
-def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str] | None:
+def _collect_multilabel_classes_locally(batches: Iterable[pa.RecordBatch], name: str) -> set[str] | None:
     """Collect the distinct class names of a multi-label column from Arrow batches.
 
     Return None if the column does not hold lists of strings.
@@ -91,8 +93,11 @@ def _collect_local_tags(batches: Iterable[pa.RecordBatch], name: str) -> set[str
     return tags
 
 
-def _read_label(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterable[pa.RecordBatch]:
-    """Read the label column of local data. Text files are slow to parse, so they need `parse_text=True`."""
+def _read_label_column(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterable[pa.RecordBatch]:
+    """Read the label column of local data as Arrow batches, to find the classes of a multi-label target.
+
+    JSON files are slow to parse, so they are read only if `parse_text` is set. CSV files give no batches.
+    """
     if not isinstance(data, str | os.PathLike):
         batches: list[pa.RecordBatch] = to_arrow_table(data, spec.label_columns).to_batches()
         return batches

@@ -51,23 +51,23 @@ def declare_text_columns(
     """Mark the text and sparse vector columns in a data spec, and adjust the default validation split.
 
     Args:
-        spec: The spec, with the preset's defaults applied.
-        detect: Finds the kinds of columns from the first rows.
-        infer: Whether to detect kinds. Existing models keep theirs.
-        choose_holdout: Whether the preset, and not the user, chose `valid_fraction`.
+        spec: The spec, with the network's default preprocessing applied.
+        detect: Finds text and sparse vector columns from the first rows.
+        infer: Whether to call `detect`. A saved model keeps its column types.
+        choose_holdout: Whether `valid_fraction` may be changed, because the user did not set it.
         monitored: Whether a callback or schedule watches a metric. Otherwise fine-tuning trains on all rows.
     """
     is_array = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or spec.image != "none"
     undeclared = [name for name in spec.features if name not in spec.columns]
     if infer and spec.defaults_version > 1 and not is_array and (kinds := detect(undeclared, spec.missing)):
         spec = replace(spec, columns={**spec.columns, **kinds})
-    if not choose_holdout or not spec.valid_fraction or not _uses_text_preset(spec):
+    if not choose_holdout or not spec.valid_fraction or not _needs_text_model_defaults(spec):
         return spec
     return replace(spec, valid_fraction=0.0 if _has_finetuned_encoder(spec) and not monitored else HOLDOUT)
 
 
 def list_tuned_encoders(info: DataInfo) -> list[Encoder]:
-    """Return the encoders that are trained with the network, in input order."""
+    """Return the pretrained text and image encoders that are fine-tuned with the network, in column order."""
     return [feature.kind.get_encoder() for feature in list_encoder_features(info) if feature.kind.is_tuned]
 
 
@@ -76,10 +76,10 @@ def apply_preset(
 ) -> tuple[FitComponents, Any]:
     """Return the hyperparameters and the network builder of the default model.
 
-    Data with a tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and its own
-    hyperparameters. Other data gets those of `recipe`.
+    Data with a fine-tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and
+    its own hyperparameters. Other data gets those of `recipe`.
     """
-    if not _uses_text_preset(info.spec):
+    if not _needs_text_model_defaults(info.spec):
         completed = recipe.fill_unset_components(info, chosen)
         if chosen.optimizer is None and isinstance(completed.optimizer, Rule) and _build_input_layers_by_column(info):
             rates = {f"*{pattern}": rate for pattern, rate in completed.optimizer.rates.items()}  # now inside a Graph
@@ -93,7 +93,7 @@ def apply_preset(
             embed_columns(_build_shallow_network(info.shape, 1), info), info, chosen
         )
     else:
-        chosen = _fill_text_defaults(chosen, info, FROZEN_LR if frozen else BAG_LR)
+        chosen = _fill_text_hyperparameter_defaults(chosen, info, FROZEN_LR if frozen else BAG_LR)
     completed = recipe.fill_unset_components(info, chosen)._replace(training=chosen.training)
     if tuned or info.valid_rows < MIN_STOPPING_ROWS:
         completed = completed._replace(callbacks=chosen.callbacks)
@@ -135,12 +135,12 @@ def _has_finetuned_encoder(spec: DataSpec) -> bool:
     return any(isinstance(kind, PretrainedKind) and kind.is_tuned for kind in spec.columns.values())
 
 
-def _uses_text_preset(spec: DataSpec) -> bool:
+def _needs_text_model_defaults(spec: DataSpec) -> bool:
     kinds = map(spec.columns.get, spec.features)
     return _has_finetuned_encoder(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
 
 
-def _fill_text_defaults(chosen: FitComponents, info: DataInfo, lr: float) -> FitComponents:
+def _fill_text_hyperparameter_defaults(chosen: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
     training, rows = chosen.training, info.train_rows
     if isinstance(training.batch_size, DefaultInt):
@@ -173,17 +173,17 @@ def _build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
     return {**bags, **{f.column.name: f.kind.get_encoder().layer(f.kind.tune) for f in tuned}}
 
 
-def _build_input_branches(table: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:
-    """Yield the (input, node) pairs of the network's input graph.
+def _build_input_branches(embedding: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:
+    """Yield an (input, graph node) pair for each parallel branch that embeds feature columns.
 
     Each column in `layers` gets its own branch. Consecutive other columns share one.
     """
-    for i, (has_layer, group) in enumerate(groupby(table.inputs, lambda part: part.name in layers)):
+    for i, (has_layer, group) in enumerate(groupby(embedding.inputs, lambda part: part.name in layers)):
         parts = tuple(group)
         if has_layer:
             for part in parts:
                 name = f"{escape_column_name(part)}_{'bag' if part.sparse else 'encoder'}"
                 yield part, nn.Node(name, part.name, layers[part.name])
         else:
-            run = Input(parts[0].name, tuple(Inputs(parts)))
-            yield run, nn.Node(f"table_embedding_{i}", run.name, replace(table, inputs=parts))
+            merged = Input(parts[0].name, tuple(Inputs(parts)))
+            yield merged, nn.Node(f"table_embedding_{i}", merged.name, replace(embedding, inputs=parts))

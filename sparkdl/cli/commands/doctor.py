@@ -36,7 +36,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the check results and return 1 if training cannot start."""
+    """Run the cluster checks and print their results. Return exit code 1 if training cannot start, otherwise 0."""
     config = load(args.conf, args.set, args.allow_code) if args.conf else None
     spark = _start_session(args.master)
     if isinstance(spark, CheckResult):
@@ -55,13 +55,13 @@ def _start_session(master: str | None) -> SparkSession | CheckResult:
     """Start a Spark session, or return a failed check if it does not start in time."""
     outcome: list[SparkSession | CheckResult] = []
 
-    def start() -> None:
+    def start_or_record_failure() -> None:
         try:
             outcome.append(start_session("sparkdl doctor", master))
         except Exception as e:
             outcome.append(_check_java() or _describe_spark_failure(e, master))
 
-    thread = threading.Thread(target=start, name="sparkdl-start", daemon=True)
+    thread = threading.Thread(target=start_or_record_failure, name="sparkdl-start", daemon=True)
     thread.start()
     thread.join(START_TIMEOUT_S)
     return (

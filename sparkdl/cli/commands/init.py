@@ -42,13 +42,17 @@ def run(args: argparse.Namespace) -> int:
     )
     data = DataConfig(DataSpec(("",), args.label), args.data, format=args.format, options=args.option)
     inferred = infer_config(args, spark, data)
-    data = replace(data, train=_rebase_path(args.data, target.parent), test=_rebase_path(args.test, target.parent))
+    data = replace(
+        data,
+        train=_make_path_relative_to(args.data, target.parent),
+        test=_make_path_relative_to(args.test, target.parent),
+    )
     target.parent.mkdir(parents=True, exist_ok=True)
     target.write_text(replace(inferred, data=data).to_toml(), "utf-8")
     print(f"configuration: {target}\nnext: sparkdl train {shlex.quote(str(target))}")
     return 0
 
 
-def _rebase_path(path: str | None, folder: Path) -> str | None:
+def _make_path_relative_to(path: str | None, folder: Path) -> str | None:
     """Express a path that is relative to the working directory as relative to `folder`."""
     return path if path is None or urlsplit(path).scheme or os.path.isabs(path) else os.path.relpath(path, folder)

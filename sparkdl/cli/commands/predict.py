@@ -1,4 +1,4 @@
-"""Write the input columns with a `prediction` column and, for classifiers, a `probability` column.
+"""Apply a model to data, and write each row with its `prediction` and, for classifiers, its `probability`.
 
   sparkdl predict model new.csv predictions.csv
   sparkdl predict --registry REGISTRY --name NAME --as-of PARTITION [--lake PATH] [--lake-option KEY=VALUE] OUT
@@ -34,12 +34,12 @@ FILE_FORMATS = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json"}
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
-    """Parse the arguments of `sparkdl predict`. With `--registry`, they select a lake partition to score."""
+    """Parse the arguments of `sparkdl predict`, which scores files or, with `--registry`, a data lake partition."""
     parser = create_parser(__doc__, prog="sparkdl predict")
     if any(argument.startswith("--registry") for argument in argv):
         _add_registry_arguments(parser)
     else:
-        _add_file_arguments(parser)
+        _add_file_scoring_arguments(parser)
     add_mapping_option(parser, "--output-option", "writer option, such as compression=zstd")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
@@ -48,7 +48,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(argv)
 
 
-def _add_file_arguments(parser: argparse.ArgumentParser) -> None:
+def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(registry=None)
     parser.add_argument("model", help="model folder")
     parser.add_argument("data", metavar="in", help="file or folder with the feature columns used in training")
@@ -85,7 +85,7 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Score the input and print where the predictions were written."""
     import_allowed_modules(args.allow_code)
-    print(_score_files(args) if args.registry is None else _score_partition(args))
+    print(_score_files(args) if args.registry is None else _score_lake_partition(args))
     return 0
 
 
@@ -128,7 +128,7 @@ def _score_files(args: argparse.Namespace) -> str:
     return f"predictions: {args.out}"
 
 
-def _score_partition(args: argparse.Namespace) -> str:
+def _score_lake_partition(args: argparse.Namespace) -> str:
     from sparkdl.lake import Registry, ServedModel, score_partition
 
     spark = start_session("sparkdl predict", args.master)

@@ -30,13 +30,13 @@ def run(args: argparse.Namespace) -> int:
     import_allowed_modules(args.allow_code)
     fits: list[dict[str, Any]] = []
     for path in args.models:
-        fits += [{**fit, "name": _display_name(path)} for fit in _read_fit_records(path)]
+        fits += [{**fit, "name": _derive_model_display_name(path)} for fit in _read_training_runs_from_report(path)]
     ModelReport(tuple({**fit, "number": i} for i, fit in enumerate(fits, 1))).save(args.output)
     print(f"report: {args.output}")
     return 0
 
 
-def _read_fit_records(path: str) -> list[dict[str, Any]]:
+def _read_training_runs_from_report(path: str) -> list[dict[str, Any]]:
     page = path if path.endswith(".html") else posixpath.join(path, REPORT)
     files = resolve_filesystem(page)
     if not files.exists(page):
@@ -47,7 +47,7 @@ def _read_fit_records(path: str) -> list[dict[str, Any]]:
         raise ConfigError(f"Cannot read {page}: {e}. Pass a model folder or its report.html.") from e
 
 
-def _display_name(path: str) -> str:
+def _derive_model_display_name(path: str) -> str:
     """Derive a display name from a model path, for example "digits" from out/digits/model."""
     parts = [part for part in path.split("/") if part not in ("", ".", "..", "model", REPORT)]
     return parts[-1] if parts else path

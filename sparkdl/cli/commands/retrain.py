@@ -61,19 +61,19 @@ def run(args: argparse.Namespace) -> int:
                 config, args.as_of, spark=spark, dry_run=args.dry_run, force=args.force, from_scratch=args.from_scratch
             )
         except BaseException:
-            _write_record(_find_latest_run_record(config, started), args.json)
+            _write_run_summary_json(_find_latest_run_record(config, started), args.json)
             raise
-        return _report_result(result, args.json)
+        return _report_retraining_result(result, args.json)
     code = 0
     for outcome in retrain_range(config, args.first, args.last, spark=spark, force=args.force):
-        code = _report_result(outcome, args.json)
+        code = _report_retraining_result(outcome, args.json)
         if isinstance(outcome, DataError):
-            _write_record(_find_latest_run_record(config, started), args.json)
+            _write_run_summary_json(_find_latest_run_record(config, started), args.json)
     return code
 
 
 def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
-    """Return the latest run record in the registry if that run started at or after `since`."""
+    """Return the registry's summary of the latest retraining run, or None unless it started at or after `since`."""
     if config.registry is None:
         return None
     with suppress(OSError):  # the run's own error already reports an unreadable registry
@@ -82,18 +82,18 @@ def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
     return None
 
 
-def _write_record(record: RunRecord | None, path: str | None) -> None:
+def _write_run_summary_json(record: RunRecord | None, path: str | None) -> None:
     if record is not None and path is not None:  # schedulers read a plain path from the driver's disk
         write_json(resolve_filesystem(path) if is_remote(path) else LocalFiles(), path, record)
 
 
-def _report_result(result: RetrainResult | DataError, json_path: str | None) -> int:
-    """Print the result of one run, write its record if requested, and return its exit code."""
+def _report_retraining_result(result: RetrainResult | DataError, json_path: str | None) -> int:
+    """Print the outcome of one retraining run, write its summary to `json_path` if given, and return the exit code."""
     if isinstance(result, DataError):
         print(f"error: {redact_text(str(result))}", file=sys.stderr)
         return result.exit_code
     print(result)
     if result.path is not None:
         print(f"record: {result.path}")
-    _write_record(result.record, json_path)
+    _write_run_summary_json(result.record, json_path)
     return 0

@@ -30,7 +30,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print one row per configuration and worker count, and plot the rows if requested."""
+    """Print the simulated throughput for each configuration and worker count, and plot it if requested."""
     stems = [Path(conf).stem for conf in args.conf]
     names = [stem if stems.count(stem) == 1 else conf for stem, conf in zip(stems, args.conf, strict=True)]
     configs = [load(conf, args.set, args.allow_code) for conf in args.conf]  # validate all before simulating any

@@ -74,7 +74,7 @@ def run(args: argparse.Namespace) -> int:
         if args.dry_run or args.verbose:
             print(shlex.join(map(redact_text, command)), flush=True)
         keep = args.dry_run
-        return 0 if args.dry_run else _run_process(command, quiet=not _is_cluster_mode(args))
+        return 0 if args.dry_run else _run_spark_submit(command, quiet=not _is_cluster_mode(args))
     finally:
         if not keep:
             shutil.rmtree(staging, ignore_errors=True)
@@ -101,7 +101,7 @@ def build_command(args: argparse.Namespace, staging: Path) -> list[str]:
             command[command.index(config, 1)] = SHIPPED_CONFIG
     launcher = staging / f"sparkdl_{command[0]}.py"
     launcher.write_text(LAUNCHER)
-    conf = {"spark.ui.showConsoleProgress": "false"} | _choose_interpreters(args, properties) | args.conf
+    conf = {"spark.ui.showConsoleProgress": "false"} | _choose_python_interpreters(args, properties) | args.conf
     shipped = {"--py-files": py_files, "--files": files, "--archives": archives}
     flags = [
         ("--master", args.master),
@@ -123,7 +123,7 @@ def _is_cluster_mode(args: argparse.Namespace) -> bool:
     return (args.deploy_mode or _read_spark_properties(args).get("spark.submit.deployMode")) == "cluster"
 
 
-def _choose_interpreters(args: argparse.Namespace, properties: dict[str, str]) -> dict[str, str]:
+def _choose_python_interpreters(args: argparse.Namespace, properties: dict[str, str]) -> dict[str, str]:
     """Return the Spark properties that select Python for the driver and the executors."""
     local = (args.master or properties.get("spark.master") or os.environ.get("MASTER", "local")).startswith("local")
     interpreters = {}
@@ -149,7 +149,7 @@ def _locate_python_env_archive(archive: str) -> str:
 
 
 def _reject_relative_paths(job: argparse.Namespace) -> None:
-    """Raise ConfigError for paths that would resolve inside the driver's temporary container."""
+    """Raise ConfigError for relative paths, which cluster deploy mode would resolve in a temporary container."""
     relative = dict(find_relative_paths(job.conf, job.set)) if hasattr(job, "conf") else {}
     for name in PATH_ARGUMENTS:
         path = getattr(job, name, None)
@@ -175,7 +175,7 @@ def _zip_package(staging: Path) -> Path:
     return target
 
 
-def _run_process(command: list[str], *, quiet: bool) -> int:
+def _run_spark_submit(command: list[str], *, quiet: bool) -> int:
     """Run spark-submit until it exits, forwarding SIGINT and SIGTERM so that a scheduler can stop the job."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_DRIVER_PYTHON")}
     with subprocess.Popen(command, env=env | (quiet_jvm_environment() if quiet else {})) as process:

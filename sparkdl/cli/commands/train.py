@@ -47,7 +47,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Train and print the network summary, the final metrics and the output paths."""
-    config = load(args.conf, args.set, args.allow_code) if args.conf else _configure_from_data(args)
+    config = load(args.conf, args.set, args.allow_code) if args.conf else _infer_config_from_data(args)
     spark = None if config.training.backend else start_session("sparkdl train", args.master)
     if args.verbose:
         print(job.format_config(config))
@@ -58,7 +58,7 @@ def run(args: argparse.Namespace) -> int:
     return INTERRUPT_CODE if outcome.model.stop_reason == INTERRUPTED else 0
 
 
-def _configure_from_data(args: argparse.Namespace) -> Config:
+def _infer_config_from_data(args: argparse.Namespace) -> Config:
     """Build the configuration that `sparkdl init` would write, with the `--set` overrides applied."""
     # The features are not known yet, so overrides that refer to them must wait.
     data_keys = ("train", "label", "format", "options", "weight", "valid_column")

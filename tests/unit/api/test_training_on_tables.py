@@ -143,7 +143,7 @@ def test_any_network_accepts_tabular_features(tmp_path: Path) -> None:
     plain.save(str(tmp_path / "plain"))
     with pytest.raises(DataError, match="trained on arrays of numbers, but these features are tabular"):
         sparkdl.fit(people(), "mlp", SPEC, **SHORT, weights=str(tmp_path / "plain"))
-    with pytest.raises(ConfigError, match=r"There is no network 'tabula'. Did you mean 'tabular'"):
+    with pytest.raises(ConfigError, match=r"There is no network 'tabula' in the model zoo. Did you mean 'tabular'"):
         sparkdl.fit(people(), "tabula", SPEC)
     arrays = pa.table({"x": [[1.0, 2.0]] * 4, "y": [0, 1, 0, 1]})
     with pytest.raises(
