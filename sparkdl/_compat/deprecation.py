@@ -43,7 +43,7 @@ def adapt_calls(
     renamed = [(old, new) for old, new in renames.items() if new is not None]
 
     @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
+    def call_with_current_arguments(*args: Any, **kwargs: Any) -> Any:
         for old, new in renamed:
             if old in kwargs:
                 # dataclasses.replace(obj, old=...) also passes the field's current value under its new name.
@@ -57,10 +57,10 @@ def adapt_calls(
         return function(*positional, **kwargs)
 
     aliases = {**getattr(function, "renamed_arguments", {}), **renames}
-    vars(wrapper).update(
+    vars(call_with_current_arguments).update(
         __signature__=_build_signature_with_deprecated_keywords(function, renames), renamed_arguments=aliases
     )
-    return wrapper
+    return call_with_current_arguments
 
 
 def _build_signature_with_deprecated_keywords(
@@ -82,30 +82,33 @@ def _build_signature_with_deprecated_keywords(
 
 
 def alias_arguments(owner: Any, name: str, renames: Mapping[str, str]) -> None:
-    """Make the function, method or class `owner.name` accept old keyword arguments, in place."""
+    """Patch a function, method or class so that it also accepts the deprecated names of its keyword arguments.
+
+    The patched object is the attribute `name` of the module or class `owner`. `renames` maps old names to new ones.
+    """
     target = inspect.getattr_static(owner, name)
     if inspect.isclass(target):
         if inspect.isabstract(target) and dataclasses.is_dataclass(target):
-            _alias_inherited_fields(target, renames)
+            _accept_old_field_names_in_subclasses(target, renames)
         owner, name, target = target, "__init__", target.__init__
     function = getattr(target, "__func__", target)
     wrapper = adapt_calls(function, None, renames)
     setattr(owner, name, wrapper if function is target else type(target)(wrapper))
 
 
-def _alias_inherited_fields(base: Any, renames: Mapping[str, str]) -> None:
+def _accept_old_field_names_in_subclasses(base: Any, renames: Mapping[str, str]) -> None:
     """Make subclasses of an abstract dataclass accept its old field names.
 
     `dataclass` generates their `__init__` after `__init_subclass__` has run, so it is wrapped on first use.
     """
 
-    def create(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def patch_init_and_create_instance(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
         unhandled = renames.keys() & kwargs.keys() - getattr(cls.__init__, "renamed_arguments", {}).keys()
         if unhandled and not unhandled & inspect.signature(cls.__init__).parameters.keys():
             cls.__init__ = adapt_calls(cls.__init__, None, renames)
         return object.__new__(cls)
 
-    base.__new__ = staticmethod(create)
+    base.__new__ = staticmethod(patch_init_and_create_instance)
 
 
 def alias_member(cls: type, old: str, new: str) -> None:
@@ -117,7 +120,7 @@ def alias_member(cls: type, old: str, new: str) -> None:
     target = inspect.getattr_static(cls, new, None)
     function: Any = getattr(target, "__func__", target)
 
-    def get(self: Any) -> Any:
+    def get_renamed_member(self: Any) -> Any:
         warn()
         if inspect.getattr_static(self, old) is not vars(cls)[old] and hasattr(target, "__get__"):
             # Reached through super() from an override of the old name: dispatching on self would recurse.
@@ -126,23 +129,27 @@ def alias_member(cls: type, old: str, new: str) -> None:
             return next(members[new] for members in inherited if new in members).__get__(instance, owner)
         return getattr(self, new)
 
-    def assign(self: Any, value: Any) -> None:
+    def set_renamed_member(self: Any, value: Any) -> None:
         warn()
         setattr(self, new, value)
 
-    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return get(self)(*args, **kwargs)
+    def call_renamed_method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return get_renamed_member(self)(*args, **kwargs)
 
-    call.__name__ = old
-    call.__doc__ = get.__doc__ = f"Deprecated alias of `{new}`."
+    call_renamed_method.__name__ = old
+    call_renamed_method.__doc__ = get_renamed_member.__doc__ = f"Deprecated alias of `{new}`."
     if isinstance(target, staticmethod):
-        setattr(cls, old, staticmethod(functools.update_wrapper(lambda *a, **k: call(cls, *a, **k), function)))
+        setattr(
+            cls,
+            old,
+            staticmethod(functools.update_wrapper(lambda *a, **k: call_renamed_method(cls, *a, **k), function)),
+        )
     elif isinstance(target, classmethod) or inspect.isfunction(target):
-        functools.update_wrapper(call, function, assigned=())  # copies the signature
-        vars(call).pop("__isabstractmethod__", None)
-        setattr(cls, old, classmethod(call) if isinstance(target, classmethod) else call)
+        functools.update_wrapper(call_renamed_method, function, assigned=())  # copies the signature
+        vars(call_renamed_method).pop("__isabstractmethod__", None)
+        setattr(cls, old, classmethod(call_renamed_method) if isinstance(target, classmethod) else call_renamed_method)
     else:
-        setattr(cls, old, property(get, assign))
+        setattr(cls, old, property(get_renamed_member, set_renamed_member))
     _redirect_deprecated_method_overrides(cls, old, new, warn)
 
 
@@ -153,10 +160,10 @@ def _redirect_deprecated_method_overrides(cls: Any, old: str, new: str, warn: Ca
     """
     previous = vars(cls).get("__init_subclass__")
 
-    def init_subclass(subclass: Any, /, **kwargs: Any) -> None:
+    def copy_override_to_new_name(subclass: Any, /, **kwargs: Any) -> None:
         (previous.__get__(None, subclass) if previous else super(cls, subclass).__init_subclass__)(**kwargs)
         if old in vars(subclass) and new not in vars(subclass):
             warn()
             setattr(subclass, new, vars(subclass)[old])
 
-    cls.__init_subclass__ = classmethod(init_subclass)
+    cls.__init_subclass__ = classmethod(copy_override_to_new_name)

@@ -16,7 +16,7 @@ def check_format_version(
     key: str = "format_version",
     error: type[SparkdlError] = ModelFormatError,
 ) -> int:
-    """Check that this release can read a stored record.
+    """Check that this release of sparkdl supports the format version of a saved file, such as a checkpoint.
 
     Args:
         record: Parsed JSON object or safetensors metadata. A record without `key` has version 1.

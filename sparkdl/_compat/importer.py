@@ -1,7 +1,7 @@
-"""Import hook that applies the alias table.
+"""Import hook that keeps deprecated module paths and names working, as listed in `sparkdl._compat.aliases`.
 
-The hook resolves old module paths, and adds a module's aliases right after the module has been executed. This keeps
-deprecated names out of the modules themselves and imports nothing before it is needed.
+The hook redirects old module paths, and adds a module's deprecated names right after the module has been executed. This
+keeps deprecated names out of the modules' source code and imports nothing before it is needed.
 """
 
 from __future__ import annotations
@@ -23,15 +23,18 @@ T = TypeVar("T")
 
 
 def resolve_module(path: str) -> str:
-    """Return the current path of a module. A module that became a package keeps its path."""
+    """Translate the import path of a module that may have been moved to its current import path.
+
+    The path is unchanged if the module was replaced by a package of the same name.
+    """
     while path in MOVED_MODULES and not MOVED_MODULES[path].startswith(f"{path}."):
         path = MOVED_MODULES[path]
     return path
 
 
-def _group_by_module(rows: Mapping[str, T]) -> dict[str, dict[str, T]]:
+def _group_by_module(aliases: Mapping[str, T]) -> dict[str, dict[str, T]]:
     groups: dict[str, dict[str, T]] = {}
-    for key, value in rows.items():
+    for key, value in aliases.items():
         module, _, name = key.partition(":")
         groups.setdefault(resolve_module(module), {})[name] = value
     return groups
@@ -52,7 +55,7 @@ def install_aliases() -> None:
     if not any(isinstance(finder, _AliasFinder) for finder in sys.meta_path):
         sys.meta_path.insert(0, _AliasFinder())
         for path in _MODULES_WITH_ALIASES & sys.modules.keys():
-            _add_aliases(sys.modules[path])
+            _add_deprecated_names(sys.modules[path])
 
 
 def list_public_names(module: ModuleType) -> list[str]:
@@ -77,16 +80,16 @@ def forward_attributes(package: str) -> Callable[[str], Any]:
         A `__getattr__` function for the package, which looks names up in the original module's new location.
     """
 
-    def get_attribute(name: str) -> Any:
+    def get_from_moved_module(name: str) -> Any:
         if name == "__all__" or (name[:1] != "_" and importlib.util.find_spec(f"{package}.{name}") is None):
             return getattr(importlib.import_module(resolve_module(MOVED_MODULES[package])), name)
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
-    return get_attribute
+    return get_from_moved_module
 
 
 class _AliasFinder:
-    """Meta path finder for moved modules and for modules that have aliases."""
+    """Import finder that intercepts imports of moved modules and of modules that have deprecated names."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name not in _MODULES_WITH_ALIASES and name not in MOVED_MODULES:
@@ -100,7 +103,7 @@ class _AliasFinder:
 
 
 class _AliasingLoader:
-    """Loader that runs a module's regular loader and then adds the module's aliases."""
+    """Import loader that loads a module normally and then adds its deprecated names."""
 
     def __init__(self, spec: ModuleSpec) -> None:
         self._spec = spec
@@ -112,7 +115,7 @@ class _AliasingLoader:
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader
         self._loader.exec_module(module)
-        _add_aliases(module)
+        _add_deprecated_names(module)
 
 
 class _MovedModuleLoader:
@@ -130,19 +133,19 @@ class _MovedModuleLoader:
             _prevent_submodule_shadowing(sys.modules[parent], name)
 
 
-def _prevent_submodule_shadowing(package: ModuleType, protected: str) -> None:
+def _prevent_submodule_shadowing(package: ModuleType, protected_name: str) -> None:
     """Stop the import system from replacing a function, such as `data.augment`, with the module of the same name."""
 
-    class Guard(ModuleType):
+    class PackageWithProtectedAttribute(ModuleType):
         def __setattr__(self, name: str, value: Any) -> None:
-            if name == protected:
+            if name == protected_name:
                 name, value = "__class__", ModuleType
             super().__setattr__(name, value)
 
-    package.__class__ = Guard
+    package.__class__ = PackageWithProtectedAttribute
 
 
-def _add_aliases(module: ModuleType) -> None:
+def _add_deprecated_names(module: ModuleType) -> None:
     for name, shim in _SHIMS.get(module.__name__, {}).items():
         setattr(module, name, getattr(shims, shim)(getattr(module, name)))
     for path, renames in _ARGUMENTS.get(module.__name__, {}).items():
@@ -152,13 +155,18 @@ def _add_aliases(module: ModuleType) -> None:
         owner, old = path.split(".")
         alias_member(getattr(module, owner), old, new)
     namespace = vars(module)
-    namespace["__getattr__"] = functools.partial(_get_alias, module.__name__, namespace.get("__getattr__"))
+    namespace["__getattr__"] = functools.partial(
+        _resolve_deprecated_attribute, module.__name__, namespace.get("__getattr__")
+    )
     if "__path__" in namespace and "__all__" in namespace:  # `from package import *` keeps providing the old names
         namespace["__all__"] = [*list_public_names(module), *_NAMES.get(module.__name__, ())]
 
 
-def _get_alias(module: str, fallback: Callable[[str], Any] | None, name: str) -> Any:
-    """Look up a missing module attribute among the aliases, then in the module's own `__getattr__`."""
+def _resolve_deprecated_attribute(module: str, fallback: Callable[[str], Any] | None, name: str) -> Any:
+    """Return the object that a deprecated module attribute now refers to, with a deprecation warning.
+
+    Names that are not deprecated are passed to `fallback`, the module's original `__getattr__`.
+    """
     path = f"{module}.{name}"
     if target := _NAMES.get(module, {}).get(name):
         home, _, new = target.rpartition(":")
@@ -174,6 +182,9 @@ def _get_alias(module: str, fallback: Callable[[str], Any] | None, name: str) ->
 
 
 def _is_lookup_by_import_system(frame: FrameType) -> bool:
-    """Return whether a lookup comes from the import system or a star import, where the user did not write the name."""
+    """Return whether a module attribute is being read by importlib or by `from ... import *`.
+
+    Such reads get no deprecation warning, because the user did not write the deprecated name.
+    """
     instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
     return "importlib._bootstrap" in frame.f_code.co_filename or instruction in ("IMPORT_STAR", "CALL_INTRINSIC_1")

@@ -1,6 +1,6 @@
-"""Shims for parts of the first release's API that need more than a new name.
+"""Backward compatibility for deprecated APIs whose signature or behavior changed, so that an alias is not enough.
 
-Each `restore_*` function is a decorator that the import hook applies as listed in `aliases.SHIMS`.
+Each `restore_*` function patches a class or function on import. `aliases.SHIMS` lists the patched objects.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ def restore_exchange_hooks(cls: Any) -> Any:
     They forward to the communication callbacks in `Ctx.exchange`.
     """
 
-    def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
+    def convert_deprecated_hook_arguments(args: list[Any], kwargs: dict[str, Any]) -> None:
         for old in EXCHANGE_HOOKS.keys() & kwargs.keys():
             warn_deprecated(f"Ctx({old}=...)", f"exchange=CommunicationHooks({EXCHANGE_HOOKS[old]}=...)")
             exchange = kwargs.get("exchange") or import_module("sparkdl.nn").CommunicationHooks()
             kwargs["exchange"] = dataclasses.replace(exchange, **{EXCHANGE_HOOKS[old]: kwargs.pop(old)})
 
-    cls.__init__ = adapt_calls(cls.__init__, adapt, dict.fromkeys(EXCHANGE_HOOKS))
+    cls.__init__ = adapt_calls(cls.__init__, convert_deprecated_hook_arguments, dict.fromkeys(EXCHANGE_HOOKS))
     for old, new in EXCHANGE_HOOKS.items():
         _add_deprecated_property(cls, old, f"exchange.{new}", lambda ctx, new=new: getattr(ctx.exchange, new))
     return cls
@@ -49,21 +49,21 @@ def restore_config_digest(cls: Any) -> Any:
     """
     replacement = "the hyperparameters that fit() stores in checkpoints"
 
-    def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
+    def pop_deprecated_config_argument(args: list[Any], kwargs: dict[str, Any]) -> None:
         if "config" in kwargs:
             warn_deprecated(f"{cls.__name__}(config=...)", replacement)
             vars(args[0])["_config"] = kwargs.pop("config")
 
-    cls.__init__ = adapt_calls(cls.__init__, adapt, {"config": None})
+    cls.__init__ = adapt_calls(cls.__init__, pop_deprecated_config_argument, {"config": None})
     _add_deprecated_property(cls, "config", replacement, lambda self: getattr(self, "_config", ""))
     return cls
 
 
 def restore_flush(cls: Any) -> Any:
-    """Add `Memory.flush`, which drains a compressor's error-feedback residual."""
+    """Add the deprecated `flush` method to `Memory`, the error-feedback class of gradient compression."""
 
     def flush(self: Any, vec: Any, state: dict[str, Any]) -> None:
-        """Deprecated: add the unsent residual to `vec` in place, and reset the state."""
+        """Deprecated: add the gradient that compression has held back to `vec` in place, and zero that residual."""
         warn_deprecated("Memory.flush", 'state["residual"]')
         vec += state.get("residual", 0)
         for name in state.keys() & {"residual", "momentum"}:
@@ -74,7 +74,7 @@ def restore_flush(cls: Any) -> Any:
 
 
 def restore_label_check(cls: Any) -> Any:
-    """Add `LabelMap.check`, which rejects unknown labels."""
+    """Add the deprecated method `LabelMap.check`, which raises an error for unknown class labels."""
 
     def check(self: Any, labels: Iterable[Any]) -> None:
         """Deprecated: raise DataError if a label is not one of the classes."""
@@ -86,7 +86,7 @@ def restore_label_check(cls: Any) -> Any:
 
 
 def restore_spare(cls: Any) -> Any:
-    """Add `Strategy.spare`, the number of ranks that hold no rows."""
+    """Add the deprecated property `spare`, the number of dedicated parameter servers, to a training strategy class."""
     _add_deprecated_property(
         cls, "spare", "placement()", lambda self: self.servers if getattr(self, "dedicated", False) else 0
     )
@@ -94,42 +94,45 @@ def restore_spare(cls: Any) -> Any:
 
 
 def restore_spare_shards(function: Callable[..., Any]) -> Any:
-    """Let `write_local_shards` take the shard count as `parts` and the number of empty shards as `spare`."""
+    """Wrap `write_local_shards` to accept the deprecated arguments `parts` and `spare`.
 
-    def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
+    `parts` is the number of data shards, and `spare` is the number of empty shards.
+    """
+
+    def convert_empty_shard_count(args: list[Any], kwargs: dict[str, Any]) -> None:
         if "spare" in kwargs:
             warn_deprecated("spool_local(spare=...)", "Placement.of(shards, idle)")
             values, key = _find_call_argument(args, kwargs, 2, "shards")
             values[key] = import_module("sparkdl.data").Placement.of(values[key], kwargs.pop("spare"))
 
-    return adapt_calls(function, adapt, {"parts": "shards", "spare": None})
+    return adapt_calls(function, convert_empty_shard_count, {"parts": "shards", "spare": None})
 
 
 def restore_handle_argument(cls: Any) -> Any:
     """Let `ShardWorker` still accept a shard's file locations (`ShardHandle`) where it now takes a `ShardReader`."""
 
-    def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
+    def wrap_in_shard_reader(args: list[Any], kwargs: dict[str, Any]) -> None:
         data = import_module("sparkdl.data")
         values, key = _find_call_argument(args, kwargs, 2, "reader")
         if isinstance(values[key], data.ShardHandle):
             warn_deprecated("Passing a Handle to ShardWorker", "a ShardReader")
             values[key] = data.ShardReader(values[key], (kwargs.get("task") or args[1]).info)
 
-    cls.__init__ = adapt_calls(cls.__init__, adapt, {"handle": "reader"})
+    cls.__init__ = adapt_calls(cls.__init__, wrap_in_shard_reader, {"handle": "reader"})
     return cls
 
 
 def restore_array_argument(function: Callable[..., Any]) -> Any:
-    """Let `apply_update` take a plain array in place of a `StepVector`."""
+    """Wrap `apply_update` to accept summed gradients as a plain array (deprecated) instead of a `StepVector`."""
 
-    def adapt(args: list[Any], kwargs: dict[str, Any]) -> None:
+    def wrap_gradient_array(args: list[Any], kwargs: dict[str, Any]) -> None:
         values, key = _find_call_argument(args, kwargs, 2, "sums")
         if hasattr(values[key], "dtype"):
             warn_deprecated("Passing an array to apply_update", "a StepVector")
             layout = (kwargs.get("task") or args[0]).model.layout
             values[key] = import_module("sparkdl.train").StepVector.over(layout, values[key])
 
-    return adapt_calls(function, adapt, {"vec": "sums"})
+    return adapt_calls(function, wrap_gradient_array, {"vec": "sums"})
 
 
 def _find_call_argument(args: list[Any], kwargs: dict[str, Any], position: int, name: str) -> tuple[Any, int | str]:
@@ -144,8 +147,8 @@ def _find_call_argument(args: list[Any], kwargs: dict[str, Any], position: int, 
 
 
 def _add_deprecated_property(cls: type, name: str, replacement: str, getter: Callable[..., Any]) -> None:
-    def get(self: Any) -> Any:
+    def warn_and_get_value(self: Any) -> Any:
         warn_deprecated(f"{cls.__name__}.{name}", replacement)
         return getter(self)
 
-    setattr(cls, name, property(get, doc=f"Deprecated; use {replacement}."))
+    setattr(cls, name, property(warn_and_get_value, doc=f"Deprecated; use {replacement}."))

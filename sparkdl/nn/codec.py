@@ -1,4 +1,4 @@
-"""Registries of layers, losses and initializers, and their stored form.
+"""Serialization of layers, losses and initializers to and from JSON-compatible dicts.
 
 An object is stored as `{"kind": "conv2d", "filters": 8, ...}`, with the fields that differ from their defaults. A
 custom class is stored with its module, as `{"kind": "my_layers:Scale"}`, and must be defined before loading. Stored
@@ -53,11 +53,11 @@ __all__ = ["INITIALIZERS", "LAYERS", "LOSSES", "PARTS", "decode_layer", "decode_
 CustomClasses = Mapping[str, type] | Iterable[type]
 
 
-def _index_by_config_name(*classes: type) -> dict[str, type[Any]]:
+def _map_config_names_to_classes(*classes: type) -> dict[str, type[Any]]:
     return {config_name_of(cls): cls for cls in classes}
 
 
-LAYERS: dict[str, type[Layer]] = _index_by_config_name(
+LAYERS: dict[str, type[Layer]] = _map_config_names_to_classes(
     activation.LogSoftmax,
     activation.ReLU,
     activation.Sigmoid,
@@ -137,7 +137,7 @@ LAYERS: dict[str, type[Layer]] = _index_by_config_name(
     conv3d.Conv3D,
     conv3d.MaxPool3D,
 )
-LOSSES: dict[str, type[Loss]] = _index_by_config_name(
+LOSSES: dict[str, type[Loss]] = _map_config_names_to_classes(
     joint.Joint,
     joint.Reconstruction,
     basic.BinaryCrossEntropy,
@@ -156,7 +156,7 @@ LOSSES: dict[str, type[Loss]] = _index_by_config_name(
     vector.CosineDistance,
     vector.KLDivergence,
 )
-INITIALIZERS: dict[str, type[Any]] = _index_by_config_name(
+INITIALIZERS: dict[str, type[Any]] = _map_config_names_to_classes(
     initializers.Constant,
     initializers.GlorotNormal,
     initializers.GlorotUniform,
@@ -172,7 +172,9 @@ INITIALIZERS: dict[str, type[Any]] = _index_by_config_name(
     initializers.Zeros,
 )
 
-PARTS: dict[str, type[Any]] = _index_by_config_name(Input, graph.Node)  # other dataclasses that appear in layer fields
+PARTS: dict[str, type[Any]] = _map_config_names_to_classes(
+    Input, graph.Node
+)  # other dataclasses that appear in layer fields
 BUILT_IN = {**LAYERS, **LOSSES, **INITIALIZERS, **PARTS}
 
 # The first release stored custom classes under their bare kind, so in its files any kind not listed here is custom.
@@ -239,7 +241,7 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
     Args:
         data: The encoded loss.
         custom: Custom classes, as a list or as a dict keyed by kind.
-        legacy: Whether the first release wrote the data; see `decode_layer`.
+        legacy: Whether the data is in the format of sparkdl's first release; see `decode_layer`.
 
     Returns:
         The loss.
@@ -263,7 +265,7 @@ def _build_class_registry(
     supplied = dict(custom) if isinstance(custom, Mapping) else {config_name_of(cls): cls for cls in custom or ()}
     classes = {kind: cls for kind, cls in built_in.items() if not legacy or kind in LEGACY_KINDS}
 
-    def find_custom(kind: str, where: ConfigLocation) -> type:
+    def find_custom_class(kind: str, where: ConfigLocation) -> type:
         module, _, qualname = kind.rpartition(":")
         name = qualname.rpartition(".")[2]
         for key, cls in supplied.items():
@@ -275,9 +277,9 @@ def _build_class_registry(
                 f"{where.key}: unknown kind {kind!r}. {format_suggestion(kind, sorted(classes), noun='kinds')}"
             )
         candidates = [cls for cls in _list_candidate_classes(module, qualname) if _is_loadable_class(cls, base)]
-        if not module and len(homes := {cls.__module__ for cls in candidates}) > 1:
+        if not module and len(modules := {cls.__module__ for cls in candidates}) > 1:
             raise ConfigError(
-                f"{where.key}: the custom class {name!r} is ambiguous; it is defined in {', '.join(sorted(homes))}. "
+                f"{where.key}: the custom class {name!r} is ambiguous; it is defined in {', '.join(sorted(modules))}. "
                 f"Pass the right class explicitly: load(path, {argument}={{{name!r}: YourClass}})."
             )
         if candidates:
@@ -288,7 +290,7 @@ def _build_class_registry(
             f"before loading, or pass it explicitly: load(path, {argument}={{{to_snake_case(name)!r}: YourClass}})."
         )
 
-    return NamedVariants(classes, tag="kind", find_custom=find_custom)
+    return NamedVariants(classes, tag="kind", find_custom=find_custom_class)
 
 
 def _list_candidate_classes(module: str, qualname: str) -> list[type]:
@@ -309,7 +311,10 @@ def _list_candidate_classes(module: str, qualname: str) -> list[type]:
 
 
 def _is_loadable_class(cls: type, base: type | None) -> bool:
-    """Return whether stored data may instantiate `cls`: only dataclass layers, losses and initializers."""
+    """Return whether a class may be instantiated when a saved model is loaded.
+
+    Only layers, losses and initializers that are dataclasses are allowed.
+    """
     return is_dataclass(cls) and (issubclass(cls, base or (Layer, Loss)) or (base is None and "__call__" in dir(cls)))
 
 

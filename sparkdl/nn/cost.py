@@ -36,7 +36,7 @@ class Cost:
         Returns:
             A cost in which every field is the sum of both, including the critical path length `depth`.
         """
-        return self._sum_costs_and_set_depth(other, self.depth + other.depth)
+        return self._add_with_critical_path(other, self.depth + other.depth)
 
     def in_parallel_with(self, other: Cost) -> Cost:
         """Combine the costs of two independent computations that can run in parallel.
@@ -47,7 +47,7 @@ class Cost:
         Returns:
             A cost with the longer of the two critical paths (`depth`). All other fields are summed.
         """
-        return self._sum_costs_and_set_depth(other, max(self.depth, other.depth))
+        return self._add_with_critical_path(other, max(self.depth, other.depth))
 
     def repeat_in_parallel(self, n: int) -> Cost:
         """Return the cost of running `n` copies of this computation in parallel.
@@ -60,7 +60,7 @@ class Cost:
         """
         return Cost(n * self.madds, n * self.work, self.depth, n * self.moved, n * self.parameters)
 
-    def _sum_costs_and_set_depth(self, other: Cost, depth: int) -> Cost:
+    def _add_with_critical_path(self, other: Cost, depth: int) -> Cost:
         return Cost(
             self.madds + other.madds,
             self.work + other.work,

@@ -2,7 +2,7 @@
 
 Zeroing a large gradient buffer and adding to it costs as much as an optimizer step, so a pass may start on
 uninitialized memory. Reading `g["W"]` zeroes the array on first access.
-`add` and `add_product_to_gradient` instead overwrite it
+`add_gradient` and `add_product_to_gradient` instead overwrite it
 with the first term, and skip the work for frozen parameters.
 """
 
@@ -53,7 +53,7 @@ class LazyAccumulator:
 
 
 class FrozenAccumulator:
-    """The accumulator of a frozen parameter, which discards everything added to it."""
+    """Placeholder for the gradient of a frozen parameter. Anything that a layer adds to it is discarded."""
 
     __slots__ = ("like",)
 
@@ -61,20 +61,22 @@ class FrozenAccumulator:
         self.like = like
 
     def settled(self) -> Array:
-        """Return a throwaway array for layers that always accumulate their gradients."""
+        """Return a temporary array of zeros, so that a gradient added for this frozen parameter is discarded."""
         return np.zeros_like(self.like)
 
 
 class Gradients(MutableMapping[str, Any]):
-    """A layer's gradient accumulators by name, nested for containers.
+    """Mapping from parameter names to the arrays that a layer's backward pass adds its gradients to.
+
+    A layer with sublayers has one nested mapping per sublayer.
 
     Args:
         arrays: The gradient arrays. A read-only array marks a frozen parameter.
-        fresh: Whether to treat the arrays as uninitialized.
+        fresh: Whether the arrays are uninitialized and must be zeroed on first use.
     """
 
     def __init__(self, arrays: Mapping[str, Any], fresh: bool = True) -> None:
-        self.places = {name: _wrap_accumulator(value, fresh) for name, value in arrays.items()}
+        self.places = {name: _create_gradient_accumulator(value, fresh) for name, value in arrays.items()}
 
     def __getitem__(self, name: str) -> Any:
         accumulator = self.places[name]
@@ -104,7 +106,7 @@ def wrap_accumulators(g: Mapping[str, Any]) -> Gradients:
 
 
 def zero_untouched_gradients(g: Grads) -> None:
-    """Zero, in place, the accumulators that have received no gradient."""
+    """Zero, in place, the gradient arrays that are still uninitialized because the backward pass never wrote them."""
     if isinstance(g, Gradients):
         for accumulator in g.places.values():
             if isinstance(accumulator, LazyAccumulator):
@@ -118,7 +120,7 @@ def get_accumulator(g: Grads, name: str) -> Any:
 
     The first gradient can then be written directly, instead of being added to zeros.
     """
-    return g.places[name] if isinstance(g, Gradients) else _wrap_accumulator(g[name], fresh=False)
+    return g.places[name] if isinstance(g, Gradients) else _create_gradient_accumulator(g[name], fresh=False)
 
 
 def needs_gradient(g: Grads, *names: str) -> bool:
@@ -144,7 +146,7 @@ def add_gradient(into: Any, value: Array) -> None:
 
 
 def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
-    """Add `a @ b` to the contiguous accumulator `into`, in place. a is (R, K) and b is (K, C)."""
+    """Add the matrix product `a @ b` to a parameter's gradient `into`, in place. The gradient must be contiguous."""
     if isinstance(into, FrozenAccumulator):
         return
     if isinstance(into, LazyAccumulator) and into.empty:
@@ -153,12 +155,12 @@ def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
         add_matmul(a, b, _get_gradient_array(into).reshape(len(a), b.shape[1]))
 
 
-def _get_gradient_array(into: Any) -> Array:
-    array: Array = into.settled() if isinstance(into, LazyAccumulator) else into
+def _get_gradient_array(accumulator: Any) -> Array:
+    array: Array = accumulator.settled() if isinstance(accumulator, LazyAccumulator) else accumulator
     return array
 
 
-def _wrap_accumulator(value: Any, fresh: bool) -> Any:
+def _create_gradient_accumulator(value: Any, fresh: bool) -> Any:
     if isinstance(value, Mapping):
         return Gradients(value, fresh)
     if not value.flags.writeable:

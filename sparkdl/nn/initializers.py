@@ -132,7 +132,8 @@ class Orthogonal:
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         if len(shape) < 2:
             raise InvalidValueError(
-                f"Orthogonal() needs a weight of 2 or more axes; got shape {shape}. Use RandomNormal?"
+                f"Orthogonal() needs a weight of 2 or more axes; got shape {shape}. Use another initializer, such as "
+                "RandomNormal."
             )
         rows, cols = math.prod(shape[:-1]), shape[-1]
         q, r = np.linalg.qr(rng.standard_normal((max(rows, cols), min(rows, cols))))
@@ -211,7 +212,10 @@ class Signs:
 
 @dataclass(frozen=True)
 class MemberUniform:
-    """Uniform initializer in +-1 / sqrt(D) for the stacked weights (K, D, units) of K ensemble members."""
+    """Initializer for the stacked dense weights of an ensemble, of shape (members, fan_in, units).
+
+    Values are drawn uniformly between -1 / sqrt(fan_in) and 1 / sqrt(fan_in).
+    """
 
     def __call__(self, rng: np.random.Generator, shape: Shape) -> Array:
         limit = 1 / math.sqrt(shape[-2]) if len(shape) > 1 else 1.0

@@ -73,7 +73,7 @@ class TensorParallelOps(Protocol):
     """
 
     def gather(self, x: Array) -> Array:
-        """All-gather the rows of all workers: (n, ...) -> (N, ...)."""
+        """All-gather: concatenate the samples `x` of all tensor-parallel workers along the batch axis."""
 
     def sum_rows(self, terms: Array) -> Array:
         """Sum an array (N, ...) over all workers and return the rows of this worker's samples (reduce-scatter).
@@ -82,15 +82,21 @@ class TensorParallelOps(Protocol):
         """
 
     def to_rows(self, y: Array, width: int) -> Array:
-        """Convert activations from sharded by feature (N, ..., k) to sharded by sample (n, ..., width)."""
+        """Exchange activations between workers, so that each gets all `width` features of its own samples.
+
+        The input `y` holds this worker's shard of the features for the samples of all workers.
+        """
 
     def to_slices(self, y: Array) -> Array:
-        """Convert activations from sharded by sample (n, ..., K) to sharded by feature (N, ..., k)."""
+        """Exchange activations between workers, so that each gets its shard of the features for all samples.
+
+        The input `y` holds all features of this worker's own samples.
+        """
 
 
 @dataclass(frozen=True)
 class CommunicationHooks:
-    """Hooks through which layers communicate with other workers. Hooks that a strategy does not use are None.
+    """Callbacks through which layers communicate with other workers in distributed training. Unused ones are None.
 
     Args:
         ready: Called with a layer's path in the backward pass, once that layer's gradients are complete.
@@ -108,7 +114,7 @@ class CommunicationHooks:
 
 @dataclass(frozen=True)
 class Ctx:
-    """Context of a forward or backward pass.
+    """Options passed to every layer's forward and backward pass, such as training mode and the random generator.
 
     Args:
         train: Whether layers such as Dropout and BatchNorm run in training mode.
@@ -129,7 +135,7 @@ class Ctx:
     keep: bool = True
 
     def child(self, name: str, dx: bool = True) -> Ctx:
-        """Derive the context that a container passes to one of its sublayers.
+        """Derive the forward or backward pass options for a sublayer from those of its parent layer.
 
         Args:
             name: Name of the sublayer in its container, such as `dense_0`.
@@ -203,7 +209,9 @@ class Layer(ABC):
         """
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        """Declare the layer's parameters by name. Containers prefix the names with "sublayer/".
+        """Declare the name, shape and initializer of each of the layer's parameters.
+
+        The names of a sublayer's parameters are prefixed with the sublayer's name, as in "dense_0/W".
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
@@ -220,7 +228,7 @@ class Layer(ABC):
         Args:
             p: The parameters declared by `specs`, by name.
             x: Input batch of shape (N, *in_shape).
-            ctx: Context of the pass.
+            ctx: Options of this pass, such as training mode and the random generator.
 
         Returns:
             The output of shape (N, *out_shape), and a cache of the values that `backward` needs.
@@ -238,7 +246,7 @@ class Layer(ABC):
             cache: The cache that `forward` returned.
             dy: Gradient of the output, of shape (N, *out_shape).
             g: Gradient accumulators with the same names as `p`. Update them as `g["W"] += ...`.
-            ctx: Context of the pass.
+            ctx: Options of this pass, such as training mode and the random generator.
 
         Returns:
             The gradient of shape (N, *in_shape). It is ignored if `ctx.dx` is False.
@@ -258,13 +266,13 @@ class Layer(ABC):
         return {}
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return the forward cost per sample. The default assumes one operation per output element.
+        """Estimate the compute cost of the forward pass. The default assumes one operation per output element.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         return add_memory_cost(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
 

@@ -38,7 +38,7 @@ class Segment(NamedTuple):
 
 
 class Constants(Mapping[str, Any]):
-    """The values of frozen parameters by name: arrays, or matrices in int8."""
+    """Read-only mapping from the names of frozen parameters to their values: arrays or int8-quantized matrices."""
 
     def __init__(self, values: Mapping[str, Array | Int8Matrix]) -> None:
         self._values = {n: value if isinstance(value, Int8Matrix) else np.array(value) for n, value in values.items()}
@@ -109,7 +109,7 @@ class Layout:
             rows: The new number of rows, by parameter name. Other parameters keep their shapes.
 
         Returns:
-            A new layout.
+            A new `Layout` with the parameters' positions in the flat vector recomputed.
         """
         specs = {
             name: spec._replace(shape=(rows[name], *spec.shape[1:])) if name in rows else spec
@@ -144,9 +144,9 @@ class Layout:
         """
         root = _ParamTree()
         for s in self.segments:
-            root.put(s.name, vec[s.start : s.stop].reshape(s.shape))
+            root.set_by_path(s.name, vec[s.start : s.stop].reshape(s.shape))
         for name, value in self.constants.items():
-            root.put(name, value).constants |= {name.rpartition("/")[2]}
+            root.set_by_path(name, value).constants |= {name.rpartition("/")[2]}
         return root
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
@@ -165,7 +165,7 @@ class Layout:
         return vec
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        """Return the shape of each parameter by name, in vector order."""
+        """Return the shape of each parameter by name, in the order of the flat parameter vector."""
         return {s.name: s.shape for s in self.segments}
 
 
@@ -174,7 +174,7 @@ class _ParamTree(dict[str, Any]):
 
     constants: frozenset[str] = frozenset()
 
-    def put(self, name: str, value: Array) -> _ParamTree:
+    def set_by_path(self, name: str, value: Array) -> _ParamTree:
         """Store a parameter under a path such as "dense_0/W", and return the innermost dict on that path."""
         *path, leaf = name.split("/")
         node = self
@@ -185,5 +185,5 @@ class _ParamTree(dict[str, Any]):
 
 
 def has_frozen_parameter(p: Params, *names: str) -> bool:
-    """Return whether any of the named parameters in `p` is frozen."""
+    """Return whether any of the named parameters in a layer's parameter dict `p` is frozen (not trained)."""
     return isinstance(p, _ParamTree) and not p.constants.isdisjoint(names)

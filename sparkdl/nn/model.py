@@ -103,13 +103,13 @@ class Model:
         return self.net.out_shape(self.in_shape)
 
     def with_embedding_rows(self, rows: Mapping[str, int]) -> Model:
-        """Resize embedding tables in the parameter layout, so that a sparse update can use only some rows.
+        """Copy the model with resized embedding tables, so that a sparse update can work on only the rows it needs.
 
         Args:
             rows: The new number of rows, by parameter name of the embedding table.
 
         Returns:
-            A copy of the model with the same network and a different `layout`.
+            A copy of the model with the same network and different parameter shapes.
         """
         model = copy.copy(self)
         vars(model)["layout"] = self.layout.with_row_counts(rows)  # the other cached properties stay valid
@@ -151,7 +151,7 @@ class Model:
         """Run the network in evaluation mode.
 
         Args:
-            params: Flat parameter vector of shape (layout.size,).
+            params: The model's parameters as one flat vector of length `layout.size`.
             x: Inputs of shape (N, *in_shape).
 
         Returns:
@@ -185,7 +185,7 @@ class Model:
         """Run the network in evaluation mode and convert its raw outputs to predictions.
 
         Args:
-            params: Flat parameter vector of shape (layout.size,).
+            params: The model's parameters as one flat vector of length `layout.size`.
             x: Inputs of shape (N, *in_shape).
 
         Returns:
@@ -217,12 +217,12 @@ class Model:
             x: Inputs of shape (N, *in_shape).
             y: Targets, in the format that the loss expects.
             w: Sample weights of shape (N,), or None for equal weights.
-            ctx: Context of the pass.
+            ctx: Options of this pass, such as training mode and the random generator.
             objective: A function to minimize instead of the model's loss, as in distillation.
             first: Whether to overwrite `grad` instead of adding to it.
 
         Returns:
-            The batch totals, and the raw outputs of shape (N, *out_shape).
+            The batch's summed loss, sample weight and row count, and the raw outputs of shape (N, *out_shape).
         """
         self._check_input(x)
         if len(x) == 0 and ctx.exchange.allreduce is None:
@@ -239,7 +239,7 @@ class Model:
         """Run the network's forward pass on one batch.
 
         Args:
-            params: Flat parameter vector of shape (layout.size,).
+            params: The model's parameters as one flat vector of length `layout.size`.
             x: Inputs of shape (N, *in_shape).
             ctx: Options of this pass, such as training mode and the random generator.
 
@@ -260,7 +260,7 @@ class Model:
             cache: The cache that `forward` returned.
             dz: Gradient of the raw outputs.
             grad: Flat gradient vector of shape (layout.size,).
-            ctx: Context of the pass.
+            ctx: Options of this pass, such as training mode and the random generator.
             first: Whether to overwrite `grad` instead of adding to it.
 
         Returns:

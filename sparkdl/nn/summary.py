@@ -59,7 +59,7 @@ def summary(model: Model, cost: bool = False) -> DisplayText:
         note += f", {frozen:,} frozen"
     if int8_count:
         note += f", {int8_count:,} in int8"
-    return DisplayText(_format_ruled_table(head, rows, total, "<<" + ">" * (len(head) - 2)) + "\n" + note)
+    return DisplayText(_format_table_with_totals(head, rows, total, "<<" + ">" * (len(head) - 2)) + "\n" + note)
 
 
 def format_parameter_table(model: Model) -> DisplayText:
@@ -81,7 +81,7 @@ def format_parameter_table(model: Model) -> DisplayText:
         for name, value in layout.constants.items()
     ]
     total = ("total", "", f"{layout.count:,}", "")
-    return DisplayText(_format_ruled_table(("parameter", "shape", "size", "trainable"), rows, total, "<<><"))
+    return DisplayText(_format_table_with_totals(("parameter", "shape", "size", "trainable"), rows, total, "<<><"))
 
 
 def _build_layer_rows(container: Container, in_shape: Shape, indent: str, cost: bool) -> Iterator[Row]:
@@ -116,8 +116,8 @@ def _format_shape(shape: Shape) -> str:
     return " x ".join(map(str, shape)) or "scalar"
 
 
-def _format_ruled_table(head: Row, rows: Sequence[Row], total: Row, align: str) -> str:
-    """Format a table with rules below the header and above the total."""
+def _format_table_with_totals(head: Row, rows: Sequence[Row], total: Row, align: str) -> str:
+    """Format a text table with horizontal lines below the header row and above the row of totals."""
     lines = format_table([head, *rows, total], align=align).split("\n")
     rule = "-" * max(map(len, lines))
     return "\n".join([lines[0], rule, *lines[1:-1], rule, lines[-1]])

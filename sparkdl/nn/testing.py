@@ -63,18 +63,21 @@ def check_layer(layer: Layer, in_shape: Shape, seed: int = 0) -> None:
         _check_derivative(f'g["{segment.name}"]', np.vdot(g, v), slope)
 
 
-def _estimate_derivative(dy: Array, f: Callable[[float], Array]) -> float:
-    return float(np.vdot(dy, (f(STEP) - f(-STEP)) / (2 * STEP)))
+def _estimate_derivative(dy: Array, perturbed_forward: Callable[[float], Array]) -> float:
+    return float(np.vdot(dy, (perturbed_forward(STEP) - perturbed_forward(-STEP)) / (2 * STEP)))
 
 
-def _check_derivative(subject: str, actual: Any, measured: float) -> None:
-    if not abs(actual - measured) <= TOLERANCE * max(1.0, abs(measured)):
+def _check_derivative(subject: str, analytical: Any, numerical: float) -> None:
+    if not abs(analytical - numerical) <= TOLERANCE * max(1.0, abs(numerical)):
         raise InvalidValueError(
-            f"Gradient check failed for {subject}: backward gives a directional derivative of {actual:.6g}, but finite "
-            f"differences give {measured:.6g}. Note that parameter gradients must be summed over the batch."
+            f"Gradient check failed for {subject}: backward gives a directional derivative of {analytical:.6g}, but "
+            "finite "
+            f"differences give {numerical:.6g}. Note that parameter gradients must be summed over the batch."
         )
 
 
 def _check_shape(subject: str, expected: Shape, actual: Any) -> None:
     if np.shape(actual) != expected:
-        raise InvalidValueError(f"{subject} of shape {np.shape(actual)}; with {ROWS} samples it must be {expected}.")
+        raise InvalidValueError(
+            f"Layer check failed: {subject} of shape {np.shape(actual)}; with {ROWS} samples it must be {expected}."
+        )

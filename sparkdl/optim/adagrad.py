@@ -20,6 +20,8 @@ class AdaGrad(ElementwiseRule):
 
     The update is G <- G + g^2; w <- w - lr g / (sqrt(G) + eps). See `Rule` for weight decay and per-parameter options.
 
+    Here w is a weight, g its gradient and G the sum of its squared gradients.
+
     Args:
         lr: Base learning rate.
         eps: Added to the denominator for numerical stability.

@@ -50,7 +50,7 @@ def adam_direction(
 
 @dataclass(frozen=True)
 class _Adam(ElementwiseRule):
-    """The update shared by Adam and AdamW, which differ only in weight decay."""
+    """Base class of the Adam and AdamW optimizers, which differ only in how they apply weight decay."""
 
     lr: float = field(default=0.001, metadata=POSITIVE)
     beta1: float = field(default=0.9, metadata=FRACTION)
@@ -101,6 +101,8 @@ class AdamW(_Adam):
 
     The update is w <- w - lr (mhat / (sqrt(vhat) + eps) + weight_decay w). See `Rule` for per-parameter options.
 
+    Here w is a weight, and mhat and vhat are bias-corrected moving averages of its gradient and squared gradient.
+
     Args:
         lr: Base learning rate.
         beta1: Decay rate of the first moment.
@@ -123,6 +125,9 @@ class Nadam(ElementwiseRule):
     The update is w <- w - lr (mu_{t+1} m / (1 - M_{t+1}) + (1 - mu_t) g / (1 - M_t)) / (sqrt(vhat) + eps), with the
     momentum schedule mu_t = beta1 (1 - 0.96^(t/250) / 2) and M_t = mu_1 ... mu_t. See `Rule` for weight decay and
     per-parameter options.
+
+    Here w is a weight, g its gradient, t the step number, m the moving average of g, and vhat the bias-corrected moving
+    average of g^2.
 
     Args:
         lr: Base learning rate.
@@ -160,9 +165,11 @@ class Nadam(ElementwiseRule):
 def _compute_nadam_coefficients(beta1: float, t: int) -> tuple[float, float]:
     """Return Nadam's coefficients of the first moment and of the gradient at step t."""
 
-    def mu(i: int) -> float:
+    def momentum_at_step(i: int) -> float:
         return beta1 * (1.0 - 0.5 * math.pow(0.96, i / 250))
 
     # Early factors are about beta1 / 2, so 1 - M_t rounds to 1 after 64 of them.
-    product = math.prod(mu(i) for i in range(1, min(t, 64) + 1))
-    return mu(t + 1) / (1.0 - product * mu(t + 1)), (1.0 - mu(t)) / (1.0 - product)
+    product = math.prod(momentum_at_step(i) for i in range(1, min(t, 64) + 1))
+    return momentum_at_step(t + 1) / (1.0 - product * momentum_at_step(t + 1)), (1.0 - momentum_at_step(t)) / (
+        1.0 - product
+    )

@@ -26,12 +26,12 @@ BLOCK = 32768  # elements; a block's weights, gradient, two state vectors and sc
 
 
 class ParameterSpan(NamedTuple):
-    """A range of the flat parameter vector with uniform optimizer options.
+    """An index range of the flat parameter vector that shares one weight decay setting and learning rate.
 
     Attributes:
         start: First index.
         stop: One past the last index.
-        excluded: Whether the range is exempt from weight decay and trust ratios.
+        excluded: Whether the range is exempt from weight decay and from LARS or LAMB learning rate scaling.
         rate: Learning rate multiplier.
     """
 
@@ -42,7 +42,7 @@ class ParameterSpan(NamedTuple):
 
 
 def iter_block_slices(start: int, stop: int) -> Iterator[slice]:
-    """Split the range start..stop into slices of at most BLOCK elements."""
+    """Split the index range [start, stop) into slices that are small enough to process within the CPU cache."""
     for at in range(start, stop, BLOCK):
         yield slice(at, min(at + BLOCK, stop))
 

@@ -18,31 +18,31 @@ __all__ = ["adam_direction", "momentum", "update_moments"]
 
 
 def momentum(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> Any:
-    """Compiled version of `sparkdl.optim.sgd.momentum`."""
+    """Apply one step of SGD with momentum to the weights `w` and their `velocity` in place, using numba."""
     if not supports_dtypes(w, g, velocity):
         return NotImplemented
     cast = w.dtype.type
-    return (_nesterov if nesterov else _momentum)(w, g, velocity, cast(mu), cast(lr))
+    return (_nesterov_step_kernel if nesterov else _momentum_step_kernel)(w, g, velocity, cast(mu), cast(lr))
 
 
 def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> Any:
-    """Compiled version of `sparkdl.optim.adam.update_moments`."""
+    """Update Adam's moving averages of the gradient (`m`) and the squared gradient (`v`) in place, using numba."""
     if not supports_dtypes(m, v, g):
         return NotImplemented
     cast = m.dtype.type
-    return _moments(m, v, g, cast(beta1), cast(1.0 - beta1), cast(beta2), cast(1.0 - beta2))
+    return _update_adam_moments_kernel(m, v, g, cast(beta1), cast(1.0 - beta1), cast(beta2), cast(1.0 - beta2))
 
 
 def adam_direction(m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float) -> Any:
-    """Compiled version of `sparkdl.optim.adam.adam_direction`."""
+    """Write Adam's bias-corrected update direction at step `t`, multiplied by `scale`, to `out`, using numba."""
     if not supports_dtypes(m, v, out):
         return NotImplemented
     c, cast = math.sqrt(1.0 - beta2**t), m.dtype.type
-    return _adam_direction(m, v, out, cast(eps * c), cast(scale * c / (1.0 - beta1**t)))
+    return _adam_direction_kernel(m, v, out, cast(eps * c), cast(scale * c / (1.0 - beta1**t)))
 
 
 @exact_kernel
-def _momentum(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
+def _momentum_step_kernel(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
     for i in range(w.size):
         v = velocity[i] * mu + g[i]
         velocity[i] = v
@@ -50,7 +50,7 @@ def _momentum(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
 
 
 @exact_kernel
-def _nesterov(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
+def _nesterov_step_kernel(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
     for i in range(w.size):
         v = velocity[i] * mu + g[i]
         velocity[i] = v
@@ -58,13 +58,15 @@ def _nesterov(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
 
 
 @exact_kernel
-def _moments(m: Real1, v: Real1, g: Real1, beta1: Real, rest1: Real, beta2: Real, rest2: Real) -> None:
+def _update_adam_moments_kernel(
+    m: Real1, v: Real1, g: Real1, beta1: Real, one_minus_beta1: Real, beta2: Real, one_minus_beta2: Real
+) -> None:
     for i in range(m.size):
-        m[i] = m[i] * beta1 + g[i] * rest1
-        v[i] = v[i] * beta2 + g[i] * g[i] * rest2
+        m[i] = m[i] * beta1 + g[i] * one_minus_beta1
+        v[i] = v[i] * beta2 + g[i] * g[i] * one_minus_beta2
 
 
 @exact_kernel
-def _adam_direction(m: Real1, v: Real1, out: Real1, eps: Real, scale: Real) -> None:
+def _adam_direction_kernel(m: Real1, v: Real1, out: Real1, eps: Real, scale: Real) -> None:
     for i in range(m.size):
         out[i] = m[i] / (np.sqrt(v[i]) + eps) * scale

@@ -25,6 +25,8 @@ class LARS(Rule):
     norm(w) / (norm(g) + wd norm(w)), or 1 if either norm is 0. Excluded tensors (see `Rule`) get plain SGD. The paper
     puts lr inside the velocity, which is equivalent for a constant lr.
 
+    Here w is one parameter tensor and g its gradient.
+
     Args:
         lr: Base learning rate.
         momentum: Momentum factor.
@@ -72,6 +74,8 @@ class LAMB(Rule):
     The update is w <- w - lr (norm(w) / norm(r)) r, where r = mhat / (sqrt(vhat) + eps) + weight_decay w. The ratio is
     1 if either norm is 0. Excluded tensors (see `Rule`) get plain Adam.
 
+    Here w is one parameter tensor, and mhat and vhat are Adam's bias-corrected first and second moments.
+
     Args:
         lr: Base learning rate.
         beta1: Decay rate of the first moment.
@@ -114,8 +118,8 @@ def _compute_trust_ratio(w: Array, r: Array) -> float:
     return w_norm / r_norm if w_norm > 0 and r_norm > 0 else 1.0
 
 
-def _add_scaled(y: Array, x: Array, a: float, s: Array) -> None:
-    """Compute y += a * x in place, using `s` as scratch."""
+def _add_scaled(y: Array, x: Array, a: float, scratch: Array) -> None:
+    """Compute `y += a * x` in place, using `scratch` as a temporary buffer."""
     if a:
-        np.multiply(x, a, out=s)
-        y += s
+        np.multiply(x, a, out=scratch)
+        y += scratch

@@ -24,9 +24,9 @@ def deterministic_dot(a: Array, b: Array) -> float:
 
 
 class CurvatureHistory(NamedTuple):
-    """The last m weight changes s (m, n) and gradient changes y (m, n), oldest first.
+    """The recent weight changes `s` and gradient changes `y` from which L-BFGS estimates the inverse Hessian.
 
-    `rho` (m,) holds 1 / (s . y), or 0 for an unused row.
+    Both have one row per iteration, oldest first. `rho` holds `1 / dot(s, y)` for each row, or 0 for an unused row.
     """
 
     s: Array
@@ -96,12 +96,15 @@ def search_strong_wolfe(probe: Callable[[float], LinePoint], start: LinePoint, m
             if point.slope * (1.0 if other is None else other.step - best.step) >= 0:
                 other = best
             best = point
-        step = EXPANSION * step if other is None else _minimize_cubic(best, other)
+        step = EXPANSION * step if other is None else _interpolate_step_size(best, other)
     return best
 
 
-def _minimize_cubic(a: LinePoint, b: LinePoint) -> float:
-    """Return the safeguarded minimizer of the cubic through two points, or their midpoint if there is none."""
+def _interpolate_step_size(a: LinePoint, b: LinePoint) -> float:
+    """Choose the next step size of a line search by cubic interpolation between two earlier trials.
+
+    Return the cubic's minimizer, kept away from both ends of the interval, or the midpoint if there is no minimizer.
+    """
     width = np.float64(b.step - a.step)
     with np.errstate(all="ignore"):
         d1 = a.slope + b.slope - 3 * (b.value - a.value) / width

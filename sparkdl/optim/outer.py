@@ -1,7 +1,8 @@
-"""Outer optimizers, which compute the next shared weights after each round of model averaging.
+"""Outer optimizers for local SGD, which turn the average of the workers' weights into the next shared weights.
 
-In a round, each worker takes local steps from the shared weights x to its own x_i. The sample-weighted mean xbar of the
-x_i is then passed to `OuterOptimizer.step`. With `Elastic`, workers keep their own weights and a center follows them.
+In each round, every worker trains a copy of the shared weights for several steps. The mean of these copies, weighted by
+sample count, is passed to `OuterOptimizer.step`. With `Elastic`, workers instead keep their own weights, which are
+pulled toward a central copy.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class OuterOptimizer(ABC):
         check_fields(self)
 
     def init(self, params: Array) -> State:
-        """Create the initial outer optimizer state.
+        """Create the initial state, such as momentum, of the optimizer that runs after each model averaging round.
 
         Args:
             params: The shared weights (n,).
@@ -43,7 +44,7 @@ class OuterOptimizer(ABC):
         return {name: np.zeros_like(params) for name in self.slots} | {"t": np.zeros(1, np.int64)}
 
     def step(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
-        """Update the shared weights and the state in place at the end of a round.
+        """Update the shared weights and the optimizer state in place after a round of model averaging (local SGD).
 
         Args:
             params: The weights (n,) that the workers started the round with.
@@ -58,7 +59,7 @@ class OuterOptimizer(ABC):
 
     @abstractmethod
     def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
-        """Update the shared weights and the state in place. Subclasses implement their formula here.
+        """Compute the next shared weights from the workers' average, in place. Subclasses implement this rule.
 
         Args:
             params: The weights (n,) that the workers started the averaging round with.
@@ -79,7 +80,7 @@ class Average(OuterOptimizer):
 
 @dataclass(frozen=True)
 class SlowMo(OuterOptimizer):
-    """Slow momentum across averaging rounds (Wang et al. 2020, arXiv:1910.00643).
+    """SlowMo: momentum on the weight change of each model averaging round (Wang et al. 2020, arXiv:1910.00643).
 
     With shared weights x and worker average xbar: u <- beta u + (x - xbar) / lr; x <- x - alpha lr u. Dividing by the
     local learning rate keeps u valid when that rate changes. beta = 0 and alpha = 1 give plain averaging.
@@ -175,7 +176,7 @@ class Elastic:
         check_fields(self)
 
     def pull_toward_center(self, params: Array, centre: Array, workers: int) -> Array:
-        """Move one worker's weights toward the center, in place.
+        """Move one worker's weights toward the shared central weights of elastic averaging (EASGD), in place.
 
         Args:
             params: The worker's weights (n,).
@@ -192,7 +193,7 @@ class Elastic:
         if alpha * (workers + 1) >= 2:
             raise InvalidValueError(
                 f"Elastic(alpha={alpha}): alpha * (workers + 1) must be below 2; got {workers} workers. "
-                f"Lower alpha, or leave it out for 0.9 / workers."
+                f"Lower alpha, or omit it to use the default, 0.9 / workers."
             )
         pull = params - centre
         pull *= alpha

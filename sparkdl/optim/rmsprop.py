@@ -21,6 +21,8 @@ class RMSProp(ElementwiseRule):
     The update is v <- rho v + (1 - rho) g^2; d = g / (sqrt(v) + eps); velocity <- momentum velocity + d; w <- w - lr
     velocity. See `Rule` for weight decay and per-parameter options.
 
+    Here w is a weight, g its gradient and v the moving average of the squared gradient.
+
     Args:
         lr: Base learning rate.
         rho: Decay rate of the moving average.
@@ -55,20 +57,20 @@ class RMSProp(ElementwiseRule):
         np.multiply(g, lr, out=s)
         w -= s
 
-    def _update_second_moment(self, g: Array, slots: State, s: Array) -> None:
-        v = slots["v"]
+    def _update_second_moment(self, grad: Array, state: State, scratch: Array) -> None:
+        v = state["v"]
         if self.centered:
-            m = slots["m"]
-            np.subtract(g, m, out=s)
-            np.square(s, out=s)
-            s *= 1.0 - self.rho
-            v += s
+            m = state["m"]
+            np.subtract(grad, m, out=scratch)
+            np.square(scratch, out=scratch)
+            scratch *= 1.0 - self.rho
+            v += scratch
             v *= self.rho
-            np.subtract(g, m, out=s)
-            s *= 1.0 - self.rho
-            m += s
+            np.subtract(grad, m, out=scratch)
+            scratch *= 1.0 - self.rho
+            m += scratch
         else:
-            np.square(g, out=s)
-            s *= 1.0 - self.rho
+            np.square(grad, out=scratch)
+            scratch *= 1.0 - self.rho
             v *= self.rho
-            v += s
+            v += scratch

@@ -65,7 +65,7 @@ class Rule(Optimizer):
         return {name: np.zeros(params.size, params.dtype) for name in self.slots} | {"t": np.zeros(1, np.int64)}
 
     def is_exempt_from_decay(self, segment: Segment) -> bool:
-        """Check whether a parameter is exempt from weight decay and trust ratios.
+        """Check whether a parameter is exempt from weight decay and from LARS or LAMB learning rate scaling.
 
         Args:
             segment: The parameter's name and shape.
@@ -117,7 +117,7 @@ class ElementwiseRule(Rule):
         assert params.shape == grad.shape, (params.shape, grad.shape)
         t, lr, scratch = increment_step(state), float(lr), allocate_scratch(params)
         base = lr
-        for span in _group_params_by_options(self, params.size, tuple(segments)):
+        for span in _group_params_by_decay_and_lr(self, params.size, tuple(segments)):
             lr = base * span.rate
             for at in iter_block_slices(span.start, span.stop):
                 w, g, s = params[at], grad[at], scratch[: at.stop - at.start]
@@ -125,18 +125,25 @@ class ElementwiseRule(Rule):
                     self._apply_weight_decay(w, g, s, lr)
                 self.update(w, g, {name: state[name][at] for name in self.slots}, s, lr, t)
 
-    def _apply_weight_decay(self, w: Array, g: Array, s: Array, lr: float) -> None:
+    def _apply_weight_decay(self, w: Array, g: Array, scratch: Array, lr: float) -> None:
         if self.decoupled:
             w *= 1.0 - lr * self.weight_decay
         else:
-            np.multiply(w, self.weight_decay, out=s)
-            g += s
+            np.multiply(w, self.weight_decay, out=scratch)
+            g += scratch
 
 
 @lru_cache(maxsize=32)
-def _group_params_by_options(rule: Rule, size: int, segments: tuple[Segment, ...]) -> tuple[ParameterSpan, ...]:
-    """Group the parameters into ranges with equal options. Cached, so that patterns are matched only once."""
-    return tuple(merge_spans(iter_tensor_spans(size, segments, rule.is_exempt_from_decay, rule.get_lr_multiplier)))
+def _group_params_by_decay_and_lr(
+    optimizer: Rule, size: int, segments: tuple[Segment, ...]
+) -> tuple[ParameterSpan, ...]:
+    """Split the flat parameter vector into ranges that share a weight decay setting and learning rate multiplier.
+
+    The ranges are cached, so that parameter names are matched against the optimizer's glob patterns only once.
+    """
+    return tuple(
+        merge_spans(iter_tensor_spans(size, segments, optimizer.is_exempt_from_decay, optimizer.get_lr_multiplier))
+    )
 
 
 def increment_step(state: State) -> int:

@@ -47,7 +47,7 @@ class Schedule(ABC):
         return None
 
     def observe(self, state: dict[str, Any], logs: Mapping[str, Any]) -> None:  # noqa: B027 - optional hook
-        """Update the state in place with an epoch's metrics.
+        """Update the learning rate schedule's state in place with an epoch's metrics, such as the validation loss.
 
         Args:
             state: The state created by `init`.
@@ -266,6 +266,6 @@ class WarmUp(Schedule):
         return after * min((step + 1) / n, 1.0) if n else after
 
 
-def _interpolate_cosine(a: float, b: float, x: float) -> float:
-    """Interpolate from a (at x = 0) to b (at x = 1) along half a cosine."""
-    return b + (a - b) * (1.0 + math.cos(math.pi * x)) / 2.0
+def _interpolate_cosine(start: float, end: float, progress: float) -> float:
+    """Interpolate from `start` to `end` along half a cosine wave, as `progress` goes from 0 to 1."""
+    return end + (start - end) * (1.0 + math.cos(math.pi * progress)) / 2.0

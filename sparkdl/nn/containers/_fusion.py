@@ -79,9 +79,9 @@ def fuse_layers(
     return fused
 
 
-def _move_relu_after_pooling(named: list[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
-    for i in range(1, len(named) - 1):
-        before, layer, after = (part for _, part in named[i - 1 : i + 2])
+def _move_relu_after_pooling(named_layers: list[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
+    for i in range(1, len(named_layers) - 1):
+        before, layer, after = (part for _, part in named_layers[i - 1 : i + 2])
         if isinstance(layer, ReLU) and isinstance(after, MaxPool2D) and not isinstance(before, BatchNorm):
-            named[i : i + 2] = named[i + 1], named[i]
-    return named
+            named_layers[i : i + 2] = named_layers[i + 1], named_layers[i]
+    return named_layers

@@ -48,21 +48,28 @@ def infer_merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
         a, b = shapes[0], shapes[-1]
         if len(shapes) != 2 or min(len(a), len(b)) < 2 or a[:-2] != b[:-2] or a[-1] != b[-2]:
             raise InvalidValueError(
-                f'"matmul" takes two values (..., R, K) and (..., K, C) with equal leading axes; got {shown}.'
+                'merge="matmul" takes two inputs of shapes (..., R, K) and (..., K, C) with equal leading axes; got '
+                f"{shown}."
             )
         return (*a[:-1], b[-1])
     if how == "concat":
         if not all(shapes) or len({tuple(s[:-1]) for s in shapes}) > 1:
-            raise InvalidValueError(f'"concat" joins along the last axis, so the other axes must agree; got {shown}.')
+            raise InvalidValueError(
+                f'merge="concat" joins its inputs along the last axis, so the other axes must agree; got {shown}.'
+            )
         return (*shapes[0][:-1], sum(s[-1] for s in shapes))
     if how == "append":
         if not all(shapes) or len({tuple(s[1:]) for s in shapes}) > 1:
-            raise InvalidValueError(f'"append" joins along the first axis, so the other axes must agree; got {shown}.')
+            raise InvalidValueError(
+                f'merge="append" joins its inputs along the first axis, so the other axes must agree; got {shown}.'
+            )
         return (sum(s[0] for s in shapes), *shapes[0][1:])
     if how == "select" and len(shapes) != 3:
-        raise InvalidValueError(f'"select" takes a condition and two values; got {shown}.')
+        raise InvalidValueError(
+            f'merge="select" takes three inputs, a condition and two values; got input shapes {shown}.'
+        )
     if len({tuple(s) for s in shapes}) > 1:
-        raise InvalidValueError(f'"{how}" is element-wise, so the shapes must agree; got {shown}.')
+        raise InvalidValueError(f'merge="{how}" is element-wise, so the input shapes must agree; got {shown}.')
     return shapes[0]
 
 
@@ -122,7 +129,7 @@ DEFAULT_INPUT = "input"  # the input's name in a graph that declares no inputs
 Values = dict[str, Array]
 
 
-class _GraphCache(NamedTuple):
+class _GraphForwardCache(NamedTuple):
     shapes: dict[str, Shape]  # of every value, the batch axis included
     merges: dict[str, Any]  # by node
     layers: dict[str, Any]
@@ -130,7 +137,7 @@ class _GraphCache(NamedTuple):
 
 @dataclass(frozen=True)
 class Node:
-    """One step of a Graph, which combines its inputs and applies a layer to the result.
+    """A node of a `Graph` network, which combines its inputs and applies a layer to the combined array.
 
     Args:
         name: Name of the result, and prefix of the layer's parameters. It must not contain "/".
@@ -157,7 +164,8 @@ class Node:
             raise InvalidValueError(f"Node {self.name!r} needs at least one input.")
         if self.layer is not None and (self.shares is not None or not isinstance(self.layer, Layer)):
             raise InvalidValueError(
-                f"Node {self.name!r}: give either a layer or the name of a node whose layer it shares."
+                f"Node {self.name!r}: give either a layer (layer=Dense(8)) or the name of a node whose layer it reuses "
+                f"(shares=...), not both; got layer={self.layer!r}, shares={self.shares!r}."
             )
 
 
@@ -211,10 +219,12 @@ class Graph(Container):
         used = {name for node in self.nodes for name in node.inputs} | set(self.outputs)
         unused = [node.name for node in self.nodes if node.name not in used]
         if unused:
-            raise InvalidValueError(f"Graph: nothing reads node {unused[0]!r}. Make it an output, or remove it.")
+            raise InvalidValueError(
+                f"Graph: the result of node {unused[0]!r} is never used. Add the node to outputs, or remove it."
+            )
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
-        """Yield one child per use of a layer. All uses of a shared layer have the same name.
+        """Yield the graph's layers in forward order. A shared layer is yielded once per use, under the same name.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
@@ -223,7 +233,7 @@ class Graph(Container):
             Each sublayer with its name and input shape.
         """
         shapes = self._infer_shapes(in_shape)
-        layers = self._map_node_layers()
+        layers = self._map_node_names_to_layers()
         for node in self.nodes:
             if owner := _find_node_owning_parameters(node):
                 yield Child(
@@ -244,7 +254,7 @@ class Graph(Container):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         shapes, total = self._infer_shapes(in_shape), Cost()
         for node in self.nodes:
@@ -262,9 +272,9 @@ class Graph(Container):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
-        shapes, layers, total = self._infer_shapes(in_shape), self._map_node_layers(), self.own_cost(in_shape)
+        shapes, layers, total = self._infer_shapes(in_shape), self._map_node_names_to_layers(), self.own_cost(in_shape)
         depths = dict.fromkeys(self._list_input_names(), 0)
         for node in self.nodes:
             inputs = [shapes[name] for name in node.inputs]
@@ -277,8 +287,8 @@ class Graph(Container):
                 total = total.in_parallel_with(replace(cost, parameters=cost.parameters * (owner == node.name)))
         return replace(total, depth=max(depths[name] for name in self.outputs))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _GraphCache]:
-        values, cache, layers = self.split(x), _GraphCache({}, {}, {}), self._map_node_layers()
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _GraphForwardCache]:
+        values, cache, layers = self.split(x), _GraphForwardCache({}, {}, {}), self._map_node_names_to_layers()
         cache.shapes.update((name, v.shape) for name, v in values.items())
         remaining_uses = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
         for node in self.nodes:
@@ -293,8 +303,8 @@ class Graph(Container):
         outs = [values[name] for name in self.outputs]
         return outs[0] if len(outs) == 1 else np.concatenate([_flatten_samples(y) for y in outs], axis=1), cache
 
-    def backward(self, p: Params, cache: _GraphCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        d, layers = self._split_output_gradient(cache.shapes, dy), self._map_node_layers()
+    def backward(self, p: Params, cache: _GraphForwardCache, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        d, layers = self._split_output_gradient(cache.shapes, dy), self._map_node_names_to_layers()
         grads = _SharedLayerBufferAverager(self, cache.shapes, g)
         needs_grad = self._find_nodes_needing_gradients(g, ctx.dx)
         uses = Counter(_find_node_owning_parameters(node) for node in self.nodes)
@@ -308,24 +318,24 @@ class Graph(Container):
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
                     inner = replace(inner, exchange=replace(inner.exchange, ready=None))
                 dnode = run_backward(
-                    layers[owner], params, cache.layers[node.name], dnode, grads.get_grads(owner), inner
+                    layers[owner], params, cache.layers[node.name], dnode, grads.get_gradient_accumulators(owner), inner
                 )
             if needs_dx:
                 parts = merge_inputs_grad(node.merge, cache.merges[node.name], dnode)
                 for name, part in zip(node.inputs, parts, strict=True):
                     _accumulate_node_grad(d, name, part)
-        grads.flush()
+        grads.add_averaged_updates()
         if not ctx.dx:
             return dy
         dxs = [d[name] if name in d else np.zeros(cache.shapes[name], dy.dtype) for name in self._list_input_names()]
         return np.concatenate([_flatten_samples(dx) for dx in dxs], axis=1) if self.inputs else dxs[0]
 
-    def _find_nodes_needing_gradients(self, g: Grads, dx: bool) -> dict[str, bool]:
+    def _find_nodes_needing_gradients(self, g: Grads, needs_input_grad: bool) -> dict[str, bool]:
         """Determine which node outputs need a gradient in the backward pass.
 
         An output needs a gradient if it depends on a trainable layer, or on a graph input whose gradient is requested.
         """
-        needs_grad = dict.fromkeys(self._list_input_names(), dx)
+        needs_grad = dict.fromkeys(self._list_input_names(), needs_input_grad)
         for node in self.nodes:
             needs_grad[node.name] = needs_gradient(g.get(_find_node_owning_parameters(node) or "", {})) or any(
                 needs_grad[name] for name in node.inputs
@@ -335,7 +345,7 @@ class Graph(Container):
     def _list_input_names(self) -> list[str]:
         return [i.name for i in self.inputs] or [DEFAULT_INPUT]
 
-    def _map_node_layers(self) -> dict[str, Layer]:
+    def _map_node_names_to_layers(self) -> dict[str, Layer]:
         return {node.name: node.layer for node in self.nodes if node.layer is not None}
 
     def _infer_shapes(self, in_shape: Shape) -> dict[str, Shape]:
@@ -343,18 +353,20 @@ class Graph(Container):
         size = sum(math.prod(i.shape) for i in self.inputs)
         if self.inputs and tuple(in_shape) != (size,):
             raise InvalidValueError(
-                f"Graph: its inputs take samples of shape ({size},); got {tuple(in_shape)}. Flatten them?"
+                f"Graph: its inputs take samples of shape ({size},); got {tuple(in_shape)}. Flatten and concatenate "
+                "the named inputs into one vector per sample."
             )
         shapes: dict[str, Shape] = {i.name: i.shape for i in self.inputs} or {DEFAULT_INPUT: in_shape}
-        layers, specs = self._map_node_layers(), dict[str, Any]()
+        layers, specs = self._map_node_names_to_layers(), dict[str, Any]()
         for node in self.nodes:
             try:
                 shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
                 if owner := _find_node_owning_parameters(node):
-                    own = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
-                    if specs.setdefault(owner, own) != own:
+                    needed_shapes = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
+                    if specs.setdefault(owner, needed_shapes) != needed_shapes:
                         raise InvalidValueError(
-                            f"shares parameters {specs[owner]}, but needs {own} for input shape {shape}. "
+                            f"the shared layer has the parameter shapes {specs[owner]}, but this node needs "
+                            f"{needed_shapes} for input shape {shape}. "
                             "All uses of a shared layer must have the same parameter shapes."
                         )
                     shape = layers[owner].out_shape(shape)
@@ -379,7 +391,10 @@ class Graph(Container):
             return {DEFAULT_INPUT: x}
         ends = np.cumsum([math.prod(i.shape) for i in self.inputs])
         if x.shape[1:] != (ends[-1],):
-            raise InvalidValueError(f"Graph: its inputs take x of shape (N, {ends[-1]}); got {x.shape}. Flatten it?")
+            raise InvalidValueError(
+                f"Graph: its inputs take x of shape (N, {ends[-1]}); got {x.shape}. Flatten and concatenate the named "
+                "inputs into one row per sample."
+            )
         parts = np.split(x, ends[:-1], axis=1)
         if x.dtype == object:  # only sparse inputs hold objects
             parts = [part if i.sparse else part.astype(np.float64) for i, part in zip(self.inputs, parts, strict=True)]
@@ -400,7 +415,7 @@ class _SharedLayerBufferAverager:
 
     def __init__(self, graph: Graph, shapes: Mapping[str, Shape], g: Grads) -> None:
         uses = Counter(owner for node in graph.nodes if (owner := _find_node_owning_parameters(node)))
-        layers, first = graph._map_node_layers(), {node.name: node for node in graph.nodes}
+        layers, first = graph._map_node_names_to_layers(), {node.name: node for node in graph.nodes}
         self.g, self.redirected = g, dict[str, Grads]()
         self.moved: list[tuple[Array, Array, int]] = []
         for owner in (name for name, n in uses.items() if n > 1):
@@ -408,22 +423,25 @@ class _SharedLayerBufferAverager:
             shape = infer_merged_shape(node.merge, [shapes[name][1:] for name in node.inputs])
             buffers = {name for name, spec in layers[owner].specs(shape).items() if not spec.trainable}
             if buffers:
-                self.redirected[owner] = self._redirect_buffers(g[owner], buffers, uses[owner], "")
+                self.redirected[owner] = self._create_temporary_accumulators(g[owner], buffers, uses[owner], "")
 
-    def get_grads(self, owner: str) -> Grads:
+    def get_gradient_accumulators(self, owner: str) -> Grads:
         """Return the arrays that a layer adds its gradients to. `owner` names the node that defines the layer."""
         return self.redirected[owner] if owner in self.redirected else self.g.get(owner, {})
 
-    def flush(self) -> None:
-        """Add the averaged buffer updates of shared layers to the model's gradient accumulators, in place."""
+    def add_averaged_updates(self) -> None:
+        """Average each shared layer's buffer updates, such as BatchNorm statistics, over the nodes that use it.
+
+        The averages are added in place to the model's gradient arrays, which also carry buffer updates.
+        """
         for target, total, uses in self.moved:
             target += total / uses
 
-    def _redirect_buffers(self, g: Grads, buffers: set[str], uses: int, path: str) -> Grads:
+    def _create_temporary_accumulators(self, g: Grads, buffers: set[str], uses: int, path: str) -> Grads:
         redirected: dict[str, Any] = {}
         for key, value in g.items():
             if isinstance(value, MutableMapping):
-                redirected[key] = self._redirect_buffers(value, buffers, uses, f"{path}{key}/")
+                redirected[key] = self._create_temporary_accumulators(value, buffers, uses, f"{path}{key}/")
             elif path + key in buffers:
                 redirected[key] = np.zeros_like(value)
                 self.moved.append((value, redirected[key], uses))
@@ -437,16 +455,19 @@ def _find_node_owning_parameters(node: Node) -> str | None:
     return node.name if node.layer is not None else node.shares
 
 
-def _check_names_defined(names: Sequence[str], known: Collection[str], what: str) -> None:
+def _check_names_defined(names: Sequence[str], defined_names: Collection[str], error_prefix: str) -> None:
     for name in names:
-        if name not in known:
+        if name not in defined_names:
             raise InvalidValueError(
-                f"{what} {name!r}, which is not defined earlier; available names: {', '.join(known) or 'none'}."
+                f"{error_prefix} {name!r}, which is not defined earlier in the graph; available names: "
+                f"{', '.join(defined_names) or 'none'}."
             )
 
 
-def _accumulate_node_grad(d: Values, name: str, part: Array) -> None:
-    d[name] = d[name] + part if name in d else part  # not in place: part may be a view of another gradient
+def _accumulate_node_grad(node_grads: Values, name: str, grad: Array) -> None:
+    node_grads[name] = (
+        node_grads[name] + grad if name in node_grads else grad
+    )  # not in place: part may be a view of another gradient
 
 
 def _flatten_samples(y: Array) -> Array:

@@ -1,4 +1,4 @@
-"""The Sequential, Residual and Concat containers.
+"""Layers that combine other layers: Sequential, Residual and Concat.
 
 Only leaf layers are timed, by `run_forward` and `run_backward`, so that the times in a profile add up.
 """
@@ -72,24 +72,24 @@ class Container(Layer):
         }
 
     def own_cost(self, in_shape: Shape) -> Cost:
-        """Return the container's own cost, excluding its sublayers.
+        """Estimate the compute cost that a container adds to that of its sublayers, such as a residual addition.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         return Cost()
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return the cost of running the sublayers in sequence, plus the container's own cost.
+        """Estimate the forward compute cost of all sublayers in sequence, plus the container's own operations.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         total = Cost()
         for _, layer, shape in self.children(in_shape):
@@ -128,7 +128,7 @@ class FusedLayerChain:
         self.named = fuse_layers(named, (*NEW_OUTPUT_LAYERS, Residual))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
-        """Run the layers in order. Return the output and each layer's cache."""
+        """Run the layers in order. Return the output and the values that each layer saved for the backward pass."""
         caches = list[Any]()
         for name, layer in self.named:
             x, cache = run_forward(layer, p.get(name, {}), x, ctx.child(name))
@@ -259,7 +259,7 @@ class Residual(Container):
         return Cost(work=n, depth=1, moved=3 * n)
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _estimate_parallel_cost(self, in_shape)
+        return _estimate_parallel_branches_cost(self, in_shape)
 
     def _list_branches(self) -> list[tuple[str, Layer]]:
         return [("body", self.body)] + ([] if self.shortcut is None else [("shortcut", self.shortcut)])
@@ -319,27 +319,27 @@ class Concat(Container):
         return Cost(moved=2 * math.prod(self.out_shape(in_shape)))
 
     def cost(self, in_shape: Shape) -> Cost:
-        return _estimate_parallel_cost(self, in_shape)
+        return _estimate_parallel_branches_cost(self, in_shape)
 
 
-def _estimate_parallel_cost(container: Container, in_shape: Shape) -> Cost:
-    """Return the cost of running the sublayers in parallel, plus the container's own cost."""
+def _estimate_parallel_branches_cost(container: Container, in_shape: Shape) -> Cost:
+    """Estimate the compute cost of a container with parallel branches, including the merging of their outputs."""
     total = Cost()
     for _, layer, shape in container.children(in_shape):
         total = total.in_parallel_with(layer.cost(shape))
     return total.then(container.own_cost(in_shape))
 
 
-def _can_overwrite_output(body: Layer) -> bool:
+def _can_overwrite_output(layer: Layer) -> bool:
     """Return whether a layer's output is safe to overwrite: a new array that the backward pass does not need."""
-    while isinstance(body, Sequential) and body.layers:
-        body = body.layers[-1]
-    return isinstance(body, (*NEW_OUTPUT_LAYERS, BatchNorm))
+    while isinstance(layer, Sequential) and layer.layers:
+        layer = layer.layers[-1]
+    return isinstance(layer, (*NEW_OUTPUT_LAYERS, BatchNorm))
 
 
-def _validate_layers(owner: Layer, layers: Any) -> tuple[Layer, ...]:
+def _validate_layers(container: Layer, layers: Any) -> tuple[Layer, ...]:
     """Return the layers as a tuple. Raise ValueError if any item is not a Layer."""
-    kind = type(owner).__name__
+    kind = type(container).__name__
     if isinstance(layers, Layer) or not isinstance(layers, Iterable):
         raise InvalidValueError(f"{kind} takes a list of layers; got {layers!r}. Write {kind}([...]).")
     parts: tuple[Any, ...] = tuple(layers)

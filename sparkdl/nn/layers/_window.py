@@ -20,13 +20,17 @@ NO_PADDING: Pads = ((0, 0), (0, 0))
 def check_image_shape(layer: str, in_shape: Shape) -> None:
     """Raise ValueError unless a sample is an image (H, W, C)."""
     if len(in_shape) != 3:
-        raise InvalidValueError(f"{layer} expects samples of shape (H, W, C); got {tuple(in_shape)}. Reshape first?")
+        raise InvalidValueError(
+            f"{layer} expects samples of shape (H, W, C); got {tuple(in_shape)}. Add a Reshape layer before this layer."
+        )
 
 
 def check_sequence_shape(layer: str, in_shape: Shape) -> None:
     """Raise ValueError unless a sample is a sequence (T, C)."""
     if len(in_shape) != 2:
-        raise InvalidValueError(f"{layer} expects samples of shape (T, C); got {tuple(in_shape)}. Reshape first?")
+        raise InvalidValueError(
+            f"{layer} expects samples of shape (T, C); got {tuple(in_shape)}. Add a Reshape layer before this layer."
+        )
 
 
 def sequence_to_image_shape(layer: str, in_shape: Shape) -> Shape:
@@ -36,7 +40,7 @@ def sequence_to_image_shape(layer: str, in_shape: Shape) -> Shape:
 
 
 def to_2d_padding(padding: SidePadding) -> Padding:
-    """Convert 1D padding ("same", "valid", p or (left, right)) to the 2D padding of a one-row image."""
+    """Convert a 1D layer's padding option to 2D padding, treating the sequence as an image of height 1."""
     if isinstance(padding, str):
         return padding
     left, right = padding if isinstance(padding, tuple | list) else (padding, padding)
@@ -55,8 +59,11 @@ def check_padding_fits(layer: str, in_shape: Shape, pads: Pads, mode: str) -> No
 def build_image_window(
     layer: str, in_shape: Shape, kernel: PairLike, stride: PairLike, padding: Padding, dilation: PairLike = 1
 ) -> Window:
-    """Validate a layer's kernel, stride, padding and dilation, and build its Window for images (H, W, C)."""
-    return _build_cached_window(layer, *map(_make_hashable, (in_shape, kernel, stride, padding, dilation)))
+    """Validate the kernel size, stride, padding and dilation of a convolution or pooling layer.
+
+    Return them as a `Window`, with the padding resolved to pixel counts for images of shape `in_shape` (H, W, C).
+    """
+    return _build_cached_sliding_window(layer, *map(_make_hashable, (in_shape, kernel, stride, padding, dilation)))
 
 
 def _make_hashable(option: Any) -> Any:
@@ -65,7 +72,9 @@ def _make_hashable(option: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=1024)  # called in every pass
-def _build_cached_window(layer: str, in_shape: Shape, kernel: Any, stride: Any, padding: Any, dilation: Any) -> Window:
+def _build_cached_sliding_window(
+    layer: str, in_shape: Shape, kernel: Any, stride: Any, padding: Any, dilation: Any
+) -> Window:
     check_image_shape(layer, in_shape)
     options = {"kernel": kernel, "stride": stride, "dilation": dilation}
     k, s, d = (to_height_width(f"{layer}: {name}", value) for name, value in options.items())
@@ -77,12 +86,15 @@ def _build_cached_window(layer: str, in_shape: Shape, kernel: Any, stride: Any, 
 
 
 def compute_output_size(layer: str, in_shape: Shape, win: Window) -> Pair:
-    """Return the output height and width. Raise ValueError if the window is larger than the padded image."""
+    """Return the output height and width of a convolution or pooling layer.
+
+    Raise ValueError if the kernel is larger than the padded image.
+    """
     size = win.out_size((in_shape[0], in_shape[1]))
     if min(size) < 1:
         raise InvalidValueError(
             f"{layer}: a window of {win.extent} (height, width) does not fit samples of shape {tuple(in_shape)} with "
-            f"padding {win.pads}. Use a smaller kernel or dilation, or more padding?"
+            f"padding {win.pads}. Use a smaller kernel or dilation, or more padding."
         )
     return size
 

@@ -104,7 +104,7 @@ class Softmax(Layer):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(
@@ -133,7 +133,7 @@ class LogSoftmax(Layer):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         k = self.out_shape(in_shape)[-1]
         return add_memory_cost(

@@ -48,8 +48,8 @@ class MultiHeadAttention(Layer):
 
     Args:
         heads: Number of attention heads. It must divide D.
-        causal: Whether step t attends only to steps 0 to t.
-        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+        causal: Whether each position attends only to itself and earlier positions.
+        mask_value: Time steps whose features all equal this value are padding. They are ignored and stay padding in the
             output. None disables masking.
         bias: Whether to add a learned bias.
         init: Initializer for the weights.
@@ -68,7 +68,8 @@ class MultiHeadAttention(Layer):
         check_sequence_shape("MultiHeadAttention", in_shape)
         if in_shape[1] % self.heads or in_shape[1] < 1:
             raise InvalidValueError(
-                f"MultiHeadAttention(heads={self.heads}): the width D must be a multiple of heads; got input shape "
+                f"MultiHeadAttention(heads={self.heads}): the feature size (last axis) must be a multiple of heads; "
+                "got input shape "
                 f"{tuple(in_shape)}."
             )
         return in_shape
@@ -81,13 +82,13 @@ class MultiHeadAttention(Layer):
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample of the projections and attention, including padding steps.
+        """Estimate the forward cost per sample of the projections and attention, including padded positions.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         t, d = self.out_shape(in_shape)
         inner = estimate_attention_cost(self.heads, t, t, d)
@@ -105,7 +106,7 @@ class MultiHeadAttention(Layer):
         return fill_masked_steps(y, keep, self.mask_value), cache
 
     def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None) -> tuple[Array, _AttentionCache]:
-        """Run the forward pass with an explicit padding mask.
+        """Compute self-attention with an explicit padding mask, instead of deriving the mask from `mask_value`.
 
         Under tensor parallelism a worker holds only some heads, so W may be (D, 3 k) and Wo (k, D) with k < D.
 
@@ -150,17 +151,18 @@ class MultiHeadAttention(Layer):
         return matmul(dqkv, p["W"].T).reshape(dy.shape)
 
     def _split_heads(self, rows: Array, shape: Shape) -> Array:
-        """Split K concatenated projections, such as query, key and value, into attention heads.
+        """Split concatenated projections, such as query, key and value, into attention heads.
 
-        Shapes: (N * T, K * D) -> (K, N, heads, T, D / heads).
+        Shapes: (batch * time, projections * width) -> (projections, batch, heads, time, width / heads).
         """
         return split_heads(rows, shape, self.heads)
 
 
 def split_heads(rows: Array, shape: Shape, heads: int) -> Array:
-    """Split K concatenated projections, such as query, key and value, into attention heads.
+    """Split concatenated projections, such as query, key and value, into attention heads, without copying.
 
-    The input (N * T, K * D) is viewed as (K, N, heads, T, D / heads). `shape` gives (N, T, D).
+    `shape` is (batch, time, width). The input (batch * time, projections * width) is viewed as (projections, batch,
+    heads, time, width / heads).
     """
     n, t, d = shape
     return rows.reshape(n, t, rows.shape[1] // d, heads, d // heads).transpose(2, 0, 3, 1, 4)
@@ -184,7 +186,7 @@ class PositionalEncoding(Layer):
 
     Args:
         learned: Whether P (T, D) is a trainable parameter instead. This fixes the sequence length.
-        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+        mask_value: Time steps whose features all equal this value are padding. They are ignored and stay padding in the
             output. None disables masking.
         init: Initializer for a learned P.
     """

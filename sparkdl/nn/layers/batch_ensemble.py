@@ -42,7 +42,10 @@ class Members(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != 1:
-            raise InvalidValueError(f"Members takes samples of shape (D,); got {tuple(in_shape)}. Flatten first?")
+            raise InvalidValueError(
+                f"The Members layer takes samples of shape (features,); got {tuple(in_shape)}. Add a Flatten layer "
+                "before this layer."
+            )
         return (self.count, *in_shape)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -79,7 +82,8 @@ class MemberDense(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         if len(in_shape) != 2:
             raise InvalidValueError(
-                f"MemberDense takes samples of shape (K, D), as Members gives; got {tuple(in_shape)}."
+                f"MemberDense takes samples of shape (ensemble members, features); got {tuple(in_shape)}. Add a "
+                "Members layer before this layer."
             )
         return (in_shape[0], self.units)
 
@@ -144,9 +148,10 @@ class MemberMean(Loss):
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) < 2:
             raise InvalidValueError(
-                f"MemberMean takes outputs (K, ...) of K ensemble members; the net gives {tuple(out_shape)}."
+                f"MemberMean takes outputs (K, ...) of K ensemble members; the net gives {tuple(out_shape)}. End the "
+                "network with a MemberDense layer."
             )
         try:
             self.loss.check(out_shape[1:], classes, target_shape)
         except ValueError as e:
-            raise InvalidValueError(f"MemberMean, per member: {e}") from e
+            raise InvalidValueError(f"MemberMean cannot apply its loss to the output of an ensemble member: {e}") from e

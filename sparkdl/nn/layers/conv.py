@@ -43,6 +43,8 @@ class Conv2D(Layer):
 
     `y[n, h, w, f] = b[f] + sum_ijc x[n, h*sh - top + i*dh, w*sw - left + j*dw, c] W[i, j, c, f]`
 
+    Here (sh, sw) is the stride, (dh, dw) the dilation, (kh, kw) the kernel size and (top, left) the padding.
+
     Shapes: input (N, H, W, C); output (N, OH, OW, filters); parameters W (kh, kw, C / groups, filters), b (filters,).
 
     Args:
@@ -85,27 +87,28 @@ class Conv2D(Layer):
             )
         check_choice("Conv2D", "padding_mode", self.padding_mode, MODES)
         check_choice("Conv2D", "algorithm", self.algorithm, ALGORITHM_CHOICES)
-        self._build_window((1, 1, self.groups))
+        self._build_sliding_window((1, 1, self.groups))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        win = self._build_window(in_shape)
+        win = self._build_sliding_window(in_shape)
         if self.padding_mode != "zeros":
             check_padding_fits("Conv2D", in_shape, win.pads, self.padding_mode)
         return (*compute_output_size("Conv2D", in_shape, win), self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        kernel, c = self._build_window(in_shape).kernel, in_shape[2]
+        kernel, c = self._build_sliding_window(in_shape).kernel, in_shape[2]
         specs = {"W": ParamSpec((*kernel, c // self.groups, self.filters), self.init)}
         if self.bias:
             specs["b"] = ParamSpec((self.filters,), Zeros())
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
-        W, win = p["W"], self._build_window(x.shape[1:])
+        W, win = p["W"], self._build_sliding_window(x.shape[1:])
         if x.shape[3] != W.shape[2] * self.groups:
             raise InvalidValueError(
                 f"Conv2D(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
-                f"{W.shape[2] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels go last."
+                f"{W.shape[2] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels must be the last "
+                "axis."
             )
         self.out_shape(x.shape[1:])
         x, size = np.ascontiguousarray(x, W.dtype), (x.shape[1], x.shape[2])
@@ -116,11 +119,11 @@ class Conv2D(Layer):
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         (x, size), dy = cache, np.ascontiguousarray(dy)
-        win = image = self._build_window((*size, x.shape[3]))
+        win = image = self._build_sliding_window((*size, x.shape[3]))
         if self.padding_mode != "zeros":
             win = win._replace(pads=NO_PADDING)
         algorithm = self._choose_algorithm(x, win)
-        if _is_pointwise(win) and self.groups == 1:
+        if _is_pointwise_convolution(win) and self.groups == 1:
             add_product_to_gradient(get_accumulator(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
         elif needs_gradient(g, "W"):
             add_gradient(get_accumulator(g, "W"), algorithm.grad_weights(x, dy, win, self.groups))
@@ -132,7 +135,7 @@ class Conv2D(Layer):
         return dx if win is image else pad2d_grad(dx, size, image.pads, self.padding_mode)
 
     def cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(self._build_window(in_shape).kernel) * in_shape[2] // self.groups
+        taps = math.prod(self._build_sliding_window(in_shape).kernel) * in_shape[2] // self.groups
         return add_memory_cost(
             self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
         )
@@ -147,22 +150,23 @@ class Conv2D(Layer):
         Returns:
             A copy of the layer that always uses the chosen algorithm.
         """
-        problem = ConvProblem(tuple(shape), self.filters, self._build_window(shape[1:]), self.groups, dtype)
+        problem = ConvProblem(tuple(shape), self.filters, self._build_sliding_window(shape[1:]), self.groups, dtype)
         return replace(self, algorithm=choose_algorithm_name(self.algorithm, problem))
 
     def _choose_algorithm(self, x: Array, win: Window) -> ConvAlgorithm:
         return choose_conv_algorithm(self.algorithm, ConvProblem(x.shape, self.filters, win, self.groups, x.dtype.str))
 
-    def _build_window(self, in_shape: Shape) -> Window:
+    def _build_sliding_window(self, in_shape: Shape) -> Window:
         win = build_image_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
         if in_shape[2] % self.groups:
             raise InvalidValueError(
-                f"Conv2D(groups={self.groups}): the channels must be a multiple of groups; got input shape {in_shape}."
+                f"Conv2D(groups={self.groups}): the number of channels must be a multiple of groups; got input shape "
+                f"{in_shape}."
             )
         return win
 
 
-def _is_pointwise(win: Window) -> bool:
+def _is_pointwise_convolution(win: Window) -> bool:
     """Return whether the convolution is 1x1 with no stride or padding, and so a plain matrix product."""
     return win == Window((1, 1))
 
@@ -172,6 +176,8 @@ class Conv2DTranspose(Layer):
     """Transposed 2D convolution, the adjoint of `Conv2D`, for learned upsampling (Zeiler et al. 2010).
 
     `y[n, h*sh - top + i*dh, w*sw - left + j*dw, f] += sum_c x[n, h, w, c] W[i, j, c, f]`, plus the bias.
+
+    Here (sh, sw) is the stride, (dh, dw) the dilation, (kh, kw) the kernel size and (top, left) the padding.
 
     Shapes: input (N, H, W, C); output (N, OH, OW, filters); parameters W (kh, kw, C / groups, filters), b (filters,).
 
@@ -213,14 +219,16 @@ class Conv2DTranspose(Layer):
                 f"Conv2DTranspose(output_padding={self.output_padding}) must be less than the stride {win.stride}."
             )
         if self.padding == "same" and extra != (0, 0):
-            raise InvalidValueError('Conv2DTranspose: "same" fixes the output size; leave output_padding at 0.')
+            raise InvalidValueError(
+                'Conv2DTranspose: output_padding must be 0 with padding="same", which already fixes the output size.'
+            )
 
     def out_shape(self, in_shape: Shape) -> Shape:
         self._check_input(in_shape)
         size = self._compute_output_size((in_shape[0], in_shape[1]))
         if min(size) < 1:
             raise InvalidValueError(
-                f"Conv2DTranspose: padding {self.padding} crops all of the output of samples {in_shape}. "
+                f"Conv2DTranspose: padding {self.padding} crops all of the output for input shape {in_shape}. "
                 "Reduce the padding."
             )
         return (*size, self.filters)
@@ -238,7 +246,8 @@ class Conv2DTranspose(Layer):
         if x.shape[3] != W.shape[2] * self.groups:
             raise InvalidValueError(
                 f"Conv2DTranspose(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
-                f"{W.shape[2] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels go last."
+                f"{W.shape[2] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels must be the last "
+                "axis."
             )
         x = np.ascontiguousarray(x, W.dtype)
         bias = p["b"] if self.bias else None
@@ -259,7 +268,7 @@ class Conv2DTranspose(Layer):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         win = self._build_forward_conv_window((1, 1))
         madds = math.prod(in_shape) * math.prod(win.kernel) * self.filters // self.groups
@@ -272,7 +281,7 @@ class Conv2DTranspose(Layer):
         check_image_shape("Conv2DTranspose", in_shape)
         if in_shape[2] % self.groups:
             raise InvalidValueError(
-                f"Conv2DTranspose(groups={self.groups}): the channels must be a multiple of groups; "
+                f"Conv2DTranspose(groups={self.groups}): the number of channels must be a multiple of groups; "
                 f"got input shape {in_shape}."
             )
 
@@ -280,7 +289,7 @@ class Conv2DTranspose(Layer):
         return to_height_width("Conv2DTranspose: output_padding", self.output_padding, 0)
 
     def _build_forward_conv_window(self, out_size: Pair) -> Window:
-        """Return the window of the forward convolution that maps this layer's output to its input."""
+        """Return the kernel size, stride, dilation and padding of the convolution that this layer transposes."""
         return build_image_window(
             "Conv2DTranspose", (*out_size, 1), self.kernel, self.stride, self.padding, self.dilation
         )

@@ -198,21 +198,21 @@ class MaxPool1D(Layer):
         _check_pool_options(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(sequence_to_image_shape("MaxPool1D", in_shape))[1:]
+        return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("MaxPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
         sequence_to_image_shape("MaxPool1D", x.shape[1:])
-        y, cache = self._layer2d.forward(p, x[:, None], ctx)
+        y, cache = self._equivalent_2d_layer.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(sequence_to_image_shape("MaxPool1D", in_shape))
+        return self._equivalent_2d_layer.cost(sequence_to_image_shape("MaxPool1D", in_shape))
 
     @property
-    def _layer2d(self) -> MaxPool2D:
+    def _equivalent_2d_layer(self) -> MaxPool2D:
         return MaxPool2D(*_to_2d_pool_options(self), self.ceil_mode, (1, self.dilation))
 
 
@@ -227,7 +227,7 @@ class AvgPool1D(Layer):
         stride: Step between windows. Defaults to `size`.
         padding: "valid" (none), "same", an integer or (left, right).
         ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
-        count_include_pad: Whether padding zeros count toward the mean. The overhang from `ceil_mode` never does.
+        count_include_pad: Whether padding zeros count toward the mean. Padding added by `ceil_mode` never does.
     """
 
     size: int = 2
@@ -240,21 +240,21 @@ class AvgPool1D(Layer):
         _check_pool_options(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return self._layer2d.out_shape(sequence_to_image_shape("AvgPool1D", in_shape))[1:]
+        return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("AvgPool1D", in_shape))[1:]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Pair]:
         sequence_to_image_shape("AvgPool1D", x.shape[1:])
-        y, cache = self._layer2d.forward(p, x[:, None], ctx)
+        y, cache = self._equivalent_2d_layer.forward(p, x[:, None], ctx)
         return y[:, 0], cache
 
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self._layer2d.backward(p, cache, dy[:, None], g, ctx)[:, 0]
+        return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
     def cost(self, in_shape: Shape) -> Cost:
-        return self._layer2d.cost(sequence_to_image_shape("AvgPool1D", in_shape))
+        return self._equivalent_2d_layer.cost(sequence_to_image_shape("AvgPool1D", in_shape))
 
     @property
-    def _layer2d(self) -> AvgPool2D:
+    def _equivalent_2d_layer(self) -> AvgPool2D:
         return AvgPool2D(*_to_2d_pool_options(self), self.ceil_mode, self.count_include_pad)
 
 
@@ -268,11 +268,11 @@ def _check_pool_options(layer: MaxPool1D | AvgPool1D) -> None:
     check_positive(name, "size", layer.size)
     check_positive(name, "stride", layer.size if layer.stride is None else layer.stride)
     try:
-        _ = layer._layer2d
+        _ = layer._equivalent_2d_layer
     except ValueError as e:
         raise InvalidValueError(str(e).replace("Pool2D", "Pool1D")) from None
 
 
-def _add_height_axis(p: Params) -> dict[str, Any]:
+def _add_height_axis(params: Params) -> dict[str, Any]:
     """View 1D convolution parameters as 2D ones, by adding a leading height axis to W."""
-    return {**p, "W": p["W"][None]}
+    return {**params, "W": params["W"][None]}

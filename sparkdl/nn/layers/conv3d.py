@@ -31,7 +31,7 @@ VolumePadding = str | int | Triple | tuple[Pair, Pair, Pair]
 
 
 class _Window3D(NamedTuple):
-    """A 3D window, factored into a window along the depth axis and one over each (H, W) slice."""
+    """Sliding window of a 3D convolution: its size, stride, dilation and padding in depth and in the image plane."""
 
     depth: Window
     image: Window
@@ -43,7 +43,7 @@ class _Window3D(NamedTuple):
             extent = (self.depth.extent[0], *self.image.extent)
             raise InvalidValueError(
                 f"{layer}: a window of {extent} (depth, height, width) does not fit samples of shape {in_shape}. "
-                f"Use a smaller kernel or dilation, or more padding?"
+                f"Use a smaller kernel or dilation, or more padding."
             )
         return size
 
@@ -54,7 +54,9 @@ class Conv3D(Layer):
 
     `y[n, d, h, w] = b + sum_ijk x[n, d*sd - front + i*dd, h*sh - top + j*dh, w*sw - left + k*dw] W[i, j, k]`
 
-    It is computed as a 2D convolution of OD images with kd * C channels, which are copied from the input.
+    It is computed as a 2D convolution, with the depth slices under the kernel stacked as channels.
+
+    In the formula, (sd, sh, sw) is the stride, (dd, dh, dw) the dilation and (front, top, left) the padding.
 
     Shapes: input (N, D, H, W, C); output (N, OD, OH, OW, filters); parameters W (kd, kh, kw, C / groups, filters), b
     (filters,).
@@ -87,13 +89,13 @@ class Conv3D(Layer):
             raise InvalidValueError(
                 f"Conv3D(filters={self.filters}, groups={self.groups}): filters must be a multiple of groups."
             )
-        self._build_windows((1, 1, 1, self.groups))
+        self._build_sliding_window((1, 1, 1, self.groups))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return (*self._build_windows(in_shape).out_size("Conv3D", in_shape), self.filters)
+        return (*self._build_sliding_window(in_shape).out_size("Conv3D", in_shape), self.filters)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        depth, image = self._build_windows(in_shape)
+        depth, image = self._build_sliding_window(in_shape)
         kernel = (depth.kernel[0], *image.kernel, in_shape[3] // self.groups, self.filters)
         return {"W": ParamSpec(kernel, self.init)} | ({"b": ParamSpec((self.filters,), Zeros())} if self.bias else {})
 
@@ -102,14 +104,15 @@ class Conv3D(Layer):
         if x.ndim != 5 or x.shape[4] != W.shape[3] * self.groups:
             raise InvalidValueError(
                 f"Conv3D(filters={self.filters}, groups={self.groups}) expects x of shape (N, D, H, W, "
-                f"{W.shape[3] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels go last."
+                f"{W.shape[3] * self.groups}) to match its weights {W.shape}; got {x.shape}. Channels must be the last "
+                "axis."
             )
         self.out_shape(x.shape[1:])
         x = np.ascontiguousarray(x, W.dtype)
-        return conv3d(x, W, *self._build_windows(x.shape[1:]), self.groups, p["b"] if self.bias else None), x
+        return conv3d(x, W, *self._build_sliding_window(x.shape[1:]), self.groups, p["b"] if self.bias else None), x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        x, dy, windows = cache, np.ascontiguousarray(dy), self._build_windows(cache.shape[1:])
+        x, dy, windows = cache, np.ascontiguousarray(dy), self._build_sliding_window(cache.shape[1:])
         if needs_gradient(g, "W"):
             add_gradient(get_accumulator(g, "W"), conv3d_grad_weights(x, dy, *windows, self.groups))
         if self.bias:
@@ -122,15 +125,16 @@ class Conv3D(Layer):
             self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
         )
 
-    def _build_windows(self, in_shape: Shape) -> _Window3D:
+    def _build_sliding_window(self, in_shape: Shape) -> _Window3D:
         _check_volume_shape("Conv3D", in_shape)
         if in_shape[3] % self.groups:
             raise InvalidValueError(
-                f"Conv3D(groups={self.groups}): the channels must be a multiple of groups; got input shape {in_shape}."
+                f"Conv3D(groups={self.groups}): the number of channels must be a multiple of groups; got input shape "
+                f"{in_shape}."
             )
         options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
         k, s, d = (_to_depth_height_width("Conv3D", name, value) for name, value in options.items())
-        over_depth, over_plane = _split_padding("Conv3D", self.padding)
+        over_depth, over_plane = _split_depth_and_plane_padding("Conv3D", self.padding)
         depth = build_image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), over_depth, (d[0], 1))
         return _Window3D(depth, build_image_window("Conv3D", in_shape[1:], k[1:], s[1:], over_plane, d[1:]))
 
@@ -146,23 +150,23 @@ class _Pool3D(Layer):
 
     def __post_init__(self) -> None:
         try:
-            _ = self._pooling_stages
+            _ = self._plane_and_depth_pools
         except ValueError as e:
             raise InvalidValueError(str(e).replace("Pool2D", "Pool3D")) from None
 
     @property
     @abstractmethod
-    def _pooling_stages(self) -> tuple[Layer, Layer]:
-        """The two 2D pooling layers: one over slices (H, W, C), and one along the depth (D, OH * OW, C)."""
+    def _plane_and_depth_pools(self) -> tuple[Layer, Layer]:
+        """The two 2D layers that implement 3D pooling: the first pools height and width, the second pools depth."""
 
     def out_shape(self, in_shape: Shape) -> Shape:
         _check_volume_shape(type(self).__name__, in_shape)
-        (d, *image), (over_plane, over_depth) = in_shape, self._pooling_stages
+        (d, *image), (over_plane, over_depth) = in_shape, self._plane_and_depth_pools
         oh, ow, c = over_plane.out_shape(tuple(image))
         return over_depth.out_shape((d, oh * ow, c))[0], oh, ow, c
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Shape, Any, Any]]:
-        shape, (over_plane, over_depth) = self.out_shape(x.shape[1:]), self._pooling_stages
+        shape, (over_plane, over_depth) = self.out_shape(x.shape[1:]), self._plane_and_depth_pools
         n, d, *image = x.shape
         slices, first = over_plane.forward({}, x.reshape(n * d, *image), ctx)
         y, second = over_depth.forward({}, slices.reshape(n, d, shape[1] * shape[2], shape[3]), ctx)
@@ -170,12 +174,12 @@ class _Pool3D(Layer):
 
     def backward(self, p: Params, cache: tuple[Shape, Any, Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         shape, first, second = cache
-        (n, od, oh, ow, c), (over_plane, over_depth) = dy.shape, self._pooling_stages
+        (n, od, oh, ow, c), (over_plane, over_depth) = dy.shape, self._plane_and_depth_pools
         slices = over_depth.backward({}, second, dy.reshape(n, od, oh * ow, c), g, ctx)
         return over_plane.backward({}, first, slices.reshape(n * shape[1], oh, ow, c), g, ctx).reshape(shape)
 
     def cost(self, in_shape: Shape) -> Cost:
-        (over_plane, over_depth), (_, oh, ow, c) = self._pooling_stages, self.out_shape(in_shape)
+        (over_plane, over_depth), (_, oh, ow, c) = self._plane_and_depth_pools, self.out_shape(in_shape)
         both = (
             over_plane.cost(in_shape[1:])
             .repeat_in_parallel(in_shape[0])
@@ -183,12 +187,12 @@ class _Pool3D(Layer):
         )
         return add_memory_cost(self, in_shape, replace(both, moved=0))
 
-    def _split_pooling_options(self) -> tuple[_Options, _Options]:
-        """Return the size, stride, padding and ceil_mode of each of the two 2D pooling stages."""
+    def _split_plane_and_depth_options(self) -> tuple[_Options, _Options]:
+        """Return (size, stride, padding, ceil_mode) for pooling over height and width, and for pooling over depth."""
         name = type(self).__name__
         k = _to_depth_height_width(name, "size", self.size)
         s = _to_depth_height_width(name, "stride", self.size if self.stride is None else self.stride)
-        over_depth, over_plane = _split_padding(name, self.padding)
+        over_depth, over_plane = _split_depth_and_plane_padding(name, self.padding)
         return (k[1:], s[1:], over_plane, self.ceil_mode), ((k[0], 1), (s[0], 1), over_depth, self.ceil_mode)
 
 
@@ -209,10 +213,10 @@ class MaxPool3D(_Pool3D):
     dilation: TripleLike = 1
 
     @property
-    def _pooling_stages(self) -> tuple[Layer, Layer]:
+    def _plane_and_depth_pools(self) -> tuple[Layer, Layer]:
         d, (over_plane, over_depth) = (
             _to_depth_height_width("MaxPool3D", "dilation", self.dilation),
-            self._split_pooling_options(),
+            self._split_plane_and_depth_options(),
         )
         return MaxPool2D(*over_plane, d[1:]), MaxPool2D(*over_depth, (d[0], 1))
 
@@ -228,20 +232,23 @@ class AvgPool3D(_Pool3D):
         stride: Step between windows. Defaults to `size`.
         padding: "valid" (none), "same", an integer, three integers or three (before, after) pairs.
         ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
-        count_include_pad: Whether padding zeros count toward the mean. The overhang from `ceil_mode` never does.
+        count_include_pad: Whether padding zeros count toward the mean. Padding added by `ceil_mode` never does.
     """
 
     count_include_pad: bool = False
 
     @property
-    def _pooling_stages(self) -> tuple[Layer, Layer]:
-        over_plane, over_depth = self._split_pooling_options()
+    def _plane_and_depth_pools(self) -> tuple[Layer, Layer]:
+        over_plane, over_depth = self._split_plane_and_depth_options()
         return AvgPool2D(*over_plane, self.count_include_pad), AvgPool2D(*over_depth, self.count_include_pad)
 
 
 def _check_volume_shape(layer: str, in_shape: Shape) -> None:
     if len(in_shape) != 4:
-        raise InvalidValueError(f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Reshape first?")
+        raise InvalidValueError(
+            f"{layer} expects samples of shape (D, H, W, C); got {tuple(in_shape)}. Add a Reshape layer before this "
+            "layer."
+        )
 
 
 def _to_depth_height_width(layer: str, name: str, value: Any) -> Triple:
@@ -252,15 +259,16 @@ def _to_depth_height_width(layer: str, name: str, value: Any) -> Triple:
     return values
 
 
-def _split_padding(layer: str, padding: Any) -> tuple[Padding, Padding]:
-    """Split 3D padding into the 2D paddings of the depth axis (D, 1) and the slices (H, W)."""
+def _split_depth_and_plane_padding(layer: str, padding: Any) -> tuple[Padding, Padding]:
+    """Split a 3D padding option into the padding of the depth axis and the padding of height and width."""
     if isinstance(padding, str):
         return padding, padding
     sides = tuple(padding) if isinstance(padding, tuple | list) else (padding,) * 3
     pairs: tuple[Any, ...] = tuple(side if isinstance(side, tuple | list) else (side, side) for side in sides)
     if len(pairs) != 3:
         raise InvalidValueError(
-            f'{layer}: padding must be "same", "valid", p, three numbers or three pairs, (depth, height, width); got '
+            f'{layer}: padding must be "same", "valid", an integer, or three integers or (before, after) pairs for '
+            "depth, height and width; got "
             f"{padding!r}."
         )
     return (pairs[0], (0, 0)), (pairs[1], pairs[2])

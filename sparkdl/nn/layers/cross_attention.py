@@ -46,7 +46,7 @@ class CrossAttention(Layer):
     Args:
         heads: Number of attention heads. It must divide D.
         queries: Length Tq of the query sequence.
-        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+        mask_value: Time steps whose features all equal this value are padding. They are ignored and stay padding in the
             output. None disables masking.
         bias: Whether to add a learned bias.
         init: Initializer for the weights.
@@ -66,12 +66,13 @@ class CrossAttention(Layer):
         check_sequence_shape("CrossAttention", in_shape)
         if in_shape[0] <= self.queries:
             raise InvalidValueError(
-                f"CrossAttention(queries={self.queries}) needs more steps than queries, because the context sequence "
+                f"CrossAttention(queries={self.queries}) needs an input with more time steps than queries, because the "
+                "context sequence "
                 f"follows the queries in the input; got input shape {tuple(in_shape)}."
             )
         if in_shape[1] % self.heads or in_shape[1] < 1:
             raise InvalidValueError(
-                f"CrossAttention(heads={self.heads}) needs a width that is a multiple of heads; "
+                f"CrossAttention(heads={self.heads}) needs a feature size (last axis) that is a multiple of heads; "
                 f"got input shape {tuple(in_shape)}."
             )
         return self.queries, in_shape[1]
@@ -83,13 +84,13 @@ class CrossAttention(Layer):
         return specs | ({name: ParamSpec((n,), Zeros()) for name, n in biases.items()} if self.bias else {})
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample of the projections and attention, including padding steps.
+        """Estimate the forward cost per sample of the projections and attention, including padded positions.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         (t, d), keys = self.out_shape(in_shape), in_shape[0] - self.queries
         projections = estimate_dot_product_cost(t * d, d, self.bias).in_parallel_with(
@@ -138,12 +139,12 @@ class CrossAttention(Layer):
         parts = matmul(dq, p["Wq"].T).reshape(query_input.shape), matmul(dkv, p["W"].T).reshape(context.shape)
         return np.concatenate(parts, axis=1)
 
-    def _split_heads(self, like: Array, *arrays: Array) -> list[Array]:
-        """Split projections (N * T, K * D) into attention heads: K views of shape (N, heads, T, D / heads).
+    def _split_heads(self, sequences: Array, *arrays: Array) -> list[Array]:
+        """Split query, key or value projections into attention heads, without copying.
 
-        `like` supplies the sizes (N, T, D).
+        `sequences` supplies the shape (batch, time, width). Each returned view is (batch, heads, time, width / heads).
         """
-        return [part for rows in arrays for part in split_heads(rows, like.shape, self.heads)]
+        return [part for rows in arrays for part in split_heads(rows, sequences.shape, self.heads)]
 
 
 def _merge_batch_and_time(x: Array) -> Array:

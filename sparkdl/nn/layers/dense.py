@@ -52,7 +52,7 @@ class Dense(Layer):
         if len(in_shape) not in (1, 2):
             raise InvalidValueError(
                 f"Dense(units={self.units}) expects samples of shape (D,), or sequences (T, D); got "
-                f"{tuple(in_shape)}. Flatten first?"
+                f"{tuple(in_shape)}. Add a Flatten layer before this layer."
             )
         return (*in_shape[:-1], self.units)
 
@@ -67,7 +67,7 @@ class Dense(Layer):
         if x.ndim not in (2, 3) or x.shape[-1] != len(W):
             raise InvalidValueError(
                 f"Dense(units={self.units}) expects x of shape (N, {len(W)}) or (N, T, {len(W)}); got {x.shape}. "
-                f"Flatten first?"
+                f"Add a Flatten layer before this layer."
             )
         y = apply_linear(_flatten_leading_axes(x), W, p["b"] if self.bias else None)
         return y.reshape(*x.shape[:-1], self.units), x
@@ -90,5 +90,5 @@ class Dense(Layer):
 
 
 def _flatten_leading_axes(x: Array) -> Array:
-    """Merge all leading axes: (N, ..., D) -> (R, D)."""
+    """Reshape an array to a matrix by merging all axes except the last."""
     return x.reshape(math.prod(x.shape[:-1]), x.shape[-1])

@@ -1,4 +1,4 @@
-"""Dropout."""
+"""The Dropout layer and the sampling of dropout masks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Further element-wise layers, used by mobile architectures and imported ONNX graphs."""
+"""Element-wise layers such as Clip, Power and HardSwish, used by mobile architectures and imported ONNX graphs."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class Clip(Layer):
 
     @property
     def limits(self) -> tuple[float, float]:
-        """The bounds (low, high), with infinities in place of None."""
+        """The clipping bounds (low, high), with -inf or inf for a bound that is not set."""
         return -math.inf if self.low is None else self.low, math.inf if self.high is None else self.high
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -158,7 +158,9 @@ class PReLU(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if not in_shape:
-            raise InvalidValueError("PReLU expects samples of shape (..., C); got (). Add a channel axis?")
+            raise InvalidValueError(
+                "PReLU expects samples of shape (..., C); got (). Add a channel axis with Reshape((1,))."
+            )
         return in_shape
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:

@@ -46,7 +46,7 @@ class Embedding(Layer):
         check_positive("Embedding", "dim", self.dim)
         if self.padding_idx is not None and not 0 <= self.padding_idx < self.size:
             raise InvalidValueError(
-                f"Embedding(padding_idx={self.padding_idx}): must be an index in 0..{self.size - 1}."
+                f"Embedding(padding_idx={self.padding_idx}): padding_idx must be an index in 0..{self.size - 1}."
             )
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -81,7 +81,7 @@ class Embedding(Layer):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         rows = math.prod(in_shape)
         return Cost(moved=rows + 2 * rows * self.dim, parameters=self.size * self.dim)
@@ -91,7 +91,7 @@ class Embedding(Layer):
         if not exact:
             raise InvalidValueError(
                 f"Embedding(size={self.size}): {x.dtype} has exact integers up to 2^{np.finfo(x.dtype).nmant + 1} "
-                f"only. Train in float64, or hash the indices into fewer rows."
+                f"only, too few to index this embedding table. Train in float64, or hash the indices into fewer rows."
             )
         with np.errstate(invalid="ignore"):  # NaN and infinities are found below
             indices = x.astype(np.intp)

@@ -49,7 +49,10 @@ class EmbeddingBag(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if tuple(in_shape) != (1,):
-            raise InvalidValueError(f"EmbeddingBag takes one bag per sample, of shape (1,); got {tuple(in_shape)}.")
+            raise InvalidValueError(
+                "EmbeddingBag takes one bag per sample (a text or sparse vector column), of shape (1,); got "
+                f"{tuple(in_shape)}."
+            )
         return (self.dim,)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -75,12 +78,12 @@ class EmbeddingBag(Layer):
         return {"E": (0,)}
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost of a sample with one index, since the real number depends on the data.
+        """Estimate the forward compute cost, assuming one embedding lookup per sample (the real number varies).
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         return Cost(work=2 * self.dim, depth=1, moved=1 + 2 * self.dim, parameters=self.size * self.dim)

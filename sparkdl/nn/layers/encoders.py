@@ -53,7 +53,7 @@ class TextEncoder(PackedTransformer):
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {TOKEN_TABLE: range(in_shape[0])}
 
-    def _max_tokens(self, in_shape: Shape) -> int:
+    def _compute_max_tokens_per_sample(self, in_shape: Shape) -> int:
         limit = self.positions - self.first_position
         if len(in_shape) != 1 or in_shape[0] > limit:
             raise InvalidValueError(
@@ -64,13 +64,13 @@ class TextEncoder(PackedTransformer):
     def _count_tokens(self, x: Array) -> Array:
         return np.asarray(np.count_nonzero(x, axis=1))
 
-    def _embedding_specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         sizes = {TOKEN_TABLE: self.vocabulary + 1, "positions": self.positions, "types": self.token_types}
         return {name: ParamSpec((size, self.width), EMBEDDING_INIT) for name, size in sizes.items() if size}
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
         h, _ = Embedding(len(p["tokens"]["E"]), self.width).forward(p["tokens"], x[x != 0], Ctx())
-        h += p["positions"][self._list_positions(x)]
+        h += p["positions"][self._compute_position_ids(x)]
         if self.token_types:
             h += p["types"][0]
         return h
@@ -79,12 +79,12 @@ class TextEncoder(PackedTransformer):
         if needs_gradient(g["tokens"], "E"):
             embed_grad(g["tokens"]["E"], x[x != 0].astype(np.intp), dh)
         if needs_gradient(g, "positions"):
-            embed_grad(g["positions"], self._list_positions(x), dh)
+            embed_grad(g["positions"], self._compute_position_ids(x), dh)
         if self.token_types:
             g["types"][0] += dh.sum(axis=0)
 
-    def _list_positions(self, x: Array) -> Array:
-        """Return the position index (R,) of each token that is not padding."""
+    def _compute_position_ids(self, x: Array) -> Array:
+        """Return the position embedding index of every non-padding token in the batch, as one flat array."""
         return np.asarray(np.cumsum(x != 0, axis=1)[x != 0] + (self.first_position - 1))
 
 
@@ -104,7 +104,7 @@ class VisionTransformer(PackedTransformer):
 
     patch: int = 16
 
-    def _max_tokens(self, in_shape: Shape) -> int:
+    def _compute_max_tokens_per_sample(self, in_shape: Shape) -> int:
         check_positive("VisionTransformer", "patch", self.patch)
         if len(in_shape) != 3 or in_shape[0] % self.patch or in_shape[1] % self.patch:
             raise InvalidValueError(
@@ -114,31 +114,34 @@ class VisionTransformer(PackedTransformer):
         return 1 + in_shape[0] * in_shape[1] // self.patch**2
 
     def _count_tokens(self, x: Array) -> Array:
-        return np.full(len(x), self._max_tokens(x.shape[1:]))
+        return np.full(len(x), self._compute_max_tokens_per_sample(x.shape[1:]))
 
-    def _embedding_specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        shapes = {"class_token": (self.width,), "positions": (self._max_tokens(in_shape), self.width)}
+    def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        shapes = {
+            "class_token": (self.width,),
+            "positions": (self._compute_max_tokens_per_sample(in_shape), self.width),
+        }
         specs = {name: ParamSpec(shape, EMBEDDING_INIT) for name, shape in shapes.items()}
         projection = Dense(self.width).specs((self.patch**2 * in_shape[2],))
         return specs | {f"patches/{name}": spec for name, spec in projection.items()}
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
-        patches = self._view_patches(x).reshape(len(x), -1, len(p["patches"]["W"]))
+        patches = self._split_into_patches(x).reshape(len(x), -1, len(p["patches"]["W"]))
         h = np.tile(p["positions"], (len(x), 1, 1))
         h[:, 0] += p["class_token"]
         h[:, 1:] += Dense(self.width).forward(p["patches"], patches, Ctx())[0]
         return h.reshape(-1, self.width)
 
     def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
-        dh, grid = dh.reshape(len(x), -1, self.width), self._view_patches(x)
+        dh, grid = dh.reshape(len(x), -1, self.width), self._split_into_patches(x)
         add_gradient(get_accumulator(g, "positions"), dh.sum(axis=0))
         add_gradient(get_accumulator(g, "class_token"), dh[:, 0].sum(axis=0))
         patches = grid.reshape(len(x), -1, len(p["patches"]["W"]))
         dpatches = Dense(self.width).backward(p["patches"], patches, dh[:, 1:], g["patches"], Ctx(dx=ctx.dx))
         return dpatches.reshape(grid.shape).swapaxes(2, 3).reshape(x.shape) if ctx.dx else None
 
-    def _view_patches(self, x: Array) -> Array:
-        """View images as (N, H / patch, W / patch, patch, patch * C)."""
+    def _split_into_patches(self, x: Array) -> Array:
+        """Split images (N, H, W, C) into square patches, as a view (N, H / patch, W / patch, patch, patch * C)."""
         return x.reshape(len(x), x.shape[1] // self.patch, self.patch, x.shape[2] // self.patch, -1).swapaxes(2, 3)
 
 

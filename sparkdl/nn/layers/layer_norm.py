@@ -46,7 +46,7 @@ class LayerNorm(Layer):
         _check_eps(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _require_channels(self, in_shape)
+        return _require_channel_axis(self, in_shape)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return _declare_affine_params(self, in_shape)
@@ -92,9 +92,10 @@ class GroupNorm(Layer):
         _check_eps(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        if _require_channels(self, in_shape)[-1] % self.groups:
+        if _require_channel_axis(self, in_shape)[-1] % self.groups:
             raise InvalidValueError(
-                f"GroupNorm(groups={self.groups}): the channels must be a multiple of groups; got input shape "
+                f"GroupNorm(groups={self.groups}): the number of channels must be a multiple of groups; got input "
+                "shape "
                 f"{tuple(in_shape)}."
             )
         return in_shape
@@ -142,21 +143,21 @@ class RMSNorm(Layer):
         _check_eps(self)
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return _require_channels(self, in_shape)
+        return _require_channel_axis(self, in_shape)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         width = self.out_shape(in_shape)[-1:]
         return {"gamma": ParamSpec(width, Ones())} if self.affine else {}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array]]:
-        gamma = _get_gamma(self, p, x)
+        gamma = _get_scale_param(self, p, x)
         rows = np.ascontiguousarray(x, gamma.dtype).reshape(math.prod(x.shape[:-1]), x.shape[-1])
         y, inv = rms_norm(rows, gamma, self.eps)
         return y.reshape(x.shape), (rows, inv)
 
     def backward(self, p: Params, cache: tuple[Array, Array], dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, inv = cache
-        dx, dgamma = rms_norm_grad(x, dy.reshape(x.shape), _get_gamma(self, p, x), inv)
+        dx, dgamma = rms_norm_grad(x, dy.reshape(x.shape), _get_scale_param(self, p, x), inv)
         if self.affine:
             g["gamma"] += dgamma
         return dx.reshape(dy.shape)
@@ -168,18 +169,18 @@ class RMSNorm(Layer):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         rows, n = math.prod(in_shape[:-1]), self.out_shape(in_shape)[-1]
         work, depth = rows * (3 * n + 2), compute_reduction_depth(n) + 5
         return add_memory_cost(self, in_shape, Cost(work=work + rows * n * self.affine, depth=depth + self.affine))
 
 
-def _estimate_normalization_cost(layer: LayerNorm | GroupNorm, in_shape: Shape, rows: int, n: int) -> Cost:
-    """Estimate the forward cost of a normalization layer. `rows` is the number of groups and `n` their size."""
-    work, depth = rows * (5 * n + 2), 2 * compute_reduction_depth(n) + 7
+def _estimate_normalization_cost(layer: LayerNorm | GroupNorm, in_shape: Shape, groups: int, group_size: int) -> Cost:
+    """Estimate the forward compute cost of normalizing `groups` groups of `group_size` values each."""
+    work, depth = groups * (5 * group_size + 2), 2 * compute_reduction_depth(group_size) + 7
     return add_memory_cost(
-        layer, in_shape, Cost(work=work + 2 * rows * n * layer.affine, depth=depth + 2 * layer.affine)
+        layer, in_shape, Cost(work=work + 2 * groups * group_size * layer.affine, depth=depth + 2 * layer.affine)
     )
 
 
@@ -188,26 +189,26 @@ def _check_eps(layer: LayerNorm | GroupNorm | RMSNorm) -> None:
         raise InvalidValueError(f"{type(layer).__name__}(eps={layer.eps}): eps must be finite and above 0.")
 
 
-def _require_channels(layer: Layer, in_shape: Shape) -> Shape:
+def _require_channel_axis(layer: Layer, in_shape: Shape) -> Shape:
     if not in_shape:
         raise InvalidValueError(
-            f"{type(layer).__name__} expects samples of shape (..., C); got (). Add a channel axis?"
+            f"{type(layer).__name__} expects samples of shape (..., C); got (). Add a channel axis with Reshape((1,))."
         )
     return in_shape
 
 
 def _declare_affine_params(layer: LayerNorm | GroupNorm, in_shape: Shape) -> dict[str, ParamSpec]:
-    c = _require_channels(layer, in_shape)[-1:]
+    c = _require_channel_axis(layer, in_shape)[-1:]
     return {"gamma": ParamSpec(c, Ones()), "beta": ParamSpec(c, Zeros())} if layer.affine else {}
 
 
 def _get_affine_params(layer: LayerNorm | GroupNorm, p: Params, x: Array) -> tuple[Array, Array]:
-    """Return gamma and beta, or ones and zeros if the layer is not affine."""
-    gamma = _get_gamma(layer, p, x)
+    """Return a normalization layer's scale (gamma) and shift (beta), or ones and zeros if it learns neither."""
+    gamma = _get_scale_param(layer, p, x)
     return gamma, p["beta"] if layer.affine else np.zeros_like(gamma)
 
 
-def _get_gamma(layer: LayerNorm | GroupNorm | RMSNorm, p: Params, x: Array) -> Array:
+def _get_scale_param(layer: LayerNorm | GroupNorm | RMSNorm, p: Params, x: Array) -> Array:
     if not layer.affine:
         return np.ones(x.shape[-1], np.result_type(x.dtype, np.float32))  # integers are normalized too
     gamma: Array = p["gamma"]
@@ -217,7 +218,7 @@ def _get_gamma(layer: LayerNorm | GroupNorm | RMSNorm, p: Params, x: Array) -> A
 
 
 def _add_affine_grads(layer: LayerNorm | GroupNorm, g: Grads, dgamma: Array, dbeta: Array) -> None:
-    """Add the gradients of gamma and beta to `g` in place, if the layer is affine."""
+    """Add the gradients of a normalization layer's scale and shift, if it has them, to the gradient dict `g`."""
     if layer.affine:
         g["gamma"] += dgamma
         g["beta"] += dbeta

@@ -26,6 +26,8 @@ class LocallyConnected2D(Layer):
 
     `y[n, h, w, f] = b[h, w, f] + sum_ijc x[n, h*sh - top + i*dh, w*sw - left + j*dw, c] W[h, w, i, j, c, f]`
 
+    Here (sh, sw) is the stride, (dh, dw) the dilation, (kh, kw) the kernel size and (top, left) the padding.
+
     Shapes: input (N, H, W, C); output (N, OH, OW, filters); parameters W (OH, OW, kh, kw, C, filters), b (OH, OW,
     filters).
 
@@ -49,20 +51,23 @@ class LocallyConnected2D(Layer):
 
     def __post_init__(self) -> None:
         check_positive("LocallyConnected2D", "filters", self.filters)
-        self._build_window((1, 1, 1))
+        self._build_sliding_window((1, 1, 1))
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        return (*compute_output_size("LocallyConnected2D", in_shape, self._build_window(in_shape)), self.filters)
+        return (
+            *compute_output_size("LocallyConnected2D", in_shape, self._build_sliding_window(in_shape)),
+            self.filters,
+        )
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        y, window = self.out_shape(in_shape), (*self._build_window(in_shape).kernel, in_shape[2])
+        y, window = self.out_shape(in_shape), (*self._build_sliding_window(in_shape).kernel, in_shape[2])
         specs = {"W": ParamSpec((*y[:2], *window, self.filters), PerPosition(self.init))}
         if self.bias:
             specs["b"] = ParamSpec(y, Zeros())
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
-        W, win = p["W"], self._build_window(x.shape[1:])
+        W, win = p["W"], self._build_sliding_window(x.shape[1:])
         if (*compute_output_size("LocallyConnected2D", x.shape[1:], win), x.shape[3]) != (*W.shape[:2], W.shape[4]):
             raise InvalidValueError(
                 f"LocallyConnected2D: weights {W.shape} do not match x {x.shape}; the size of the images is fixed "
@@ -74,17 +79,17 @@ class LocallyConnected2D(Layer):
         return y, x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        x, win = cache, self._build_window(cache.shape[1:])
+        x, win = cache, self._build_sliding_window(cache.shape[1:])
         g["W"] += local2d_grad_weights(x, dy, win)
         if self.bias:
             g["b"] += dy.sum(axis=0)
         return local2d_grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win) if ctx.dx else dy
 
     def cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(self._build_window(in_shape).kernel) * in_shape[2]
+        taps = math.prod(self._build_sliding_window(in_shape).kernel) * in_shape[2]
         return add_memory_cost(
             self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
         )
 
-    def _build_window(self, in_shape: Shape) -> Window:
+    def _build_sliding_window(self, in_shape: Shape) -> Window:
         return build_image_window("LocallyConnected2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)

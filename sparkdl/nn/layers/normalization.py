@@ -61,7 +61,9 @@ class BatchNorm(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if not in_shape:
-            raise InvalidValueError("BatchNorm expects samples of shape (..., C); got (). Add a channel axis?")
+            raise InvalidValueError(
+                "BatchNorm expects samples of shape (..., C); got (). Add a channel axis with Reshape((1,))."
+            )
         return in_shape
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
@@ -145,7 +147,7 @@ class BatchNorm(Layer):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         return add_memory_cost(self, in_shape, Cost(work=2 * math.prod(self.out_shape(in_shape)), depth=2))
 
@@ -166,7 +168,10 @@ class BatchNorm(Layer):
 
 
 def _allreduce_moments(sums: Array, n: int, allreduce: Callable[[Array], None]) -> tuple[Array, int]:
-    """Add up the per-channel sums of x and x^2 (2, C) and the value count over all workers, in one allreduce."""
+    """Sum batch statistics over all workers in one allreduce, for synchronized batch normalization.
+
+    `sums` (2, channels) holds the sums of the inputs and of their squares. `n` is the number of values per channel.
+    """
     packed = np.append(sums, float(n))
     allreduce(packed)
     return packed[:-1].reshape(sums.shape), int(packed[-1])

@@ -1,6 +1,6 @@
-"""A transformer encoder that packs sequences together, so that no computation is spent on padding.
+"""A transformer encoder that concatenates the sequences of a batch, so that no computation is spent on padding.
 
-The tokens of all sequences form one matrix (R, D), sorted by sequence length. Dense layers and LayerNorm work on that
+The tokens of all sequences form one matrix, sorted by sequence length. Dense layers and LayerNorm work on that
 matrix directly. Attention runs once per group of equally long sequences, so it needs no mask.
 """
 
@@ -46,7 +46,9 @@ class _SequenceChunk(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class PackedTransformer(Layer):
-    """Base class of encoders that map a sequence to one vector (N, width). Subclasses embed the input as tokens.
+    """Base class of transformer encoders that map each sample to one vector, without computing on padding tokens.
+
+    Subclasses convert the input, such as text or an image, to token embeddings. The output has shape (N, width).
 
     Args:
         width: Size of a token's hidden state.
@@ -85,41 +87,46 @@ class PackedTransformer(Layer):
         check_choice(owner, "pooling", self.pooling, get_args(Pooling))
         Dropout(self.dropout)  # checks the rate
         if self.width % self.heads:
-            raise InvalidValueError(f"{owner}: width must be a multiple of heads; got {self.width} and {self.heads}.")
+            raise InvalidValueError(
+                f"{owner}: width must be a multiple of heads; got width={self.width} and heads={self.heads}."
+            )
 
     @abstractmethod
-    def _max_tokens(self, in_shape: Shape) -> int:
+    def _compute_max_tokens_per_sample(self, in_shape: Shape) -> int:
         """Return the maximum number of tokens per sample. Raise ValueError if `in_shape` is not supported."""
 
     @abstractmethod
     def _count_tokens(self, x: Array) -> Array:
-        """Return each sample's token count (N,)."""
+        """Return the number of non-padding tokens in each sample of the batch."""
 
     @abstractmethod
-    def _embedding_specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        """Declare the parameters that `_embed_tokens` uses."""
+    def _declare_embedding_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        """Declare the shapes and initializers of the input embedding parameters, such as position embeddings."""
 
     @abstractmethod
     def _embed_tokens(self, p: Params, x: Array) -> Array:
-        """Embed the R tokens of all samples in `x`, and return them as one matrix (R, width) without padding."""
+        """Embed the non-padding tokens of all samples in the batch `x`, as one matrix with a row per token."""
 
     @abstractmethod
     def _backprop_embedding(self, p: Params, x: Array, dh: Array, g: Grads, ctx: Ctx) -> Array | None:
-        """Accumulate the embedding gradients, and return the input gradient if there is one."""
+        """Backpropagate `dh` through the token embedding, adding the parameter gradients to `g` in place.
+
+        Return the input gradient, or None if it is not needed or the input consists of token IDs.
+        """
 
     @property
     def projections(self) -> dict[str, tuple[int, int]]:
-        """Weight shapes of the dense layers in all blocks, by parameter prefix."""
+        """The weight shape of every dense layer in the transformer, keyed by a path such as "block_0/qkv"."""
         d, hidden = self.width, self.hidden
         shapes = {"qkv": (d, 3 * d), "out": (d, d), "up": (d, hidden), "down": (hidden, d)}
         return {f"block_{i}/{name}": shape for i in range(self.depth) for name, shape in shapes.items()}
 
     def out_shape(self, in_shape: Shape) -> Shape:
-        self._max_tokens(in_shape)
+        self._compute_max_tokens_per_sample(in_shape)
         return (self.width,)
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._embedding_specs(in_shape)
+        specs = self._declare_embedding_params(in_shape)
         for path, (inputs, outputs) in self.projections.items():
             specs |= {f"{path}/{name}": spec for name, spec in Dense(outputs).specs((inputs,)).items()}
             if self.lora_rank:
@@ -131,7 +138,7 @@ class PackedTransformer(Layer):
 
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost of the transformer blocks for a sequence of the maximum length."""
-        tokens, total = self._max_tokens(in_shape), Cost()
+        tokens, total = self._compute_max_tokens_per_sample(in_shape), Cost()
         for inputs, outputs in self.projections.values():
             total = total.then(estimate_dot_product_cost(tokens * outputs, inputs, bias=True))
         for _ in range(self.depth):
@@ -139,7 +146,7 @@ class PackedTransformer(Layer):
         return add_memory_cost(self, in_shape, total)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_SequenceChunk]]]:
-        self._max_tokens(x.shape[1:])
+        self._compute_max_tokens_per_sample(x.shape[1:])
         y = np.zeros((len(x), self.width), p["norm"]["gamma"].dtype)
         lengths, chunks, budget = self._count_tokens(x), list[_SequenceChunk](), ACTIVATION_BYTES // y.itemsize
         for rows in _chunk_sequences_by_length(lengths):
@@ -172,9 +179,9 @@ class PackedTransformer(Layer):
 
 
 def _create_chunk_context(ctx: Ctx, seed: int, keep: bool) -> Ctx:
-    """Create the pass context for one chunk of a batch, with its own random seed.
+    """Create the forward and backward pass options for one chunk of a batch, with its own dropout seed.
 
-    The context has no communication hooks, because workers differ in their number of chunks.
+    Communication between workers is disabled, because workers differ in their number of chunks.
     """
     return Ctx(ctx.train, np.random.default_rng(seed) if seed else None, keep=keep)
 
@@ -200,7 +207,7 @@ class _TransformerPass:
         self.tape = list[Any]()
 
     def forward(self, p: Params, h: Array) -> Array:
-        """Map token embeddings (R, D) to pooled vectors (n, D)."""
+        """Run the transformer blocks on the token embeddings `h` (tokens, width). Return one vector per sequence."""
         pre_norm = self.net.pre_norm
         h = self._apply_layer(self.dropout, {}, h if pre_norm else self._apply_layer(self.norm, p["norm"], h))
         for i in range(self.net.depth):
@@ -213,7 +220,10 @@ class _TransformerPass:
         return self._pool_tokens(self._apply_layer(self.norm, p["norm"], h) if pre_norm else h)
 
     def backward(self, p: Params, dy: Array, g: Grads) -> Array:
-        """Accumulate the parameter gradients, and return the gradient (R, D) of the token embeddings."""
+        """Backpropagate through the transformer, adding parameter gradients to `g` in place.
+
+        Return the gradient of the token embeddings, of shape (tokens, width).
+        """
         pre_norm, d = self.net.pre_norm, self._backprop_pooling(dy)
         d = self._backprop_layer(self.norm, p["norm"], d, g["norm"]) if pre_norm else d
         for i in reversed(range(self.net.depth)):
@@ -267,7 +277,9 @@ class _TransformerPass:
 
     def _apply_attention(self, p: Params, x: Array) -> Array:
         qkv, joined = self._apply_dense(p["qkv"], x), np.empty(x.shape, x.dtype)
-        weights = [attention(q, k, v, None, False, out) for q, k, v, out in self._iter_length_groups(qkv, joined)]
+        weights = [
+            attention(q, k, v, None, False, out) for q, k, v, out in self._iter_equal_length_sequences(qkv, joined)
+        ]
         self._save_for_backward((qkv, weights))
         return self._apply_dense(p["out"], joined)
 
@@ -275,14 +287,15 @@ class _TransformerPass:
         djoined = self._backprop_dense(p["out"], dy, g["out"])
         qkv, weights = self.tape.pop()
         dqkv = np.empty_like(qkv)
-        for P, (q, k, v, *grads) in zip(weights, self._iter_length_groups(qkv, djoined, dqkv), strict=True):
+        for P, (q, k, v, *grads) in zip(weights, self._iter_equal_length_sequences(qkv, djoined, dqkv), strict=True):
             attention_grad(q, k, v, P, *grads)
         return self._backprop_dense(p["qkv"], dqkv, g["qkv"])
 
-    def _iter_length_groups(self, *packed: Array) -> Iterator[list[Array]]:
-        """For each group of n sequences of equal length T, yield views (n, heads, T, d) of the given arrays.
+    def _iter_equal_length_sequences(self, *packed: Array) -> Iterator[list[Array]]:
+        """Group the sequences by length, so that attention can run on each group without a padding mask.
 
-        The arrays hold one row per token, with all sequences concatenated and no padding.
+        The given arrays hold one row per token. For each group, yield views of the arrays with the shape (sequences,
+        heads, length, head size).
         """
         start = 0
         for length, count in zip(*np.unique(self.lengths, return_counts=True), strict=True):

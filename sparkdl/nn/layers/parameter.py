@@ -1,4 +1,4 @@
-"""Free-standing parameters and broadcasting, for use in a Graph."""
+"""Layers that output a learned tensor (`Parameter`) or broadcast their input (`Expand`), for `Graph` networks."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ class Parameter(Layer):
         return np.broadcast_to(np.zeros((), dy.dtype), cache)
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Return a cost with the parameter count and no arithmetic, since the output is a view.
+        """Estimate the layer's forward cost. Only its parameters are counted, because it performs no arithmetic.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         return Cost(parameters=int(np.prod(self.shape, dtype=np.int64)))
 

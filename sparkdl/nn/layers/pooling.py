@@ -72,7 +72,8 @@ class MaxPool2D(Layer):
         size = compute_output_size("MaxPool2D", in_shape, win)
         if win.dilation != (1, 1) and not count_window_elements((in_shape[0], in_shape[1]), win).all():
             raise InvalidValueError(
-                f"MaxPool2D: with dilation {win.dilation} and padding {win.pads} some windows miss samples of shape "
+                f"MaxPool2D: with dilation {win.dilation} and padding {win.pads} some pooling windows cover only "
+                "padding for inputs of shape "
                 f"{tuple(in_shape)}. Reduce the dilation or the padding."
             )
         return (*size, in_shape[2])
@@ -110,7 +111,7 @@ class AvgPool2D(Layer):
         stride: Step between windows. Defaults to `size`.
         padding: "valid" (none), "same", p, (ph, pw) or ((top, bottom), (left, right)).
         ceil_mode: Whether to round the output size up, keeping a partial last window if it starts inside the input.
-        count_include_pad: Whether padding zeros count toward the mean. The overhang from `ceil_mode` never does.
+        count_include_pad: Whether padding zeros count toward the mean. Padding added by `ceil_mode` never does.
     """
 
     size: PairLike = 2
@@ -164,7 +165,8 @@ class GlobalAvgPool(Layer):
             check_image_shape("GlobalAvgPool", in_shape)
         if len(in_shape) != 2 and self.mask_value is not None:
             raise InvalidValueError(
-                f"GlobalAvgPool(mask_value={self.mask_value}) takes sequences (T, C); got {in_shape}."
+                f"GlobalAvgPool(mask_value={self.mask_value}) takes sequences (T, C); got {in_shape}. Omit mask_value "
+                "for images and volumes."
             )
         return in_shape[-1:]
 
@@ -191,9 +193,9 @@ class GlobalAvgPool(Layer):
 
 
 def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tuple[Window, Pads]:
-    """Return the pooling window and the padding that the user requested.
+    """Resolve a pooling layer's size, stride, dilation and padding for an input shape.
 
-    The window's own padding also includes the extra end padding that `ceil_mode` needs.
+    Return the `Window`, whose padding includes any extra that `ceil_mode` needs, and the padding without that extra.
     """
     name = type(layer).__name__
     size = to_height_width(f"{name}: size", layer.size)
@@ -202,7 +204,8 @@ def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tupl
     win = build_image_window(name, in_shape, size, stride, layer.padding, dilation)
     if any(2 * max(pads) > k for pads, k in zip(win.pads, win.extent, strict=True)):
         raise InvalidValueError(
-            f"{name}: padding must be at most half the size, or a window could miss the image; "
+            f"{name}: padding must be at most half the size of the pooling window, or a window could cover only "
+            "padding; "
             f"got padding {win.pads} with size {win.extent}."
         )
     if not layer.ceil_mode:
@@ -212,11 +215,11 @@ def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tupl
     return win._replace(pads=(rows, cols)), win.pads
 
 
-def _compute_ceil_mode_padding(start: int, end: int, kernel: int, stride: int) -> int:
+def _compute_ceil_mode_padding(input_end: int, end_padding: int, kernel: int, stride: int) -> int:
     """Return the extra end padding that `ceil_mode` needs for a partial last window, or 0 if there is none."""
-    rest = (start + end - kernel) % stride
-    last = start + end - kernel - rest + stride  # start of the partial window
-    return stride - rest if rest and last < start else 0
+    rest = (input_end + end_padding - kernel) % stride
+    last = input_end + end_padding - kernel - rest + stride  # start of the partial window
+    return stride - rest if rest and last < input_end else 0
 
 
 @dataclass(frozen=True)

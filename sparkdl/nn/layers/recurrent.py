@@ -61,12 +61,12 @@ class Cell(ABC):
         return specs | (self.declare_biases() if self.bias else {})
 
     def declare_biases(self) -> dict[str, ParamSpec]:
-        """Declare the cell's bias parameters."""
+        """Declare the shapes and initializers of the RNN cell's bias parameters."""
         return {"b": ParamSpec((self.gates * self.units,), Zeros())}
 
     @abstractmethod
     def cost(self, width: int) -> Cost:
-        """Return the arithmetic cost of one time step for one sample with `width` input features."""
+        """Estimate the RNN cell's operation count for one time step of one sample with `width` input features."""
 
     def zero_state(self, rows: int, dtype: Any) -> CellState:
         """Return the RNN's all-zero initial state. `rows` is the batch size."""
@@ -74,7 +74,10 @@ class Cell(ABC):
 
     @abstractmethod
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
-        """Run the cell over all steps of x. Return the outputs (T, N, H), the final state and a cache."""
+        """Run the RNN cell over all time steps of x (time, batch, features). The mask `keep` is False at padding.
+
+        Return the outputs (time, batch, units), the final state and the values saved for the backward pass.
+        """
 
     @abstractmethod
     def backward(
@@ -183,41 +186,44 @@ def _merge_time_and_batch(a: Array) -> Array:
 
 
 def _copy_final_state(*states: Array) -> CellState:
-    """Copy the final step of each state array, so that the full arrays can be freed."""
+    """Copy the last time step of each RNN state array, so that the arrays for all time steps can be freed."""
     return tuple(a[-1].copy() for a in states)
 
 
 def _project_inputs(x: Array, p: Params) -> Array:
-    """Compute `x W + b` for all time steps in one matrix product."""
+    """Apply an RNN cell's input weights and bias, `x W + b`, to all time steps in one matrix product."""
     G = matmul(_merge_time_and_batch(x), p["W"], bias=p.get("b"))
     return G.reshape(*x.shape[:2], G.shape[1])
 
 
-def _backprop_input_projection(x: Array, dG: Array, p: Params, g: Grads, wanted: bool) -> Array:
+def _backprop_input_projection(x: Array, dG: Array, p: Params, g: Grads, needs_input_grad: bool) -> Array:
     """Backpropagate through the input projection `x W + b`, accumulating the parameter gradients in `g`.
 
-    The input gradient is computed only if `wanted` is true.
+    The input gradient is computed only if `needs_input_grad` is true.
     """
     rows = _merge_time_and_batch(dG)
     add_product_to_gradient(get_accumulator(g, "W"), _merge_time_and_batch(x).T, rows)
     if "b" in p:
         g["b"] += rows.sum(axis=0)
-    if not wanted:
+    if not needs_input_grad:
         return dG
     return matmul(rows, p["W"].T).reshape(x.shape)
 
 
 class _SequenceInput(NamedTuple):
-    """Input of stacked RNN cells: x (T, N, D), the padding mask `keep` (T, N, 1) and each cell's dropout mask."""
+    """Input sequences of a multi-layer RNN, together with their padding and dropout masks.
+
+    `x` is (time, batch, features). `keep` (time, batch, 1) is False at padding. `kept` has one dropout mask per layer.
+    """
 
     x: Array
     keep: Array | None
     kept: list[Array | None]
 
-    def at(self, which: slice) -> _SequenceInput:
+    def slice_time(self, time_steps: slice) -> _SequenceInput:
         """Return the input and its masks for a range of time steps."""
-        keep, *kept = (None if a is None else a[which] for a in (self.keep, *self.kept))
-        return _SequenceInput(self.x[which], keep, kept)
+        keep, *kept = (None if a is None else a[time_steps] for a in (self.keep, *self.kept))
+        return _SequenceInput(self.x[time_steps], keep, kept)
 
 
 class _TimeSegmentCache(NamedTuple):
@@ -232,7 +238,7 @@ class _TimeSegmentCache(NamedTuple):
     caches: list[Any] | None
 
 
-class _CellStackCache(NamedTuple):
+class _StackedRNNCache(NamedTuple):
     """Values saved for the backward pass after running stacked RNN cells in one direction."""
 
     steps: _SequenceInput
@@ -287,15 +293,15 @@ class _Recurrent(Layer):
         self.out_shape(in_shape)
         specs = {}
         for layer in range(self.layers):
-            for name in self._list_cell_names(layer):
-                own = self._cell.specs(in_shape[1] if layer == 0 else self._output_width)
-                specs.update({f"{name}/{key}": spec for key, spec in own.items()})
+            for name in self._list_names_per_direction(layer):
+                cell_specs = self._cell.specs(in_shape[1] if layer == 0 else self._output_width)
+                specs.update({f"{name}/{key}": spec for key, spec in cell_specs.items()})
         return specs
 
     def cost(self, in_shape: Shape) -> Cost:
-        """Estimate the forward cost per sample over all time steps.
+        """Estimate the RNN's forward compute cost per sample over all time steps.
 
-        Stacked layers overlap on the critical path unless they are bidirectional.
+        The longest chain of dependent operations (`Cost.depth`) assumes that unidirectional layers run as a pipeline.
         """
         self.out_shape(in_shape)
         steps, total, depths = in_shape[0], Cost(), list[int]()
@@ -307,7 +313,7 @@ class _Recurrent(Layer):
         between = 2 * (self.layers - 1) * steps * self._output_width
         return add_memory_cost(self, in_shape, replace(total, depth=depth, moved=between))
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_CellStackCache]]]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[list[_StackedRNNCache]]]:
         W = p["l0"]["W"]
         if x.ndim != 3 or x.shape[2] != len(W):
             raise InvalidValueError(f"{type(self).__name__} expects x of shape (N, T, {len(W)}); got {x.shape}.")
@@ -316,12 +322,14 @@ class _Recurrent(Layer):
         mask = find_unmasked_steps(seq, self.mask_value)
         keep = None if mask is None else mask[:, :, None]
         caches, last = [], []
-        groups, between = self._group_cell_names(), (*seq.shape[:2], self._output_width)
+        groups, between = self._group_layers_into_stacks(), (*seq.shape[:2], self._output_width)
         for i, group in enumerate(groups, 1):
             keep_outputs = self.return_sequences or i < len(groups)
             firsts = [name == "l0" for name in group[0]]
             kept = [None if first else draw_dropout_mask(self.dropout, between, ctx) for first in firsts]
-            runs = [self._run_cell_stack(p, names, _SequenceInput(seq, keep, kept), keep_outputs) for names in group]
+            runs = [
+                self._forward_stacked_layers(p, names, _SequenceInput(seq, keep, kept), keep_outputs) for names in group
+            ]
             if keep_outputs:
                 seq = runs[0][0] if len(runs) == 1 else np.concatenate([runs[0][0], runs[1][0][::-1]], axis=2)
             last = [state for _, state, _ in runs]
@@ -332,15 +340,15 @@ class _Recurrent(Layer):
             seq = np.where(keep, seq, seq.dtype.type(self.mask_value))
         return seq.transpose(1, 0, 2), caches
 
-    def backward(self, p: Params, cache: list[list[_CellStackCache]], dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: list[list[_StackedRNNCache]], dy: Array, g: Grads, ctx: Ctx) -> Array:
         d = dy.transpose(1, 0, 2) if self.return_sequences else None
-        for i, (group, runs) in reversed(list(enumerate(zip(self._group_cell_names(), cache, strict=True)))):
+        for i, (group, runs) in reversed(list(enumerate(zip(self._group_layers_into_stacks(), cache, strict=True)))):
             dxs, dx = [], ctx.dx or i > 0
             for k, (names, run) in enumerate(zip(group, runs, strict=True)):
                 part = slice(k * self.units, (k + 1) * self.units)
                 dlast = dy[:, part] if d is None and i == len(cache) - 1 else None
                 dseq = None if d is None else d[:: -1 if k else 1, :, part]
-                dxs.append(self._backprop_cell_stack(p, names, run, dseq, dlast, g, dx))
+                dxs.append(self._backprop_stacked_layers(p, names, run, dseq, dlast, g, dx))
             if not dx:
                 return dy
             d = dxs[0] if len(dxs) == 1 else dxs[0] + dxs[1]
@@ -351,70 +359,72 @@ class _Recurrent(Layer):
     def _output_width(self) -> int:
         return (2 if self.bidirectional else 1) * self.units
 
-    def _list_cell_names(self, layer: int) -> list[str]:
+    def _list_names_per_direction(self, layer: int) -> list[str]:
         return [f"l{layer}", f"l{layer}_reverse"] if self.bidirectional else [f"l{layer}"]
 
-    def _group_cell_names(self) -> list[list[list[str]]]:
-        """Group the RNN cells into stacks that run together. Return their names as `names[group][direction][layer]`.
+    def _group_layers_into_stacks(self) -> list[list[list[str]]]:
+        """Group RNN layers into stacks that run together. Return their names as `names[stack][direction][layer]`.
 
-        Unidirectional layers form one stack, so a segment can be recomputed from its initial states alone. A
-        bidirectional layer needs the whole output of the layer below, so each is its own group.
+        All unidirectional layers form one stack, so that a range of time steps can be recomputed from its initial
+        states. Each bidirectional layer is a separate stack, because it needs the whole output of the layer below.
         """
         if not self.bidirectional:
             return [[[f"l{i}" for i in range(self.layers)]]]
-        return [[[name] for name in self._list_cell_names(i)] for i in range(self.layers)]
+        return [[[name] for name in self._list_names_per_direction(i)] for i in range(self.layers)]
 
-    def _run_cell_stack(
-        self, p: Params, names: Sequence[str], steps: _SequenceInput, keep_outputs: bool
-    ) -> tuple[Array, Array, _CellStackCache]:
+    def _forward_stacked_layers(
+        self, p: Params, names: Sequence[str], inputs: _SequenceInput, keep_outputs: bool
+    ) -> tuple[Array, Array, _StackedRNNCache]:
         """Run stacked RNN cells in one direction. Return the outputs, the final hidden state and the cache.
 
         The outputs (T, N, H) are in processing order, which is reversed for the backward direction.
 
-        If `keep_outputs` is False, only the last segment's outputs are returned.
+        If `keep_outputs` is False, only the outputs of the last range of time steps are returned.
         """
         if names[0].endswith("_reverse"):
-            steps = steps.at(slice(None, None, -1))
-            steps = steps._replace(x=steps.x.copy())
-        states = [self._cell.zero_state(steps.x.shape[1], steps.x.dtype) for _ in names]
+            inputs = inputs.slice_time(slice(None, None, -1))
+            inputs = inputs._replace(x=inputs.x.copy())
+        states = [self._cell.zero_state(inputs.x.shape[1], inputs.x.dtype) for _ in names]
         ys, segments = list[Array](), []
-        for start, stop in self._split_time_segments(len(steps.x)):
+        for start, stop in self._split_time_segments(len(inputs.x)):
             initial_states = states
-            y, states, caches = self._forward_time_segment(p, names, steps.at(slice(start, stop)), states)
+            y, states, caches = self._forward_time_segment(p, names, inputs.slice_time(slice(start, stop)), states)
             ys = [*ys, y] if keep_outputs else [y]
             segments.append(_TimeSegmentCache(start, stop, initial_states, None if self.recompute else caches))
-        return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _CellStackCache(steps, segments)
+        return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _StackedRNNCache(inputs, segments)
 
-    def _backprop_cell_stack(
+    def _backprop_stacked_layers(
         self,
         p: Params,
         names: Sequence[str],
-        run: _CellStackCache,
+        cache: _StackedRNNCache,
         dy: Array | None,
         dlast: Array | None,
         g: Grads,
         dx: bool,
     ) -> Array:
-        """Backpropagate through stacked RNN cells. If `dx` is true, return the input gradient in input order.
+        """Backpropagate through time for stacked RNN layers in one direction, adding parameter gradients to `g`.
 
-        `dy` is the output gradient in the stack's time order and `dlast` the gradient of its final h. None means zero.
+        `dy` is the gradient of the outputs, in the order in which the time steps were processed. `dlast` is the
+        gradient of the final hidden state. None means zero. If `dx` is true, return the input gradient in the original
+        time order.
         """
-        x, (dxs, cell) = run.steps.x, (list[Array](), self._cell)
+        x, (dxs, cell) = cache.steps.x, (list[Array](), self._cell)
         dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in names]
         if dlast is not None:
             dstates[-1] = (dlast, *dstates[-1][1:])
         if dy is None:
             dy = np.broadcast_to(np.zeros((), x.dtype), (*x.shape[:2], self.units))
-        for start, stop, states, caches in reversed(run.segments):
-            steps, d = run.steps.at(slice(start, stop)), dy[start:stop]
+        for start, stop, states, caches in reversed(cache.segments):
+            inputs, d = cache.steps.slice_time(slice(start, stop)), dy[start:stop]
             if caches is None:
-                caches = self._forward_time_segment(p, names, steps, states)[2]
+                caches = self._forward_time_segment(p, names, inputs, states)[2]
             for i in reversed(range(len(names))):
-                masked_grad, name = d if steps.keep is None else d * steps.keep, names[i]
+                masked_grad, name = d if inputs.keep is None else d * inputs.keep, names[i]
                 d, dstates[i] = cell.backward(
-                    p[name], caches[i], masked_grad, dstates[i], steps.keep, g[name], dx or i > 0
+                    p[name], caches[i], masked_grad, dstates[i], inputs.keep, g[name], dx or i > 0
                 )
-                d = _apply_dropout(d, steps.kept[i], self.dropout)
+                d = _apply_dropout(d, inputs.kept[i], self.dropout)
             if dx:
                 dxs.append(d)
             if self.truncate and start % self.truncate == 0:
@@ -425,29 +435,30 @@ class _Recurrent(Layer):
         return input_grad[::-1] if names[0].endswith("_reverse") else input_grad
 
     def _forward_time_segment(
-        self, p: Params, names: Sequence[str], steps: _SequenceInput, states: list[CellState]
+        self, p: Params, names: Sequence[str], inputs: _SequenceInput, states: list[CellState]
     ) -> tuple[Array, list[CellState], list[Any]]:
         """Run stacked RNN layers over a range of time steps. Return the outputs, final states and backward caches."""
-        (x, keep, masks), caches, after = steps, list[Any](), list[CellState]()
+        (x, keep, masks), caches, final_states = inputs, list[Any](), list[CellState]()
         for name, state, kept in zip(names, states, masks, strict=True):
             h, end, cache = self._cell.forward(p[name], _apply_dropout(x, kept, self.dropout), state, keep)
             x = h if keep is None else h * keep
-            after.append(end)
+            final_states.append(end)
             caches.append(cache)
-        return x, after, caches
+        return x, final_states, caches
 
     def _split_time_segments(self, steps: int) -> list[tuple[int, int]]:
-        """Split the time axis into segments for the backward pass.
+        """Split a sequence's time steps into (start, stop) ranges that are backpropagated one at a time.
 
-        A segment ends wherever truncated BPTT cuts the gradient and, with `recompute`, every sqrt(T) steps.
+        A range ends wherever truncated backpropagation through time cuts the gradient and, with activation
+        checkpointing (`recompute`), every sqrt(steps) time steps.
         """
         lengths = [self.truncate or steps, math.ceil(math.sqrt(steps)) if self.recompute else steps]
         cuts = sorted({0, steps} | {at for length in lengths for at in range(0, steps, length)})
         return list(itertools.pairwise(cuts))
 
 
-def _apply_dropout(x: Array, kept: Array | None, rate: float) -> Array:
-    return x if kept is None else drop(x, kept, rate)
+def _apply_dropout(x: Array, mask: Array | None, rate: float) -> Array:
+    return x if mask is None else drop(x, mask, rate)
 
 
 @dataclass(frozen=True)
@@ -461,7 +472,7 @@ class SimpleRNN(_Recurrent):
         layers: Number of stacked layers.
         bidirectional: Whether to also run backward in time and concatenate both outputs, giving 2 H features.
         return_sequences: Whether to return the output of every step instead of only the last unmasked one.
-        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+        mask_value: Time steps whose features all equal this value are padding. They are ignored and stay padding in the
             output. None disables masking.
         truncate: Number of steps after which gradients are cut (truncated BPTT). None backpropagates through all steps.
         recompute: Whether to store only every sqrt(T)-th state and recompute the rest during backward. This saves
@@ -495,7 +506,7 @@ class GRU(_Recurrent):
         layers: Number of stacked layers.
         bidirectional: Whether to also run backward in time and concatenate both outputs, giving 2 H features.
         return_sequences: Whether to return the output of every step instead of only the last unmasked one.
-        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+        mask_value: Time steps whose features all equal this value are padding. They are ignored and stay padding in the
             output. None disables masking.
         truncate: Number of steps after which gradients are cut (truncated BPTT). None backpropagates through all steps.
         recompute: Whether to store only every sqrt(T)-th state and recompute the rest during backward. This saves
@@ -531,7 +542,7 @@ class LSTM(_Recurrent):
         layers: Number of stacked layers.
         bidirectional: Whether to also run backward in time and concatenate both outputs, giving 2 H features.
         return_sequences: Whether to return the output of every step instead of only the last unmasked one.
-        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+        mask_value: Time steps whose features all equal this value are padding. They are ignored and stay padding in the
             output. None disables masking.
         truncate: Number of steps after which gradients are cut (truncated BPTT). None backpropagates through all steps.
         recompute: Whether to store only every sqrt(T)-th state and recompute the rest during backward. This saves

@@ -36,19 +36,19 @@ class ZeroPad2D(Layer):
     padding: int | Pair | Pads = 1
 
     def __post_init__(self) -> None:
-        _parse_borders("ZeroPad2D", self.padding)
+        _parse_border_sizes("ZeroPad2D", self.padding)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image_shape("ZeroPad2D", in_shape)
-        rows, cols = _parse_borders("ZeroPad2D", self.padding)
+        rows, cols = _parse_border_sizes("ZeroPad2D", self.padding)
         return in_shape[0] + sum(rows), in_shape[1] + sum(cols), in_shape[2]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         self.out_shape(x.shape[1:])
-        return pad2d(x, _parse_borders("ZeroPad2D", self.padding)), None
+        return pad2d(x, _parse_border_sizes("ZeroPad2D", self.padding)), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return crop2d(dy, _parse_borders("ZeroPad2D", self.padding))
+        return crop2d(dy, _parse_border_sizes("ZeroPad2D", self.padding))
 
     def cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(self, in_shape, Cost())
@@ -67,25 +67,25 @@ class Crop2D(Layer):
     crop: int | Pair | Pads = 1
 
     def __post_init__(self) -> None:
-        _parse_borders("Crop2D", self.crop)
+        _parse_border_sizes("Crop2D", self.crop)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         check_image_shape("Crop2D", in_shape)
-        rows, cols = _parse_borders("Crop2D", self.crop)
+        rows, cols = _parse_border_sizes("Crop2D", self.crop)
         h, w = in_shape[0] - sum(rows), in_shape[1] - sum(cols)
         if min(h, w) < 1:
             raise InvalidValueError(
-                f"Crop2D(crop={self.crop}) leaves nothing of samples of shape {tuple(in_shape)}. "
+                f"Crop2D(crop={self.crop}) removes every pixel of images of shape {tuple(in_shape)}. "
                 "The crop must be smaller than the image."
             )
         return h, w, in_shape[2]
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
         self.out_shape(x.shape[1:])
-        return crop2d(x, _parse_borders("Crop2D", self.crop)), None
+        return crop2d(x, _parse_border_sizes("Crop2D", self.crop)), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return pad2d(dy, _parse_borders("Crop2D", self.crop))
+        return pad2d(dy, _parse_border_sizes("Crop2D", self.crop))
 
     def cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
@@ -111,7 +111,9 @@ class PadChannels(Layer):
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if not in_shape:
-            raise InvalidValueError("PadChannels expects samples of shape (..., C); got (). Add a channel axis?")
+            raise InvalidValueError(
+                "PadChannels expects samples of shape (..., C); got (). Add a channel axis with Reshape((1,))."
+            )
         return (*in_shape[:-1], self.before + in_shape[-1] + self.after)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
@@ -164,7 +166,7 @@ class UpSample2D(Layer):
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The estimated `Cost` of one sample's forward pass.
+            The estimated operation counts and memory traffic of one sample's forward pass.
         """
         y = self.out_shape(in_shape)
         if self.mode == "nearest":
@@ -175,11 +177,13 @@ class UpSample2D(Layer):
         return to_height_width("UpSample2D: scale", self.scale)
 
 
-def _parse_borders(layer: str, sides: Padding) -> Pads:
+def _parse_border_sizes(layer: str, sides: Padding) -> Pads:
     """Normalize a border size to ((top, bottom), (left, right)). Raise ValueError if it is invalid."""
     try:
         if isinstance(sides, str):
-            raise InvalidValueError(f"sides must be numbers of pixels; got {sides!r}")
+            raise InvalidValueError(
+                f"the border sizes must be numbers of pixels, such as 1 or ((1, 2), (1, 2)); got {sides!r}"
+            )
         return resolve_padding(sides, (1, 1), (1, 1), (1, 1))
     except ValueError as e:
         raise InvalidValueError(f"{layer}: {e}.") from None

@@ -52,7 +52,9 @@ class Reshape(Layer):
                 f"Reshape(shape={self.shape!r}): sizes must be integers of at least 1, or -1 for one of them."
             )
         if list(shape).count(-1) > 1:
-            raise InvalidValueError(f"Reshape(shape={self.shape!r}): only one size can be inferred.")
+            raise InvalidValueError(
+                f"Reshape(shape={self.shape!r}): only one size can be inferred, so at most one may be -1."
+            )
         object.__setattr__(self, "shape", tuple(int(n) for n in shape))
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -87,7 +89,7 @@ class Permute(Layer):
     def __post_init__(self) -> None:
         if not isinstance(self.order, Sequence) or sorted(self.order) != list(range(len(self.order))):
             raise InvalidValueError(
-                f"Permute(order={self.order!r}): must name each axis of a sample once, counted from 0."
+                f"Permute(order={self.order!r}): order must name each axis of a sample once, counted from 0."
             )
         object.__setattr__(self, "order", tuple(int(i) for i in self.order))
 
@@ -134,7 +136,7 @@ class Slice(Layer):
         n = len(range(_get_axis_length(self, self.axis, in_shape))[self._python_slice])
         if n == 0:
             raise InvalidValueError(
-                f"{self} leaves nothing of samples of shape {tuple(in_shape)}. "
+                f"{self} selects no elements from samples of shape {tuple(in_shape)}. "
                 "The slice must select at least one element."
             )
         return _replace_axis_length(in_shape, self.axis, n)
@@ -234,7 +236,10 @@ class Pad(Layer):
 
 def _get_axis_length(layer: Layer, axis: int, in_shape: Shape) -> int:
     if not 0 <= axis < len(in_shape):
-        raise InvalidValueError(f"{layer}: samples of shape {tuple(in_shape)} have no axis {axis}; axes count from 0.")
+        raise InvalidValueError(
+            f"{layer}: samples of shape {tuple(in_shape)} have no axis {axis}; axes count from 0 and exclude the batch "
+            "axis."
+        )
     return in_shape[axis]
 
 
@@ -242,9 +247,9 @@ def _replace_axis_length(in_shape: Shape, axis: int, n: int) -> Shape:
     return (*in_shape[:axis], n, *in_shape[axis + 1 :])
 
 
-def _build_axis_index(axis: int, which: slice) -> tuple[slice, ...]:
+def _build_axis_index(axis: int, axis_slice: slice) -> tuple[slice, ...]:
     """Build a NumPy index tuple that slices a batch along one axis, numbered without the batch axis."""
-    return (slice(None),) * (axis + 1) + (which,)
+    return (slice(None),) * (axis + 1) + (axis_slice,)
 
 
 @dataclass(frozen=True)
@@ -264,7 +269,9 @@ class Reduce(Layer):
         axes = self.axes if isinstance(self.axes, Sequence) else (self.axes,)
         object.__setattr__(self, "axes", tuple(sorted(int(axis) for axis in axes)))
         if not self.axes or self.axes[0] < 0 or len(set(self.axes)) < len(self.axes):
-            raise InvalidValueError(f"{self}: the axes must be named once each, counted from 0.")
+            raise InvalidValueError(
+                f"{self}: axes must be a non-empty list of distinct integers >= 0, numbered without the batch axis."
+            )
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if self.axes[-1] >= len(in_shape):
@@ -274,19 +281,21 @@ class Reduce(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
         self.out_shape(x.shape[1:])
         if self.how in ("max", "min"):
-            return getattr(x, self.how)(axis=self._reduced_array_axes), x
-        return getattr(x, self.how)(axis=self._reduced_array_axes), np.broadcast_to(
+            return getattr(x, self.how)(axis=self._batched_reduction_axes), x
+        return getattr(x, self.how)(axis=self._batched_reduction_axes), np.broadcast_to(
             np.zeros((), x.dtype), x.shape
         )  # the shape
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Params, ctx: Ctx) -> Array:
-        expanded = np.expand_dims(dy, self._reduced_array_axes)
+        expanded = np.expand_dims(dy, self._batched_reduction_axes)
         if self.how in ("max", "min"):
-            chosen = cache == getattr(cache, self.how)(axis=self._reduced_array_axes, keepdims=True)
-            dx: Array = chosen * (expanded / chosen.sum(axis=self._reduced_array_axes, keepdims=True).astype(dy.dtype))
+            chosen = cache == getattr(cache, self.how)(axis=self._batched_reduction_axes, keepdims=True)
+            dx: Array = chosen * (
+                expanded / chosen.sum(axis=self._batched_reduction_axes, keepdims=True).astype(dy.dtype)
+            )
             return dx
         if self.how == "mean":
-            expanded = expanded / math.prod(cache.shape[axis] for axis in self._reduced_array_axes)
+            expanded = expanded / math.prod(cache.shape[axis] for axis in self._batched_reduction_axes)
         return np.broadcast_to(expanded, cache.shape)
 
     def cost(self, in_shape: Shape) -> Cost:
@@ -296,6 +305,6 @@ class Reduce(Layer):
         return add_memory_cost(self, in_shape, Cost(work=work, depth=compute_reduction_depth(terms) + mean))
 
     @property
-    def _reduced_array_axes(self) -> tuple[int, ...]:
-        """The reduced axes, shifted by one for the batch axis."""
+    def _batched_reduction_axes(self) -> tuple[int, ...]:
+        """The axes to reduce in a batched array: each of `axes` plus 1, because axis 0 is the batch axis."""
         return tuple(axis + 1 for axis in self.axes)

@@ -26,7 +26,7 @@ NUMBERS = "numbers"  # parameter prefix for the binned numeric columns
 
 
 @dataclass(frozen=True)
-class _CategoryInit:
+class _CategoryEmbeddingInitializer:
     """Normal initializer for category embeddings that sets the first two rows to zero.
 
     Row 0 stands for missing values and row 1 for unseen categories. Training may never update these rows.
@@ -36,7 +36,7 @@ class _CategoryInit:
         return self.rows(rng, 0, shape)
 
     def rows(self, rng: np.random.Generator, start: int, shape: Shape) -> Array:
-        """Draw a chunk of embedding rows that begins at row `start`."""
+        """Draw initial values for consecutive rows of an embedding table, beginning at row `start`."""
         table = 0.3 * rng.standard_normal(shape)
         table[: max(0, 2 - start)] = 0
         return table
@@ -59,7 +59,9 @@ class TableEmbedding(Layer):
     sum_{m<b} w_m + f * w_b + z * l` for a standardized value z at fraction f of bin b, or `v + w_M` if missing. Other
     numeric columns pass through.
 
-    Shapes: input (N, S); output (N, D); for J binned columns, parameters w (J, M + 1, dim), v and l (J, dim).
+    The learned vectors are w_m for each bin m, w_M for a missing value, the bias v and the linear weight l.
+
+    Shapes: flat input and output rows; for J binned columns, parameters w (J, M + 1, dim), v and l (J, dim).
 
     Args:
         inputs: The feature columns, in the order in which they appear in a row.
@@ -73,7 +75,7 @@ class TableEmbedding(Layer):
         object.__setattr__(self, "inputs", tuple(self.inputs))
         check_positive("TableEmbedding", "dim", self.dim)
         if not self.inputs:
-            raise InvalidValueError("TableEmbedding needs at least one input.")
+            raise InvalidValueError("TableEmbedding needs at least one input column; got an empty list of inputs.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if tuple(in_shape) != tuple(Inputs(self.inputs)):
@@ -94,7 +96,7 @@ class TableEmbedding(Layer):
         for part in self.inputs:
             if part.size:
                 specs[f"{escape_column_name(part)}/E"] = ParamSpec(
-                    (part.size, self._get_output_width(part)), _CategoryInit()
+                    (part.size, self._get_output_width(part)), _CategoryEmbeddingInitializer()
                 )
         return specs
 
@@ -158,14 +160,17 @@ class TableEmbedding(Layer):
     def _bin_count(self) -> int:
         return max(part.bins for part, _ in self._binned_columns)
 
-    def _get_output_width(self, part: Input) -> int:
-        if part.size:
-            return part.dim or self.dim
-        return self.dim if part.bins else part.width
+    def _get_output_width(self, column: Input) -> int:
+        if column.size:
+            return column.dim or self.dim
+        return self.dim if column.bins else column.width
 
 
 def _embed_categories(table: Array, index: Array) -> Array:
-    """Look up embeddings for indices (N, 1), or sum them over lists (N, L), ignoring the padding index 0."""
+    """Look up a categorical column's embeddings. For a list of categories per sample, sum their embeddings.
+
+    `index` has the shape (batch, 1) or (batch, list length). In lists, index 0 is padding and is ignored.
+    """
     rows = embed(table, index.reshape(-1)).reshape(*index.shape, table.shape[1])
     if index.shape[1] == 1:
         return np.asarray(rows[:, 0])
@@ -174,7 +179,7 @@ def _embed_categories(table: Array, index: Array) -> Array:
 
 
 def escape_column_name(part: Input) -> str:
-    """Return a column's name for use in parameter paths, with "/" escaped."""
+    """Escape "/" in a feature column's name, so that it can be part of a parameter name such as "city/E"."""
     return part.name.replace("/", "%2F")
 
 

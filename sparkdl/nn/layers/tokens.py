@@ -36,7 +36,7 @@ class FeatureTokens(Layer):
     Categorical and binned numeric columns are embedded as in `TableEmbedding`. Any other column x_j becomes `x_j W_j +
     b_j`. The input gets no gradient.
 
-    Shapes: input (N, S); output (N, J, dim).
+    Shapes: input (N, row width); output (N, J, dim).
 
     Args:
         inputs: The feature columns, in the order in which they appear in a row.
@@ -52,7 +52,7 @@ class FeatureTokens(Layer):
         object.__setattr__(self, "inputs", tuple(self.inputs))
         check_positive("FeatureTokens", "dim", self.dim)
         if not self.inputs:
-            raise InvalidValueError("FeatureTokens needs at least one input.")
+            raise InvalidValueError("FeatureTokens needs at least one input column; got an empty list of inputs.")
 
     def out_shape(self, in_shape: Shape) -> Shape:
         expected = tuple(Inputs(self.inputs))
@@ -65,14 +65,14 @@ class FeatureTokens(Layer):
         specs = dict[str, ParamSpec]()
         if self._embedding_layer is not None:
             specs |= self._embedding_layer.specs(Inputs(self._embedding_layer.inputs))
-        if others := len(self._weight_row_offsets):
-            specs["values/W"] = ParamSpec((len(self._column_positions[1]), self.dim), RandomNormal(0.3))
+        if others := len(self._linear_weight_offsets):
+            specs["values/W"] = ParamSpec((len(self._embedded_and_linear_indices[1]), self.dim), RandomNormal(0.3))
             specs["values/b"] = ParamSpec((others, self.dim), Zeros())
         return specs if self.init is None else {k: spec._replace(init=self.init) for k, spec in specs.items()}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _TokenCache]:
         self.out_shape(x.shape[1:])
-        inner, others = self._column_positions
+        inner, others = self._embedded_and_linear_indices
         tokens, embedded, values = list[Array](), None, None
         if self._embedding_layer is not None:
             y, embedded = self._embedding_layer.forward(p, x[:, inner], ctx)
@@ -80,7 +80,7 @@ class FeatureTokens(Layer):
         if len(others):
             W, b = p["values"]["W"], p["values"]["b"]
             values = x[:, others].astype(W.dtype)
-            tokens.append(np.add.reduceat(values[:, :, None] * W, self._weight_row_offsets, axis=1) + b)
+            tokens.append(np.add.reduceat(values[:, :, None] * W, self._linear_weight_offsets, axis=1) + b)
         if len(tokens) == 1:
             return tokens[0], _TokenCache(embedded, values)
         y = np.empty((len(x), *self.out_shape(x.shape[1:])), tokens[0].dtype)
@@ -92,22 +92,22 @@ class FeatureTokens(Layer):
             rows = dy[:, self._embedded_column_mask].reshape(len(dy), int(self._embedded_column_mask.sum()) * self.dim)
             self._embedding_layer.backward(p, cache.embedded, rows, g, replace(ctx, dx=False))
         if cache.values is not None:
-            dtokens, columns = dy[:, ~self._embedded_column_mask], len(self._column_positions[1])
-            owners = np.searchsorted(self._weight_row_offsets, np.arange(columns), side="right") - 1
+            dtokens, columns = dy[:, ~self._embedded_column_mask], len(self._embedded_and_linear_indices[1])
+            owners = np.searchsorted(self._linear_weight_offsets, np.arange(columns), side="right") - 1
             add_gradient(g["values"]["W"], np.einsum("ns,nsd->sd", cache.values, dtokens[:, owners]))
             add_gradient(g["values"]["b"], dtokens.sum(axis=0))
         return np.zeros((len(dy), *Inputs(self.inputs)), dy.dtype) if ctx.dx else dy
 
     def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         inner, known = (
-            self._column_positions[0],
+            self._embedded_and_linear_indices[0],
             {} if self._embedding_layer is None else self._embedding_layer.lookups(in_shape),
         )
         return {name: inner[list(at)].tolist() for name, at in known.items()}
 
     def cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
-        others = len(self._column_positions[1])
+        others = len(self._embedded_and_linear_indices[1])
         work = estimate_dot_product_cost(self.dim, others, bias=True) if others else Cost()
         return add_memory_cost(self, in_shape, work.in_parallel_with(Cost(work=2 * tokens, depth=1)))
 
@@ -124,29 +124,33 @@ class FeatureTokens(Layer):
         return TableEmbedding(parts, self.dim) if parts else None
 
     @cached_property
-    def _column_positions(self) -> tuple[Array, Array]:
-        """Two sets of positions in an input row: the embedded features and the linearly projected features."""
+    def _embedded_and_linear_indices(self) -> tuple[Array, Array]:
+        """Two arrays of indices into an input row: those of embedded features and those of the remaining features.
+
+        Categorical and binned numeric features are embedded. The remaining features are projected linearly.
+        """
         inner = np.repeat(self._embedded_column_mask, [part.width for part in self.inputs])
         return np.flatnonzero(inner), np.flatnonzero(~inner)
 
     @cached_property
-    def _weight_row_offsets(self) -> Array:
-        """For each linearly projected feature, the index of its first row in the projection matrix `values/W`."""
+    def _linear_weight_offsets(self) -> Array:
+        """The row at which each unbinned numeric column's weights start in their shared projection matrix."""
         widths = [part.width for part, inner in zip(self.inputs, self._embedded_column_mask, strict=True) if not inner]
         return np.cumsum([0, *widths], dtype=np.intp)[:-1]
 
 
 @dataclass(frozen=True)
 class ListTokens(Layer):
-    """Embeds each of the L items of a list column as one token.
+    """Converts a column that holds a list of L items to a sequence of L embedding vectors (tokens).
 
-    Categories are looked up in E (size, dim), and numeric steps are multiplied by W (s, dim). Padding (index 0 or an
-    all-zero step) gives a zero token, which layers with `mask_value=0` skip. The input gets no gradient.
+    Categorical items are looked up in an embedding table E (size, dim). Items that are vectors of s numbers are
+    multiplied by a weight matrix W (s, dim). Padding (index 0 or an all-zero vector) gives a zero token, which layers
+    with `mask_value=0` skip. The input gets no gradient.
 
     Shapes: input (N, part.width); output (N, L, dim).
 
     Args:
-        part: The list column, of shape (L,) for categories or (L, s) for numeric steps.
+        part: The list column, of shape (L,) for categories or (L, s) for numeric vectors.
         dim: Embedding size.
         init: Initializer for the weights.
     """
@@ -158,7 +162,10 @@ class ListTokens(Layer):
     def __post_init__(self) -> None:
         check_positive("ListTokens", "dim", self.dim)
         if len(self.part.shape) != (1 if self.part.size else 2):
-            raise InvalidValueError(f"ListTokens takes lists of categories (L,), or of steps (L, s); got {self.part}.")
+            raise InvalidValueError(
+                "ListTokens takes lists of categories, of shape (length,), or lists of numeric vectors, of shape "
+                f"(length, features); got {self.part}."
+            )
 
     def out_shape(self, in_shape: Shape) -> Shape:
         if tuple(in_shape) != (self.part.width,):

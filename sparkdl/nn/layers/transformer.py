@@ -1,4 +1,4 @@
-"""The transformer block."""
+"""The transformer encoder block: self-attention and an MLP with residual connections."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ class TransformerBlock(Container):
         hidden: Hidden width of the MLP. Defaults to 4 D.
         dropout: Dropout rate on the outputs of the attention and the MLP.
         pre_norm: Whether LayerNorm comes before each sublayer instead of after the residual sum.
-        causal: Whether step t attends only to steps 0 to t.
-        mask_value: Steps whose features all equal this value are padding. They are ignored and stay padding in the
+        causal: Whether each position attends only to itself and earlier positions.
+        mask_value: Time steps whose features all equal this value are padding. They are ignored and stay padding in the
             output. None disables masking.
         activation: The MLP's activation layer.
     """
@@ -60,7 +60,7 @@ class TransformerBlock(Container):
         Dropout(self.dropout)  # checks the rate
         if not isinstance(self.activation, Layer):
             raise InvalidValueError(
-                f"TransformerBlock(activation={self.activation!r}): must be a layer, such as GELU()."
+                f"TransformerBlock(activation={self.activation!r}): activation must be a layer, such as GELU()."
             )
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
@@ -87,7 +87,7 @@ class TransformerBlock(Container):
         """Run the forward pass with the given sublayers, which may be tensor-parallel shards.
 
         Args:
-            parts: Sublayers by name, with the same keys as the result of the `parts` method.
+            parts: Sublayers by name, with the same keys as the result of `build_sublayers`.
             p: The layer's parameter arrays, by name.
             x: Input sequences (N, T, D).
             ctx: Options of this pass, such as training mode and the random generator.
@@ -97,7 +97,7 @@ class TransformerBlock(Container):
         """
         caches, keep = dict[str, Any](), find_unmasked_steps(x, self.mask_value)
 
-        def run(name: str, x: Array) -> Array:
+        def apply_sublayer(name: str, x: Array) -> Array:
             y: Array
             if name == "attention":  # pass the mask explicitly, since LayerNorm changes the padding value
                 with ctx.child(name).span("forward"):
@@ -108,9 +108,9 @@ class TransformerBlock(Container):
 
         for norm, body, drop in STAGES:
             if self.pre_norm:
-                x = x + run(drop, run(body, run(norm, x)))
+                x = x + apply_sublayer(drop, apply_sublayer(body, apply_sublayer(norm, x)))
             else:
-                x = run(norm, x + run(drop, run(body, x)))
+                x = apply_sublayer(norm, x + apply_sublayer(drop, apply_sublayer(body, x)))
         return fill_masked_steps(x, keep, self.mask_value), (keep, caches)
 
     def backward_with_sublayers(
@@ -137,16 +137,16 @@ class TransformerBlock(Container):
         """
         keep, caches = cache
 
-        def back(name: str, dy: Array) -> Array:
+        def backprop_sublayer(name: str, dy: Array) -> Array:
             return run_backward(parts[name], p.get(name, {}), caches[name], dy, g.get(name, {}), ctx.child(name))
 
         d = fill_masked_steps(dy, keep, 0)
         for norm, body, drop in reversed(STAGES):
             if self.pre_norm:
-                d = d + back(norm, back(body, back(drop, d)))
+                d = d + backprop_sublayer(norm, backprop_sublayer(body, backprop_sublayer(drop, d)))
             else:
-                d = back(norm, d)
-                d = d + back(body, back(drop, d))
+                d = backprop_sublayer(norm, d)
+                d = d + backprop_sublayer(body, backprop_sublayer(drop, d))
         return d
 
     def own_cost(self, in_shape: Shape) -> Cost:

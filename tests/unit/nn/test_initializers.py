@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl.nn import initializers as init
-from sparkdl.nn.layers.tabular import _CategoryInit
+from sparkdl.nn.layers.tabular import _CategoryEmbeddingInitializer
 
 DENSE, CONV = (300, 200), (3, 3, 40, 60)
 FANS = {DENSE: (300, 200), CONV: (3 * 3 * 40, 3 * 3 * 60)}
@@ -104,7 +104,7 @@ def test_member_uniform_uses_per_member_fan_in() -> None:
     assert set(draw(init.Signs(), (50,))) == {-1.0, 1.0}
 
 
-@pytest.mark.parametrize("initializer", [init.RandomNormal(0.5), _CategoryInit(), init.GlorotUniform()])
+@pytest.mark.parametrize("initializer", [init.RandomNormal(0.5), _CategoryEmbeddingInitializer(), init.GlorotUniform()])
 def test_chunked_initialization_is_bitwise_identical(
     initializer: init.GlorotUniform, monkeypatch: pytest.MonkeyPatch
 ) -> None:

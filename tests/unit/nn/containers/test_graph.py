@@ -229,12 +229,15 @@ D3 = Node("a", "input", Dense(3))
             lambda: Node("a", "x", merge="mean"),
             "merge must be one of 'concat', 'append'",
         ),  # type: ignore[arg-type]
-        (lambda: Node("a", "x", Dense(1), shares="b"), "give either a layer or the name"),
-        (lambda: Node("a", "x", "dense"), "give either a layer or the name"),  # type: ignore[arg-type]
+        (lambda: Node("a", "x", Dense(1), shares="b"), "either a layer .* or the name"),
+        (lambda: Node("a", "x", "dense"), "either a layer .* or the name"),  # type: ignore[arg-type]
         (lambda: Graph([], "input"), "needs nodes and outputs"),
         (lambda: Graph([D3], ()), "needs nodes and outputs"),
         (lambda: Graph([D3, D3], "a"), "'a' is used twice"),
-        (lambda: Graph([D3], "b"), "Graph outputs 'b', which is not defined earlier; available names: input, a"),
+        (
+            lambda: Graph([D3], "b"),
+            "Graph outputs 'b', which is not defined earlier in the graph; available names: input, a",
+        ),
         (
             lambda: Graph([Node("a", "b", Dense(1)), Node("b", "input")], "b"),
             "Node 'a' reads 'b', which is not defined earlier",
@@ -243,7 +246,7 @@ D3 = Node("a", "input", Dense(3))
             lambda: Graph([Node("a", "input"), Node("b", "a", shares="a")], "b"),
             "shares the layer of 'a'.*available names: none",
         ),
-        (lambda: Graph([D3, Node("b", "input")], "b"), "nothing reads node 'a'"),
+        (lambda: Graph([D3, Node("b", "input")], "b"), "node 'a' is never used"),
     ],
 )
 def test_graphs_are_checked(make: Any, message: str) -> None:
@@ -268,7 +271,7 @@ def test_graphs_are_checked(make: Any, message: str) -> None:
         (
             Graph([D3, Node("b", "a", shares="a")], "b"),
             (4,),
-            r"Node 'b': shares parameters .*'W': \(4, 3\).*but needs .*\(3, 3\)",
+            r"Node 'b': the shared layer has .*'W': \(4, 3\).*but this node needs .*\(3, 3\)",
         ),
         (Graph(SHARED, "y", PAIR), (3,), r"its inputs take samples of shape \(2,\); got \(3,\)"),
     ],

@@ -163,7 +163,7 @@ def test_graph_appends_sequences_for_cross_attention() -> None:
 
 @pytest.mark.parametrize("in_shape", [(2, 8), (6, 7)])
 def test_cross_attention_requires_context_steps(in_shape: tuple[int, int]) -> None:
-    with pytest.raises(ValueError, match="multiple of heads" if in_shape[1] % 2 else "more steps than queries"):
+    with pytest.raises(ValueError, match="multiple of heads" if in_shape[1] % 2 else "more time steps than queries"):
         CrossAttention(2, 2).out_shape(in_shape)
 
 
@@ -297,7 +297,7 @@ def test_learned_positions_are_added_and_learn() -> None:
         (lambda: MultiHeadAttention(0), "heads must be an integer of at least 1"),
         (
             lambda: MultiHeadAttention(3).out_shape((T, D)),
-            r"width D must be a multiple of heads; got input shape \(6, 8\)",
+            r"feature size \(last axis\) must be a multiple of heads; got input shape \(6, 8\)",
         ),
         (lambda: MultiHeadAttention(2).out_shape((D,)), r"expects samples of shape \(T, C\)"),
         (
@@ -306,7 +306,7 @@ def test_learned_positions_are_added_and_learn() -> None:
         ),
         (lambda: TransformerBlock(2, hidden=0), "hidden must be an integer of at least 1"),
         (lambda: TransformerBlock(2, dropout=2), "the rate must be a probability"),
-        (lambda: TransformerBlock(2, activation="gelu"), r"activation='gelu'\): must be a layer"),
+        (lambda: TransformerBlock(2, activation="gelu"), r"activation='gelu'\): activation must be a layer"),
     ],
 )
 def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:

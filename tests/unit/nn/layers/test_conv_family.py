@@ -183,7 +183,7 @@ def test_transposed_undoes_the_size_of_a_convolution(size: tuple[int, int]) -> N
     ("options", "message"),
     [
         ({"output_padding": 1}, r"output_padding=1\) must be less than the stride \(1, 1\)"),
-        ({"stride": 2, "output_padding": 1}, '"same" fixes the output size'),
+        ({"stride": 2, "output_padding": 1}, 'output_padding must be 0 with padding="same"'),
         ({"filters": 0}, "filters must be an integer of at least 1"),
         ({"groups": 3}, "filters must be a multiple of groups"),
         ({"padding": "full"}, "Conv2DTranspose: padding must be"),

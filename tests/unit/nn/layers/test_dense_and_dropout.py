@@ -42,14 +42,14 @@ def test_dense_without_bias_has_no_bias() -> None:
 @pytest.mark.parametrize("in_shape", [(), (4, 4, 1)])
 def test_dense_requires_flat_samples(in_shape: tuple[int, ...]) -> None:
     with pytest.raises(
-        ValueError, match=r"Dense\(units=3\) expects samples of shape \(D,\), or sequences.*Flatten first\?"
+        ValueError, match=r"Dense\(units=3\) expects samples of shape \(D,\), or sequences.*Add a Flatten"
     ):
         Dense(3).out_shape(in_shape)
 
 
 @pytest.mark.parametrize("shape", [(5, 3), (5, 2, 2), (5,), (5, 2, 2, 4)])
 def test_dense_error_shows_both_shapes(shape: tuple[int, ...]) -> None:
-    with pytest.raises(ValueError, match=r"expects x of shape \(N, 4\) or \(N, T, 4\); got .*Flatten first\?"):
+    with pytest.raises(ValueError, match=r"expects x of shape \(N, 4\) or \(N, T, 4\); got .*Add a Flatten"):
         Dense(3).forward({"W": np.ones((4, 3)), "b": np.ones(3)}, np.ones(shape), Ctx())
 
 

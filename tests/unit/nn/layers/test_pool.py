@@ -273,7 +273,7 @@ def test_window_larger_than_256_elements_works() -> None:
 
 def test_dilated_window_must_overlap_image() -> None:
     assert MaxPool2D((1, 2), 1, (0, 2), dilation=3).out_shape((1, 3, 1)) == (1, 4, 1)
-    with pytest.raises(ValueError, match=r"MaxPool2D: with dilation \(3, 3\) .* some windows miss samples"):
+    with pytest.raises(ValueError, match=r"MaxPool2D: with dilation \(3, 3\) .* windows cover only padding"):
         MaxPool2D((1, 2), 1, (0, 2), dilation=3).out_shape((1, 2, 1))
     with pytest.raises(ValueError, match=r"MaxPool1D\(dilation=0\)"):
         MaxPool1D(dilation=0)

@@ -46,7 +46,7 @@ def test_border_sizes_must_be_integers(layer: type) -> None:
 
 
 def test_cropping_whole_image_is_rejected() -> None:
-    with pytest.raises(ValueError, match=r"Crop2D\(crop=2\) leaves nothing of samples of shape \(4, 5, 1\)"):
+    with pytest.raises(ValueError, match=r"Crop2D\(crop=2\) removes every pixel of images of shape \(4, 5, 1\)"):
         Crop2D(2).out_shape((4, 5, 1))
 
 

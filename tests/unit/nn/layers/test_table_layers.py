@@ -49,7 +49,7 @@ def test_wrong_sample_shape_is_rejected() -> None:
         TableEmbedding(PARTS).out_shape((7,))
     with pytest.raises(ValueError, match="at least one input"):
         TableEmbedding(())
-    with pytest.raises(ValueError, match="Flatten first"):
+    with pytest.raises(ValueError, match="Add a Flatten layer"):
         Members(2).out_shape((3, 4))
 
 
