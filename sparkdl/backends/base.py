@@ -1,4 +1,4 @@
-"""The backend interface: run code on workers, as jobs of the driver or as ranks that communicate."""
+"""The interface of execution backends, which run functions on workers in threads, processes or Spark tasks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class BroadcastRef(Protocol[T_co]):
     @property
     def value(self) -> T_co: ...
     def read_once(self) -> T_co:
-        """Return the value without caching it in the worker process."""
+        """Return the broadcast value without caching it in the worker process."""
 
 
 class Shards(Protocol):
@@ -56,7 +56,7 @@ class Slots(NamedTuple):
     Attributes:
         tasks: Number of tasks that can currently run concurrently, or None if unlimited.
         dynamic: Whether executors are allocated dynamically.
-        within: Scope that all tasks share: the driver's "process", one "host", or only the "cluster".
+        within: Where the tasks run: in the driver's "process", on one "host", or across a "cluster".
         unreached: Driver address that executors failed to connect to, or "" if none is known to have failed.
         default: Default worker count under dynamic allocation.
         limit: Maximum number of slots under dynamic allocation, or None if unknown.
@@ -145,8 +145,8 @@ class LaunchedRank(Protocol):
             group: Identity of the group, different for each group.
             options: Network options.
             allgather: Exchanges the ranks' addresses.
-            endpoint: Position in the group. Defaults to this rank in the group of all ranks. A rank with several
-                endpoints connects each from a separate thread.
+            endpoint: The rank, group size and peers to join with. Defaults to this worker's rank among all workers. A
+                worker that joins as several ranks must make each call from a separate thread.
 
         Returns:
             The transport of the group.
@@ -173,13 +173,13 @@ class LaunchHandle(Protocol):
 
 
 class StartProgress(NamedTuple):
-    """Progress of a launch whose ranks do not all start at the same moment.
+    """How far the workers of a training run have got in starting, when Spark does not start them all at once.
 
     Attributes:
         started: Number of ranks that have got a task slot.
         finished: Number of finished tasks. Any change counts as progress.
-        queued: Whether the launch is waiting for its turn and holds no slot.
-        writes_shards: Whether each task writes its shard before it connects.
+        queued: Whether the job is still waiting to be scheduled, with no task running.
+        writes_shards: Whether each task writes its data shard to disk before it connects.
     """
 
     started: int
@@ -193,17 +193,20 @@ class ScheduledLaunchHandle(LaunchHandle, Protocol):
     """A `LaunchHandle` for workers that may have to wait until the cluster scheduler starts their tasks."""
 
     def start_progress(self) -> StartProgress | None:
-        """Return the progress of the start, or None if all ranks start and connect together."""
+        """Return how many workers have started so far, or None if all of them start and connect together."""
 
     def mark_connected(self) -> None:
-        """Record that all ranks have connected, which lets the next fit of this driver start."""
+        """Record that all ranks have connected, which lets the next training run on this driver start."""
 
     def another_fit_holds_slots(self) -> bool:
         """Return whether another training run on this driver currently occupies task slots."""
 
 
 class Backend(Protocol):
-    """Runs code on workers: as a job over all shards (`tree_aggregate`) or as ranks that communicate (`run_peers`)."""
+    """Runs functions on workers, each of which holds one shard of the training data.
+
+    `tree_aggregate` runs a map-reduce job over the shards. `run_peers` starts ranks that communicate with each other.
+    """
 
     @property
     def max_result_bytes(self) -> int | None:
@@ -244,7 +247,7 @@ class Backend(Protocol):
 
         Args:
             shards: Shards to process.
-            fn: Computes a result from a shard's handle.
+            fn: Computes one shard's result, given a reference to the shard's files.
             plus: Combines two results. It may modify and return its first argument.
             depth: Number of tree levels.
             pace: Timings of similar jobs, used to detect hung workers and retry the job.
@@ -270,7 +273,7 @@ class Backend(Protocol):
         """
 
     def rebuild_shards(self, shards: Shards, missing: bool = True) -> None:
-        """Rebuild shards after a failure.
+        """Rewrite the workers' training data files (shards) from the source data after a failure.
 
         Args:
             shards: Shards to repair.

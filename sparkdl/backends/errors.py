@@ -1,4 +1,4 @@
-"""Launch failures that the driver must tell apart to choose between restarting, falling back and giving up."""
+"""Errors from starting or running workers. The type tells the driver whether to restart, fall back or give up."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class WorkerExitError(TrainingError):
 
 
 class InsufficientSlotsError(TrainingError):
-    """Not all ranks got a task slot in time. `started` is the number that did, or None if it is unknown."""
+    """Spark could not schedule all workers in time. `started` is the number that did start, or None if unknown."""
 
     def __init__(self, message: str, started: int | None = None) -> None:
         super().__init__(message)

@@ -162,7 +162,9 @@ class _WorkerProcesses:
             )
         if any(codes):
             rank = next(r for r, code in enumerate(codes) if code)
-            raise WorkerExitError(f"the process of rank {rank} ended with exit code {codes[rank]}")
+            raise WorkerExitError(
+                f"the process of rank {rank} ended with exit code {codes[rank]}. Check that worker's error output."
+            )
 
     def cancel(self) -> None:
         for process in self._processes:

@@ -69,7 +69,7 @@ class LocalBackend:
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
-        """Yield a reference to `value`, without copying it.
+        """Share `value` with the worker threads, without copying it.
 
         Args:
             value: The object that the workers need to read.
@@ -145,7 +145,7 @@ class LocalBackend:
 
 @dataclass
 class _ProcessGroupRegistry:
-    """The transports of each process group, made by the first thread that asks for them."""
+    """Holds the connections between worker threads for each process group, and creates them on first use."""
 
     size: int
     transports: dict[GroupId, list[Transport]] = field(default_factory=dict)

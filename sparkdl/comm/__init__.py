@@ -1,4 +1,4 @@
-"""Communication between ranks: transports, collectives and compressors. Independent of Spark."""
+"""Communication between ranks: point-to-point messages, collectives and gradient compression. Independent of Spark."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Allreduce through an arena, a block of shared memory with buffers (slots) for each rank of a host.
+"""Allreduce through an arena, a block of shared memory with staging buffers for each rank of a host.
 
-A vector is reduced in rounds of one slot each, in three pipelined stages. Each rank copies its data into its slot,
-reduces its own slice across all slots, and then gathers the other ranks' reduced slices. For short vectors every rank
-reduces everything, which saves one synchronization.
+A vector is reduced one buffer-sized chunk at a time, in three pipelined stages. Each rank copies its data into its
+buffer, reduces its own slice across all buffers, and then gathers the other ranks' reduced slices. For short vectors
+every rank reduces everything, which saves one synchronization.
 
-Vectors from `zeros` already live in shared memory and skip the copy. The call then returns only when no other rank is
-still reading the vector.
+Vectors from `allocate_allreduce_vector` already live in shared memory and skip the copy. The call then returns only
+when no other rank is still reading the vector.
 
 The summation order matches recursive doubling (see `schedules.halving`). With several hosts, the i-th ranks of all
 hosts also allreduce the i-th slice over the network before the gather stage.
@@ -56,7 +56,7 @@ class SharedMemoryAllreduce:
     between: CollectiveSchedule = rabenseifner_schedule
 
     def reduce(self, t: Transport, vec: Array, op: Op, tag: int) -> None:
-        """Allreduce vec (n,) in place. Falls back to messages if no ranks share memory."""
+        """Allreduce the vector `vec` in place through shared memory, or with messages if no ranks share memory."""
         layout = group_ranks_by_arena(t, tag)
         if not vec.size or t.size == 1:
             return
@@ -78,7 +78,10 @@ class SharedMemoryAllreduce:
 
 
 def is_small_vector(size: int, nbytes: int) -> bool:
-    """Return whether a vector is short enough for each of `size` ranks to reduce all of it redundantly."""
+    """Return whether a vector is small enough to skip splitting the work of a shared-memory allreduce.
+
+    Each of the `size` ranks then reduces the whole vector itself, which saves one synchronization.
+    """
     return (size - 1) * nbytes <= SHORT_BYTES
 
 
@@ -147,17 +150,17 @@ def _choose_shared_buffer_bytes(members: int) -> int:
 
 def _allreduce_small_vector(arena: Arena, vec: Array, op: Op, tag: int) -> None:
     """Allreduce a short vector in one round, with every rank reducing the whole vector."""
-    number = arena.round
+    round_index = arena.round
     arena.round += 1
-    arena.wait(TAKEN, number - SLOTS, tag, vec)
-    slots = [arena.get_round_buffer(index, number, vec.dtype)[: vec.size] for index in range(len(arena.members))]
+    arena.wait(TAKEN, round_index - SLOTS, tag, vec)
+    slots = [arena.get_round_buffer(index, round_index, vec.dtype)[: vec.size] for index in range(len(arena.members))]
     slots[arena.index][:] = vec
-    arena.publish_header(number, tag, vec)
-    arena.post(COPIED, number)
-    arena.wait(COPIED, number, tag, vec)
-    arena.verify_headers(number, tag, vec)
+    arena.publish_header(round_index, tag, vec)
+    arena.post(COPIED, round_index)
+    arena.wait(COPIED, round_index, tag, vec)
+    arena.verify_headers(round_index, tag, vec)
     _reduce_arrays(slots, vec, op)
-    arena.post(TAKEN, number)
+    arena.post(TAKEN, round_index)
 
 
 class _PipelinedAllreduce:
@@ -193,62 +196,71 @@ class _PipelinedAllreduce:
             if self.zero_copy:
                 self.arena.wait(TAKEN, self.first + rounds - 1, self.tag, self.vec)
 
-    def _iter_rank_slices(self, i: int) -> Iterator[tuple[slice, slice]]:
-        """For chunk i of the vector, yield the elements that each rank reduces, as a pair of slices.
+    def _iter_rank_slices(self, chunk: int) -> Iterator[tuple[slice, slice]]:
+        """For one chunk of the vector, yield the elements that each rank reduces, as a pair of slices.
 
         The first slice indexes the shared staging buffer, and the second indexes the whole vector.
         """
-        a, b = self.parts[i]
+        a, b = self.parts[chunk]
         bounds = chunk_bounds(b - a, self.leaders) + (b - a,) * (len(self.arena.members) - self.leaders)
         for c, d in pairwise(bounds):
             yield slice(c, d), slice(a + c, a + d)
 
-    def _view_rank_data(self, index: int, i: int, inner: slice, outer: slice) -> Array:
-        """Return a view of a rank's data, from its vector if that is shared, otherwise from its staging buffer."""
+    def _view_rank_data(self, index: int, chunk: int, buffer_slice: slice, vector_slice: slice) -> Array:
+        """Return a view of one rank's elements in a chunk of the vector that is being allreduced.
+
+        The view points into that rank's vector if the vector is in shared memory, otherwise into its staging buffer.
+        """
         vec = self.vectors[index]
-        return self.arena.get_round_buffer(index, self.first + i, self.vec.dtype)[inner] if vec is None else vec[outer]
+        return (
+            self.arena.get_round_buffer(index, self.first + chunk, self.vec.dtype)[buffer_slice]
+            if vec is None
+            else vec[vector_slice]
+        )
 
-    def _copy_to_shared_memory(self, i: int) -> None:
-        arena, number = self.arena, self.first + i
-        arena.wait(TAKEN, number - SLOTS, self.tag, self.vec)
-        if i == 0:
-            self.zero_copy = arena.publish_header(number, self.tag, self.vec)
+    def _copy_to_shared_memory(self, chunk: int) -> None:
+        arena, round_index = self.arena, self.first + chunk
+        arena.wait(TAKEN, round_index - SLOTS, self.tag, self.vec)
+        if chunk == 0:
+            self.zero_copy = arena.publish_header(round_index, self.tag, self.vec)
         if not self.zero_copy:
-            own = arena.get_round_buffer(arena.index, number, self.vec.dtype)
-            for index, (inner, outer) in enumerate(self._iter_rank_slices(i)):
+            own = arena.get_round_buffer(arena.index, round_index, self.vec.dtype)
+            for index, (buffer_slice, vector_slice) in enumerate(self._iter_rank_slices(chunk)):
                 if index != arena.index:
-                    own[inner] = self.vec[outer]
-        arena.post(COPIED, number)
+                    own[buffer_slice] = self.vec[vector_slice]
+        arena.post(COPIED, round_index)
 
-    def _wait_for_copies(self, i: int) -> None:
-        """Wait until all ranks have copied chunk i of their vectors to shared memory.
+    def _wait_for_copies(self, chunk: int) -> None:
+        """Wait until all ranks have copied the given chunk of their vectors to shared memory.
 
         For the first chunk, also check that all ranks passed the same message tag, dtype and length.
         """
-        number = self.first + i
-        self.arena.wait(COPIED, number, self.tag, self.vec)
-        if i == 0:
-            self.vectors = self.arena.verify_headers(number, self.tag, self.vec)
+        round_index = self.first + chunk
+        self.arena.wait(COPIED, round_index, self.tag, self.vec)
+        if chunk == 0:
+            self.vectors = self.arena.verify_headers(round_index, self.tag, self.vec)
 
-    def _reduce_local_slice(self, i: int) -> None:
-        self._wait_for_copies(i)
+    def _reduce_local_slice(self, chunk: int) -> None:
+        self._wait_for_copies(chunk)
         arena = self.arena
-        inner, outer = list(self._iter_rank_slices(i))[arena.index]
-        operands = [self._view_rank_data(index, i, inner, outer) for index in range(len(arena.members))]
-        operands[arena.index] = own = self.vec[outer]
+        buffer_slice, vector_slice = list(self._iter_rank_slices(chunk))[arena.index]
+        operands = [
+            self._view_rank_data(index, chunk, buffer_slice, vector_slice) for index in range(len(arena.members))
+        ]
+        operands[arena.index] = own = self.vec[vector_slice]
         _reduce_arrays(operands, own, self.op)
         self._reduce_between_hosts(own)
         if not self.zero_copy:
-            self._view_rank_data(arena.index, i, inner, outer)[:] = own
-        arena.post(REDUCED, self.first + i)
+            self._view_rank_data(arena.index, chunk, buffer_slice, vector_slice)[:] = own
+        arena.post(REDUCED, self.first + chunk)
 
-    def _gather_reduced_slices(self, i: int) -> None:
-        arena, number = self.arena, self.first + i
-        arena.wait(REDUCED, number, self.tag, self.vec)
-        for index, (inner, outer) in enumerate(self._iter_rank_slices(i)):
+    def _gather_reduced_slices(self, chunk: int) -> None:
+        arena, round_index = self.arena, self.first + chunk
+        arena.wait(REDUCED, round_index, self.tag, self.vec)
+        for index, (buffer_slice, vector_slice) in enumerate(self._iter_rank_slices(chunk)):
             if index != arena.index:
-                self.vec[outer] = self._view_rank_data(index, i, inner, outer)
-        arena.post(TAKEN, number)
+                self.vec[vector_slice] = self._view_rank_data(index, chunk, buffer_slice, vector_slice)
+        arena.post(TAKEN, round_index)
 
     def _reduce_between_hosts(self, part: Array) -> None:
         if self.between is not None:
@@ -258,7 +270,7 @@ class _PipelinedAllreduce:
 
 @dataclass(frozen=True)
 class _RankSubsetSchedule:
-    """A collective schedule restricted to the ranks in `members`."""
+    """A collective algorithm in which only the ranks in `members` take part."""
 
     members: tuple[int, ...]
     schedule: CollectiveSchedule
@@ -270,17 +282,17 @@ class _RankSubsetSchedule:
 def _reduce_arrays(operands: list[Array], out: Array, op: Op) -> None:
     """Reduce two or more arrays into `out`, which may be one of them. float16 is summed in float32."""
     wide = np.dtype(np.float32) if op == "sum" and out.dtype == np.float16 else out.dtype
-    fold = partial(REDUCERS[op], dtype=wide)
+    reduce_fn = partial(REDUCERS[op], dtype=wide)
     step = REDUCE_BLOCK_BYTES // wide.itemsize
     with np.errstate(over="ignore", invalid="ignore"):
         if wide == out.dtype and len(operands) == 2:
-            fold(*operands, out=out)
+            reduce_fn(*operands, out=out)
             return
         leaves = _build_reduction_tree_leaves(len(operands))
         buffers = [np.empty(min(step, out.size), wide) for _ in range(len(leaves).bit_length())]
         for block in (slice(a, a + step) for a in range(0, out.size, step)):
             parts = [buffer[: out[block].size] for buffer in buffers]
-            out[block] = _reduce_tree([o[block] for o in operands], leaves, parts, fold)
+            out[block] = _reduce_tree([o[block] for o in operands], leaves, parts, reduce_fn)
 
 
 def _build_reduction_tree_leaves(size: int) -> list[tuple[int, ...]]:
@@ -292,18 +304,18 @@ def _build_reduction_tree_leaves(size: int) -> list[tuple[int, ...]]:
     return [(2 * i, 2 * i + 1) for i in range(pairs)] + [(i,) for i in range(2 * pairs, size)]
 
 
-def _reduce_tree(operands: list[Array], leaves: list[tuple[int, ...]], parts: list[Array], fold: Any) -> Array:
+def _reduce_tree(operands: list[Array], leaves: list[tuple[int, ...]], scratch: list[Array], reduce_fn: Any) -> Array:
     """Reduce the ranks' arrays in the order of a balanced binary tree, and return the result.
 
-    Each entry of `leaves` holds one or two indices into `operands`. `parts` holds scratch buffers.
+    Each entry of `leaves` holds one or two indices into `operands`. `scratch` holds buffers for partial results.
     """
     if len(leaves) > 1:
         half = len(leaves) // 2
-        left = _reduce_tree(operands, leaves[:half], parts, fold)
-        fold(left, _reduce_tree(operands, leaves[half:], parts[1:], fold), out=parts[0])
-        return parts[0]
+        left = _reduce_tree(operands, leaves[:half], scratch, reduce_fn)
+        reduce_fn(left, _reduce_tree(operands, leaves[half:], scratch[1:], reduce_fn), out=scratch[0])
+        return scratch[0]
     (leaf,) = leaves
     if len(leaf) == 1:
         return operands[leaf[0]]
-    fold(operands[leaf[0]], operands[leaf[1]], out=parts[0])
-    return parts[0]
+    reduce_fn(operands[leaf[0]], operands[leaf[1]], out=scratch[0])
+    return scratch[0]

@@ -1,8 +1,7 @@
-"""Symbolic execution of collective schedules, to prove that they are correct and free of deadlock.
+"""Verify that collective algorithms are correct and free of deadlock, by running them without real data.
 
-Messages are unbuffered: one moves only when both ranks have reached it. Real transports buffer, so a schedule that
-passes here cannot deadlock there. Each element tracks its contributing ranks and its summation expression; equal
-expressions imply bitwise identical results.
+Each send blocks until its receive starts, so an algorithm that passes cannot deadlock with buffered sends either. Each
+vector element tracks which ranks were added to it and in what order. The same order implies bitwise identical results.
 """
 
 from __future__ import annotations
@@ -28,13 +27,14 @@ __all__ = [
 
 
 class ScheduleError(SparkdlError, AssertionError):
-    """A collective schedule deadlocks, overwrites data in use, or computes a wrong result."""
+    """A collective algorithm failed verification: it deadlocks, overwrites data in use, or gives a wrong result."""
 
 
 class SymbolicSum(NamedTuple):
-    """A symbolic vector element: a bit mask of the contributing ranks and the id of its summation expression.
+    """A placeholder for a vector element, used to verify collective algorithms without real data.
 
-    Rank r starts with SymbolicSum(1 << r, r). Identical expressions have the same id.
+    `ranks` is a bit mask of the ranks whose values have been added. `form` identifies the order of the additions. Rank
+    r starts with SymbolicSum(1 << r, r).
     """
 
     ranks: int
@@ -93,11 +93,13 @@ class _SymbolicCollectiveExecutor:
                 self._deliver_message(state, offers.popleft())
         stuck = [p.wait_reason for p in self.states if not p.done]
         if stuck:
-            raise ScheduleError(f"{len(stuck)} ranks are stuck: {'; '.join(stuck[:8])}")
+            raise ScheduleError(
+                f"The collective algorithm deadlocks. {len(stuck)} ranks are stuck: {'; '.join(stuck[:8])}"
+            )
         return [p.values for p in self.states]
 
     def _start_step(self, state: _SymbolicRankState) -> None:
-        """Start the rank's next step by posting its sends and receives."""
+        """Move a simulated rank to the next step of the collective, and queue that step's sends and receives."""
         state.at += 1
         if state.done:
             return
@@ -108,7 +110,7 @@ class _SymbolicCollectiveExecutor:
             self.ready.append(self.states[send.peer])
 
     def _deliver_message(self, state: _SymbolicRankState, send: Send) -> None:
-        """Deliver the message that the rank waits for."""
+        """Match a simulated rank's next receive with `send`, and advance both ranks if that completes their steps."""
         recv = state.pending.popleft()
         sender = self.states[recv.peer]
         if send.stop - send.start != recv.stop - recv.start:
@@ -145,7 +147,8 @@ class _SymbolicCollectiveExecutor:
     def _add_symbolic_sums(self, a: SymbolicSum, b: SymbolicSum, state: _SymbolicRankState) -> SymbolicSum:
         if a.ranks & b.ranks:
             raise ScheduleError(
-                f"rank {state.rank}, step {state.at}: rank mask {a.ranks & b.ranks:b} is added twice. "
+                f"rank {state.rank}, step {state.at}: the data of the ranks in bit mask {a.ranks & b.ranks:b} "
+                f"is added twice. "
                 "Each rank must contribute to a sum exactly once."
             )
         return SymbolicSum(
@@ -153,13 +156,17 @@ class _SymbolicCollectiveExecutor:
         )
 
 
-def _check_step(rank: int, number: int, step: ScheduleStep, size: int, count: int) -> None:
-    """Raise ScheduleError if a step is out of bounds or writes to a slice that is still in use."""
+def _validate_schedule_step(rank: int, number: int, step: ScheduleStep, size: int, count: int) -> None:
+    """Validate the sends and receives in one step of a collective algorithm.
+
+    Raise ScheduleError if a peer or index range is invalid, or if a receive overwrites data that is still in use.
+    """
     where = f"rank {rank}, step {number}"
     for m in step.messages:
         if m.peer == rank or not 0 <= m.peer < size or not 0 <= m.start < m.stop <= count:
             raise ScheduleError(
-                f"{where}: {m} must name another rank below {size} and a non-empty range of {count} elements"
+                f"{where}: the message {m} must name another rank below {size} as its peer, "
+                f"and a non-empty index range within the vector's {count} elements"
             )
     for i, recv in enumerate(step.recvs):
         busy = [] if recv.how == "merge" else list[Send | Recv](step.sends)
@@ -189,7 +196,7 @@ def run_symbolically(
     edges = {0, count, *bounds}
     for rank, steps in enumerate(plans):
         for number, step in enumerate(steps):
-            _check_step(rank, number, step, size, count)
+            _validate_schedule_step(rank, number, step, size, count)
             for message in step.messages:
                 edges.add(message.start)
                 edges.add(message.stop)
@@ -198,15 +205,18 @@ def run_symbolically(
 
 
 def check_allreduce(schedule: CollectiveSchedule, size: int, count: int, segment: int) -> None:
-    """Raise ScheduleError unless all ranks end with the complete sum, added in the same order."""
+    """Verify an allreduce algorithm: raise ScheduleError unless all ranks get the full sum, in the same order."""
     values, edges = run_symbolically(schedule, size, count, segment)
     for at, terms in zip(pairwise(edges), zip(*values, strict=True), strict=True):
         if terms[0].ranks != (1 << size) - 1 or len(set(terms)) != 1:
-            raise ScheduleError(f"elements {at} must hold the same complete sum on all ranks, but end as {set(terms)}")
+            raise ScheduleError(
+                f"Incorrect allreduce algorithm: elements {at} must hold the same complete sum on all ranks, "
+                f"but end as {set(terms)}"
+            )
 
 
 def check_reduce(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
-    """Raise ScheduleError unless `root` ends with each rank's contribution exactly once."""
+    """Verify a reduce algorithm: raise ScheduleError unless the sum on `root` includes each rank exactly once."""
     values, edges = run_symbolically(schedule, size, count, segment)
     _check_all_ranks_contributed(values[root], edges, size)
 
@@ -214,7 +224,7 @@ def check_reduce(schedule: CollectiveSchedule, size: int, count: int, segment: i
 def check_reduce_scatter(
     schedule: CollectiveSchedule, size: int, count: int, segment: int, bounds: Sequence[int] | None = None
 ) -> None:
-    """Raise ScheduleError unless each rank r ends with the complete sum of chunk r."""
+    """Verify a reduce-scatter algorithm: raise ScheduleError unless each rank gets the full sum of its chunk."""
     bounds = bounds or chunk_bounds(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
     for rank in range(size):
@@ -223,9 +233,9 @@ def check_reduce_scatter(
 
 
 def check_broadcast(schedule: CollectiveSchedule, size: int, count: int, segment: int, root: int = 0) -> None:
-    """Raise ScheduleError unless all ranks end with the root's vector."""
+    """Verify a broadcast algorithm: raise ScheduleError unless all ranks end with the root's vector."""
     values, edges = run_symbolically(schedule, size, count, segment)
-    _check_chunk_sources(values, edges, [(0, count, root)])
+    _check_chunks_match_source_ranks(values, edges, [(0, count, root)])
 
 
 def check_allgather(
@@ -234,20 +244,26 @@ def check_allgather(
     """Verify an allgather algorithm: raise ScheduleError unless every rank receives every other rank's chunk."""
     bounds = bounds or chunk_bounds(count, size)
     values, edges = run_symbolically(schedule, size, count, segment, bounds)
-    _check_chunk_sources(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
+    _check_chunks_match_source_ranks(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
 
 
 def _check_all_ranks_contributed(terms: Sequence[SymbolicSum], edges: Sequence[int], size: int) -> None:
     for at, term in zip(pairwise(edges), terms, strict=False):
         if term.ranks != (1 << size) - 1:
-            raise ScheduleError(f"elements {at} need all {size} contributions; got the rank mask {term.ranks:b}")
+            raise ScheduleError(
+                f"Incorrect reduction algorithm: elements {at} "
+                f"need all {size} contributions; got the rank mask {term.ranks:b} (one bit per contributing rank)"
+            )
 
 
-def _check_chunk_sources(
+def _check_chunks_match_source_ranks(
     values: list[list[SymbolicSum]], edges: Sequence[int], owners: Iterable[tuple[int, int, int]]
 ) -> None:
     for start, stop, owner in owners:
         for rank, terms in enumerate(values):
             for term in terms[edges.index(start) : edges.index(stop)]:
                 if term != SymbolicSum(1 << owner, owner):
-                    raise ScheduleError(f"rank {rank}: [{start}, {stop}) should be rank {owner}'s data; got {term}")
+                    raise ScheduleError(
+                        "The collective algorithm leaves wrong vector elements on "
+                        f"rank {rank}: [{start}, {stop}) should be rank {owner}'s data; got {term}"
+                    )

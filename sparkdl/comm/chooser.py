@@ -1,7 +1,8 @@
 """Selection of the fastest allreduce algorithm for each message size.
 
-The choice uses a cost model with measured link parameters. The model ignores contention for CPU cores, so the most
-promising algorithms are also benchmarked at a few sizes, and the predictions are corrected accordingly.
+The choice uses a cost model with the measured network latency and bandwidth. The model ignores contention for CPU
+cores, so the most promising algorithms are also benchmarked at a few sizes, and the predictions are corrected
+accordingly.
 """
 
 from __future__ import annotations
@@ -46,13 +47,13 @@ EXTRAPOLATION_LIMIT = 16  # corrections fade out at this multiple of the largest
 CONTENTION_RATIO = 1.5  # cores count as oversubscribed if messages slow down by this factor when all ranks send
 LOW_CPU, LOW_CPU_MAX_BYTES = ("star", "tree"), 1 << 20  # also benchmarked if cores are oversubscribed
 
-BUTTERFLIES = ("recursive_doubling", "rabenseifner", "shared")  # same summation order; see in_butterfly_order
+BUTTERFLIES = ("recursive_doubling", "rabenseifner", "shared")  # same summation order; see schedules.halving
 
 Times = Mapping[str, Mapping[int, float]]  # name -> bytes -> measured seconds
 
 
 class AlgorithmChoice(NamedTuple):
-    """The allreduce algorithm and segment size to use for vectors of up to `limit` bytes."""
+    """The allreduce algorithm to use for vectors of up to `limit` bytes, and its message size for pipelining."""
 
     limit: int
     algorithm: str
@@ -63,10 +64,10 @@ class MeasuredLinks(NamedTuple):
     """The measured network latencies and bandwidths, and other inputs for choosing an allreduce algorithm.
 
     Attributes:
-        flat: Link cost while all ranks communicate.
-        pair: Link cost between two ranks while the others are idle.
-        within: Link cost within a host.
-        between: Link cost between hosts.
+        flat: Latency and bandwidth while all ranks communicate.
+        pair: Latency and bandwidth between two ranks while the others are idle.
+        within: Latency and bandwidth within a host.
+        between: Latency and bandwidth between hosts.
         arenas: The groups of ranks that share memory, if any.
         names: The allowed algorithms, or None for all.
     """
@@ -80,7 +81,7 @@ class MeasuredLinks(NamedTuple):
 
 
 def available_algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
-    """Return the allreduce algorithms that apply to this host layout, by name."""
+    """Return the allreduce algorithms that can run with the given assignment of ranks to hosts, by name."""
     available = dict(ALLREDUCE_ALGORITHMS)
     if hosts.nested:
         available["hierarchical"] = HierarchicalSchedule(hosts)
@@ -90,11 +91,11 @@ def available_algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
 
 
 def sort_algorithms_by_cost(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[AlgorithmCandidate]:
-    """Return the allowed algorithms with their predicted times for `nbytes`, fastest first."""
+    """Return the allowed allreduce algorithms and their predicted times for a vector of `nbytes`, fastest first."""
     p = len(hosts.groups)
     estimates = []
     for name, cost in COSTS.items():
-        segment = _choose_segment_bytes(name, p, nbytes, links.flat)
+        segment = _choose_pipeline_message_bytes(name, p, nbytes, links.flat)
         estimates.append(AlgorithmCandidate(name, segment, cost(p, nbytes, links.flat, segment)))
     if links.within and links.between:
         for name in available_algorithms(hosts).keys() - ALLREDUCE_ALGORITHMS:
@@ -126,8 +127,8 @@ def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tupl
 
     Predictions from the cost model are first corrected with the measured durations in `times`.
     """
-    far = EXTRAPOLATION_LIMIT * max((nbytes for timed in times.values() for nbytes in timed), default=0)
-    corrections = _compute_cost_corrections(hosts, links, times, far)
+    uncorrected_bytes = EXTRAPOLATION_LIMIT * max((nbytes for timed in times.values() for nbytes in timed), default=0)
+    corrections = _compute_cost_corrections(hosts, links, times, uncorrected_bytes)
     best = []
     for nbytes in LENGTHS:
         ranked = sort_algorithms_by_cost(hosts, links, nbytes)
@@ -137,7 +138,11 @@ def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tupl
         first = min(ranked, key=seconds.__getitem__)
         # The ring loads all links evenly and keeps its peers, so beyond the benchmarked sizes it wins ties against
         # other message-based algorithms.
-        rings = [e for e in ranked if e.name == "ring" and nbytes >= far and seconds[e] <= NOISE * seconds[first]]
+        rings = [
+            e
+            for e in ranked
+            if e.name == "ring" and nbytes >= uncorrected_bytes and seconds[e] <= NOISE * seconds[first]
+        ]
         best.append(rings[0] if rings and first.name != "shared" else first)
     rows = []
     for i, (nbytes, candidate) in enumerate(zip(LENGTHS, best, strict=True)):
@@ -149,12 +154,13 @@ def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tupl
 
 
 def _compute_cost_corrections(
-    hosts: Hosts, links: MeasuredLinks, times: Times, far: int
+    hosts: Hosts, links: MeasuredLinks, times: Times, uncorrected_bytes: int
 ) -> dict[str, tuple[list[float], list[float]]]:
-    """Compute each algorithm's measured-to-predicted time ratio, relative to the median algorithm.
+    """Compute factors that correct the predicted time of each allreduce algorithm with benchmark results.
 
-    Returns {name: (log bytes, log ratios)} for interpolation. The correction is zero within NOISE, and from `far` bytes
-    on, where bandwidth dominates and the cost model is accurate.
+    A factor is the ratio of measured to predicted time, divided by the median ratio of all algorithms. It is 1 if the
+    difference is within timing noise, and from `uncorrected_bytes` on, where bandwidth dominates and predictions are
+    accurate. Return {algorithm name: (log vector sizes, log factors)} for interpolation.
     """
     ratios: dict[int, dict[str, float]] = {}
     for name, timed in times.items():
@@ -169,12 +175,12 @@ def _compute_cost_corrections(
             curves[name][0].append(math.log(nbytes))
             curves[name][1].append(behind if abs(behind) > math.log(NOISE) else 0.0)
     for sizes, factors in curves.values():
-        sizes.append(math.log(far))
+        sizes.append(math.log(uncorrected_bytes))
         factors.append(0.0)
     return curves
 
 
-def _choose_segment_bytes(name: str, p: int, nbytes: int, link: LinkCost) -> int:
+def _choose_pipeline_message_bytes(name: str, p: int, nbytes: int, link: LinkCost) -> int:
     """Return the size in bytes of the pieces into which an allreduce algorithm splits a vector.
 
     The result is a power of two, so that vectors of similar length get the same piece size.
@@ -187,8 +193,8 @@ def _choose_segment_bytes(name: str, p: int, nbytes: int, link: LinkCost) -> int
 class AllReducer:
     """Allreduce that selects the fastest algorithm for each message size.
 
-    All ranks must construct it together. Unless `algorithm` or `table` is given, they measure the links, benchmark the
-    algorithms and adopt rank 0's choices.
+    All ranks must construct it together. Unless `algorithm` or `table` is given, they measure the network speed,
+    benchmark the algorithms and adopt rank 0's choices.
 
     Args:
         t: This rank's transport.
@@ -196,7 +202,7 @@ class AllReducer:
         algorithm: The name of an algorithm to use for all sizes.
         budget_s: Time limit for benchmarking, in seconds.
         reproducible: Only use algorithms with the same summation order, so that results do not depend on the choice.
-        table: The `table` attribute of an earlier instance, to skip the measurements.
+        table: Algorithm choices by message size, from an earlier instance's `table`. Skips the measurements.
 
     Raises:
         ValueError: If the algorithm is unknown or `hosts` has the wrong length.
@@ -232,13 +238,13 @@ class AllReducer:
         self._limits = [choice.limit for choice in self.table]
 
     def choice(self, nbytes: int) -> AlgorithmChoice:
-        """Look up the algorithm for a message size.
+        """Look up the allreduce algorithm that was selected for a vector size.
 
         Args:
             nbytes: Size of the vector in bytes.
 
         Returns:
-            The algorithm's name and segment size, and the largest size that they apply to.
+            The algorithm's name, its message size for pipelining, and the largest vector size that they apply to.
         """
         return self.table[bisect_left(self._limits, nbytes)]
 
@@ -301,7 +307,7 @@ class AllReducer:
         return table
 
     def _broadcast_algorithm_choices(self, table: tuple[AlgorithmChoice, ...]) -> tuple[AlgorithmChoice, ...]:
-        """Broadcast rank 0's algorithm choices and return them."""
+        """Broadcast rank 0's choice of allreduce algorithm for each vector size, and return those choices."""
         names = list(self.schedules)
         code = np.zeros((len(LENGTHS), 3), np.int64)
         code[: len(table)] = [(c.limit, names.index(c.algorithm), c.segment_bytes) for c in table]

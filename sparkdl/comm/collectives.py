@@ -83,7 +83,7 @@ def allreduce(
         t: This rank's transport.
         vec: Contiguous vector (n,), overwritten with the result.
         op: "sum", "mean" or "max". The mean divides at the end, so the sum must fit the dtype.
-        algorithm: An algorithm's name or an allreduce schedule. Use `AllReducer` to choose automatically.
+        algorithm: An algorithm's name or a custom `CollectiveSchedule`. Use `AllReducer` to choose automatically.
         segment_bytes: Maximum message size of a pipelined algorithm.
         tag: Message tag, which must match on all ranks.
 
@@ -102,7 +102,9 @@ def allreduce(
     """
     _check_vector(vec)
     if op == "mean" and vec.dtype.kind != "f":
-        raise InvalidValueError(f"a mean needs a floating-point vector; got {vec.dtype}. Take the sum and divide it.")
+        raise InvalidValueError(
+            f"Allreduce with op=mean needs a floating-point vector; got {vec.dtype}. Take the sum and divide it."
+        )
     if isinstance(algorithm, str):
         if algorithm not in ALLREDUCE_ALGORITHMS:
             raise InvalidValueError(
@@ -168,7 +170,7 @@ def ring_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0
 def segmented_ring_allreduce(
     t: Transport, vec: Array, op: Reduction = "sum", segment_bytes: int = SEGMENT_BYTES, tag: int = 0
 ) -> None:
-    """Allreduce in place around a ring, pipelining each chunk in segments.
+    """Run a ring allreduce in place, with smaller messages (segments) so that sending and receiving overlap.
 
     Args:
         t: This rank's transport.
@@ -249,7 +251,7 @@ def broadcast(t: Transport, vec: Array, root: int = 0, tag: int = 0) -> None:
     """
     _check_vector(vec)
     schedule = tree_broadcast if vec.nbytes <= TREE_BYTES else chain_broadcast
-    _run_schedule(t, _reroot_schedule(t, schedule, root), vec, "sum", SEGMENT_BYTES, tag)
+    _run_schedule(t, _change_root_rank(t, schedule, root), vec, "sum", SEGMENT_BYTES, tag)
 
 
 def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: int = 0, tag: int = 0) -> None:
@@ -267,7 +269,7 @@ def reduce(t: Transport, vec: Array, op: Literal["sum", "max"] = "sum", root: in
     """
     _check_vector(vec)
     schedule = tree_reduce if vec.nbytes <= TREE_BYTES else chain_reduce
-    _run_schedule(t, _reroot_schedule(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
+    _run_schedule(t, _change_root_rank(t, schedule, root), vec, op, SEGMENT_BYTES, tag)
 
 
 def reduce_scatter(
@@ -283,7 +285,7 @@ def reduce_scatter(
         t: This rank's transport.
         vec: Contiguous vector (n,). Outside this rank's chunk, its contents are undefined afterwards.
         op: "sum" or "max".
-        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+        bounds: Start index of each rank's chunk, followed by the vector length. Defaults to equal chunks.
         tag: Message tag, which must match on all ranks.
 
     Returns:
@@ -303,7 +305,7 @@ def allgather(t: Transport, vec: Array, bounds: tuple[int, ...] | None = None, t
     Args:
         t: This rank's transport.
         vec: Contiguous vector (n,), overwritten with the result.
-        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+        bounds: Start index of each rank's chunk, followed by the vector length. Defaults to equal chunks.
         tag: Message tag, which must match on all ranks.
 
     Raises:
@@ -398,7 +400,7 @@ def _run_schedule(
     execute(t, compile_schedule(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)
 
 
-def _reroot_schedule(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
+def _change_root_rank(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:
     if not 0 <= root < t.size:
         raise InvalidValueError(f"root must be a rank below {t.size}; got {root}")
     return RerootedSchedule(schedule, root) if root else schedule
@@ -416,7 +418,9 @@ def _resolve_chunk_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | No
 def _check_vector(vec: Array, written: bool = True) -> None:
     """Raise ValueError if `vec` is unsuitable for a collective, before any message is sent."""
     if written and not vec.flags.writeable:
-        raise InvalidValueError("a collective works in place; got a read-only array. Pass a copy.")
+        raise InvalidValueError(
+            "The vector must be writable because a collective works in place; got a read-only array. Pass a copy."
+        )
     if vec.ndim != 1 or not vec.flags.c_contiguous or vec.dtype.kind not in "fiu":
         raise InvalidValueError(
             f"a collective takes a contiguous one-dimensional array of numbers; got {vec.dtype} of shape {vec.shape}, "

@@ -1,8 +1,8 @@
-"""The alpha-beta-gamma cost model of allreduce: closed formulas, and a simulation to check them against.
+"""Predict the duration of allreduce algorithms, with formulas and with a simulation to check them against.
 
-A message of n bytes occupies its sender and its receiver for alpha + n beta seconds, and the receiver for another n
-gamma if it is reduced (Hockney; Thakur, Rabenseifner and Gropp 2005). A rank can send and receive at the same time. In
-the formulas, p is the number of ranks and all times are in seconds.
+A message of n bytes occupies its sender and receiver for alpha + n * beta seconds, where alpha is the latency and beta
+the transfer time per byte. Reducing it takes the receiver another gamma seconds per byte (Hockney; Thakur, Rabenseifner
+and Gropp 2005). A rank can send and receive at the same time. In the formulas, p is the number of ranks.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = [
 
 
 class LinkCost(NamedTuple):
-    """A link's latency (alpha), seconds per byte transferred (beta) and seconds per byte reduced (gamma)."""
+    """Network speed in seconds: latency (alpha), time to transfer a byte (beta) and time to reduce a byte (gamma)."""
 
     alpha: float
     beta: float
@@ -101,13 +101,16 @@ def ring_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
 
 
 def segmented_ring_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
-    """Predict the time of a ring allreduce that pays the latency once per segment, ignoring overlap."""
+    """Predict the seconds that a pipelined ring allreduce of `n` bytes takes on `p` ranks.
+
+    Each message of up to `segment` bytes pays the network latency. Overlap between messages is ignored.
+    """
     parts = max(2, -(-n // (p * segment)))
     return ring_cost(p, n, link._replace(alpha=parts * link.alpha))
 
 
 def chain_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
-    """Predict the time of a chain allreduce: (p - 2 + s)(2 alpha + n / s (2 beta + gamma)) with s segments.
+    """Predict the time of a chain allreduce sent in s pieces: (p - 2 + s)(2 alpha + n / s (2 beta + gamma)).
 
     p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
     transfer and to reduce one byte.
@@ -130,13 +133,11 @@ def hierarchical_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCos
 
 
 def shared_cost(arenas: Hosts, n: float, within: LinkCost, between: LinkCost, short: bool = False) -> float:
-    """Predict the time of a shared-memory allreduce.
+    """Predict the seconds that a shared-memory allreduce of `n` bytes takes.
 
-    k ranks on a host take 3 alpha + n ((2 k - 1) / k c + (k - 1) / k gamma), with the measured copy cost c = 0.8 beta.
-    A message is copied twice within beta, but mostly in cache. Short vectors take alpha + n (c + (k - 1) gamma).
-    Between hosts, the time of Rabenseifner's algorithm is added.
-
-    alpha is the latency. beta and gamma are the seconds to transfer and to reduce one of the vector's n bytes.
+    Let k be the ranks per host, alpha the latency, gamma the time to reduce a byte, and c the time to copy a byte
+    (measured as 0.8 times the time to send it). A host takes 3 alpha + n ((2 k - 1) / k c + (k - 1) / k gamma), or
+    alpha + n (c + (k - 1) gamma) for a `short` vector. Between hosts, the time of Rabenseifner's allreduce is added.
     """
     k = max(map(len, arenas.ranks_by_host))
     if len(arenas.ranks_by_host) == 1 and short:
@@ -175,14 +176,17 @@ def simulate_schedule_seconds(
     itemsize: int,
     link: Callable[[int, int], LinkCost],
 ) -> float:
-    """Simulate a schedule message by message and return its duration. `link(a, b)` gives each link's cost."""
+    """Simulate a collective algorithm message by message and return its duration in seconds.
+
+    `link(a, b)` returns the latency and bandwidth between ranks a and b.
+    """
     return _CollectiveDurationSimulator(
         [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)], itemsize, link
     ).run()
 
 
 class _SimulatedRank:
-    """One simulated rank's progress through its schedule, and when it can next send and receive."""
+    """One simulated rank's progress through a collective algorithm, and when it can next send and receive."""
 
     def __init__(self, steps: tuple[ScheduleStep, ...]) -> None:
         self.steps = steps
@@ -194,7 +198,7 @@ class _SimulatedRank:
         return self.steps[self.step] if self.step < len(self.steps) else ScheduleStep()
 
     def advance(self) -> bool:
-        """Advance to the next step and return True if the current step is complete."""
+        """Move to the collective's next step if all current messages are delivered. Return whether the rank moved."""
         if (self.sent, self.received) != (len(self.current.sends), len(self.current.recvs)) or not any(self.current):
             return False
         self.step, self.sent, self.received = self.step + 1, 0, 0

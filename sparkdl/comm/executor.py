@@ -1,4 +1,4 @@
-"""Execution of collective schedules over a transport, as cached instruction lists with few waits."""
+"""Compile collective algorithms to cached lists of send, receive and wait instructions, and execute them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SCRATCH_BYTES = 1 << 22  # scratch buffers up to this size are reused
 
 
 class OpCode(Enum):
-    """The operations that a compiled collective schedule consists of."""
+    """The kinds of instruction that a rank executes during a collective, such as send, reduce and wait."""
 
     SEND = "send"
     COPY = "copy"
@@ -72,15 +72,15 @@ class _ScheduleCompiler:
 
     def run(self, steps: tuple[ScheduleStep, ...], rank: int) -> Iterator[Instruction]:
         for step in steps:
-            for number in list(self.in_flight)[: max(0, len(self.in_flight) - MAX_IN_FLIGHT)]:
-                yield self._emit_wait(number)
+            for send_index in list(self.in_flight)[: max(0, len(self.in_flight) - MAX_IN_FLIGHT)]:
+                yield self._emit_wait_for_send(send_index)
             for send in step.sends:
                 self.in_flight[self.sends] = send
                 self.sends += 1
                 yield Instruction(OpCode.SEND, *send, 0)
             yield from self._emit_receives(step, rank)
-        for number in list(self.in_flight):
-            yield self._emit_wait(number)
+        for send_index in list(self.in_flight):
+            yield self._emit_wait_for_send(send_index)
 
     def _emit_receives(self, step: ScheduleStep, rank: int) -> Iterator[Instruction]:
         merges, at = [], 0
@@ -98,16 +98,16 @@ class _ScheduleCompiler:
 
     def _emit_waits_for_overlapping_sends(self, recv: Recv) -> Iterator[Instruction]:
         """Emit waits for outstanding sends whose data `recv` would overwrite."""
-        for number, send in list(self.in_flight.items()):
+        for send_index, send in list(self.in_flight.items()):
             if send.start < recv.stop and recv.start < send.stop:
-                yield self._emit_wait(number)
+                yield self._emit_wait_for_send(send_index)
 
-    def _emit_wait(self, number: int) -> Instruction:
-        return Instruction(OpCode.WAIT, *self.in_flight.pop(number), number)
+    def _emit_wait_for_send(self, send_index: int) -> Instruction:
+        return Instruction(OpCode.WAIT, *self.in_flight.pop(send_index), send_index)
 
 
 class _ScratchBuffer(threading.local):
-    """One growing buffer per thread, so that a step in a training loop allocates nothing."""
+    """A reusable, thread-local buffer for received data, which saves collectives an allocation on every call."""
 
     def __init__(self) -> None:
         self.block = np.empty(0, np.uint8)

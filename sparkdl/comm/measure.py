@@ -29,7 +29,7 @@ ROUNDS = 3, 25  # minimum and maximum repetitions per benchmark
 
 
 class AlgorithmCandidate(NamedTuple):
-    """An allreduce algorithm, its segment size and its predicted time."""
+    """An allreduce algorithm to benchmark, with its message size for pipelining and its predicted duration."""
 
     name: str
     segment_bytes: int
@@ -39,19 +39,23 @@ class AlgorithmCandidate(NamedTuple):
 def measure_link(t: Transport, rings: Sequence[Sequence[int]]) -> LinkCost:
     """Measure network latency and bandwidth by passing messages around rings of ranks. All ranks must call this.
 
-    The latency is the larger of the ring exchange's and a ping-pong's. Ranks outside the rings only receive the result.
+    Latency is measured both around the ring and by ping-pong between pairs, and the larger value is used. Ranks outside
+    the rings only receive the result.
     """
     ring = next((r for r in rings if t.rank in r and len(r) > 1), ())
     small, middle, large = PROBE_BYTES
     alpha = max(_time_ring_shift(t, ring, small, 12), _time_pingpong(t, ring, small, 12))
     alpha, short = _max_over_ranks(t, [alpha, _time_ring_shift(t, ring, middle, 3)])
     nbytes = large if short < QUICK_S else middle
-    moved, summed = _max_over_ranks(t, [_time_ring_shift(t, ring, nbytes, 5), _time_addition(nbytes, 3)])
+    moved, summed = _max_over_ranks(t, [_time_ring_shift(t, ring, nbytes, 5), _time_vector_addition(nbytes, 3)])
     return LinkCost(max(alpha, 1e-7), max(moved - alpha, 0.1 * moved, 1e-9) / nbytes, max(summed, 1e-9) / nbytes)
 
 
 def save_link_costs(path: str | Path, between: LinkCost, within: LinkCost | None = None) -> None:
-    """Write measured link costs for `simulate.link_file`: as JSON if the path ends in .json, else as TOML."""
+    """Save the measured latency and bandwidth between and within hosts, for the `simulate.link_file` setting.
+
+    The format is JSON if the path ends in .json, and TOML otherwise.
+    """
     tables = {
         name: {"alpha_us": link.alpha * 1e6, "gbit_s": 8e-9 / link.beta, "gamma": link.gamma}
         for name, link in (("between", between), ("within", within))
@@ -111,7 +115,7 @@ def _max_over_ranks(t: Transport, seconds: Sequence[float]) -> list[float]:
     return [float(x) for x in timings]
 
 
-def _time_ring_shift(t: Transport, ring: Sequence[int], nbytes: int, times: int) -> float:
+def _time_ring_shift(t: Transport, ring: Sequence[int], nbytes: int, repeats: int) -> float:
     """Return the median time for all ranks of a ring to pass one message to their right neighbor."""
     out, into = np.zeros(nbytes, np.uint8), np.zeros(nbytes, np.uint8)
     barrier(t)
@@ -120,15 +124,15 @@ def _time_ring_shift(t: Transport, ring: Sequence[int], nbytes: int, times: int)
     place = ring.index(t.rank)
     right, left = ring[(place + 1) % len(ring)], ring[place - 1]
 
-    def exchange() -> None:
+    def send_right_receive_left() -> None:
         send = t.isend(right, 0, out)
         t.recv(left, 0, into)
         send.wait()
 
-    return _median_time(exchange, times)
+    return _median_time(send_right_receive_left, repeats)
 
 
-def _time_pingpong(t: Transport, ring: Sequence[int], nbytes: int, times: int) -> float:
+def _time_pingpong(t: Transport, ring: Sequence[int], nbytes: int, repeats: int) -> float:
     """Return the median one-way message time between paired neighbors, or 0 for an unpaired rank."""
     payload = np.zeros(nbytes, np.uint8)
     barrier(t)
@@ -144,18 +148,18 @@ def _time_pingpong(t: Transport, ring: Sequence[int], nbytes: int, times: int) -
         if not place % 2:
             t.recv(peer, 0, payload)
 
-    return _median_time(round_trip, times) / 2
+    return _median_time(round_trip, repeats) / 2
 
 
-def _time_addition(nbytes: int, times: int) -> float:
+def _time_vector_addition(nbytes: int, repeats: int) -> float:
     a, b = np.zeros(nbytes // 4, np.float32), np.zeros(nbytes // 4, np.float32)
-    return _median_time(lambda: np.add(a, b, out=a), times)
+    return _median_time(lambda: np.add(a, b, out=a), repeats)
 
 
-def _median_time(action: Callable[[], object], times: int) -> float:
+def _median_time(action: Callable[[], object], repeats: int) -> float:
     """Return the median time of `action` in seconds, after one warm-up call."""
     laps = []
-    for _ in range(times + 1):
+    for _ in range(repeats + 1):
         start = time.perf_counter()
         action()
         laps.append(time.perf_counter() - start)

@@ -32,9 +32,9 @@ SPIN_S = 100e-6  # a few times the latency of a sleep and wake-up
 
 @dataclass(frozen=True)
 class _RankInfo:
-    """What a rank tells the others during connection setup.
+    """The connection details that a rank sends to all other ranks during setup.
 
-    This is its address, host and process id or, after a failure, the error and the rank that caused it.
+    They hold its address, host and process id or, after a failure, the error and the rank that caused it.
     """
 
     rank: int
@@ -101,8 +101,8 @@ def connect(
         mesh = Mesh(
             rank,
             hosts,
-            _build_channels(connector),
-            _get_control_streams(connector),
+            _build_data_channels_by_peer(connector),
+            _get_heartbeat_connections(connector),
             wake_event,
             options,
             _choose_busy_wait_seconds(rank, infos),
@@ -133,7 +133,7 @@ def _exchange_addresses(
         info = _build_connection_status(rank, error)
     try:
         infos = _allgather_rank_info(allgather, info, size)
-        _check_loopback(rank, infos)
+        _reject_loopback_across_hosts(rank, infos)
     except BaseException:
         if listener is not None:
             listener.close()
@@ -168,14 +168,14 @@ def _build_connection_status(rank: int, failure: Exception | None) -> _RankInfo:
     return _RankInfo(rank, error=f"rank {rank}: {type(failure).__name__}: {failure}", culprit=rank)
 
 
-def _check_loopback(rank: int, infos: list[_RankInfo]) -> None:
+def _reject_loopback_across_hosts(rank: int, infos: list[_RankInfo]) -> None:
     """Raise RendezvousError if a rank listens on loopback while other ranks run on another host."""
     hosts = {info.host for info in infos}
     for info in infos:
         if ipaddress.ip_address(info.address).is_loopback and len(hosts) > 1:
             raise RendezvousError(
                 f"rank {info.rank} listens on {info.address}, but the ranks run on {len(hosts)} hosts. "
-                f"Set interface, cidr or route_to",
+                "Other hosts cannot reach a loopback address. Set the network option interface, cidr or route_to.",
                 rank=rank,
                 culprit=info.rank,
             )
@@ -198,11 +198,11 @@ def _create_connector(
     return Connector(identity, listener, addresses, sharing, wake_event, options)
 
 
-def _wants_connection_to(one: _RankInfo, other: _RankInfo) -> bool:
-    return one.peers is None or other.rank in one.peers
+def _wants_connection_to(rank_info: _RankInfo, peer_info: _RankInfo) -> bool:
+    return rank_info.peers is None or peer_info.rank in rank_info.peers
 
 
-def _build_channels(connector: Connector) -> dict[int, Channel]:
+def _build_data_channels_by_peer(connector: Connector) -> dict[int, Channel]:
     channels: dict[int, Channel] = dict(connector.memory)
     for peer in {edge.peer for edge in connector.streams if edge.stream}:
         edges = sorted(edge for edge in connector.streams if edge.peer == peer and edge.stream)
@@ -210,11 +210,14 @@ def _build_channels(connector: Connector) -> dict[int, Channel]:
     return channels
 
 
-def _get_control_streams(connector: Connector) -> dict[int, Stream]:
+def _get_heartbeat_connections(connector: Connector) -> dict[int, Stream]:
     return {edge.peer: stream for edge, stream in connector.streams.items() if edge.stream == 0}
 
 
 def _choose_busy_wait_seconds(rank: int, infos: list[_RankInfo]) -> float:
-    """Return the busy-wait time before sleeping. It is 0 if ranks are threads, which compete for the GIL."""
+    """Return the seconds for which a rank polls for messages before it sleeps.
+
+    Return 0 if the ranks are threads of one process, because polling would compete for the GIL.
+    """
     local_pids = [info.process for info in infos if info.host == infos[rank].host]
     return SPIN_S if len(set(local_pids)) == len(local_pids) else 0.0

@@ -21,13 +21,13 @@ class Hosts:
 
     @classmethod
     def of(cls, groups: Sequence[Hashable]) -> Hosts:
-        """Build a host layout from host names.
+        """Build the assignment of ranks to hosts from each rank's host name.
 
         Args:
             groups: The host name of each rank.
 
         Returns:
-            A layout with hosts numbered in order of appearance, so that equivalent layouts compare equal.
+            An assignment with hosts numbered in order of appearance, so that equivalent assignments compare equal.
         """
         numbers: dict[Hashable, int] = {}
         return cls(tuple(numbers.setdefault(g, len(numbers)) for g in groups))

@@ -28,7 +28,10 @@ class BatchSizeEstimate(NamedTuple):
 def simulate_batch_sizes(
     conditions: ClusterConditions, mode: str, config: Config, task: FitSpec, workers: Sequence[int], samples: int
 ) -> Iterator[BatchSizeEstimate]:
-    """Simulate the configured batch size, and multiples of it that leave at least two batches per epoch."""
+    """Yield the recommended worker count and predicted epoch time for 1, 2, 4 and 8 times the batch size.
+
+    Multiples that leave fewer than two batches per epoch are skipped.
+    """
     base = task.training.batch_size
     for size in (times * base for times in BATCH_MULTIPLES if times == 1 or 2 * times * base <= samples):
         larger = replace(task, training=replace(task.training, batch_size=size, steps_per_epoch=None))
@@ -37,6 +40,6 @@ def simulate_batch_sizes(
 
 
 def pick_fewest_workers(rows: Sequence[ScalingEstimate]) -> ScalingEstimate:
-    """Return the result with the fewest workers whose throughput is within 10% of the best."""
+    """Return the simulation result with the fewest workers whose throughput is within 10% of the best."""
     best = max(row.samples_per_s for row in rows)
     return next(row for row in rows if row.samples_per_s * SLOWDOWN_TOLERANCE >= best)

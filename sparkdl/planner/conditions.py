@@ -1,4 +1,4 @@
-"""The measured or assumed compute and network speeds that a plan is based on."""
+"""The measured or assumed compute and network speeds from which training time is predicted."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class ClusterConditions(NamedTuple):
 
     Attributes:
         step: Maps a worker's batch size to its compute time.
-        links: Link speeds between hosts and within a host.
+        links: Network latency and bandwidth between hosts and within a host.
         per_host: Workers per host.
         source: A description of where the values come from.
         slots: Maximum number of concurrent Spark tasks, or None if there is no known limit.

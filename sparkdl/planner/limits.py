@@ -14,7 +14,7 @@ BATCH = "a larger training.batch_size"
 
 
 class Bottleneck(NamedTuple):
-    """A scaling bottleneck.
+    """An overhead that limits the speedup from adding workers.
 
     Attributes:
         name: The source of the overhead.
@@ -61,9 +61,9 @@ def find_bottlenecks(rows: Mapping[str, Sequence[ScalingEstimate]], shared: bool
 
 
 def _find_bottleneck_worker_count(
-    rows: Sequence[ScalingEstimate], factor: Callable[[ScalingEstimate], float]
+    rows: Sequence[ScalingEstimate], get_slowdown: Callable[[ScalingEstimate], float]
 ) -> int | None:
-    return next((row.workers for row in rows if row.workers > 1 and factor(row) >= SLOWDOWN), None)
+    return next((row.workers for row in rows if row.workers > 1 and get_slowdown(row) >= SLOWDOWN), None)
 
 
 def _communication_slowdown(row: ScalingEstimate) -> float:

@@ -58,7 +58,7 @@ class StepTime(NamedTuple):
     layers: Mapping[str, float] = {}  # never mutated
 
     def capped_at(self, seconds: float) -> StepTime:
-        """Return a copy whose gradient time is at most `seconds`, with the layer times scaled to match."""
+        """Return a copy with the forward and backward time capped at `seconds`, and layer times scaled to match."""
         share = min(1.0, seconds / self.gradient_s) if self.gradient_s else 1.0
         return StepTime(share * self.gradient_s, self.update_s, {name: share * s for name, s in self.layers.items()})
 
@@ -155,7 +155,7 @@ def measure_batch_sizes(
 
 
 def select_median_step_time(steps: Sequence[StepTime]) -> StepTime:
-    """Return the measurement with the median gradient time."""
+    """Return the training step measurement with the median forward and backward time."""
     return sorted(steps, key=lambda each: each.gradient_s)[len(steps) // 2]
 
 
@@ -171,19 +171,21 @@ def interpolate_step_times(measured: Mapping[int, StepTime]) -> Callable[[int], 
     for i in reversed(range(len(sizes) - 1)):
         times[i] = times[i].capped_at(times[i + 1].gradient_s)
 
-    def at(rows: int) -> StepTime:
-        def between(values: list[float]) -> float:
+    def estimate_step_time(rows: int) -> StepTime:
+        def interpolate_at_batch_size(values: list[float]) -> float:
             return float(np.interp(rows, sizes, values)) * max(1.0, rows / largest)
 
-        layers = {name: between([each.layers.get(name, 0.0) for each in times]) for name in times[-1].layers}
+        layers = {
+            name: interpolate_at_batch_size([each.layers.get(name, 0.0) for each in times]) for name in times[-1].layers
+        }
         update_s = float(np.interp(rows, sizes, [each.update_s for each in times]))
-        return StepTime(between([each.gradient_s for each in times]), update_s, layers)
+        return StepTime(interpolate_at_batch_size([each.gradient_s for each in times]), update_s, layers)
 
-    return at
+    return estimate_step_time
 
 
-def _needs_more_timing_samples(laps: int, spent_s: float) -> bool:
-    return laps < 2 or spent_s < MIN_TOTAL_S or (laps <= STEPS and spent_s < MAX_TOTAL_S)
+def _needs_more_timing_samples(sample_count: int, spent_s: float) -> bool:
+    return sample_count < 2 or spent_s < MIN_TOTAL_S or (sample_count <= STEPS and spent_s < MAX_TOTAL_S)
 
 
 def _split_time_by_layer(profile: Profile, gradient_s: float) -> dict[str, float]:

@@ -97,13 +97,13 @@ class TrainingPlan:
 
     @property
     def toml(self) -> str:
-        """The recommendation as a TOML configuration snippet."""
+        """The recommended strategy and worker count as a TOML configuration snippet."""
         stages = f"\npipeline = {self.stages[self.workers]}" if self.mode == MODE else ""
         return f'[strategy]\nname = "{self.mode}"{stages}\n\n[training]\nworkers = {self.workers}'
 
     @property
     def reason(self) -> str:
-        """A short explanation of the recommendation."""
+        """A short explanation of why this worker count is recommended, with its predicted epoch time."""
         recommended_s, min_workers = self.epoch_s(self.mode, self.workers), self.rows[self.mode][0].workers
         first = f"An epoch takes {_format_duration(recommended_s)} on {self.workers} worker{'s' * (self.workers > 1)}"
         if min_workers > 1:
@@ -188,8 +188,9 @@ def plan(
     Args:
         config: A configuration or the path of its file.
         data: The training data. Defaults to `data.train`. With a Spark DataFrame, its cluster is benchmarked for up to
-            a minute. Otherwise compute speed is measured locally and network speeds come from [simulate].
-        workers: The worker counts to simulate. Defaults to powers of two and the cluster's slot count.
+            a minute. Otherwise compute speed is measured locally and network speeds come from the [simulate] section.
+        workers: The worker counts to simulate. Defaults to powers of two and the number of tasks that the cluster can
+            run concurrently.
 
     Returns:
         The predictions and the recommendation.
@@ -247,7 +248,7 @@ def _get_worker_memory_limit(conditions: ClusterConditions, strategy: Strategy) 
 
 
 def _explain_memory_shortage(
-    task: FitSpec, memory_bytes: float, slots: int | None, parts: Sequence[PipelineSplitEstimate]
+    task: FitSpec, memory_bytes: float, slots: int | None, splits: Sequence[PipelineSplitEstimate]
 ) -> str:
     """Build the error message for a model that no strategy can fit into the workers' memory."""
     needed, available = (
@@ -255,8 +256,8 @@ def _explain_memory_shortage(
         max(0, memory_bytes - BASE_BYTES),
     )
     fix = "No pipeline split fits either. Give each task more memory, or raise strategy.memory_gb if it is set."
-    if parts:
-        fix = f'Use strategy.name = "model_parallel" on {parts[0].row.workers} workers; the cluster has {slots} slots.'
+    if splits:
+        fix = f'Use strategy.name = "model_parallel" on {splits[0].row.workers} workers; the cluster has {slots} slots.'
     return (
         f"The weights, gradients and optimizer state need {needed / 1e9:.3g} GB, but a worker has only "
         f"{available / 1e9:.3g} GB for them. {fix}"
@@ -282,7 +283,7 @@ def _choose_worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -
 
     Unless counts are requested, use the powers of two and the number of task slots.
 
-    Counts above the batch size or the number of virtual workers are dropped.
+    Counts above the batch size or `training.virtual_workers` are dropped.
     """
     largest, useful = (
         max(DEFAULT_MAX_WORKERS, slots),

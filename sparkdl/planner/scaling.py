@@ -35,7 +35,7 @@ BAR_WIDTH = 20  # characters for 100% efficiency
 
 
 class ScalingEstimate(NamedTuple):
-    """The simulation result for one configuration and worker count.
+    """The predicted training throughput and overheads for one configuration and worker count.
 
     Attributes:
         name: The configuration's or strategy's name.
@@ -92,7 +92,7 @@ def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[
 def simulate_worker_counts(
     conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: Sequence[int]
 ) -> Iterator[ScalingEstimate]:
-    """Yield a simulation result for each worker count.
+    """Simulate training with each worker count, and yield the predicted throughput and scaling efficiency.
 
     If `training.virtual_workers` is set, at most that many workers compute, and the others count as idle.
     """
@@ -129,10 +129,8 @@ def _simulate_worker_count(
 ) -> ScalingEstimate:
     settings, training = config.simulate, task.training
     batch = training.batch_size * training.accumulate
-    share, mode = (
-        float(settings.rows or batch / workers),
-        _build_simulated_strategy(conditions, config.strategy, workers),
-    )
+    worker_rows = float(settings.rows or batch / workers)
+    mode = _build_simulated_strategy(conditions, config.strategy, workers)
     parallel = config.strategy if isinstance(config.strategy, ModelParallel) and workers > 1 else None
     if parallel is not None:
         parallel = parallel.resolve_stage_count(task, workers)
@@ -140,14 +138,16 @@ def _simulate_worker_count(
     if parallel is not None and parallel.stages == 1:
         parallel = None
     if parallel is not None:
-        mode = parallel.build_simulation(task, workers, share, {})
-    passes = ComputePerUpdate(share) if settings.compute_s else mode.describe_compute_per_update(workers, share)
+        mode = parallel.build_simulation(task, workers, worker_rows, {})
+    passes = (
+        ComputePerUpdate(worker_rows) if settings.compute_s else mode.describe_compute_per_update(workers, worker_rows)
+    )
     step = conditions.step(_count_rows_per_microbatch(passes.rows, training.accumulate))
     if parallel is not None:
-        mode = parallel.build_simulation(task, workers, share, step.layers)
+        mode = parallel.build_simulation(task, workers, worker_rows, step.layers)
     seconds = _estimate_compute_time_per_update(step, passes)
-    report = _run_simulation(conditions, config, mode, task, workers, share, seconds)
-    alone_rows, alone_s = share, seconds
+    report = _run_simulation(conditions, config, mode, task, workers, worker_rows, seconds)
+    alone_rows, alone_s = worker_rows, seconds
     if not settings.compute_s:
         alone_rows = float(settings.rows or batch)
         alone_s = _estimate_compute_time_per_update(
@@ -193,7 +193,7 @@ def _run_simulation(
     mode: SimulatedMode,
     task: FitSpec,
     workers: int,
-    share: float,
+    worker_rows: float,
     seconds: float,
 ) -> SimulationReport:
     settings, layout = config.simulate, task.model.layout
@@ -207,7 +207,7 @@ def _run_simulation(
             Cluster(workers, links.between.link, conditions.per_host, within),
             replace(settings.compute, seconds=seconds),
             layout.size * itemsize,
-            share,
+            worker_rows,
             settings.steps * _choose_step_count_multiplier(settings, workers),
             settings.seed,
             itemsize,
@@ -227,9 +227,9 @@ def _choose_step_count_multiplier(settings: SimulateConfig, workers: int) -> int
     return max(1, SAMPLED_WORKERS // workers) if random else 1
 
 
-def _count_rows_per_microbatch(share: float, accumulate: int) -> int:
+def _count_rows_per_microbatch(worker_rows: float, accumulate: int) -> int:
     """Return a worker's samples per gradient accumulation pass."""
-    return max(1, round(share / accumulate))
+    return max(1, round(worker_rows / accumulate))
 
 
 def _format_number(value: float) -> str:

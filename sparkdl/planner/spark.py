@@ -76,7 +76,7 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
         else run_network_probe(context, tasks, route_to_driver(network, backend.driver_host))
     )
     if trials and trials[0].separated:
-        raise TrainingError(f"{trials[0].separated}. {DOCTOR}.")
+        raise TrainingError(f"Cannot benchmark the network between Spark tasks: {trials[0].separated}. {DOCTOR}.")
     hosts = len({fact.host for fact in facts})
     where = "1 host; links between hosts are assumed" if hosts == 1 else f"{hosts} hosts"
     return ClusterConditions(
@@ -86,7 +86,7 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
                 for rows in set.intersection(*map(set, steps))
             }
         ),
-        _derive_link_costs(config, trials),
+        _derive_network_speeds(config, trials),
         -(-tasks // hosts),
         f"measured with {tasks} tasks on {where}",
         slots.capacity if slots.dynamic else tasks,
@@ -98,7 +98,10 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
 
 
 def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[FitSpec, int], StepTime]:
-    """Choose whole-model or per-layer timing by the available memory. Raise ConfigError if neither fits."""
+    """Return a function that times a training step: on the whole model if it fits in memory, else layer by layer.
+
+    Raise ConfigError if even the largest layer does not fit.
+    """
     size, net = task.model.layout.size, task.model.net
     if memory_bytes is None or estimate_worker_bytes(task, size) <= memory_bytes:
         return measure_step
@@ -116,25 +119,25 @@ def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[
 
 
 def _measure_step_times_in_task(
-    measure: Callable[[FitSpec, int], StepTime], task: FitSpec, numbers: Iterable[int]
+    measure: Callable[[FitSpec, int], StepTime], task: FitSpec, partition: Iterable[int]
 ) -> Iterator[dict[int, StepTime]]:
     """Measure the step time by batch size inside one Spark task."""
-    list(numbers)  # Spark does not reuse a Python worker that leaves its input unread
+    list(partition)  # Spark does not reuse a Python worker that leaves its input unread
     yield measure_batch_sizes(task, measure)
 
 
-def _derive_link_costs(config: Config, trials: Sequence[NetworkProbeResult]) -> LinksConfig:
+def _derive_network_speeds(config: Config, trials: Sequence[NetworkProbeResult]) -> LinksConfig:
     assumed = config.simulate.link
     if not trials:
         return LinksConfig(assumed)
     between, within = trials[0].between, trials[0].within
     return LinksConfig(
-        assumed if between is None else _to_link_config(between),
-        None if within is None else _to_link_config(within),
+        assumed if between is None else _to_network_speed_config(between),
+        None if within is None else _to_network_speed_config(within),
     )
 
 
-def _to_link_config(cost: LinkCost) -> LinkConfig:
+def _to_network_speed_config(cost: LinkCost) -> LinkConfig:
     return LinkConfig(cost.alpha * 1e6, 8e-9 / cost.beta, cost.gamma)
 
 
@@ -143,13 +146,13 @@ def _time_empty_job(context: SparkContext, tasks: int) -> float:
     laps = []
     for _ in range(JOBS):
         start = time.perf_counter()
-        run_in_spark_tasks(context, _noop, tasks)
+        run_in_spark_tasks(context, _run_empty_task, tasks)
         laps.append(time.perf_counter() - start)
     return min(laps)
 
 
-def _noop(numbers: Iterable[int]) -> Iterator[int]:
-    return iter(list(numbers))
+def _run_empty_task(partition: Iterable[int]) -> Iterator[int]:
+    return iter(list(partition))
 
 
 def get_session(data: Any) -> SparkSession | None:

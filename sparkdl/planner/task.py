@@ -1,4 +1,4 @@
-"""Construction of a configuration's model and training setup for planning, without starting a fit."""
+"""Build the model and training settings from a configuration, so that the planner can benchmark them."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def build_planning_task(config: Config, data: Any = None) -> FitSpec:
 
 
 def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | None:
-    """Describe the dataset from the configuration alone, or return None if the data must be read."""
+    """Derive the dataset's input shape and classes from the configuration, or return None if data must be read."""
     data, training = config.data, config.training.settings
     shape, classes = spec.shape, data.classes
     if data.synthetic is not None:
@@ -59,7 +59,7 @@ def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | 
 
 
 def _describe_dataset_from_rows(config: Config, spec: DataSpec, rows: Any, detect_text: bool) -> DataInfo:
-    """Describe the dataset by reading the training data."""
+    """Read the training data to determine its input shape, classes and row counts."""
     rows = config.data.train if rows is None else rows
     if rows is None:
         raise ConfigError(

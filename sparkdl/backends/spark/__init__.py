@@ -1,4 +1,4 @@
-"""Spark backends."""
+"""Backends that run training workers as Spark tasks, in classic or Spark Connect sessions."""
 
 from sparkdl._compat import forward_attributes
 

@@ -1,4 +1,4 @@
-"""Derive the task slots that a fit can expect from Spark's allocation settings."""
+"""Estimate how many tasks a Spark cluster can run concurrently, from its executor allocation settings."""
 
 from __future__ import annotations
 
@@ -22,27 +22,31 @@ def is_dynamic(get: GetSetting) -> bool:
 
 
 def describe_slots(current: int, get: GetSetting) -> Slots:
-    """Describe a cluster that has `current` task slots now.
+    """Return a cluster's current and maximum number of concurrent tasks, and the default worker count.
 
-    Under dynamic allocation, the default worker count is the slots of the current executors, of the configured initial
-    executors or of two executors, whichever is most. `maxExecutors` only caps it, because sites often set that far
-    above what a queue will grant.
+    `current` is the number of tasks that can run now, and `get(key, default)` reads a Spark setting. Under dynamic
+    allocation, the default worker count fills the current executors, the configured initial executors or two executors,
+    whichever is most. `maxExecutors` is only a cap, because it is often set far above what a scheduler queue grants.
     """
     master = str(get("spark.master", ""))
     within: Literal["host", "cluster"] = "host" if master.startswith("local") else "cluster"
     if not is_dynamic(get):
         return Slots(current, within=within)
 
-    def read(key: str) -> int:
+    def read_int_setting(key: str) -> int:
         return int(get(f"spark.{key}", "0") or 0)
 
     task_cpus = int(get("spark.task.cpus", "1") or 1)
-    per_executor = max(1, read("executor.cores") // task_cpus)
+    per_executor = max(1, read_int_setting("executor.cores") // task_cpus)
     standalone = master.startswith(("spark://", "local-cluster"))
-    limits = [read("cores.max") // task_cpus] if standalone else []
-    if read("executor.cores") or not standalone:  # by default, a standalone executor takes all cores of its host
-        limits.append(read("dynamicAllocation.maxExecutors") * per_executor)
+    limits = [read_int_setting("cores.max") // task_cpus] if standalone else []
+    if (
+        read_int_setting("executor.cores") or not standalone
+    ):  # by default, a standalone executor takes all cores of its host
+        limits.append(read_int_setting("dynamicAllocation.maxExecutors") * per_executor)
     limit = min((max(count, current) for count in limits if count), default=None)
-    executors = max(DEFAULT_EXECUTORS, *map(read, INITIAL_EXECUTORS))
-    default = max(current, min(executors, read("dynamicAllocation.maxExecutors") or executors) * per_executor)
+    executors = max(DEFAULT_EXECUTORS, *map(read_int_setting, INITIAL_EXECUTORS))
+    default = max(
+        current, min(executors, read_int_setting("dynamicAllocation.maxExecutors") or executors) * per_executor
+    )
     return Slots(current, True, within, default=min(default, limit or default), limit=limit)

@@ -35,16 +35,16 @@ RETRIES = 3  # retries of a job with a hung worker
 
 
 class BaseSparkBackend(ABC):
-    """Run Spark jobs over a fit's shards, retrying when a shard is lost or a worker hangs."""
+    """Base class of backends that run Spark jobs over training data shards, retrying after data loss or a hang."""
 
     def __init__(self, spark: SparkSession) -> None:
         self._spark = spark
-        self._missed_shard = False  # once a task has run away from its shard, locality is no longer relied on
+        self._missed_shard = False  # once a task has failed to find its shard, data locality is not relied on
         use_driver_python(spark)
 
     @abstractmethod
     def broadcast_value(self, value: T) -> SharedValue[T]:
-        """Make a value available to tasks until the returned reference is destroyed."""
+        """Broadcast a value to Spark tasks. Return a reference that is valid until its `destroy` method is called."""
 
     @abstractmethod
     def create_job_tracker(self) -> JobTracker:
@@ -54,7 +54,7 @@ class BaseSparkBackend(ABC):
     def run_aggregation_job(
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
-        """Run one tree aggregation job, without retries."""
+        """Run one Spark job that maps `fn` over the data shards and tree-reduces with `plus`, without retries."""
 
     @abstractmethod
     def slots(self) -> Slots:
@@ -79,7 +79,7 @@ class BaseSparkBackend(ABC):
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
-        """Share `value` with the tasks while the context is open.
+        """Broadcast `value` to the Spark tasks while the context is open.
 
         Cleanup errors are only logged: if Spark has exited, as after Ctrl-C, they would hide the real exception.
         """
@@ -114,7 +114,8 @@ class BaseSparkBackend(ABC):
                     log.warning("%s; trying again (%d of %d)", _describe_timeout(watch), retries, RETRIES)
                 elif watch.frozen is not None:
                     raise TrainingError(
-                        f"{_describe_timeout(watch)}. If it is only slow, raise strategy.timeout_s."
+                        f"A Spark job timed out repeatedly: {_describe_timeout(watch)}. "
+                        "If the worker is slow rather than hung, raise strategy.timeout_s."
                     ) from e
                 elif is_missing_shard(e) and rebuilds < REBUILDS:
                     rebuilds += 1

@@ -32,10 +32,10 @@ class SharedValue(Protocol[T_co]):
         """The shared value, cached in the worker process."""
 
     def read_once(self) -> T_co:
-        """Return the value without caching it in the worker process."""
+        """Return the broadcast value without caching it in the worker process."""
 
     def destroy(self) -> None:
-        """Release the value's storage, as far as Spark allows."""
+        """Free the memory and disk space of the broadcast value, as far as Spark allows."""
 
 
 class BroadcastValue(Generic[T]):
@@ -76,7 +76,7 @@ _driver_cache_lock = threading.Lock()
 
 
 def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
-    """Make a value available to the tasks of a session."""
+    """Broadcast a value to the tasks of a classic or Spark Connect session, and return a picklable reference."""
     use_driver_python(spark)
     if is_connect_session(spark):
         return broadcast_via_connect(spark, value)
@@ -88,10 +88,10 @@ def share_with_tasks(spark: SparkSession, value: T) -> SharedValue[T]:
 
 
 def broadcast_cached(spark: SparkSession, value: T) -> SharedValue[T]:
-    """Share a value that is never destroyed explicitly, reusing an earlier broadcast with the same content.
+    """Broadcast a value to Spark tasks, reusing an earlier broadcast with the same content. No cleanup is needed.
 
-    This keeps a stream that scores every batch from filling the driver's disk with model copies. Spark removes a value
-    once no query refers to it and `MAX_KEPT` newer values have been shared.
+    This keeps a streaming query that scores every batch from filling the driver's disk with model copies. Spark removes
+    a value once no query refers to it and `MAX_KEPT` newer values have been shared.
     """
     session: Any = spark  # a Connect session has an id but no SparkContext
     key = session._session_id if is_connect_session(spark) else session.sparkContext.applicationId, hash_content(value)

@@ -48,7 +48,7 @@ S3A_OPTIONS = {
     "endpoint": "aws_endpoint_url",
     "endpoint.region": "aws_region",
 }
-# A site that sets one of these relies on S3A itself, for example to encrypt objects, so S3A must do the writing.
+# A user who sets one of these relies on S3A itself, for example to encrypt objects, so S3A must do the writing.
 S3A_ONLY_SETTINGS = re.compile(
     r"encryption|assumed\.role\.arn|delegation\.token\.binding|sign(er|ing)|proxy\.host|acl\.default|accesspoint\.arn"
     r"|requester\.pays|credential\.provider\.path|client\.factory|storage\.class|create\.header"
@@ -61,11 +61,11 @@ STATUS = re.compile(r"Status\{path=(.*?); isDirectory=false; length=(\d+);.*?; m
 
 
 def get_session_filesystem(path: str, spark: SparkSession | None = None) -> Files:
-    """Return the `Files` implementation for a path, as seen from a Spark session.
+    """Return a file system object that resolves `path` as the given Spark session would.
 
     A classic session uses Hadoop, with three exceptions. The local disk is accessed directly. So is an object store
-    whose connector is missing. S3 is accessed through obstore if the S3A settings can be translated, because obstore
-    has conditional writes and needs far fewer requests.
+    whose connector is missing. S3 is accessed through the obstore library if the S3A settings can be translated,
+    because obstore has conditional writes and needs far fewer requests.
     """
     if spark is None or is_connect_session(spark):
         return open_files(path)
@@ -88,7 +88,7 @@ def to_spark_url(path: str, spark: SparkSession) -> str:
 
 
 class HadoopFiles:
-    """`Files` implementation for Hadoop file systems. Paths without a scheme refer to `fs.defaultFS`.
+    """Reads, writes and lists files through Spark's Hadoop client. Paths without a scheme refer to `fs.defaultFS`.
 
     Contents are transferred through a local temporary file, because py4j's text protocol is slow for binary data.
     """
@@ -99,7 +99,7 @@ class HadoopFiles:
 
     def scheme(self, path: str) -> str:
         """Return the scheme of the file system that holds `path`, such as "hdfs"."""
-        scheme = self._path(path).toUri().getScheme()
+        scheme = self._to_hadoop_path(path).toUri().getScheme()
         return str(scheme or self._jvm.org.apache.hadoop.fs.FileSystem.getDefaultUri(self._conf).getScheme())
 
     def find_connector(self, scheme: str) -> str | None:
@@ -115,7 +115,10 @@ class HadoopFiles:
         return f"s3a://{rest}" if rest and scheme in ("s3", "s3n") and not self.find_connector(scheme) else path
 
     def translate_s3a_settings(self, bucket: str) -> dict[str, str] | None:
-        """Convert a bucket's `fs.s3a.*` settings to `open_files` options. Return None if one has no equivalent."""
+        """Convert a bucket's Hadoop `fs.s3a.*` settings to options for direct S3 access.
+
+        Return None if any setting, such as encryption, has no equivalent.
+        """
         settings: dict[str, str] = {}
         for prefix in ("fs.s3a.", f"fs.s3a.bucket.{bucket}."):
             properties = self._conf.getPropsWithPrefix(prefix)
@@ -144,8 +147,8 @@ class HadoopFiles:
 
     def walk(self, path: str) -> Iterator[FileInfo]:
         """Yield all files under a folder, from one recursive listing."""
-        with _translate_errors(path):
-            system, root = self._get_filesystem(path), self._path(path)
+        with _translate_java_errors(path):
+            system, root = self._get_filesystem(path), self._to_hadoop_path(path)
             statuses = self._jvm.org.apache.hadoop.util.functional.RemoteIterators.toList(system.listFiles(root, True))
             entries, prefix = STATUS.findall(statuses.toString()), system.makeQualified(root).toString().rstrip("/")
             if len(entries) != statuses.size():  # a connector with its own text format
@@ -155,32 +158,34 @@ class HadoopFiles:
 
     def read_bytes(self, path: str) -> bytes:
         self.size(path)
-        with tempfile.TemporaryDirectory() as scratch, _translate_errors(path):
+        with tempfile.TemporaryDirectory() as scratch, _translate_java_errors(path):
             copy = os.path.join(scratch, "data")
-            self._get_filesystem(path).copyToLocalFile(False, self._path(path), self._local_path(copy), True)
+            self._get_filesystem(path).copyToLocalFile(
+                False, self._to_hadoop_path(path), self._to_local_hadoop_path(copy), True
+            )
             with open(copy, "rb") as f:
                 return f.read()
 
     def size(self, path: str) -> int:
-        with _translate_errors(path):
-            status = self._get_filesystem(path).getFileStatus(self._path(path))
+        with _translate_java_errors(path):
+            status = self._get_filesystem(path).getFileStatus(self._to_hadoop_path(path))
         if not status.isFile():
             raise NotARegularFileError(errno.EINVAL, "The path is a folder, not a file", path)
         return int(status.getLen())
 
     def room(self, path: str) -> int:
-        with _translate_errors(path):
+        with _translate_java_errors(path):
             return int(self._get_filesystem(path).getStatus().getRemaining())
 
     def create(self, path: str, data: bytes) -> bool:
-        with _translate_errors(path):
+        with _translate_java_errors(path):
             if self.scheme(path) in S3_SCHEMES and not self._get_filesystem(path).hasPathCapability(
-                self._path(path), CONDITIONAL
+                self._to_hadoop_path(path), CONDITIONAL
             ):
                 fix = "Upgrade S3A, install 'sparkdl-train[cloud]' (used with standard S3A settings)"
                 warn_unsafe_locks(self._get_filesystem(path).getUri().toString(), fix)
             try:
-                builder = self._get_filesystem(path).createFile(self._path(path)).overwrite(False).recursive()
+                builder = self._get_filesystem(path).createFile(self._to_hadoop_path(path)).overwrite(False).recursive()
                 out = builder.opt(CONDITIONAL, True).build()
                 out.write(bytearray(data))
                 out.close()
@@ -192,68 +197,75 @@ class HadoopFiles:
 
     def write_bytes(self, path: str, data: bytes) -> None:
         temporary = make_temporary_path(path)
-        with tempfile.TemporaryDirectory() as scratch, _translate_errors(path):
+        with tempfile.TemporaryDirectory() as scratch, _translate_java_errors(path):
             original = os.path.join(scratch, "data")
             with open(original, "wb") as f:
                 f.write(data)
             system = self._get_filesystem(path)
-            if system.exists(self._path(path)) and system.getFileStatus(self._path(path)).isDirectory():
+            if (
+                system.exists(self._to_hadoop_path(path))
+                and system.getFileStatus(self._to_hadoop_path(path)).isDirectory()
+            ):
                 raise PathIsFolderError(f"Cannot write the file {path}: it is a folder.")
             try:
-                system.copyFromLocalFile(False, True, self._local_path(original), self._path(temporary))
+                system.copyFromLocalFile(
+                    False, True, self._to_local_hadoop_path(original), self._to_hadoop_path(temporary)
+                )
                 # Some file systems cannot rename onto an existing file. There the path is briefly missing, but a
                 # reader never sees a partial file.
-                if not system.rename(self._path(temporary), self._path(path)):
-                    system.delete(self._path(path), False)
+                if not system.rename(self._to_hadoop_path(temporary), self._to_hadoop_path(path)):
+                    system.delete(self._to_hadoop_path(path), False)
                     self._rename(system, temporary, path)
             finally:
-                system.delete(self._path(temporary), False)
+                system.delete(self._to_hadoop_path(temporary), False)
 
     def exists(self, path: str) -> bool:
-        with _translate_errors(path):
-            return bool(self._get_filesystem(path).exists(self._path(path)))
+        with _translate_java_errors(path):
+            return bool(self._get_filesystem(path).exists(self._to_hadoop_path(path)))
 
     def listdir(self, path: str) -> list[str]:
-        with _translate_errors(path):
+        with _translate_java_errors(path):
             return sorted(
-                entry.getPath().getName() for entry in self._get_filesystem(path).listStatus(self._path(path))
+                entry.getPath().getName() for entry in self._get_filesystem(path).listStatus(self._to_hadoop_path(path))
             )
 
     def mkdirs(self, path: str) -> None:
-        with _translate_errors(path):
-            if not self._get_filesystem(path).mkdirs(self._path(path)):
+        with _translate_java_errors(path):
+            if not self._get_filesystem(path).mkdirs(self._to_hadoop_path(path)):
                 raise StorageError(f"Cannot create the folder {path}. Check its permissions.")
 
     def delete(self, path: str) -> None:
-        with _translate_errors(path):
-            self._get_filesystem(path).delete(self._path(path), True)
+        with _translate_java_errors(path):
+            self._get_filesystem(path).delete(self._to_hadoop_path(path), True)
 
     def rename(self, source: str, target: str) -> None:
         if self.exists(target):  # Hadoop would move the source into a folder that exists
             raise PathExistsError(f"Cannot rename {source}: {target} exists.")
-        with _translate_errors(source):
+        with _translate_java_errors(source):
             self._rename(self._get_filesystem(source), source, target)
 
     def _rename(self, system: Any, source: str, target: str) -> None:
-        if not system.rename(self._path(source), self._path(target)):
-            error = StorageError if system.exists(self._path(source)) else PathNotFoundError
-            raise error(f"Cannot rename {source} to {target}.")
+        if not system.rename(self._to_hadoop_path(source), self._to_hadoop_path(target)):
+            error = StorageError if system.exists(self._to_hadoop_path(source)) else PathNotFoundError
+            raise error(
+                f"Cannot rename {source} to {target}. Check that the source exists and the target folder is writable."
+            )
 
-    def _path(self, path: str) -> Any:
+    def _to_hadoop_path(self, path: str) -> Any:
         # Hadoop rejects "s3a://bucket" without a trailing slash as a relative path.
         return self._jvm.org.apache.hadoop.fs.Path(re.sub(r"^(\w+://[^/]+)$", r"\1/", self.resolve_scheme(path)))
 
-    def _local_path(self, path: str) -> Any:
-        return self._path(f"file://{path}")
+    def _to_local_hadoop_path(self, path: str) -> Any:
+        return self._to_hadoop_path(f"file://{path}")
 
     def _get_filesystem(self, path: str) -> Any:
         """Return the Java FileSystem for a path. For local paths use the raw one, which writes no .crc files."""
-        system = self._path(path).getFileSystem(self._conf)
+        system = self._to_hadoop_path(path).getFileSystem(self._conf)
         return system.getRawFileSystem() if self.scheme(path) == "file" else system
 
 
 @contextmanager
-def _translate_errors(path: str) -> Iterator[None]:
+def _translate_java_errors(path: str) -> Iterator[None]:
     """Convert Java exceptions to FileNotFoundError or OSError."""
     try:
         yield

@@ -43,12 +43,12 @@ def get_shard_fingerprint(handle: ShardHandle) -> tuple[int, ...]:
 
 @dataclass(frozen=True)
 class RankTask:
-    """The function that each task of the stage runs.
+    """The function that each Spark task runs to act as one rank of a distributed training run.
 
     Attributes:
-        fn: Code of one rank.
+        fn: The training function that each rank runs.
         driver_host: Address at which executors reach the driver.
-        fingerprints: Expected `fingerprint` of each rank's shard.
+        fingerprints: Expected row counts and checksums of each rank's data shard.
         barrier: Whether the stage is a barrier stage.
     """
 
@@ -94,7 +94,7 @@ class PeerJob(ABC):
         self._cancelled = self._submitted = False
         self._owner = threading.get_ident()
         self._finished = threading.Event()
-        self._thread = thread(target=self._run, name="sparkdl-peers")
+        self._thread = thread(target=self._run_job_and_record_error, name="sparkdl-peers")
         self._thread.daemon = True
 
     @abstractmethod
@@ -107,10 +107,10 @@ class PeerJob(ABC):
 
     @abstractmethod
     def count_tasks(self) -> tuple[int, int]:
-        """Return the number of ranks that have got a slot, and the number of finished tasks in all stages."""
+        """Return the number of workers whose Spark tasks have started, and the finished tasks in all stages."""
 
     def start(self) -> None:
-        """Start the job without waiting for it."""
+        """Submit the workers' Spark job from a background thread, and return immediately."""
         self._thread.start()
 
     def start_progress(self) -> StartProgress | None:
@@ -149,10 +149,10 @@ class PeerJob(ABC):
             _turn.notify_all()
         self.cancel_job()
 
-    def _run(self) -> None:
+    def _run_job_and_record_error(self) -> None:
         try:
             if not self._barrier:
-                self._wait_for_other_fits_to_start()
+                self._wait_for_other_training_runs_to_start()
             self._submitted = True
             self._error = max(self.run_job(), key=lambda e: isinstance(e, DriverUnreachableError), default=None)
         except Exception as error:
@@ -164,7 +164,7 @@ class PeerJob(ABC):
                 _training.discard(self)
                 _turn.notify_all()
 
-    def _wait_for_other_fits_to_start(self) -> None:
+    def _wait_for_other_training_runs_to_start(self) -> None:
         """Wait until no other training run on this driver is starting its workers."""
         with _turn:
             _turn.wait_for(lambda: self._cancelled or not _starting)

@@ -26,7 +26,10 @@ LEAD = 7  # length of the pickle header that Spark writes before broadcast bytes
 
 
 def to_bytes(value: Any, lead: int = LEAD) -> bytes:
-    """Serialize a value with cloudpickle. `lead` is the offset at which the result will be stored in a file."""
+    """Serialize a value with cloudpickle, aligning its large arrays so that they can be memory-mapped.
+
+    `lead` is the file offset at which the returned bytes will be stored.
+    """
     parts = _pickle_with_buffers(value)
     count = len(parts)
     offset, extents = len(MAGIC) + 8 + 16 * count, np.empty((count, 2), "<u8")
@@ -41,7 +44,10 @@ def to_bytes(value: Any, lead: int = LEAD) -> bytes:
 
 
 def from_file(path: str) -> Any:
-    """Load a serialized value from a file, mapping its arrays copy-on-write. Raise ValueError if there is none."""
+    """Load a value from a Spark broadcast file, memory-mapping its arrays copy-on-write.
+
+    Raise ValueError if the file does not contain the output of `to_bytes`.
+    """
     with open(path, "rb") as f:
         memory = mmap.mmap(f.fileno(), 0, access=mmap.ACCESS_COPY)
     start = memory.find(MAGIC, 0, ALIGNED)
@@ -84,11 +90,11 @@ def _pickle_with_buffers(value: Any) -> list[memoryview]:
     return [memoryview(pickled), *arrays]
 
 
-def _ensure_aligned(part: Any) -> Any:
+def _ensure_aligned(buffer: Any) -> Any:
     """Return the buffer itself if it is writable and aligned, otherwise an aligned copy."""
-    if part.flags.writeable and part.ctypes.data % ALIGNED == 0:
-        return part.data
-    storage = np.empty(len(part) + ALIGNED, np.uint8)
+    if buffer.flags.writeable and buffer.ctypes.data % ALIGNED == 0:
+        return buffer.data
+    storage = np.empty(len(buffer) + ALIGNED, np.uint8)
     start = -storage.ctypes.data % ALIGNED
-    storage[start : start + len(part)] = part
-    return storage[start : start + len(part)].data
+    storage[start : start + len(buffer)] = buffer
+    return storage[start : start + len(buffer)].data

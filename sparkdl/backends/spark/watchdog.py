@@ -32,7 +32,7 @@ BLOCKED = (
 class JobTracker(Protocol):
     """A tracker for the Spark jobs that a thread starts while the context is open.
 
-    Other threads may call its methods. They raise one of `SPARK_ENDED` if Spark has exited.
+    Other threads may call its methods. They raise a Spark or connection error (see `SPARK_ENDED`) if Spark has exited.
     """
 
     def __enter__(self) -> object: ...
@@ -40,13 +40,13 @@ class JobTracker(Protocol):
         self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None
     ) -> None: ...
     def counts(self) -> tuple[int, int]:
-        """Return the numbers of running and finished tasks."""
+        """Return the numbers of running and finished tasks in the tracked Spark jobs."""
 
     def running(self) -> Sequence[object]:
         """Return printable descriptions of the running tasks, if Spark provides them."""
 
     def cancel(self) -> None:
-        """Cancel the jobs without waiting for their tasks to exit."""
+        """Cancel the tracked Spark jobs without waiting for their tasks to exit."""
 
     def clear(self) -> None:
         """Wait for cancelled tasks to exit, and replace unresponsive executors if possible."""
@@ -55,7 +55,8 @@ class JobTracker(Protocol):
 class JobWatchdog:
     """A context that cancels this thread's Spark jobs if no running task finishes for `patience_s`.
 
-    Task durations are recorded in `pace`. Time is counted in polls, so a suspended driver does not cause a timeout.
+    Task durations are recorded in the adaptive timeout `pace`. Time is measured by counting status polls, so a
+    suspended driver does not cause a timeout.
 
     Attributes:
         frozen: Description of the hung workers, or None if nothing was cancelled.
@@ -67,7 +68,7 @@ class JobWatchdog:
         self._jobs, self._pace = jobs, pace
         self._stalled_s = 0.0  # time since a task last finished
         self._finished = threading.Event()
-        self._thread = threading.Thread(target=self._poll, name="sparkdl-watch", daemon=True)
+        self._thread = threading.Thread(target=self._cancel_jobs_when_stalled, name="sparkdl-watch", daemon=True)
 
     def __enter__(self) -> Self:
         self._jobs.__enter__()
@@ -81,7 +82,7 @@ class JobWatchdog:
         if error is None:
             self._pace.learn(self._stalled_s + LOOK_S)
 
-    def _poll(self) -> None:
+    def _cancel_jobs_when_stalled(self) -> None:
         ended = 0
         with suppress(*SPARK_ENDED):
             while not self._finished.wait(LOOK_S):

@@ -131,7 +131,8 @@ class Compressor(ABC):
         dtype = np.dtype(dtype)
         if dtype not in (np.float32, np.float64):
             raise InvalidValueError(
-                f"{type(self).__name__} compresses float32 and float64; got {dtype}. Convert the vector."
+                f"{type(self).__name__} compresses float32 and float64; got {dtype}. "
+                "Convert the vector with astype(np.float32)."
             )
         return self.slots(size, dtype, segments) | self.memory.init(size, dtype)
 
@@ -216,10 +217,13 @@ def is_finite(vec: Array) -> bool:
 
 
 def nonfinite_marker(nbytes: int = 8) -> Array:
-    """Build the marker message for a non-finite vector: all bytes 0xFF, which no valid message starts with."""
+    """Build the message sent in place of a compressed gradient that contains NaN or infinity.
+
+    All its bytes are 0xFF, a pattern that no valid message starts with.
+    """
     return np.full(nbytes, 0xFF, np.uint8)
 
 
 def is_nonfinite_marker(message: Array) -> bool:
-    """Return whether a message is the marker for a non-finite vector."""
+    """Return whether a compressed message signals that the gradient contained NaN or infinity."""
     return bool(message.size) and bool((message[:8] == 0xFF).all())

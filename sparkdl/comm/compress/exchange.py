@@ -40,7 +40,7 @@ class Traffic(NamedTuple):
 
 
 class _CompressedChunk(NamedTuple):
-    """A compressed message to decode and add to elements [start, stop) of the result."""
+    """One compressed piece of a gradient, to be decoded and added to elements [start, stop) of the sum over ranks."""
 
     start: int
     stop: int
@@ -101,7 +101,7 @@ def compressed_allreduce(
     """
     meter, dense = Metered(t), 2 * (t.size - 1) * vec.nbytes // t.size
 
-    def reduce(part: Array) -> None:
+    def sum_across_ranks(part: Array) -> None:
         if reducer is None:
             allreduce(meter, part, tag=tag)
         else:
@@ -111,22 +111,22 @@ def compressed_allreduce(
     if not vec.size:
         return Traffic(0, 0)
     if compressor.route == "dense":
-        reduce(vec)
+        sum_across_ranks(vec)
         return Traffic(meter.sent_bytes, dense)
     rng = create_message_rng(compressor, seed, step, t.rank)
-    due = compressor.memory.add_residual(vec, state)
-    if not is_finite(due):
-        due = np.full_like(due, np.nan)
+    gradient = compressor.memory.add_residual(vec, state)
+    if not is_finite(gradient):
+        gradient = np.full_like(gradient, np.nan)
     if isinstance(compressor, Summable):
-        pieces, subtract = _exchange_by_allreduce(compressor, due, state, rng, reduce)
+        pieces, subtract = _exchange_by_allreduce(compressor, gradient, state, rng, sum_across_ranks)
     elif compressor.route == "gather":
-        pieces, subtract = _exchange_by_allgather(meter, compressor, due, state, rng, tag)
+        pieces, subtract = _exchange_by_allgather(meter, compressor, gradient, state, rng, tag)
     else:
-        pieces, subtract = _reduce_scatter_then_allgather(meter, compressor, due, state, rng, tag)
+        pieces, subtract = _reduce_scatter_then_allgather(meter, compressor, gradient, state, rng, tag)
     if any(is_nonfinite_marker(piece.message) for piece in pieces):
         vec.fill(np.nan)
     else:
-        compressor.memory.keep(vec, due, subtract, state)
+        compressor.memory.keep(vec, gradient, subtract, state)
         vec.fill(0)
         for start, stop, message in pieces:
             compressor.add_into(vec[start:stop], message)
@@ -134,37 +134,37 @@ def compressed_allreduce(
 
 
 def _exchange_by_allreduce(
-    compressor: Summable, due: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
+    compressor: Summable, gradient: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
 ) -> _ExchangeResult:
-    own, total = compressor.rounds(due, state, rng, reduce)
-    return [_CompressedChunk(0, due.size, total)], lambda out: compressor.add_into(out, own, -1.0)
+    own, total = compressor.rounds(gradient, state, rng, reduce)
+    return [_CompressedChunk(0, gradient.size, total)], lambda out: compressor.add_into(out, own, -1.0)
 
 
 def _exchange_by_allgather(
-    t: Transport, compressor: Compressor, due: Array, state: CompressorState, rng: np.random.Generator, tag: int
+    t: Transport, compressor: Compressor, gradient: Array, state: CompressorState, rng: np.random.Generator, tag: int
 ) -> _ExchangeResult:
-    own = compressor.message(due, state, rng)
-    pieces = [_CompressedChunk(0, due.size, message) for message in allgatherv(t, own, tag)]
+    own = compressor.message(gradient, state, rng)
+    pieces = [_CompressedChunk(0, gradient.size, message) for message in allgatherv(t, own, tag)]
     return pieces, lambda out: compressor.add_into(out, own, -1.0)
 
 
 def _reduce_scatter_then_allgather(
-    t: Transport, compressor: Compressor, due: Array, state: CompressorState, rng: np.random.Generator, tag: int
+    t: Transport, compressor: Compressor, gradient: Array, state: CompressorState, rng: np.random.Generator, tag: int
 ) -> _ExchangeResult:
-    """Run a compressed reduce-scatter followed by a compressed allgather.
+    """Sum a gradient across ranks by a compressed reduce-scatter followed by a compressed allgather.
 
-    A rank's own chunk is compressed only once, as part of the sum. A non-finite input reaches every chunk, and so every
-    rank.
+    Return the compressed chunks of the sum, and a function that subtracts the sent values from the error-feedback
+    residual. A rank's own chunk is compressed only once, as part of the sum. NaN inputs reach every rank.
     """
-    bounds = chunk_bounds(due.size, t.size)
+    bounds = chunk_bounds(gradient.size, t.size)
     chunks = list(pairwise(bounds))
     a, b = chunks[t.rank]
-    total = due[a:b].copy()
-    incoming = np.empty(compressor.nbytes(b - a, due.itemsize), np.uint8)
+    total = gradient[a:b].copy()
+    incoming = np.empty(compressor.nbytes(b - a, gradient.itemsize), np.uint8)
     out, sends = [], []
     for shift in range(1, t.size):
         to, source = (t.rank + shift) % t.size, (t.rank - shift) % t.size
-        piece = _CompressedChunk(*chunks[to], compressor.message(due[slice(*chunks[to])], state, rng))
+        piece = _CompressedChunk(*chunks[to], compressor.message(gradient[slice(*chunks[to])], state, rng))
         if piece.message.size:
             sends.append(t.isend(to, tag, piece.message))
             out.append(piece)
@@ -173,16 +173,16 @@ def _reduce_scatter_then_allgather(
             compressor.add_into(total, incoming)
     for send in sends:
         send.wait()
-    offsets = (0, *np.cumsum([compressor.nbytes(stop - start, due.itemsize) for start, stop in chunks]).tolist())
+    offsets = (0, *np.cumsum([compressor.nbytes(stop - start, gradient.itemsize) for start, stop in chunks]).tolist())
     messages = np.empty(offsets[-1], np.uint8)
     messages[offsets[t.rank] : offsets[t.rank + 1]] = compressor.message(total, state, rng)
     allgather(t, messages, offsets, tag)
     pieces = [_CompressedChunk(*chunk, messages[i:j]) for chunk, (i, j) in zip(chunks, pairwise(offsets), strict=True)]
 
-    def subtract(residual: Array) -> None:
+    def subtract_sent_values(residual: Array) -> None:
         for start, stop, message in out:
             compressor.add_into(residual[start:stop], message, -1.0)
         residual[a:b] = total
         compressor.add_into(residual[a:b], pieces[t.rank].message, -1.0)
 
-    return pieces, subtract
+    return pieces, subtract_sent_values

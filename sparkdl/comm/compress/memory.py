@@ -77,8 +77,8 @@ class Forgetful(Memory):
 class ErrorFeedback(Memory):
     """Add each step's compression error to the next gradient.
 
-    With residual e: v = e + g; send compress(v); e = v - decompress(compress(v)) (Seide et al. 2014; Karimireddy et al.
-    2019, arXiv:1901.09847).
+    With gradient g and accumulated error e: v = e + g; send compress(v); e = v - decompress(compress(v)) (Seide et al.
+    2014; Karimireddy et al. 2019, arXiv:1901.09847).
     """
 
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
@@ -99,8 +99,8 @@ class ErrorFeedback(Memory):
 class MomentumResidual(Memory):
     """Error feedback with momentum correction and masking (Lin et al. 2018, arXiv:1712.01887).
 
-    The update is u <- momentum u + g; v <- v + u. The largest elements of v are sent, and u is reset there to avoid
-    stale momentum. Use an optimizer without momentum.
+    With gradient g, momentum buffer u and accumulated unsent gradient v, the update is u <- momentum u + g; v <- v + u.
+    The largest elements of v are sent, and u is reset there to avoid stale momentum. Use an optimizer without momentum.
 
     Args:
         momentum: Momentum factor.

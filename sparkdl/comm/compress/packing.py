@@ -22,14 +22,14 @@ def read_values(message: Array, count: int, dtype: DTypeLike) -> tuple[Array, Ar
 
 
 def packed_bytes(count: int, bits: int) -> int:
-    """Return the number of bytes needed for `count` codes of 1, 2, 4 or 8 bits."""
+    """Return the number of bytes needed to store `count` integers of `bits` bits each (1, 2, 4 or 8)."""
     return -(-count * bits // 8)
 
 
 def pack_codes(codes: Array, bits: int) -> Array:
-    """Pack n uint8 codes of 1, 2, 4 or 8 bits into m = ceil(n bits / 8) bytes.
+    """Bit-pack small unsigned integers (`codes`) into a uint8 array, using 1, 2, 4 or 8 bits for each.
 
-    Byte i holds codes i, i + m, i + 2m and so on, so packing only shifts contiguous slices.
+    With m output bytes, byte i holds integers i, i + m, i + 2m and so on, so packing only shifts contiguous slices.
     """
     m = packed_bytes(codes.size, bits)
     out = codes[:m].copy()
@@ -40,7 +40,7 @@ def pack_codes(codes: Array, bits: int) -> Array:
 
 
 def unpack_codes(packed: Array, bits: int, count: int) -> Array:
-    """Unpack `count` uint8 codes from the output of `pack_codes`."""
+    """Expand `count` bit-packed integers of `bits` bits each into a uint8 array. The inverse of `pack_codes`."""
     m, mask = packed.size, np.uint8((1 << bits) - 1)
     codes = np.empty(m * (8 // bits), np.uint8)
     for k in range(8 // bits):

@@ -64,7 +64,7 @@ class PowerSGD(Summable):
             A dict of two flat arrays. "matrices" holds each matrix's (start, rows, columns, rank), and "q" holds all
                 the transposed factors.
         """
-        matrices = list(self._select_matrices(size, segments))
+        matrices = list(self._select_compressible_matrices(size, segments))
         # A fixed seed gives all ranks the same initial Q.
         q = np.random.default_rng(1905_13727).standard_normal(sum(m.rank * m.columns for m in matrices))
         return {"matrices": np.array(matrices, np.int64).reshape(-1), "q": q.astype(dtype)}
@@ -72,7 +72,7 @@ class PowerSGD(Summable):
     def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         if not size:
             return 0
-        matrices = list(self._select_matrices(size, segments))
+        matrices = list(self._select_compressible_matrices(size, segments))
         thin = sum(m.rank * (m.rows + m.columns) - m.rows * m.columns for m in matrices)
         return 8 + 32 * len(matrices) + itemsize * (size + thin)
 
@@ -80,30 +80,30 @@ class PowerSGD(Summable):
         self, v: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
     ) -> tuple[Array, Array]:
         header = state["matrices"]
-        matrices = _parse_header(header)
+        matrices = _parse_matrix_layouts(header)
         qs = list(_split_into_views(state["q"], [(m.rank, m.columns) for m in matrices]))
         ps = [_normalize_rows(q) @ m.view_in(v).T for m, q in zip(matrices, qs, strict=True)]
-        rest = [v[a:b] for a, b in _uncompressed_ranges(v.size, matrices)]
-        first = np.concatenate([p.reshape(-1) for p in ps] + rest)
-        own_rest = first[first.size - sum(part.size for part in rest) :].copy()
+        uncompressed = [v[a:b] for a, b in _uncompressed_ranges(v.size, matrices)]
+        first = np.concatenate([p.reshape(-1) for p in ps] + uncompressed)
+        own_rest = first[first.size - sum(part.size for part in uncompressed) :].copy()
         reduce(first)
         if not is_finite(first):
             return nonfinite_marker(), nonfinite_marker()
         ps = [_orthonormalize(p) for p in _split_into_views(first, [(m.rank, m.rows) for m in matrices])]
         second = np.concatenate([(p @ m.view_in(v)).reshape(-1) for m, p in zip(matrices, ps, strict=True)] + [v[:0]])
-        own = _build_message(header, ps, second, own_rest)
+        own = _pack_low_rank_factors(header, ps, second, own_rest)
         reduce(second)
         if not is_finite(second):
             return nonfinite_marker(), nonfinite_marker()
         for q, new in zip(qs, _split_into_views(second, [q.shape for q in qs]), strict=True):
             alive = new.any(axis=1)  # keep the old Q where the gradient is 0, since a zero Q never recovers
             q[alive] = new[alive]
-        return own, _build_message(header, ps, second, first[first.size - own_rest.size :])
+        return own, _pack_low_rank_factors(header, ps, second, first[first.size - own_rest.size :])
 
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         count, message = read_values(message, 1, np.int64)
         header, message = read_values(message, int(count[0]), np.int64)
-        matrices, values = _parse_header(header), message.view(out.dtype)
+        matrices, values = _parse_matrix_layouts(header), message.view(out.dtype)
         shapes = [(m.rank, m.rows) for m in matrices] + [(m.rank, m.columns) for m in matrices]
         gaps = _uncompressed_ranges(out.size, matrices)
         parts = list(_split_into_views(values, shapes + [(b - a,) for a, b in gaps]))
@@ -114,7 +114,7 @@ class PowerSGD(Summable):
         for (a, b), part in zip(gaps, parts[2 * len(matrices) :], strict=True):
             out[a:b] += part * out.dtype.type(scale)
 
-    def _select_matrices(self, size: int, segments: Sequence[Segment]) -> Iterator[_MatrixLayout]:
+    def _select_compressible_matrices(self, size: int, segments: Sequence[Segment]) -> Iterator[_MatrixLayout]:
         for s in segments:
             if len(s.shape) < 2 or s.stop > size:
                 continue
@@ -124,12 +124,12 @@ class PowerSGD(Summable):
                 yield _MatrixLayout(s.start, rows, columns, rank)
 
 
-def _parse_header(header: Array) -> list[_MatrixLayout]:
+def _parse_matrix_layouts(header: Array) -> list[_MatrixLayout]:
     return [_MatrixLayout(*row) for row in header.reshape(-1, 4).tolist()]
 
 
-def _build_message(header: Array, ps: Sequence[Array], q: Array, rest: Array) -> Array:
-    return concat_bytes(np.array([header.size], np.int64), header, *ps, q, rest)
+def _pack_low_rank_factors(header: Array, ps: Sequence[Array], q: Array, uncompressed: Array) -> Array:
+    return concat_bytes(np.array([header.size], np.int64), header, *ps, q, uncompressed)
 
 
 def _split_into_views(flat: Array, shapes: Sequence[tuple[int, ...]]) -> Iterator[Array]:
@@ -141,7 +141,7 @@ def _split_into_views(flat: Array, shapes: Sequence[tuple[int, ...]]) -> Iterato
 
 
 def _uncompressed_ranges(size: int, matrices: Sequence[_MatrixLayout]) -> list[tuple[int, int]]:
-    """Return the index ranges of the vector that no compressed matrix covers."""
+    """Return the index ranges of the flat gradient that PowerSGD sends uncompressed: those outside `matrices`."""
     edges = [0, *(edge for m in matrices for edge in (m.start, m.start + m.rows * m.columns)), size]
     return [(a, b) for a, b in list(pairwise(edges))[::2] if a < b]
 
@@ -168,15 +168,15 @@ def _orthonormalize(p: Array) -> Array:
         if not largest:
             continue
         row /= largest
-        whole = _norm(row)
+        whole = _euclidean_norm(row)
         for _ in range(2):
             for other in rows[:k]:
                 row -= float(np.sum(row * other)) * other
-        left = _norm(row)
+        left = _euclidean_norm(row)
         row *= 1 / left if left > tolerance * whole else 0
     out: Array = rows.astype(p.dtype)
     return out
 
 
-def _norm(row: Array) -> float:
+def _euclidean_norm(row: Array) -> float:
     return float(np.sqrt(np.sum(np.square(row))))

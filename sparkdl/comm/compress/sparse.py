@@ -98,7 +98,7 @@ class DGC(Compressor):
         _add_index_value_pairs(out, message, scale)
 
     def ratio_at(self, messages: int) -> float:
-        """Evaluate the sparsity warm-up.
+        """Return the fraction of gradient elements to send, which decays to `ratio` during warm-up.
 
         Args:
             messages: Number of messages sent so far.

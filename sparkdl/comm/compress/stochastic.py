@@ -29,7 +29,8 @@ __all__ = ["QSGD", "TernGrad"]
 class QSGD(Compressor):
     """Quantize gradients by unbiased stochastic rounding (Alistarh et al. 2017, arXiv:1610.02132).
 
-    An element x becomes norm sign(x) floor(levels abs(x) / norm + u) / levels, with u uniform in [0, 1).
+    An element x becomes s * sign(x) * floor(levels * abs(x) / s + u) / levels, where s is the norm of its block and u
+    is uniform in [0, 1).
 
     Args:
         levels: Number of nonzero magnitudes. An element takes 2 bits for 1 level, 4 for up to 7, and 8 for up to 127.

@@ -50,7 +50,7 @@ def break_even(
         itemsize: Bytes per element.
         ranks: Number of ranks.
         segments: The position and shape of each tensor in the vector.
-        route: An exchange method to assume instead of `compressor.route`.
+        route: How messages are summed across ranks, such as "gather" for allgather. Defaults to `compressor.route`.
 
     Returns:
         Both byte counts, and a warning if compression sends more.
@@ -64,10 +64,14 @@ def break_even(
         sent = 2 * (ranks - 1) / ranks * sum(compressor.nbytes(chunk, itemsize) for chunk in chunks)
     else:
         sent = 2 * (ranks - 1) / ranks * compressor.nbytes(size, itemsize, segments)
-    return BreakEven(sent, dense, _format_warning(compressor, route, sent, dense, ranks) if sent > dense else None)
+    return BreakEven(
+        sent, dense, _format_increased_traffic_warning(compressor, route, sent, dense, ranks) if sent > dense else None
+    )
 
 
-def _format_warning(compressor: Compressor, route: Route, sent: float, dense: float, ranks: int) -> str:
+def _format_increased_traffic_warning(
+    compressor: Compressor, route: Route, sent: float, dense: float, ranks: int
+) -> str:
     summary = (
         f"{compressor} sends {sent:,.0f} bytes per rank and step among {ranks} ranks, versus {dense:,.0f} uncompressed"
     )

@@ -1,4 +1,4 @@
-"""The interface of gossip topologies."""
+"""The base class of gossip topologies: graphs that determine which ranks average their models with each other."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ def mix(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -
 
     Args:
         t: This rank's transport.
-        topology: The graph, which must be balanced (see `check_topology`).
+        topology: The communication graph. Its weights must be doubly stochastic (see `check_topology`).
         vec: Contiguous vector (n,), overwritten with the result.
         step: The gossip step, which selects the graph.
         tag: Message tag, which must match on all ranks.
@@ -65,7 +65,7 @@ def _weighted_sum_in_place(a: Array, weight_a: float, b: Array, weight_b: float)
 
 
 def push_sum_mix(t: Transport, topology: Topology, vec: Array, weight: float, step: int, tag: int = 0) -> float:
-    """Run one push-sum step on any directed graph (SGP; Assran et al. 2019, arXiv:1811.10792).
+    """Run one step of push-sum gossip averaging on any directed graph (SGP; Assran et al. 2019, arXiv:1811.10792).
 
     Each rank splits its vector and weight equally between itself and its targets, so vec / weight converges to the
     mean. Compute gradients at vec / weight and apply them to vec.
@@ -120,17 +120,18 @@ def compressed_mix(
     rate: float = 1.0,
     tag: int = 0,
 ) -> Traffic:
-    """Run one gossip step with compressed differences (CHOCO; Koloskova et al. 2019, arXiv:1902.00340).
+    """Run one step of gossip averaging with compressed messages (CHOCO; Koloskova et al. 2019, arXiv:1902.00340).
 
-    Neighbors track a public copy p_i of each vector x_i: send q_i = compress(x_i - p_i); p_i <- p_i + q_i; s_i <- s_i +
-    sum_j W_ij q_j; x_i <- x_i + rate (s_i - p_i). The mean over all ranks is preserved.
+    Rank i holds its vector x_i, its neighbors' estimate p_i of that vector, and an estimate s_i of the neighborhood's
+    average under the mixing matrix W. It sends q_i = compress(x_i - p_i), then updates p_i += q_i, s_i += sum_j W_ij
+    q_j and x_i += rate (s_i - p_i). The mean over all ranks is preserved.
 
     Args:
         t: This rank's transport.
         topology: A static communication graph.
         compressor: The compression method, such as `TopK()`.
         vec: Contiguous vector (n,), overwritten with the result.
-        state: The state from `compressed_mix_init`, updated in place.
+        state: The state from `init_compressed_gossip_state`, updated in place.
         seed: The run's seed.
         step: The gossip step.
         rate: Consensus step size. Lossier compressors need a lower value.
@@ -143,7 +144,10 @@ def compressed_mix(
         ValueError: If the topology is not static.
     """
     if not topology.static:
-        raise InvalidValueError(f"compressed gossip needs the same neighbours in every step; {topology} changes them")
+        raise InvalidValueError(
+            f"compressed gossip needs the same neighbours in every step; {topology} changes them. "
+            "Use a static topology such as a ring, or turn compression off."
+        )
     meter, (targets, sources) = Metered(t), topology(step, t.rank, t.size)
     own, weights = mixing_weights(topology, step, t.rank, t.size)
     rng = create_message_rng(compressor, seed, step, t.rank)

@@ -3,8 +3,9 @@
 Active ranks start exchanges, and passive ranks serve them with one thread and transport per active rank. Passive ranks
 never wait for a third rank, so there can be no deadlock.
 
-The passive rank sends x_p and adds (x_a - x_p) / 2 under one lock. The active rank adds (x_p - x_a) / 2, using the x_a
-that it sent. The two changes are exact negatives, so concurrent training updates are not lost.
+Let x_a and x_p be the vectors of the active and the passive rank. The passive rank sends x_p and adds (x_a - x_p) / 2
+under one lock. The active rank adds (x_p - x_a) / 2, using the x_a that it sent. The two changes are exact negatives,
+so concurrent training updates are not lost.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ def request_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, t
 
     Args:
         t: This rank's transport.
-        peer: The rank to contact, which must call `serve_average`.
+        peer: The rank to contact, which must call `serve_averaging_request`.
         vec: Contiguous vector (n,), overwritten with the result.
         lock: Guards `vec` against other threads.
         tag: Message tag, which must match on all ranks.
@@ -129,7 +130,7 @@ def end_requests(t: Transport, peer: int, tag: int = 0) -> None:
 
     Args:
         t: This rank's transport.
-        peer: The rank that answers this rank's requests with `serve_average`.
+        peer: The rank that answers this rank's requests with `serve_averaging_request`.
         tag: Message tag, which must match on all ranks.
     """
     t.isend(peer, tag, np.array([DONE])).wait()

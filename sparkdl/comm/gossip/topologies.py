@@ -30,7 +30,7 @@ NATURAL = {"within": Interval(0, inf, "[)", integer=True)}
 
 @dataclass(frozen=True)
 class Ring(Topology):
-    """A ring topology.
+    """A gossip topology in which each rank averages with its neighbors on a ring.
 
     Args:
         direction: Send to the next rank ("right"), the previous rank ("left") or "both".
@@ -49,7 +49,10 @@ class Ring(Topology):
 
 @dataclass(frozen=True)
 class Torus(Topology):
-    """A 2-D torus topology that is as square as possible. A prime number of ranks gives a ring."""
+    """A gossip topology in which each rank averages with its neighbors on a 2-D grid that wraps around.
+
+    The grid is as square as possible. A prime number of ranks gives a ring.
+    """
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         rows = next(r for r in range(isqrt(size), 0, -1) if size % r == 0)
@@ -62,7 +65,7 @@ class Torus(Topology):
 
 @dataclass(frozen=True)
 class Star(Topology):
-    """A star topology, in which every rank exchanges with rank 0."""
+    """A gossip topology in which every rank averages with rank 0."""
 
     def __call__(self, step: int, rank: int, size: int) -> Neighbours:
         return build_undirected_neighbours(rank, size, (0,) if rank else range(size))
@@ -70,7 +73,7 @@ class Star(Topology):
 
 @dataclass(frozen=True)
 class Full(Topology):
-    """A fully connected topology."""
+    """A gossip topology in which every rank averages with all other ranks."""
 
     rotational: ClassVar[bool] = True
 
@@ -80,7 +83,7 @@ class Full(Topology):
 
 @dataclass(frozen=True)
 class Exponential(Topology):
-    """A topology in which each rank sends to the ranks 1, 2, 4, ... ahead of it.
+    """A gossip topology in which each rank sends to the ranks 1, 2, 4, ... ahead of it.
 
     P ranks send log2 P messages each. For even P the spectral gap is 2 / (1 + log2 P) (Ying et al. 2021,
     arXiv:2110.13363).
@@ -97,7 +100,7 @@ class Exponential(Topology):
 
 @dataclass(frozen=True)
 class OnePeerExponential(Topology):
-    """A topology that sends one message per step, cycling through the distances 1, 2, 4, ...
+    """A gossip topology in which each rank sends to one peer per step: 1, 2, 4, ... ranks ahead, in rotation.
 
     If the rank count P is a power of two, log2 P steps give the exact mean (Assran et al. 2019, arXiv:1811.10792).
     """
@@ -112,7 +115,7 @@ class OnePeerExponential(Topology):
 
 @dataclass(frozen=True)
 class RandomPairs(Topology):
-    """A topology that pairs the ranks randomly in each step. With an odd count, one rank is idle.
+    """A gossip topology that pairs the ranks randomly in each step. With an odd count, one rank is idle.
 
     Args:
         seed: Seed for the pairing, the same on all ranks.
@@ -150,7 +153,7 @@ class RandomOut(Topology):
 
 @dataclass(frozen=True)
 class Hierarchical(Topology):
-    """A topology that alternates full averaging within groups with a ring exchange between groups.
+    """A gossip topology that alternates full averaging within groups with a ring exchange between groups.
 
     Between groups, the i-th rank of each group exchanges with the i-th ranks of the two adjacent groups.
 
@@ -196,19 +199,21 @@ def _draw_partners(seed: int, step: int, size: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=64)
-def _draw_destination_ranks(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
+def _draw_destination_ranks(seed: int, step: int, size: int, out_degree: int) -> tuple[tuple[int, ...], ...]:
     rng = np.random.default_rng((seed, step))
     # Shifts of 1 to size - 1 exclude the rank itself.
     return tuple(
-        tuple((rank + 1 + s) % size for s in rng.choice(size - 1, out, replace=False).tolist()) if out else ()
+        tuple((rank + 1 + s) % size for s in rng.choice(size - 1, out_degree, replace=False).tolist())
+        if out_degree
+        else ()
         for rank in range(size)
     )
 
 
 @lru_cache(maxsize=64)
-def _find_sender_ranks(seed: int, step: int, size: int, out: int) -> tuple[tuple[int, ...], ...]:
+def _find_sender_ranks(seed: int, step: int, size: int, out_degree: int) -> tuple[tuple[int, ...], ...]:
     sources: list[list[int]] = [[] for _ in range(size)]
-    for rank, row in enumerate(_draw_destination_ranks(seed, step, size, out)):
+    for rank, row in enumerate(_draw_destination_ranks(seed, step, size, out_degree)):
         for target in row:
             sources[target].append(rank)
     return tuple(map(tuple, sources))

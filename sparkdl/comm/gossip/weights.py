@@ -1,4 +1,4 @@
-"""Mixing matrices of gossip topologies, their validation and their spectral gap."""
+"""Compute and validate the weights with which ranks average their neighbors' vectors in gossip training."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ with d_j - 1 targets: column stochastic for any graph."""
 
 
 class Weights(NamedTuple):
-    """One rank's row of the gossip mixing matrix.
+    """The weights with which one rank averages its own and its neighbors' vectors in a gossip step.
 
     Attributes:
         own: The weight of the rank's own vector.
@@ -73,7 +73,7 @@ def mixing_matrix(topology: Topology, size: int, step: int = 0, rule: WeightRule
         rule: "metropolis" for doubly stochastic weights, or "column" for push-sum weights.
 
     Returns:
-        The matrix W (size, size) for which the step computes x <- W x.
+        The matrix W (size, size) in which W[i, j] is the weight that rank i gives to rank j's vector.
     """
     matrix = np.zeros((size, size))
     for rank in range(size):
@@ -119,10 +119,16 @@ def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), r
                     )
             for target in targets:
                 if rank not in neighbours[target].sources:
-                    raise InvalidValueError(f"{where}: rank {rank} sends to rank {target}, which does not expect it")
+                    raise InvalidValueError(
+                        f"{where}: rank {rank} sends to rank {target}, which does not expect it. "
+                        "A gossip topology must list each sender among the receiver's sources."
+                    )
             for source in sources:
                 if rank not in neighbours[source].targets:
-                    raise InvalidValueError(f"{where}: rank {rank} expects rank {source}, which does not send to it")
+                    raise InvalidValueError(
+                        f"{where}: rank {rank} expects rank {source}, which does not send to it. "
+                        "A gossip topology must list each receiver among the sender's targets."
+                    )
         matrix = mixing_matrix(topology, size, step, rule)
         for axis, sums in enumerate((matrix.sum(axis=1), matrix.sum(axis=0))):
             wrong = np.flatnonzero(np.abs(sums - 1) > 1e-12)
@@ -130,7 +136,7 @@ def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), r
                 rank, kind = wrong[0], ("row", "column")[axis]
                 raise InvalidValueError(
                     f"{where}, {rule} weights: the {kind} of rank {rank} sums to {sums[rank]:.6g}, not 1. "
-                    "Use push-sum for a graph that is not balanced."
+                    "Use push-sum for a graph whose gossip mixing matrix is not doubly stochastic."
                 )
         if (matrix < -1e-15).any():
             raise InvalidValueError(f"{where}, {rule} weights: the mixing matrix must not have negative entries")

@@ -1,4 +1,4 @@
-"""Dissemination barrier (Hensgen, Finkel, Manber, 1988)."""
+"""The dissemination algorithm for a barrier across ranks (Hensgen, Finkel, Manber, 1988)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["dissemination_schedule"]
 
 
 def dissemination_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's barrier steps: in round k it sends to rank + 2^k and receives from rank - 2^k.
+    """Yield a rank's barrier messages: in round k it sends to rank + 2^k and receives from rank - 2^k.
 
     Args:
         rank: The rank whose sends and receives to yield.

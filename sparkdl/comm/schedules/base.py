@@ -1,6 +1,6 @@
-"""The representation of collective schedules.
+"""Types that describe a collective algorithm as a schedule: each rank's sequence of sends and receives.
 
-The same steps are run by `executor`, verified by `checker`, and timed by `cost` and the simulator.
+The same schedule is used to run the algorithm, to verify it and to predict its duration.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Recv(NamedTuple):
     """An instruction to receive elements [start, stop) of the vector from the rank `peer`.
 
     `how` = "copy" overwrites the local elements, and "reduce" applies op(local, incoming) on arrival. "merge" waits for
-    the step's sends and then applies op(lower rank, higher rank), so two ranks that exchange the same slice get bitwise
-    identical results.
+    the step's sends and then applies op(lower rank's data, higher rank's data), so two ranks that exchange the same
+    slice get bitwise identical results.
     """
 
     peer: int
@@ -51,10 +51,10 @@ class Recv(NamedTuple):
 
 
 class ScheduleStep(NamedTuple):
-    """The sends and the ordered receives that one rank performs concurrently.
+    """One step of a collective algorithm: the sends and the ordered receives that a rank performs concurrently.
 
-    A received slice may overlap a send only with "merge". Receives may overlap each other only if all use "reduce" or
-    all use "merge".
+    A receive may target elements that are being sent only in "merge" mode, which waits for the sends to finish. Two
+    receives may target the same elements only if both use "reduce" mode or both use "merge" mode (see `Recv`).
     """
 
     sends: tuple[Send, ...] = ()
@@ -158,7 +158,7 @@ def offset_steps(steps: Iterator[ScheduleStep], offset: int) -> Iterator[Schedul
 def group_schedule(
     members: Sequence[int], schedule: CollectiveSchedule, rank: int, count: int, segment: int
 ) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a schedule that runs on a subset of the ranks.
+    """Yield a rank's sends and receives for a collective that runs on a subset of the ranks.
 
     Args:
         members: The global ranks that take part.
@@ -178,7 +178,7 @@ def group_schedule(
 
 @dataclass(frozen=True)
 class RerootedSchedule:
-    """A reduce or broadcast schedule with a root other than rank 0.
+    """Adapts a reduce or broadcast algorithm to a root other than rank 0, by rotating the rank numbers.
 
     Args:
         schedule: A schedule whose root is rank 0.

@@ -1,4 +1,4 @@
-"""Pipelined chain collectives, in which each rank receives one segment while it forwards the previous one."""
+"""Pipelined collectives along a chain of ranks, each receiving a piece of the vector while forwarding the last one."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from sparkdl.comm.schedules.base import ReceiveMode, Recv, ScheduleStep, Send, s
 __all__ = ["chain_broadcast", "chain_reduce", "chain_schedule"]
 
 
-def _iter_relay_steps(
-    source: int | None, target: int | None, count: int, segment: int, how: ReceiveMode
+def _iter_receive_and_forward_steps(
+    source: int | None, target: int | None, count: int, segment: int, receive_mode: ReceiveMode
 ) -> Iterator[ScheduleStep]:
     """Yield the steps in which a rank receives a vector piece by piece and forwards each piece along a chain.
 
     `source` is the previous rank, or None for the first. `target` is the next rank, or None for the last.
     """
     parts = split_range(0, count, segment)
-    recvs = [(Recv(source, a, b, how),) for a, b in parts] if source is not None else []
+    recvs = [(Recv(source, a, b, receive_mode),) for a, b in parts] if source is not None else []
     sends: list[tuple[Send, ...]] = [(Send(target, a, b),) for a, b in parts] if target is not None else []
     if recvs:
         sends.insert(0, ())  # a segment is sent one step after it has arrived
@@ -27,7 +27,7 @@ def _iter_relay_steps(
 
 
 def chain_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a pipelined reduce from the last rank down to rank 0.
+    """Yield a rank's sends and receives for a pipelined reduce from the last rank down to rank 0.
 
     Args:
         rank: The rank whose sends and receives to yield.
@@ -36,11 +36,11 @@ def chain_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[Sch
         segment: Maximum elements per message.
     """
     source, target = (rank + 1 if rank + 1 < size else None), (rank - 1 if rank else None)
-    return _iter_relay_steps(source, target, count, segment, "reduce")
+    return _iter_receive_and_forward_steps(source, target, count, segment, "reduce")
 
 
 def chain_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a pipelined broadcast from rank 0 up to the last rank.
+    """Yield a rank's sends and receives for a pipelined broadcast from rank 0 up to the last rank.
 
     Args:
         rank: The rank whose sends and receives to yield.
@@ -49,11 +49,11 @@ def chain_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[
         segment: Maximum elements per message.
     """
     source, target = (rank - 1 if rank else None), (rank + 1 if rank + 1 < size else None)
-    return _iter_relay_steps(source, target, count, segment, "copy")
+    return _iter_receive_and_forward_steps(source, target, count, segment, "copy")
 
 
 def chain_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a chain allreduce: a pipelined reduce, then a pipelined broadcast.
+    """Yield a rank's sends and receives for a chain allreduce: a pipelined reduce, then a pipelined broadcast.
 
     Args:
         rank: The rank whose sends and receives to yield.

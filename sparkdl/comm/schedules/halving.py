@@ -4,7 +4,7 @@ Both use the same summation order, which depends only on the number of ranks. Th
 identical, however the vector is split into buckets.
 
 Rabenseifner, "Optimization of collective reduction operations" (ICCS 2004); Thakur, Rabenseifner, Gropp, "Optimization
-of collective communication operations in MPICH" (2005), also for the folding of sizes that are no power of two.
+of collective communication operations in MPICH" (2005), which also covers rank counts that are not a power of two.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["FoldedRanks", "rabenseifner_schedule", "recursive_doubling_schedule"
 
 @dataclass(frozen=True)
 class FoldedRanks:
-    """Extend a power-of-two allreduce schedule to any number of ranks.
+    """Adapts an allreduce algorithm that needs a power-of-two number of ranks to any number of ranks.
 
     With e ranks beyond the largest power of two, each of the first e even ranks hands its vector to the next rank and
     receives the result at the end.
@@ -60,7 +60,7 @@ def _iter_recursive_doubling_steps(rank: int, size: int, count: int, segment: in
 
 
 def _iter_halving_doubling_steps(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    # Start with the nearest partner, as in _doubling. This gives both algorithms the same summation order, and the
+    # Start with the nearest partner, as recursive doubling does. Both then use the same summation order, and the
     # longest messages go between neighbours, which often share a host.
     bounds = chunk_bounds(count, size)
     chunks, at, bit = size, 0, 1  # this rank works on chunks [at, at + chunks)

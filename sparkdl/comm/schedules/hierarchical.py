@@ -17,7 +17,9 @@ __all__ = ["HierarchicalSchedule"]
 
 @dataclass(frozen=True)
 class HierarchicalSchedule:
-    """A two-level allreduce in which each of h hosts sends only 2 (h - 1) / h of the vector.
+    """An allreduce that reduces within each host, then between hosts, and distributes the result within each host.
+
+    With h hosts, each host sends only 2 (h - 1) / h times the vector's size over the network.
 
     Args:
         hosts: The assignment of ranks to hosts.
@@ -37,6 +39,7 @@ class HierarchicalSchedule:
         if not 1 <= self.leaders <= self.hosts.max_leaders_per_host:
             limit = self.hosts.max_leaders_per_host
             raise InvalidValueError(
+                "In a hierarchical allreduce, "
                 f"leaders must be between 1 and {limit}, the number of ranks on the smallest host; got {self.leaders}"
             )
 
@@ -50,7 +53,9 @@ class HierarchicalSchedule:
             segment: Maximum elements per message, for pipelined algorithms.
         """
         if size != len(self.hosts.groups):
-            raise InvalidValueError(f"hosts must describe all {size} ranks; got {len(self.hosts.groups)}")
+            raise InvalidValueError(
+                f"The rank-to-host assignment `hosts` must describe all {size} ranks; got {len(self.hosts.groups)}"
+            )
         host = self.hosts.get_colocated_ranks(rank)
         bounds = chunk_bounds(count, self.leaders)
         gather: CollectiveSchedule = tree_reduce

@@ -16,10 +16,10 @@ __all__ = ["RingAllgather", "RingReduceScatter", "ring_schedule", "segmented_rin
 
 @dataclass(frozen=True)
 class RingReduceScatter:
-    """A ring reduce-scatter, which leaves chunk r of the result on rank r and overwrites the rest.
+    """A ring reduce-scatter: rank r ends with chunk r of the reduced vector, and its other chunks are undefined.
 
     Args:
-        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+        bounds: Start index of each rank's chunk, followed by the vector length. Defaults to equal chunks.
     """
 
     bounds: tuple[int, ...] | None = None
@@ -47,7 +47,7 @@ class RingAllgather:
     """A ring allgather, which copies chunk r from rank r to all ranks.
 
     Args:
-        bounds: The size + 1 chunk boundaries. Defaults to equal chunks.
+        bounds: Start index of each rank's chunk, followed by the vector length. Defaults to equal chunks.
     """
 
     bounds: tuple[int, ...] | None = None
@@ -71,7 +71,9 @@ class RingAllgather:
 
 
 def ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a ring allreduce, which sends 2 (size - 1) / size of the vector per rank.
+    """Yield a rank's sends and receives for a ring allreduce.
+
+    Each rank sends 2 (size - 1) / size times the vector's length.
 
     Args:
         rank: The rank whose sends and receives to yield.
@@ -84,10 +86,10 @@ def ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[Sc
 
 
 def segmented_ring_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a ring allreduce that overlaps sending and receiving.
+    """Yield a rank's sends and receives for a ring allreduce that overlaps sending and receiving.
 
-    Every chunk is split into the same number of segments, at least two, so a segment arrives at least two steps before
-    it is forwarded.
+    The vector has one chunk per rank. Every chunk is split into the same number of messages, at least two, so data
+    arrives at least two steps before it is forwarded.
 
     Args:
         rank: The rank whose sends and receives to yield.

@@ -1,4 +1,4 @@
-"""Star: all ranks send to rank 0, which sends back the sum."""
+"""Star allreduce: all ranks send their vectors to rank 0, which sends back the sum."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["star_schedule"]
 
 
 def star_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for an allreduce through rank 0, which takes 2 (size - 1) messages.
+    """Yield a rank's sends and receives for an allreduce through rank 0, which takes 2 (size - 1) messages.
 
     Args:
         rank: The rank whose sends and receives to yield.

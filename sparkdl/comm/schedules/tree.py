@@ -1,4 +1,4 @@
-"""Binomial tree collectives, which take ceil(log2 size) rounds in each direction."""
+"""Reduce, broadcast and allreduce along a binomial tree, whose depth is logarithmic in the number of ranks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["tree_broadcast", "tree_reduce", "tree_schedule"]
 
 
 def tree_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a binomial tree reduce onto rank 0.
+    """Yield a rank's sends and receives for a binomial tree reduce onto rank 0.
 
     In round k, ranks that are odd multiples of 2^k send to rank - 2^k.
 
@@ -31,7 +31,7 @@ def tree_reduce(rank: int, size: int, count: int, segment: int) -> Iterator[Sche
 
 
 def tree_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a binomial tree broadcast from rank 0.
+    """Yield a rank's sends and receives for a binomial tree broadcast from rank 0.
 
     Args:
         rank: The rank whose sends and receives to yield.
@@ -51,7 +51,7 @@ def tree_broadcast(rank: int, size: int, count: int, segment: int) -> Iterator[S
 
 
 def tree_schedule(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a tree allreduce: a reduce onto rank 0, then a broadcast.
+    """Yield a rank's sends and receives for a tree allreduce: a reduce onto rank 0, then a broadcast.
 
     Args:
         rank: The rank whose sends and receives to yield.

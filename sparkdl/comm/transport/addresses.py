@@ -37,7 +37,7 @@ def get_address_family(address: str) -> socket.AddressFamily:
 
 
 def local_address(options: TransportOptions) -> str:
-    """Return the local IP address selected by `interface`, `cidr` or `route_to`, in that order.
+    """Return the local IP address to listen on, from the option `interface`, `cidr` or `route_to`, in that order.
 
     Without any of them, use the first routable address, or loopback if there is none.
 

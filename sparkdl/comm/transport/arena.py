@@ -1,8 +1,9 @@
-"""A shared-memory workspace in which the ranks of one host run collectives without sending messages.
+"""An arena: shared memory through which the ranks of one host allreduce vectors without sending messages.
 
-The member ranks go through numbered rounds of three stages, and each publishes a counter per stage. Each member writes
-to its own `SLOTS` buffers in rotation and reads those of the others. As in `shared_memory`, data is written before the
-counter that announces it. A waiting member records what it waits for and then sleeps on its wake event.
+Each round of an allreduce has three stages (copy, reduce, gather), and each rank has a progress counter per stage. A
+rank writes to its own staging buffers in rotation and reads those of the others. Data is written before the counter
+that announces it. A rank that has to wait records which counter it needs, and sleeps until that counter's owner wakes
+it.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _LOCATION = struct.Struct("<qq")  # behind the header: the number of a vector an
 
 
 def arena_bytes(members: int, slot_bytes: int) -> int:
-    """Return the size in bytes of a group's shared-memory region, including its synchronization counters."""
+    """Return the bytes of shared memory that `members` ranks need for allreduce buffers and progress counters."""
     return _count_control_block_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
 
 
@@ -93,13 +94,13 @@ class ArenaBarrier:
         return self._next > before
 
     def watch(self, poller: select.poll, reading: bool) -> bool:
-        """Ask the rank being waited for to wake this rank. Return False if that rank has already finished."""
+        """Request a wake-up from the first rank missing at this barrier. Return False if it has since arrived."""
         self.arena.sleep(self._next, self.stage)
         return self.arena.words[self._counters[self._next]] < self._want
 
 
 Complete = Callable[[ArenaBarrier, int, Array], None]
-"""Block until an arrival is done, or raise CommError. The tag and vector identify the operation."""
+"""Block until all ranks have reached a barrier, or raise CommError. The tag and vector identify the operation."""
 
 Mismatch = Callable[[int, Header, UnexpectedMessage, int, Array], CommError]
 """Build the error for a peer in another collective, from (peer, expected, received, tag, vector)."""
@@ -109,17 +110,18 @@ class Arena:
     """One rank's view of the memory that it shares with other ranks of a process group.
 
     Args:
-        rank: This rank's index in the transport.
-        ranks: Transport ranks of the process group.
-        wake: Wake-up function of each transport rank that can share memory with this one.
-        complete: Function that blocks until all ranks have reached an `ArenaBarrier`.
+        rank: This process's global rank.
+        ranks: Global ranks of the process group.
+        wake: Wake-up function of each global rank that can share memory with this one.
+        complete: Function that blocks until all ranks have reached an `SharedMemoryBarrier`.
         mismatch: Builds the error for a member that is in another collective.
 
     Attributes:
-        members: Group ranks that share this memory, including this rank. Before `join`, those that might share it.
-        peers: Transport ranks of the members.
+        members: Group ranks that share this memory, including this rank. Before `attach_memory`, those that might share
+            it.
+        peers: Global ranks of the members.
         layout: Which ranks of the group share memory with each other, once all have agreed on that.
-        round: Number of the next round.
+        round: Index of the next allreduce round. Each round reduces one chunk of a vector.
     """
 
     def __init__(
@@ -136,7 +138,7 @@ class Arena:
         self.index, self.round = self.members.index(self.rank), 0
         self.layout: Hosts | None = None
         self.slot_bytes = 0
-        self.begun = Header(0, 0, 0, 0)  # of the operation that this rank has begun last
+        self.begun = Header(0, 0, 0, 0)  # header of this rank's most recent collective
         self.words: memoryview = memoryview(b"")
         self._wake, self._complete, self._mismatch = dict(wake), complete, mismatch
         self._memory: mmap.mmap | None = None
@@ -161,7 +163,7 @@ class Arena:
     def add_vectors(self, memory: mmap.mmap, nbytes: int) -> Array:
         """Register a shared-memory region that holds one vector per rank, and return this rank's vector as bytes.
 
-        The region must have the size that `vector_mapping_bytes` returns.
+        The region must have the size that `compute_shared_vectors_bytes` returns.
         """
         whole, stride = np.frombuffer(memory, np.uint8), _round_to_pages(nbytes)
         starts = range(_PAGE, _PAGE + len(self.members) * stride, stride)
@@ -258,11 +260,11 @@ class Arena:
         return self.words[(self.peers.index(peer) * _LINES + _WAITING) * _STEP] > self.round
 
     def close(self) -> None:
-        """Release the memory."""
+        """Unmap the shared memory that this rank uses for collectives."""
         if self._memory is not None:
             self.words.release()
             self._slots, self._vectors = [], []
-            with suppress(BufferError):  # a view in a traceback keeps the mapping until it goes itself
+            with suppress(BufferError):  # a view in a traceback keeps the mapping alive until it is freed
                 self._memory.close()
             self._memory, self.words = None, memoryview(b"")
 

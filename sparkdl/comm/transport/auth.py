@@ -58,7 +58,7 @@ class ConnectionId(NamedTuple):
 
 
 class Identity(NamedTuple):
-    """A rank's credentials: its index, the job and attempt it belongs to, and the job's secret."""
+    """A rank's credentials for connecting to peers: its index, and the job's id, restart count and shared secret."""
 
     rank: int
     size: int
@@ -71,7 +71,9 @@ class Identity(NamedTuple):
         if not 0 <= rank < size:
             raise InvalidValueError(f"rank must be in 0..{size - 1}; got {rank}")
         if len(secret) < MIN_SECRET_BYTES:
-            raise InvalidValueError(f"the secret must have at least {MIN_SECRET_BYTES} bytes; got {len(secret)}")
+            raise InvalidValueError(
+                f"the authentication secret must have at least {MIN_SECRET_BYTES} bytes; got {len(secret)}"
+            )
         return cls(rank, size, hashlib.sha256(job_id.encode()).digest(), attempt, secret)
 
     def compute_auth_digest(self, role: bytes, transcript: bytes) -> bytes:
@@ -82,7 +84,7 @@ class Identity(NamedTuple):
 
 
 def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[None]:
-    """Run the connecting side of the handshake."""
+    """Authenticate an outgoing connection: prove knowledge of the job's secret, and check the peer's proof."""
     greeting = _GREETING.pack(
         _MAGIC, HANDSHAKE_VERSION, connection.stream, identity.attempt, identity.rank, connection.peer, identity.job,
         secrets.token_bytes(NONCE_BYTES),
@@ -92,39 +94,45 @@ def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[Non
     proof = yield identity.compute_auth_digest(b"client", transcript), PROOF_BYTES
     if not hmac.compare_digest(proof, identity.compute_auth_digest(b"server", transcript)):
         raise HandshakeRejected(
-            f"the listener that should be rank {connection.peer} does not know the secret of this job"
+            f"authentication failed: the process at the address of rank {connection.peer} "
+            "does not know the secret of this job"
         )
 
 
 def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) -> Frames[ConnectionId]:
     """Authenticate an incoming connection and return its id. The `admit` callback may raise HandshakeRejected."""
     greeting = yield b"", GREETING_BYTES
-    connection = _read_greeting(identity, greeting)
+    connection = _parse_and_validate_greeting(identity, greeting)
     admit(connection)
     nonce = secrets.token_bytes(NONCE_BYTES)
     transcript = greeting + nonce
     proof = yield nonce, PROOF_BYTES
     if not hmac.compare_digest(proof, identity.compute_auth_digest(b"client", transcript)):
-        raise HandshakeRejected(f"wrong secret from a client that claims to be rank {connection.peer}")
+        raise HandshakeRejected(
+            f"authentication failed: wrong secret from a client that claims to be rank {connection.peer}"
+        )
     admit(connection)  # again: another connection may have proved itself meanwhile
     yield identity.compute_auth_digest(b"server", transcript), 0
     return connection
 
 
-def _read_greeting(identity: Identity, greeting: bytes) -> ConnectionId:
+def _parse_and_validate_greeting(identity: Identity, greeting: bytes) -> ConnectionId:
     magic, version, stream, attempt, source, target, job, _ = _GREETING.unpack(greeting)
     if magic != _MAGIC or version != HANDSHAKE_VERSION:
         raise HandshakeRejected(
+            "invalid first message on a new connection: "
             f"expected a sparkdl greeting of version {HANDSHAKE_VERSION}; got {greeting[:8].hex()}..."
         )
     if job != identity.job:
-        raise HandshakeRejected("the client belongs to another job")
+        raise HandshakeRejected("the client belongs to another job; only ranks with the same job id may connect")
     if attempt != identity.attempt:
         raise HandshakeRejected(
-            f"the client belongs to attempt {attempt} of this job; this is attempt {identity.attempt}"
+            f"the client belongs to attempt {attempt} of this job; this is attempt {identity.attempt}. "
+            "Workers from different restarts of a job cannot connect to each other."
         )
     if target != identity.rank or source >= identity.size or source == identity.rank:
         raise HandshakeRejected(
+            "misdirected connection: "
             f"rank {source} tried to reach rank {target}; this is rank {identity.rank} of {identity.size}"
         )
     return ConnectionId(source, stream)

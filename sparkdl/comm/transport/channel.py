@@ -1,4 +1,4 @@
-"""The channel interface: the data connection between one pair of ranks in a `Mesh`."""
+"""The interface of a channel: the TCP or shared-memory connection that carries data between two ranks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["Channel", "ChannelClosed", "Transfer", "UnexpectedMessage"]
 
 
 class ChannelClosed(SparkdlError):
-    """The peer closed its end of the channel."""
+    """The peer rank closed its end of a data connection."""
 
 
 class UnexpectedMessage(SparkdlError):
@@ -57,7 +57,7 @@ class Channel(ABC):
     @property
     @abstractmethod
     def has_pending_sends(self) -> bool:
-        """Whether sends are queued."""
+        """Whether any outgoing messages have not been fully sent yet."""
 
     @abstractmethod
     def start_receive(self, header: Header, out: Array, op: Op | None) -> Transfer:

@@ -1,7 +1,7 @@
 """Establish a rank's connections in a single-threaded event loop.
 
-In each pair, the higher rank connects to the lower one. Duplicates and connections with a wrong secret or attempt are
-logged and rejected without disturbing the others.
+In each pair, the higher rank connects to the lower one. Duplicate connections, and those with a wrong secret or from
+before a restart, are logged and rejected without disturbing the others.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ Connected = tuple[ConnectionId, SharedMemoryChannel | None]
 class Connector:
     """Opens and authenticates the connections from one rank to its peers.
 
-    After `run`, the attribute `streams` holds the TCP connections and `memory` holds the shared-memory channels. Peers
+    Afterwards, the attribute `streams` holds the TCP connections and `memory` holds the shared-memory channels. Peers
     listed in `sharing` exchange data through shared memory, or over TCP if that cannot be set up.
     """
 
@@ -137,7 +137,10 @@ class Connector:
     def _check_new_connection(self, connection: ConnectionId) -> None:
         if connection.peer < self._identity.rank or connection not in self._missing:
             problem = "is connected already" if connection in self.streams else "is not expected"
-            raise HandshakeRejected(f"rank {connection.peer}, stream {connection.stream}, {problem}")
+            raise HandshakeRejected(
+                f"rank {connection.peer}, stream {connection.stream}, {problem}. "
+                "A rank accepts each TCP connection only once, and only from a higher-ranked peer."
+            )
 
     def _register_connection(self, handshake: Handshake[Connected]) -> None:
         connection, memory = handshake.result

@@ -78,7 +78,7 @@ class OperationTimeout(CommError):
 
 
 class MessageMismatch(CommError):
-    """The next message from the peer is not the one that this rank expects."""
+    """A received message has a different tag, dtype, length or sequence number than this rank expects."""
 
 
 class RendezvousError(CommError):

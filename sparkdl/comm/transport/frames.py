@@ -1,4 +1,4 @@
-"""Wire formats of message headers and control frames."""
+"""Wire formats of message headers and of control messages (heartbeat, disconnect and abort) between ranks."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def check_buffer(rank: int, size: int, peer: int, buf: Array, *, write: bool) ->
     Pass `write=True` for a receive, which also requires a writable array.
     """
     if not 0 <= peer < size or peer == rank:
-        raise InvalidValueError(f"peer must be another rank of 0..{size - 1}; rank {rank} named {peer}")
+        raise InvalidValueError(f"peer must be another rank in 0..{size - 1}; rank {rank} named {peer} as its peer")
     if buf.dtype not in _CODES or buf.ndim != 1 or not buf.flags.c_contiguous:
         names = ", ".join(map(str, DTYPES))
         raise InvalidValueError(
@@ -117,13 +117,13 @@ class ControlFrame(NamedTuple):
 
 
 class ControlReader:
-    """Splits a stream of bytes into control frames; holds at most one unfinished frame."""
+    """Parses a byte stream into heartbeat, disconnect and abort messages, buffering an incomplete last message."""
 
     def __init__(self) -> None:
         self._data = bytearray()
 
     def feed(self, data: bytes) -> list[ControlFrame]:
-        """Consume bytes and return the completed frames. Raise FrameError for an invalid or oversized frame."""
+        """Buffer received bytes and return the complete control messages. Raise FrameError for an invalid one."""
         self._data += data
         frames = []
         while len(self._data) >= _CONTROL.size:

@@ -30,14 +30,14 @@ PAUSE_S = 0.05
 
 
 class Handshake(Generic[T]):
-    """The non-blocking handshake of one connection. Call `advance` whenever its stream is ready.
+    """The non-blocking authentication of one connection. Call `advance` whenever its socket is ready.
 
     Attributes:
         connection: Target of an outgoing connection, or None for an incoming one.
         address: Remote address of an incoming connection.
         received: Number of frames accepted from the other end.
         error: Cause of the failure of an outgoing handshake.
-        result: Return value of the `frames` generator, once complete.
+        result: The outcome of a successful handshake, as returned by the protocol generator `frames`.
     """
 
     result: T
@@ -60,7 +60,9 @@ class Handshake(Generic[T]):
         self._secured = False
 
     def advance(self) -> int:
-        """Advance without blocking. Return the selector events to wait for, or 0 once `result` is set.
+        """Send and receive as much of the handshake as possible without blocking.
+
+        Return the selector events to wait for, or 0 once the handshake is complete.
 
         A failed handshake raises OSError or HandshakeRejected.
         """
@@ -128,18 +130,20 @@ class HandshakeEventLoop(Generic[T]):
 
         Return the completed handshakes, whose streams now belong to the caller, and the failed outgoing ones.
         """
-        ended: list[Handshake[T]] = []
+        finished_handshakes: list[Handshake[T]] = []
         oldest = next(iter(self._open), None)
         alarm = deadline if oldest is None else min(deadline, oldest.deadline)
         for key, _ in self._selector.select(max(0.0, alarm - time.monotonic())):
             if key.data is None:
-                self._accept_connections(ended)
+                self._accept_connections(finished_handshakes)
             elif key.data in self._open:
-                self._advance_handshake(key.data, ended)
+                self._advance_handshake(key.data, finished_handshakes)
         now = time.monotonic()
         for handshake in [each for each in self._open if each.deadline <= now]:
-            self._fail(handshake, TimeoutError(f"no answer within {HANDSHAKE_S:g} s"), ended)
-        return ended
+            self._close_failed_handshake(
+                handshake, TimeoutError(f"no answer within {HANDSHAKE_S:g} s"), finished_handshakes
+            )
+        return finished_handshakes
 
     def reject_connection(self, handshake: Handshake[T], error: Exception) -> None:
         """Close an incoming connection and log the reason."""
@@ -156,7 +160,7 @@ class HandshakeEventLoop(Generic[T]):
         if self._refused > MAX_REFUSALS:
             log.warning("%s refused %d connections in all", self._name, self._refused)
 
-    def _accept_connections(self, ended: list[Handshake[T]]) -> None:
+    def _accept_connections(self, finished_handshakes: list[Handshake[T]]) -> None:
         for _ in range(MAX_ACCEPTED):
             try:
                 sock, address = self._listener.accept()
@@ -165,17 +169,17 @@ class HandshakeEventLoop(Generic[T]):
             except OSError as error:  # no descriptors left, a connection that has ended already, or a closed listener
                 if error.errno in NO_DESCRIPTORS:
                     self._log_rejection("an unknown address", error)
-                    if not self._evict_pending_connections(ended):
+                    if not self._evict_pending_connections(finished_handshakes):
                         time.sleep(PAUSE_S)
                 return
             if len(self._open) >= self._limit:
-                self._evict_pending_connections(ended)
+                self._evict_pending_connections(finished_handshakes)
             handshake = Handshake(wrap_socket(sock, self._tls, None), self._respond(), address=address[:2])
             self._open[handshake] = None
             self._selector.register(handshake.stream, selectors.EVENT_READ, handshake)
-            self._advance_handshake(handshake, ended)  # its greeting may be there
+            self._advance_handshake(handshake, finished_handshakes)  # its greeting may be there
 
-    def _evict_pending_connections(self, ended: list[Handshake[T]]) -> bool:
+    def _evict_pending_connections(self, finished_handshakes: list[Handshake[T]]) -> bool:
         """Close the unauthenticated connections least likely to be from this job. Return False if there are none."""
         unknown = [each for each in self._open if each.connection is None and each.received < AUTHENTICATED]
         unknown = [each for each in unknown if not each.received] or unknown
@@ -184,35 +188,37 @@ class HandshakeEventLoop(Generic[T]):
         by_address = Counter(each.address[0] for each in unknown)
         ((busiest, _),) = by_address.most_common(1)
         for each in [each for each in unknown if each.address[0] == busiest][: self._limit // CLOSED_AT_ONCE]:
-            self._fail(each, HandshakeRejected("too many connections at once"), ended)
+            self._close_failed_handshake(each, HandshakeRejected("too many connections at once"), finished_handshakes)
         return True
 
-    def _advance_handshake(self, handshake: Handshake[T], ended: list[Handshake[T]]) -> None:
+    def _advance_handshake(self, handshake: Handshake[T], finished_handshakes: list[Handshake[T]]) -> None:
         try:
             events = handshake.advance()
         except (OSError, HandshakeRejected) as error:
-            self._fail(handshake, error, ended)
+            self._close_failed_handshake(handshake, error, finished_handshakes)
             return
         if events:
             self._selector.modify(handshake.stream, events, handshake)
         else:
             self._unregister_handshake(handshake)
-            ended.append(handshake)
+            finished_handshakes.append(handshake)
 
-    def _fail(self, handshake: Handshake[T], error: Exception, ended: list[Handshake[T]]) -> None:
+    def _close_failed_handshake(
+        self, handshake: Handshake[T], error: Exception, finished_handshakes: list[Handshake[T]]
+    ) -> None:
         self._unregister_handshake(handshake)
         if handshake.connection is None:
             self.reject_connection(handshake, error)
         else:
             handshake.close()
             handshake.error = error
-            ended.append(handshake)
+            finished_handshakes.append(handshake)
 
     def _unregister_handshake(self, handshake: Handshake[T]) -> None:
         self._selector.unregister(handshake.stream)
         del self._open[handshake]
 
-    def _log_rejection(self, who: str, error: Exception) -> None:
+    def _log_rejection(self, remote_address: str, error: Exception) -> None:
         self._refused += 1
         if self._refused <= MAX_REFUSALS:
-            log.warning("%s refused a connection from %s: %s", self._name, who, error)
+            log.warning("%s refused a connection from %s: %s", self._name, remote_address, error)

@@ -1,8 +1,9 @@
 """Detect lost peers through heartbeats, which a background thread exchanges over one control connection per peer.
 
 Every rank sends several heartbeats within timeout_s, however busy its main thread is. A peer is lost when its
-connection ends without a LEAVE frame, or when nothing has arrived from it for timeout_s (a frozen process still answers
-the kernel's keepalives, but sends no heartbeats). Time during which this process itself did not run is not counted.
+connection ends without a disconnect message, or when nothing has arrived from it for timeout_s (a hung process still
+answers the kernel's keepalives, but sends no heartbeats). Time during which this process itself did not run is not
+counted.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ PEER_HEARTBEATS = 6  # within timeout_s
 
 
 class _PeerControlConnection:
-    """A peer's control connection and the time at which it last delivered data."""
+    """The connection that carries a peer's heartbeats and failure reports, and the time it last delivered data."""
 
     def __init__(self, rank: int, stream: Stream) -> None:
         self.rank, self.stream, self.seen = rank, stream, time.monotonic()
@@ -34,15 +35,20 @@ class _PeerControlConnection:
         self._buffer = memoryview(bytearray(1024))
 
     def read_frames(self) -> Iterator[ControlFrame]:
-        """Yield the received frames. Raise OSError if the connection has ended, or FrameError for invalid bytes."""
+        """Yield a peer's heartbeat, disconnect and abort messages.
+
+        Raise OSError if the connection has ended, or FrameError for invalid bytes.
+        """
         while count := self.stream.read(self._buffer):
             self.seen = time.monotonic()
             yield from self._reader.feed(bytes(self._buffer[:count]))
 
     def send(self, data: memoryview) -> None:
-        """Send a complete frame, or drop it if the socket buffer is full."""
+        """Send one encoded control message, such as a heartbeat, or drop it if the socket buffer is full."""
         if 0 < self.stream.write(data) < len(data):
-            raise ConnectionError("a control frame was only partly sent because the socket buffer is full")
+            raise ConnectionError(
+                "a heartbeat or status message to a peer was only partly sent because the socket buffer is full"
+            )
 
 
 class Heartbeat:
@@ -69,7 +75,9 @@ class Heartbeat:
         self._selector.register(self._stop, selectors.EVENT_READ)
         for peer in self._peers.values():
             self._selector.register(peer.stream, selectors.EVENT_READ, peer)
-        self._thread = threading.Thread(target=self._run, name=f"sparkdl-heartbeat-{rank}", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run_heartbeat_thread, name=f"sparkdl-heartbeat-{rank}", daemon=True
+        )
         self._thread.start()
 
     def reason(self, peer: int, timeout_s: float) -> CommError | None:
@@ -84,8 +92,8 @@ class Heartbeat:
         return self.failure
 
     def fail(self, error: CommError, reason: str) -> None:
-        """Record `error` as the failure and send `reason` to all peers. Thread-safe."""
-        self._fail(error, ControlFrame(ControlFrameKind.ABORT, self._rank, reason))
+        """Record that this rank failed with `error`, and send all peers an abort message with `reason`. Thread-safe."""
+        self._record_first_failure(error, ControlFrame(ControlFrameKind.ABORT, self._rank, reason))
         self._stop.set()
 
     def send_final_frame_and_stop(self, last: ControlFrame) -> None:
@@ -100,12 +108,12 @@ class Heartbeat:
         self._selector.close()
         self._stop.close()
 
-    def _run(self) -> None:
+    def _run_heartbeat_thread(self) -> None:
         try:
             self._monitor_peers()
         except Exception as error:  # the thread must not end silently: the peers would wait for its heartbeat
             log.exception("the heartbeat of rank %d failed", self._rank)
-            self._fail(
+            self._record_first_failure(
                 CommError(f"the heartbeat failed: {error}", rank=self._rank),
                 ControlFrame(ControlFrameKind.ABORT, self._rank, str(error)),
             )
@@ -131,11 +139,11 @@ class Heartbeat:
             self._check_timeouts(now)
         self._send_to_all_peers(self._last)
 
-    def _extend_deadlines_after_pause(self, gap: float) -> None:
-        if gap > 0:
-            log.warning("rank %d was suspended for %.1f s", self._rank, gap)
+    def _extend_deadlines_after_pause(self, pause_s: float) -> None:
+        if pause_s > 0:
+            log.warning("rank %d was suspended for %.1f s", self._rank, pause_s)
             for peer in self._peers.values():
-                peer.seen += gap
+                peer.seen += pause_s
 
     def _receive_control_frames(self, peer: _PeerControlConnection) -> None:
         try:
@@ -149,7 +157,9 @@ class Heartbeat:
                 if frame.kind is ControlFrameKind.ABORT:
                     source = "" if frame.culprit == peer.rank else f" (reported by rank {peer.rank})"
                     reason = f"rank {frame.culprit} failed: {frame.text}{source}"
-                    self._fail(PeerAborted(reason, rank=self._rank, peer=peer.rank, culprit=frame.culprit), frame)
+                    self._record_first_failure(
+                        PeerAborted(reason, rank=self._rank, peer=peer.rank, culprit=frame.culprit), frame
+                    )
                     return
         except (OSError, FrameError) as error:
             self._mark_peer_lost(peer, str(error))
@@ -169,11 +179,11 @@ class Heartbeat:
                 if peer.rank in self._peers:
                     self._mark_peer_lost(peer, str(error))
 
-    def _mark_peer_lost(self, peer: _PeerControlConnection, why: str) -> None:
-        error = PeerLost(f"lost rank {peer.rank}: {why}", rank=self._rank, peer=peer.rank)
-        self._fail(error, ControlFrame(ControlFrameKind.ABORT, peer.rank, why))
+    def _mark_peer_lost(self, peer: _PeerControlConnection, reason: str) -> None:
+        error = PeerLost(f"lost rank {peer.rank}: {reason}", rank=self._rank, peer=peer.rank)
+        self._record_first_failure(error, ControlFrame(ControlFrameKind.ABORT, peer.rank, reason))
 
-    def _fail(self, error: CommError, last: ControlFrame) -> None:
+    def _record_first_failure(self, error: CommError, last: ControlFrame) -> None:
         if self.failure is None and self._last is None:
             self.failure, self._last = error, last
             self._notify_status_change()

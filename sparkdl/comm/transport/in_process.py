@@ -150,7 +150,7 @@ class InProcessTransport(Transport):
             self._wait_for_queue_item(pair.receipts, "isend", peer, header.tag, message.buf)
             pair.acknowledged += 1
 
-    def _receive(self, verb: str, peer: int, tag: int, out: Array, use: Callable[[Array], None]) -> None:
+    def _receive(self, verb: str, peer: int, tag: int, out: Array, consume_payload: Callable[[Array], None]) -> None:
         self._validate_operation(verb, peer, tag, out)
         pair = self._group.pairs[peer, self.rank]
         expected = Header.of(pair.received, tag, out)
@@ -159,8 +159,10 @@ class InProcessTransport(Transport):
         if message.header != expected:
             reason = f"rank {self.rank} expects {expected}, rank {peer} sent {message.header}"
             operation = describe_operation(verb, peer, tag, out)
-            raise self._fail(MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation))
-        use(message.buf)
+            raise self._mark_failed_and_notify_peers(
+                MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation)
+            )
+        consume_payload(message.buf)
         pair.receipts.put(expected.sequence)
 
     def _validate_operation(self, verb: str, peer: int, tag: int, buf: Array) -> None:
@@ -168,14 +170,17 @@ class InProcessTransport(Transport):
             raise copy.copy(self._broken)
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if self._group.failure is not None:
-            raise self._fail(
+            raise self._mark_failed_and_notify_peers(
                 self._build_abort_error(self._group.failure, peer, describe_operation(verb, peer, tag, buf), 0.0)
             )
 
     def _wait_for_queue_item(
         self, source: queue.SimpleQueue[T | None], verb: str, peer: int, tag: int, buf: Array
     ) -> T:
-        """Return the next queue item. Raise CommError if the group fails, the peer leaves or time runs out."""
+        """Wait for the next message or acknowledgement from a peer thread, and return it.
+
+        Raise CommError if any rank fails, the peer disconnects or the operation times out.
+        """
         start = time.monotonic()
         kind: type[CommError] = PeerLost
         reason = f"lost rank {peer}: it has closed its transport"
@@ -187,14 +192,18 @@ class InProcessTransport(Transport):
             kind, reason = OperationTimeout, f"timed out without progress, although rank {peer} is alive"
         operation, elapsed_s = describe_operation(verb, peer, tag, buf), time.monotonic() - start
         if self._group.failure is not None:
-            raise self._fail(self._build_abort_error(self._group.failure, peer, operation, elapsed_s))
-        raise self._fail(kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s))
+            raise self._mark_failed_and_notify_peers(
+                self._build_abort_error(self._group.failure, peer, operation, elapsed_s)
+            )
+        raise self._mark_failed_and_notify_peers(
+            kind(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s)
+        )
 
-    def _build_abort_error(self, first: CommError, peer: int, operation: str, elapsed_s: float) -> PeerAborted:
-        reason, culprit = f"rank {first.culprit} failed: {first.reason}", first.culprit
+    def _build_abort_error(self, first_failure: CommError, peer: int, operation: str, elapsed_s: float) -> PeerAborted:
+        reason, culprit = f"rank {first_failure.culprit} failed: {first_failure.reason}", first_failure.culprit
         return PeerAborted(reason, rank=self.rank, peer=peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)
 
-    def _fail(self, error: CommError) -> CommError:
+    def _mark_failed_and_notify_peers(self, error: CommError) -> CommError:
         """Mark the transport as failed, notify the other ranks and return `error`."""
         self._broken = error
         self._group.fail(error)

@@ -41,7 +41,10 @@ def supports_shared_memory() -> bool:
 
 
 def host_id() -> str:
-    """Return an id for this kernel boot and its network and PID namespaces, or "" if it is unavailable."""
+    """Return an id that is equal for processes on the same host and in the same container, or "" if unavailable.
+
+    The id combines the kernel's boot id with the network and PID namespaces.
+    """
     try:
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return "/".join([boot_id, *(str(os.stat(f"/proc/self/ns/{kind}").st_ino) for kind in ("net", "pid"))])
@@ -50,7 +53,10 @@ def host_id() -> str:
 
 
 def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
-    """Create a shared-memory channel and offer it during a handshake. The result is None on failure."""
+    """Create shared memory and offer it to a connecting peer.
+
+    Yield the handshake messages, and return the shared-memory connection, or None if it cannot be set up.
+    """
     size, token = CONTROL_BYTES + 2 * ring_bytes, secrets.token_bytes(_TOKEN_BYTES)
     descriptor, memory = _create_anonymous_memory(size, token)
     try:
@@ -71,7 +77,10 @@ def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
 
 
 def accept_memory(wake_event: WakeEvent) -> Sharing:
-    """Open the shared-memory channel that the peer offers during a handshake. The result is None on failure."""
+    """Open the shared memory that a peer offers while connecting.
+
+    Yield the handshake messages, and return the shared-memory connection, or None if it cannot be set up.
+    """
     process, descriptor, peer_event, size, token = _OFFER.unpack((yield b"", _OFFER.size))
     channel = None
     with suppress(OSError, ValueError):
@@ -109,7 +118,7 @@ def map_shared_memory(
     if t.rank == first:
         token = secrets.token_bytes(_TOKEN_BYTES)
         with ExitStack() as stack:
-            path, memory = _create_file(stack, size, token, on_disk)
+            path, memory = _create_memory_mapped_file(stack, size, token, on_disk)
             invitation = np.frombuffer(record.pack(os.fsencode(path), token), np.uint8)
             for send in [t.isend(peer, tag, invitation) for peer in others]:
                 send.wait()
@@ -130,7 +139,9 @@ def map_shared_memory(
     return memory if success[0] else None
 
 
-def _create_file(stack: ExitStack, size: int, token: bytes, on_disk: bool) -> tuple[str, mmap.mmap | None]:
+def _create_memory_mapped_file(
+    stack: ExitStack, size: int, token: bytes, on_disk: bool
+) -> tuple[str, mmap.mmap | None]:
     """Create a memory-mapped file and return (path, mapping). The mapping is None on failure.
 
     Other processes can open the path until the ExitStack `stack` closes.
@@ -183,7 +194,7 @@ def _open_shared_memory_channel(
 
 
 def _map_peer_file(path: str, token: bytes, size: int) -> mmap.mmap | None:
-    """Map another process's file. Return None if it cannot be opened or does not contain `token`."""
+    """Memory-map a peer process's file. Return None on failure, or if it lacks the identifying random `token`."""
     with suppress(OSError, ValueError):  # ValueError where the file is shorter
         opened = _open_peer_file(path, os.O_RDWR)
         try:
@@ -199,7 +210,7 @@ def _open_peer_file(path: str, flags: int) -> int:
     """Open another process's pipe (O_WRONLY) or memory file, after checking its file type."""
     is_kind = stat.S_ISFIFO if flags == os.O_WRONLY else stat.S_ISREG
     if not is_kind(os.stat(path).st_mode):
-        raise FileNotFoundError(f"{path} is not the expected shared-memory file or pipe")
+        raise FileNotFoundError(f"Cannot share memory with a peer process: {path} is not a memory file or pipe")
     return os.open(path, flags | os.O_NONBLOCK)
 
 

@@ -1,4 +1,4 @@
-"""The transport between processes: a channel to each peer, in shared memory or over TCP."""
+"""Point-to-point messaging between processes, with a direct TCP or shared-memory connection to each peer."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ class Mesh(Transport):
             self.wait_for_transfer(self._channels[peer].start_receive(header, out, op), wait)
         except UnexpectedMessage as error:
             reason = f"rank {self.rank} expects {header}, rank {peer} sent {error}"
-            raise self._fail(MessageMismatch, wait, reason) from error
+            raise self._abort_and_build_error(MessageMismatch, wait, reason) from error
 
     def _wait_at_shared_memory_barrier(self, arrival: ArenaBarrier, tag: int, vec: Array) -> None:
         """Block until all ranks that share memory have reached the barrier."""
@@ -143,14 +143,14 @@ class Mesh(Transport):
         self, peer: int, expected: Header, received: UnexpectedMessage, tag: int, vec: Array
     ) -> CommError:
         reason = f"rank {self.rank} expects {expected}, rank {peer} sent {received}"
-        return self._fail(MessageMismatch, _BlockingOperation("share", peer, tag, vec), reason)
+        return self._abort_and_build_error(MessageMismatch, _BlockingOperation("share", peer, tag, vec), reason)
 
     def _begin_operation(self, verb: str, peer: int, tag: int, buf: Array) -> _BlockingOperation:
         self._check_open()
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if peer not in self._channels:
             raise InvalidValueError(
-                f"rank {self.rank} is not connected with rank {peer}; name it among connect(peers=...)"
+                f"rank {self.rank} is not connected with rank {peer}; include that rank in connect(peers=...)"
             )
         wait = _BlockingOperation(verb, peer, tag, buf)
         self._raise_if_failure_reported(wait)
@@ -190,16 +190,21 @@ class Mesh(Transport):
             os.sched_yield()  # where ranks outnumber processors, the one waited for may need this one
             return
         self._raise_if_failure_reported(wait)
-        if self._check_peer(transfer, wait):
+        if self._raise_if_peer_gone_or_mismatched(transfer, wait):
             return
         remaining_s = wait.start + self._operation_timeout_s - now
         if remaining_s <= 0:
-            raise self._fail(OperationTimeout, wait, f"timed out without progress, although rank {wait.peer} is alive")
+            raise self._abort_and_build_error(
+                OperationTimeout, wait, f"timed out without progress, although rank {wait.peer} is alive"
+            )
         awaited = wait.arrival or self._channels[wait.peer]
         self._sleep_until_ready({awaited: wait.verb != "isend"}, remaining_s)
 
     def _sleep_until_ready(self, awaited: Mapping[ArenaBarrier | Channel, bool], remaining_s: float) -> None:
-        """Sleep until a channel can make progress. `awaited` maps each channel to whether to wait for input."""
+        """Sleep until a connection or barrier can make progress, for at most `remaining_s` seconds.
+
+        `awaited` maps each connection or barrier to whether incoming data should end the sleep.
+        """
         poller = select.poll()
         poller.register(self._wake_event, select.POLLIN)
         watched: dict[ArenaBarrier | Channel, bool] = dict.fromkeys(self._senders.values(), False)
@@ -210,7 +215,7 @@ class Mesh(Transport):
                 if descriptor == self._wake_event.fileno():
                     self._wake_event.clear()
 
-    def _check_peer(self, transfer: Transfer, wait: _BlockingOperation) -> bool:
+    def _raise_if_peer_gone_or_mismatched(self, transfer: Transfer, wait: _BlockingOperation) -> bool:
         """Raise CommError if the peer has disconnected or is blocked in a different operation.
 
         The peer may have sent data just before, so the transfer is polled once more before raising. Return whether that
@@ -224,7 +229,7 @@ class Mesh(Transport):
             if transfer.step():
                 return True
             reason = f"rank {self.rank} expects a message, rank {wait.peer} is in an operation in shared memory"
-            raise self._fail(MessageMismatch, wait, reason)
+            raise self._abort_and_build_error(MessageMismatch, wait, reason)
         if not self._senders:
             wait.arrival.arena.mark_waiting()
         peer = wait.peer = wait.arrival.peer
@@ -244,16 +249,16 @@ class Mesh(Transport):
     def _raise_if_failure_reported(self, wait: _BlockingOperation) -> None:
         failure = self._heartbeat.failure
         if failure is not None:
-            raise self._fail(type(failure), wait, failure.reason, failure.culprit) from failure
+            raise self._abort_and_build_error(type(failure), wait, failure.reason, failure.culprit) from failure
 
     def _handle_closed_channel(self, wait: _BlockingOperation, peer: int, error: ChannelClosed) -> CommError:
         failure = self._heartbeat.reason(peer, REASON_S)
         if failure is not None:
-            return self._fail(type(failure), wait, failure.reason, failure.culprit)
+            return self._abort_and_build_error(type(failure), wait, failure.reason, failure.culprit)
         why = "it has closed its transport" if peer in self._heartbeat.left else str(error)
-        return self._fail(PeerLost, wait, f"lost rank {peer}: {why}", peer)
+        return self._abort_and_build_error(PeerLost, wait, f"lost rank {peer}: {why}", peer)
 
-    def _fail(
+    def _abort_and_build_error(
         self, kind: type[CommError], wait: _BlockingOperation, reason: str, culprit: int | None = None
     ) -> CommError:
         elapsed_s = time.monotonic() - wait.start if wait.start else 0.0
@@ -264,10 +269,10 @@ class Mesh(Transport):
         )
         return error
 
-    def _disconnect(self, error: CommError, last: ControlFrame) -> None:
+    def _disconnect(self, error: CommError, final_frame: ControlFrame) -> None:
         if self._broken is None:
             self._broken = copy.copy(error)  # without a traceback, whose frames hold this transport and its memory
-            self._heartbeat.send_final_frame_and_stop(last)
+            self._heartbeat.send_final_frame_and_stop(final_frame)
             for channel in self._channels.values():
                 channel.close()
             for arena in self._arenas.values():

@@ -69,10 +69,10 @@ class TransportOptions:
             except ValueError as error:
                 raise ConfigError(f"cidr must be a network such as 10.1.0.0/16; got {self.cidr!r}") from error
         if self.interface is not None and self.cidr is not None:
-            raise ConfigError(f"give interface={self.interface!r} or cidr={self.cidr!r}, not both")
+            raise ConfigError(f"Set the network option interface={self.interface!r} or cidr={self.cidr!r}, not both")
         if (self.tls_certificate is None) != (self.tls_key is None) or (self.tls_key and not self.tls):
             raise ConfigError("tls_certificate and tls_key must be set together, and only with tls = true")
         if not 1 <= self.streams <= MAX_STREAMS:
-            raise ConfigError(f"streams must be in 1..{MAX_STREAMS}; got {self.streams}")
+            raise ConfigError(f"streams must be in 1..{MAX_STREAMS}; got {self.streams} TCP connections per peer")
         if self.ring_bytes < MIN_RING_BYTES or self.ring_bytes % 4096:
             raise ConfigError(f"ring_bytes must be a positive multiple of 4096; got {self.ring_bytes}")

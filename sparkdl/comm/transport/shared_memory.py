@@ -2,8 +2,8 @@
 
 Only the writer of a ring stores `head` (bytes written so far), only its reader `tail` (bytes read so far). Data is
 written before the counter that announces it, which is enough on processors that keep stores in order (x86); on others
-the ranks use TCP. A rank that has waited for a while sets its `asleep` word and sleeps on its wake event; the peer sets
-the event where it finds the word set.
+the ranks use TCP. A rank that has waited for a while sets a shared flag and sleeps on a pipe. The peer writes to that
+pipe when it sees the flag.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class SharedMemoryChannel(Channel):
         return self._reader
 
     def peek(self) -> UnexpectedMessage | None:
-        """Return an error that describes an incoming message for which no receive has started, or None."""
+        """Check for a message that arrived while no receive was active. Return an error describing it, or None."""
         return self._reader.peek()
 
     def wake(self) -> None:
@@ -86,7 +86,7 @@ class SharedMemoryChannel(Channel):
             self._page.mark_closed()
             self._writer.release()
             self._reader.release()
-            with suppress(BufferError):  # a view in a traceback keeps the mapping until it goes itself
+            with suppress(BufferError):  # a view in a traceback keeps the mapping alive until it is freed
                 self._memory.close()
 
 
@@ -101,16 +101,16 @@ class _RingBufferSyncState:
         self._mine, self._peers = side * _STEP, (1 - side) * _STEP
         self._fence = threading.Lock()  # taking it is an atomic exchange: no load moves ahead of an earlier store
 
-    def load(self, word: int) -> int:
-        return self._page[word]
+    def load(self, index: int) -> int:
+        return self._page[index]
 
     @property
     def peer_left(self) -> bool:
         return bool(self._page[_CLOSED + self._peers])
 
-    def publish(self, word: int, value: int) -> None:
+    def publish(self, index: int, value: int) -> None:
         """Write a ring buffer position or a flag to shared memory, and wake the peer if it is asleep."""
-        self._page[word] = value
+        self._page[index] = value
         with self._fence:
             asleep = self._page[_ASLEEP + self._peers]
         if asleep:

@@ -54,7 +54,7 @@ class Stream(ABC):
 
     @property
     def readable(self) -> bool:
-        """Whether the next read returns something, or the connection has ended."""
+        """Whether the socket has data to read or the connection has ended."""
         return self._poll_socket(selectors.EVENT_READ, 0.0)
 
     def wait(self, events: int, timeout_s: float) -> None:
@@ -85,7 +85,7 @@ class Stream(ABC):
         return bool(poller.poll(max(0.0, timeout_s) * 1e3))
 
     def _check_connected(self) -> None:
-        """Raise the error of a connection attempt that has failed."""
+        """Raise OSError if the socket's non-blocking connection attempt has failed."""
         if code := self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(code, os.strerror(code))
 

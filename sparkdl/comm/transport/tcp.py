@@ -1,4 +1,4 @@
-"""The TCP channel, which splits messages across streams and receives directly into the output array.
+"""Messaging between two ranks over parallel TCP connections, receiving directly into the output array.
 
 Between hosts, socket buffers are left to the kernel's autotuning: setting a size disables it and is often capped at 208
 KiB. Within a host the send buffer is kept small, because a large one only evicts data from the CPU caches.
@@ -26,7 +26,7 @@ MIN_PART_BYTES = 64 * 1024  # for shorter parts another system call would cost m
 
 
 class TcpChannel(Channel):
-    """A channel to one peer over TCP `streams`. Each stream carries one chunk of a message with its own header."""
+    """Exchanges messages with one peer, splitting large messages across parallel TCP connections (`streams`)."""
 
     def __init__(self, streams: Sequence[Stream]) -> None:
         for stream in streams:
@@ -77,19 +77,19 @@ class TcpChannel(Channel):
 
 
 def _with_stream_index(header: Header, stream: int) -> Header:
-    """Return the message header with the stream index in its flags."""
+    """Return a message header whose flags say which of the parallel TCP connections carries the message."""
     return header._replace(flags=stream) if stream else header
 
 
 def _split_message(count: int, itemsize: int, streams: int) -> list[tuple[int, int]]:
-    """Return the [start, stop) range that each stream carries. Short messages use only the first stream."""
+    """Split a message into one [start, stop) element range per TCP connection. Short messages are not split."""
     if streams == 1 or count * itemsize < streams * MIN_PART_BYTES:
         return [(0, count)]
     return [(count * i // streams, count * (i + 1) // streams) for i in range(streams)]
 
 
 class _OutgoingMessage:
-    """A pending send, with the number of its chunks that are still unwritten."""
+    """A send in progress over parallel TCP connections. `parts` counts the pieces not yet written to a socket."""
 
     def __init__(self, channel: TcpChannel, parts: int) -> None:
         self._channel = channel
@@ -113,7 +113,7 @@ class _UnsentFrame:
 
 
 class _SocketFrameWriter:
-    """The sending half of a stream."""
+    """Queues outgoing messages and writes them to one TCP connection without blocking."""
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
@@ -134,7 +134,7 @@ class _SocketFrameWriter:
 
 
 class _SocketFrameReader:
-    """The receiving half of a stream. It reads directly into the output, or via a scratch buffer when reducing."""
+    """Reads messages from one TCP connection into the output array, via a scratch buffer when reducing."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -178,7 +178,10 @@ class _SocketFrameReader:
         return True
 
     def _consume_header(self, count: int) -> int:
-        """Consume received header bytes and validate the completed header. Return the number of payload bytes."""
+        """Account for `count` newly read bytes, and validate the message header once it is complete.
+
+        Return how many of those bytes belong to the payload.
+        """
         taken = min(count, self._missing)
         self._missing -= taken
         if not self._missing and self._header != self._packed:
@@ -197,7 +200,7 @@ class _SocketFrameReader:
 
 
 class _IncomingMessage:
-    """A receive over several streams."""
+    """A receive in progress whose message is split across parallel TCP connections."""
 
     def __init__(self, readers: Sequence[_SocketFrameReader]) -> None:
         self._readers = readers

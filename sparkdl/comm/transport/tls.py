@@ -49,7 +49,7 @@ def attach_certificate(options: TransportOptions) -> TransportOptions:
         return replace(options, tls_certificate=certificate, tls_key=text.replace(certificate, ""))
     try:
         texts = [Path(path).read_text(encoding="ascii") for path in (options.tls_certificate, options.tls_key or "")]
-        _create_context(*texts, server_side=True)
+        _create_ssl_context(*texts, server_side=True)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         raise ConfigError(
             "tls_certificate and tls_key must be PEM files on the driver, the key without a password; "
@@ -66,7 +66,7 @@ def get_tls_factory(options: TransportOptions) -> Tls | None:
         raise ConfigError(
             "With TLS, all ranks need the same certificate. Call attach_certificate(options) once and share the result."
         )
-    return partial(_create_context, options.tls_certificate or "", options.tls_key or "")
+    return partial(_create_ssl_context, options.tls_certificate or "", options.tls_key or "")
 
 
 def _generate_certificate() -> str:
@@ -87,7 +87,7 @@ def _extract_leaf_certificate(text: str) -> str:
 
 
 @lru_cache(maxsize=8)
-def _create_context(certificate: str, key: str, server_side: bool) -> ssl.SSLContext:
+def _create_ssl_context(certificate: str, key: str, server_side: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server_side else ssl.PROTOCOL_TLS_CLIENT)
     if server_side:
         with tempfile.NamedTemporaryFile("w", suffix=".pem") as file:  # readable by this user alone

@@ -10,7 +10,10 @@ __all__ = ["WakeEvent", "set_event"]
 
 
 class WakeEvent:
-    """A pipe that is readable while the event is set. Any thread may set it, without blocking, even after `close`."""
+    """An event like `threading.Event`, backed by a pipe so that it can be polled together with sockets.
+
+    Any thread may set the event without blocking, even after `close`.
+    """
 
     def __init__(self) -> None:
         self._lock, self._closed = threading.Lock(), False
@@ -28,12 +31,12 @@ class WakeEvent:
                 set_event(self.write_end)
 
     def clear(self) -> None:
-        """Reset the event."""
+        """Reset the event by draining its pipe, so that polling blocks again."""
         with suppress(BlockingIOError):
             os.read(self._read_end, 4096)
 
     def close(self) -> None:
-        """Release the pipe."""
+        """Close both ends of the pipe that backs this event."""
         with self._lock:
             self._closed = True
             os.close(self._read_end)
@@ -41,6 +44,6 @@ class WakeEvent:
 
 
 def set_event(write_end: int) -> None:
-    """Set a wake event through the write end of its pipe. Do nothing if its owner has exited."""
+    """Wake a sleeping rank by writing to the pipe of its `WakeEvent`. Do nothing if that rank has exited."""
     with suppress(BlockingIOError, BrokenPipeError):  # a full pipe is readable already
         os.write(write_end, b"!")

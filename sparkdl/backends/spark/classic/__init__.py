@@ -1,1 +1,1 @@
-"""The backend for classic Spark sessions."""
+"""The backend for classic (non-Connect) Spark sessions."""

@@ -76,16 +76,17 @@ class SparkBackend(BaseSparkBackend):
         return (self._context.getConf().get("spark.driver.host") or "127.0.0.1").strip("[]")
 
     def slots(self) -> Slots:
-        """Return the task slots under the default resource profile."""
+        """Return how many Spark tasks can run concurrently under the default resource profile."""
         return describe_slots(count_task_slots(self._context), self._context.getConf().get)
 
     def poll_slot_count(self) -> int | None:
         return self.slots().tasks
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> SparkPeers:
-        """Start one rank per shard in a single stage.
+        """Start one training worker per data shard, as the concurrent tasks of one Spark stage.
 
-        If the ranks cannot all run where their shards are, each task rewrites its shard from the shuffle files.
+        If some workers cannot run on the executor that stores their shard, every task rewrites its shard from Spark's
+        shuffle files.
         """
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, HandleRdd)
@@ -111,7 +112,10 @@ class SparkBackend(BaseSparkBackend):
         return Counter(None if each.isEmpty() else each.head().rpartition("_")[2] for each in copies)
 
     def _needs_shard_rewrite(self, shards: Shards, rdd: RDD[ShardHandle]) -> bool:
-        """Rebuild lost shards, then return whether an executor holds more shards than it has slots."""
+        """Rebuild lost data shards, then return whether the workers must rewrite their shards on other executors.
+
+        That is necessary if an executor stores more shards than it can run tasks concurrently.
+        """
         try:
             if None in (counts := self._count_shards_by_executor(rdd)):  # an idle executor was released
                 self.rebuild_shards(shards, missing=False)

@@ -1,4 +1,4 @@
-"""Cancel Spark jobs of callbacks that can never start because the workers of the fit hold every task slot."""
+"""Cancel Spark jobs that training callbacks submit but that can never start, as the workers occupy all cores."""
 
 from __future__ import annotations
 
@@ -30,12 +30,11 @@ _watching: WeakSet[CallbackDeadlockWatcher] = WeakSet()  # one per running fit, 
 
 
 class CallbackDeadlockWatcher:
-    """Detects and cancels callbacks' Spark jobs that cannot start because the workers hold all task slots.
+    """Cancels Spark jobs of training callbacks that cannot start because the workers occupy all task slots.
 
-    It watches the jobs of the current thread until the event `over` is set.
-
-    A job that gets no slot for `WAIT_S` is cancelled if it is deadlocked: the only running tasks are `workers` of fits
-    that are themselves waiting for a callback. With `dynamic` allocation, it also gets time for a new executor.
+    The watcher monitors the current thread's jobs until the event `over` is set. It cancels a job after `WAIT_S`
+    seconds in which the only running tasks are training workers that are themselves waiting for a callback. With
+    `dynamic` allocation, it also allows time for a new executor to start.
     """
 
     def __init__(
@@ -66,16 +65,16 @@ class CallbackDeadlockWatcher:
                     since = None
 
     def _is_deadlocked(self) -> bool:
-        """Return whether a callback's job is pending and only workers waiting for callbacks hold slots."""
-        if not self._has_jobs():
+        """Return whether a callback's Spark job is pending while all running tasks are waiting for callbacks."""
+        if not self._has_active_callback_jobs():
             return False
         tracker = self._context.statusTracker()
-        waiting = (fit for fit in tuple(_watching) if fit._has_jobs())
+        waiting = (fit for fit in tuple(_watching) if fit._has_active_callback_jobs())
         workers = {stage for fit in waiting for stage, _ in fit._workers.stages()}
         active = [tracker.getStageInfo(stage) for stage in tracker.getActiveStageIds()]
         return {stage.stageId for stage in active if stage is not None and stage.numActiveTasks} <= workers
 
-    def _has_jobs(self) -> bool:
+    def _has_active_callback_jobs(self) -> bool:
         return bool(self._get_active_stages(self._context._jsc.sc().statusTracker().getJobIdsForTag(self._tag)))
 
     def _get_active_stages(self, jobs: Iterable[int]) -> set[int]:

@@ -24,7 +24,7 @@ LINGER_S = 15.0  # time for a cancelled task to exit: Spark gives its process 2 
 
 
 class RunningTask(NamedTuple):
-    """The location of a running task, printable in messages."""
+    """The worker index, host and executor of a running Spark task, for log and error messages."""
 
     worker: int
     host: str
@@ -53,17 +53,17 @@ class SparkJobTracker:
             self._context.removeJobTag(self._tag)
 
     def cancel(self) -> None:
-        """Cancel the jobs without waiting for their tasks to exit."""
+        """Cancel the tracked Spark jobs without waiting for their tasks to exit."""
         self._context.cancelJobsWithTag(self._tag)
 
     def counts(self) -> tuple[int, int]:
-        """Return the numbers of running and finished tasks."""
+        """Return the numbers of running and finished tasks in the tracked Spark jobs."""
         stages = [stage for _, stage in self.stages()]
         ended = sum(stage.numCompletedTasks() + stage.numFailedTasks() for stage in stages)
         return sum(stage.numActiveTasks() for stage in stages), ended
 
     def running(self) -> list[RunningTask]:
-        """Return the locations of the running tasks."""
+        """Return the worker index, host and executor of each running task in the tracked Spark jobs."""
         jvm: Any = self._context._jvm
         store: Any = self._context._jsc.sc().statusStore()  # there is no public way to learn where tasks run
         status = jvm.java.util.Collections.singletonList(jvm.org.apache.spark.status.api.v1.TaskStatus.RUNNING)
@@ -89,7 +89,7 @@ class SparkJobTracker:
             scheduler.killAndReplaceExecutor(executor)
 
     def stages(self) -> Iterator[tuple[int, Any]]:
-        """Yield the id and the JVM's SparkStageInfo of each stage."""
+        """Yield the id and the JVM's SparkStageInfo of each stage of the tracked Spark jobs."""
         tracker: Any = self._context._jsc.sc().statusTracker()
         for job in tracker.getJobIdsForTag(self._tag):
             info = tracker.getJobInfo(job)

@@ -1,4 +1,4 @@
-"""Run the ranks of a fit in a classic Spark session."""
+"""Run the training workers as the tasks of one Spark job, in a classic (non-Connect) session."""
 
 from __future__ import annotations
 

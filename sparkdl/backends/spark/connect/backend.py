@@ -130,7 +130,7 @@ class ConnectBackend(BaseSparkBackend):
             return local_address(TransportOptions())
 
     def slots(self) -> Slots:
-        """Count the task slots with a probe job, whose tasks also test the connection to this process."""
+        """Run a small Spark job to find how many tasks can run concurrently and whether they can reach this client."""
         conf = self._spark.conf
         host = self.driver_host
         with listen(TransportOptions(route_to=host)) as listener:
@@ -147,7 +147,7 @@ class ConnectBackend(BaseSparkBackend):
         """
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ConnectPeers:
-        """Start one rank per shard in a single stage, after rebuilding any lost shards."""
+        """Rebuild any lost data shards, then start one training worker per shard in a single Spark stage."""
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, HandleFrame)
         jobs = self.create_job_tracker()
@@ -206,7 +206,7 @@ def _call_for_each_task_index(fn: Callable[[int], T], batches: Iterator[pa.Recor
 def _compute_shard_results(
     fn: Callable[[ShardHandle], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Apply `fn` to each shard, and address the result to the shard's parent node in the tree."""
+    """Apply `fn` to each data shard, and yield the pickled results keyed by parent node in the aggregation tree."""
     for handle in decode_handles(batches):
         yield from encode_value(handle.part // fan_in, handle.part, fn(handle))
 
@@ -214,7 +214,7 @@ def _compute_shard_results(
 def _sum_tree_node(
     plus: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Sum the inputs of one tree node, and address the result to its parent."""
+    """Combine the inputs of one tree-aggregation node with `plus`, and yield the sum keyed by the parent node."""
     items = list(decode_values(batches))
     if items:
         node = items[0][0] // fan_in

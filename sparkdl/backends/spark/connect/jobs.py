@@ -63,7 +63,7 @@ class ConnectJobTracker:
         self.stop_progress_reports()
 
     def stop_progress_reports(self) -> None:
-        """Stop receiving progress reports. Any thread may call this."""
+        """Stop receiving job progress reports from the Spark Connect server. Any thread may call this."""
         self._spark.removeProgressHandler(self._record_progress)  # type: ignore[arg-type]
 
     def counts(self) -> tuple[int, int]:
@@ -73,7 +73,7 @@ class ConnectJobTracker:
         return ()
 
     def start_idle_timer(self) -> None:
-        """Start the idle timer, which runs until a task starts."""
+        """Start measuring how long the tracked Spark job waits without any running task."""
         self._idle_since = time.monotonic()
 
     def idle_s(self) -> float:
@@ -89,7 +89,7 @@ class ConnectJobTracker:
         """Do nothing: a client cannot replace hung executors, and Spark does so after two minutes."""
 
     def _record_progress(self, stages: Any, inflight_tasks: int, operation_id: str | None, done: bool) -> None:
-        """Record a progress report. PySpark calls this in the thread that waits for the job."""
+        """Update the task counts from a Spark Connect progress report. Called in the thread that waits for the job."""
         if threading.get_ident() != self._thread:
             return
         self.reported = self.reported or bool(stages)
@@ -103,8 +103,8 @@ class ConnectJobTracker:
 class ConnectPeers(PeerJob):
     """A Spark Connect job that runs one training rank per data shard.
 
-    If the server reports progress, a barrier stage that gets no slots within `START_S` fails, and a callback's job that
-    gets no slot is cancelled.
+    If the server reports progress, the job fails when its barrier stage is not scheduled within `START_S` seconds.
+    Spark jobs of training callbacks are also cancelled when they cannot be scheduled.
     """
 
     def __init__(self, frame: DataFrame, task: RankTask, writes_shards: bool, reported: bool) -> None:
@@ -113,7 +113,7 @@ class ConnectPeers(PeerJob):
         for tag in [tag for tag in spark.getTags() if tag.startswith(CALLBACKS)]:
             spark.removeTag(tag)  # of an earlier fit
         self._jobs, self._callbacks = ConnectJobTracker(spark), ConnectJobTracker(spark, CALLBACKS).__enter__()
-        self._job = frame.mapInArrow(partial(_run_task, task), VALUES, barrier=task.barrier)
+        self._job = frame.mapInArrow(partial(_run_rank_and_yield_errors, task), VALUES, barrier=task.barrier)
         self._reported = reported
         self._late = self._blocked = False
         self.start()
@@ -152,7 +152,7 @@ class ConnectPeers(PeerJob):
         self._callbacks.stop_progress_reports()
 
 
-def _run_task(task: RankTask, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _run_rank_and_yield_errors(task: RankTask, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for error in task(decode_handles(batches)):
         context = TaskContext.get()
         assert context is not None

@@ -34,7 +34,7 @@ VALUES = StructType(
 
 
 class ConnectValue(Generic[T]):
-    """A reference to a shared value: either its pickled bytes or the name of an artifact.
+    """A broadcast value for Spark Connect, held as pickled bytes or as the name of an uploaded file (artifact).
 
     Args:
         kept: Whether worker processes cache the value for later tasks.
@@ -48,7 +48,7 @@ class ConnectValue(Generic[T]):
 
     @property
     def embedded_bytes(self) -> int:
-        """The number of bytes that are embedded in this reference."""
+        """The size of the pickled value inside this object, or 0 if the value was uploaded as a file instead."""
         return len(self._data or b"")
 
     @property
@@ -59,18 +59,21 @@ class ConnectValue(Generic[T]):
         return result
 
     def read_once(self) -> T:
-        """Return the value without caching it in the worker process."""
+        """Return the broadcast value without caching it in the worker process."""
         read: Any = _load_artifact if self._data is None else _load_bytes
         result: T = read.__wrapped__(self._name if self._data is None else self._data)
         return result
 
     def destroy(self) -> None:
-        """Release the embedded bytes. Artifacts cannot be deleted."""
+        """Free the pickled value held in this object. A file uploaded to the Spark Connect server cannot be deleted."""
         self._data = None
 
 
 def broadcast_via_connect(spark: SparkSession, value: T, most: int = SMALL) -> ConnectValue[T]:
-    """Share a value with tasks, embedded in the closure up to `most` bytes and as an artifact above that."""
+    """Broadcast a value to Spark Connect tasks, and return a reference to it.
+
+    A pickle of up to `most` bytes is embedded in the reference. A larger one is uploaded as a session artifact.
+    """
     data: bytes = cloudpickle.dumps(value)  # type: ignore[no-untyped-call]
     kept = not isinstance(value, np.ndarray)  # arrays are read once, and may be large
     if len(data) <= most:
@@ -84,7 +87,10 @@ def broadcast_via_connect(spark: SparkSession, value: T, most: int = SMALL) -> C
 
 
 def encode_value(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]:
-    """Pickle a value and yield it in chunks, as rows of the `VALUES` schema."""
+    """Pickle a task's result and yield it in chunks as Arrow batches, so that a DataFrame can carry it.
+
+    `source` is the index of the sending task, and `node` is the receiving node of the aggregation tree.
+    """
     data = memoryview(cloudpickle.dumps(value))  # type: ignore[no-untyped-call]
     for place, start in enumerate(range(0, len(data), ROW_BYTES)):
         numbers = [pa.array([number], pa.int32()) for number in (node, source, place)]
@@ -92,7 +98,7 @@ def encode_value(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]
 
 
 def decode_values(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Any]]:
-    """Reassemble rows of the `VALUES` schema and yield (source, value), ordered by source."""
+    """Unpickle the task results that `pickle_to_arrow_batches` wrote. Yield (task index, value) in order."""
     chunks_by_source: dict[int, dict[int, pa.Buffer]] = {}
     for batch in batches:
         _, sources, places, chunks = batch.columns
