@@ -177,7 +177,7 @@ WRONG = {
         (ScheduleStep((Send(0, 2, 4),), (Recv(0, 0, 3, "merge"),)),),
     ),
     "rank 0, step 0: the message Send.peer=0.* another rank below 2": both((ScheduleStep((Send(0, 0, 4),)),), ()),
-    "rank 0, step 0: .*stop=5.* range of 4 elements": both((ScheduleStep((Send(1, 1, 5),)),), ()),
+    "rank 0, step 0: .*stop=5.* range within .* 4 elements": both((ScheduleStep((Send(1, 1, 5),)),), ()),
     "rank 1, step 1: .* bit mask 1 is added twice": both(
         (ScheduleStep((Send(1, 0, 4),)), ScheduleStep((Send(1, 0, 4),))),
         (ScheduleStep(recvs=(Recv(0, 0, 4, "reduce"),)),) * 2,
