@@ -90,12 +90,12 @@ def check_choice(owner: str, name: str, value: object, allowed: Collection[objec
         raise InvalidValueError(f"{owner}({name}={value!r}): {name} must be one of {', '.join(map(repr, allowed))}.")
 
 
-def _list_literals(annotation: Any) -> tuple[object, ...]:
+def _list_literal_type_values(annotation: Any) -> tuple[object, ...]:
     """Return all values of a Literal, or of a union of Literals and None. Other annotations give ()."""
     if get_origin(annotation) is Literal:
         return get_args(annotation)
     if get_origin(annotation) in (Union, types.UnionType):
-        members = [(None,) if arg is type(None) else _list_literals(arg) for arg in get_args(annotation)]
+        members = [(None,) if arg is type(None) else _list_literal_type_values(arg) for arg in get_args(annotation)]
         return sum(members, ()) if all(members) else ()
     return ()
 
@@ -112,7 +112,7 @@ def _find_literal_choices(cls: type) -> dict[str, tuple[object, ...]]:
             hints = get_type_hints(types.SimpleNamespace(__annotations__={f.name: f.type}), namespace)
         except NameError:
             continue
-        if allowed := _list_literals(hints[f.name]):
+        if allowed := _list_literal_type_values(hints[f.name]):
             choices[f.name] = allowed
     return choices
 

@@ -1,4 +1,4 @@
-"""The layout of samples that consist of several named inputs.
+"""How several named network inputs, such as table columns, are stored side by side in one array.
 
 Tabular features reach a network as one float64 array (N, width), in which each input has its own columns. Category
 indices are stored there too, since float64 is exact up to 2**53.
@@ -50,7 +50,7 @@ class Input:
 
     @property
     def width(self) -> int:
-        """Number of array columns that this input occupies."""
+        """Number of columns that this input occupies in a batch's feature matrix."""
         return math.prod(self.shape)
 
 
@@ -79,20 +79,20 @@ class Inputs(tuple[int, ...]):
         return hash(tuple(self))
 
     def iter_column_slices(self) -> Iterator[tuple[Input, slice]]:
-        """Yield each input with the slice of array columns that it occupies."""
+        """Yield each named network input with the slice of feature matrix columns that it occupies."""
         start = 0
         for part in self.parts:
             yield part, slice(start, start + part.width)
             start += part.width
 
     def to_json(self) -> list[dict[str, Any]]:
-        """Return the inputs as a JSON-serializable list."""
+        """Return the names, shapes and other settings of the network's inputs as a JSON-serializable list."""
         parts = [asdict(part) | {"shape": list(part.shape)} for part in self.parts]
         return [{key: value for key, value in part.items() if key != "sparse" or value} for part in parts]
 
     @classmethod
     def from_json(cls, data: Iterable[Mapping[str, Any]]) -> Inputs:
-        """Rebuild the inputs from the output of `to_json`."""
+        """Restore the description of a network's named inputs from the output of `to_json`."""
         return cls(Input(**{**part, "shape": tuple(part["shape"])}) for part in data)
 
 
@@ -116,7 +116,7 @@ class Bags(NamedTuple):
 
     @classmethod
     def from_cells(cls, column: Array) -> Bags:
-        """Unpack a column (N,) of byte strings, as written by `to_cells`, into sparse vectors.
+        """Unpack a column (N,) of byte strings, as written by `serialize_vectors`, into sparse vectors.
 
         In a column of plain integers, each integer becomes a one-hot vector.
         """
@@ -140,4 +140,6 @@ class Bags(NamedTuple):
         """Raise ValueError unless all indices are valid for an embedding table with `size` rows."""
         for index in (self.indices.min(initial=0), self.indices.max(initial=0)):
             if not 0 <= index < size:
-                raise InvalidValueError(f"Embedding indices must be in 0..{size - 1}; got {index}. Increase the size.")
+                raise InvalidValueError(
+                    f"Embedding indices must be in 0..{size - 1}; got {index}. Increase the embedding size."
+                )

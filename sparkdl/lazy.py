@@ -17,11 +17,11 @@ def make_lazy_getattr(package: str, homes: Mapping[str, str]) -> Callable[[str],
         homes: Maps each public name to the module that defines it.
     """
 
-    def get_attribute(name: str) -> Any:
+    def import_attribute_on_access(name: str) -> Any:
         if name in homes:
             return getattr(importlib.import_module(homes[name]), name)
         if name.isidentifier() and not name.startswith("_") and importlib.util.find_spec(f"{package}.{name}"):
             return importlib.import_module(f"{package}.{name}")
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
-    return get_attribute
+    return import_attribute_on_access

@@ -1,6 +1,6 @@
 """Memory and CPUs available to this process, including the limits of containers (cgroup v1 and v2).
 
-The doctor sends this module to executors that may not have sparkdl installed, so it uses only the standard library.
+`sparkdl doctor` sends this module to executors that may lack sparkdl, so it uses only the standard library.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def retrain(
 ) -> RetrainResult:
     """Fine-tune the production model on new data partitions, and promote the result if it passes evaluation.
 
-    A failed run leaves the registry unchanged, apart from its run record.
+    A failed run leaves the registry unchanged, apart from an entry in its run history.
 
     Args:
         config: Configuration with `[lake]` and `[registry]` sections, or the path of its TOML file.
@@ -121,10 +121,10 @@ def retrain_range(
             yield e
 
 
-def _parse_partition_argument(text: str, config: Config, what: str) -> str:
+def _parse_partition_argument(text: str, config: Config, argument_name: str) -> str:
     """Normalize a partition value given by the caller, raising ConfigError if it is invalid."""
     assert config.lake is not None
     try:
-        return normalize_value(str(text), config.lake.type, what)
+        return normalize_value(str(text), config.lake.type, argument_name)
     except DataError as e:  # here the argument is at fault, not the data
         raise ConfigError(str(e)) from None

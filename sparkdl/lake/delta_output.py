@@ -101,7 +101,7 @@ class DeltaOutput:
             rows, existing, {} if table is None else table.metadata().configuration
         )
         folder = FOLDER_PREFIX + uuid.uuid4().hex  # the log, not the folder name, records the partition value
-        write_file = partial(replace(self, path=self._table_uri)._write_file, folder)
+        write_file = partial(replace(self, path=self._table_uri)._write_parquet_file, folder)
         try:
             with translate_spark_errors():
                 files = checked.drop(self.column).mapInArrow(write_file, "name string, size long, rows long").collect()
@@ -124,7 +124,7 @@ class DeltaOutput:
 
     @property
     def _transaction_version(self) -> int:
-        """The Delta transaction version that makes the write idempotent: a 63-bit hash of `source`."""
+        """The Delta transaction version that makes the write idempotent: a 63-bit hash of the model and input IDs."""
         return int.from_bytes(blake2b(self.source.encode(), digest_size=8).digest(), "big") >> 1
 
     @property
@@ -168,7 +168,7 @@ class DeltaOutput:
             )
         return table
 
-    def _write_file(self, folder: str, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    def _write_parquet_file(self, folder: str, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Write one Spark task's rows to a Parquet file in the Delta table.
 
         The last input column is not data. It names the table constraint that the row violates, if any.
@@ -233,7 +233,10 @@ def _add_constraint_violation_column(
         violation = F.coalesce(*flags, F.lit(None).cast("string")).alias("__violation")
         return complete.select(*map(quote_column, rows.columns), violation)
     except AnalysisException as e:
-        raise ConfigError(f"Spark cannot evaluate the constraints {constraints}. Choose another output path.") from e
+        raise ConfigError(
+            f"Spark cannot evaluate the constraints {constraints} of the output Delta table. "
+            "Choose another output path."
+        ) from e
 
 
 def _iter_column_constraints(fields: Sequence[Field], parent: str = "") -> Iterator[str]:
@@ -250,8 +253,8 @@ def _iter_column_constraints(fields: Sequence[Field], parent: str = "") -> Itera
 
 def _merge_schema_fields(path: str, old: list[Field], new: list[Field]) -> list[Field]:
     """Merge the new rows' schema into the Delta table's: keep all existing columns and append new ones."""
-    types = {column["name"]: _format_type(column) for column in old}
-    for name, new_type in ((column["name"], _format_type(column)) for column in new):
+    types = {column["name"]: _format_column_type(column) for column in old}
+    for name, new_type in ((column["name"], _format_column_type(column)) for column in new):
         if types.get(name, new_type) != new_type:
             raise DataError(
                 f"column {name!r} has type {new_type} in the new rows but {types[name]} in {path}. Choose another "
@@ -260,6 +263,6 @@ def _merge_schema_fields(path: str, old: list[Field], new: list[Field]) -> list[
     return [*old, *({**column, "nullable": True, "metadata": {}} for column in new if column["name"] not in types)]
 
 
-def _format_type(column: Field) -> str:
+def _format_column_type(column: Field) -> str:
     """Format a column's type without its nullability, such as "array<double>"."""
     return StructField.fromJson(column).dataType.simpleString()

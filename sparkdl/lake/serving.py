@@ -60,7 +60,7 @@ class ServedModel:
         """
         version = self.registry.current()
         if version is None:
-            raise ConfigError(f"{self.registry.root} has no production version. Run retraining first.")
+            raise ConfigError(f"The registry {self.registry.root} has no production version. Run retraining first.")
         if self._loaded is None or (self._loaded[0], self._about) != (version.name, version.about):
             model = load(version.model)
             model = model.quantized() if self.int8 else model
@@ -96,7 +96,9 @@ def score_partition(
     lake_options: Mapping[str, str] | None = None,
     spark: SparkSession | None = None,
 ) -> tuple[str, int | None]:
-    """Score one partition of the lake and overwrite that partition of the output. Repeating a call is safe.
+    """Predict one partition of the input table, such as one day, with the production model and write the results.
+
+    The same partition of the output is overwritten, so repeating a call is safe.
 
     Args:
         served: Model to score with.
@@ -126,7 +128,7 @@ def score_partition(
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)
         if digest is None:
             latest = f" The latest before it is {manifest.values[-1]}." if manifest.values else ""
-            raise DataError(f"The lake has no partition {value}.{latest}")
+            raise DataError(f"The lake has no partition {value}.{latest} Set as_of (--as-of) to an existing partition.")
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
         inputs = f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table} {digest}"
         table = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})
@@ -137,7 +139,7 @@ def score_partition(
             scored = scored.withColumn(config.partition, quote_column(config.partition).cast("timestamp"))
         rows = table.write(scored) if form == "delta" else _write_parquet(scored, str(out), config.partition)
     if not rows:
-        raise DataError(f"Partition {value} of the lake has no rows. {out} is unchanged.")
+        raise DataError(f"Partition {value} of the lake has no rows to score. The output {out} is unchanged.")
     return version, rows
 
 

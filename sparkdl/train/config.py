@@ -41,8 +41,8 @@ class Training:
     """Training hyperparameters that apply to every strategy.
 
     Args:
-        epochs: Number of passes over the training data. If not given, the "tabular" preset chooses it.
-        batch_size: Global minibatch size, summed over all workers. If not given, the "tabular" preset chooses it.
+        epochs: Number of passes over the training data. Chosen automatically by default for the "tabular" model.
+        batch_size: Minibatch size, summed over all workers. Chosen automatically by default for the "tabular" model.
         accumulate: Number of minibatches whose gradients are accumulated for each update.
         virtual_workers: Splits each minibatch into this many fixed shares, which makes results bitwise identical for
             any number of real workers. It is efficient with at least 32 rows per share.
@@ -182,5 +182,5 @@ class FitSpec:
 
     @property
     def total_steps(self) -> int:
-        """Number of updates in all epochs."""
+        """Total number of optimizer steps over all epochs."""
         return self.steps_per_epoch * self.training.epochs

@@ -49,12 +49,12 @@ class History:
         self.records: list[EpochRecord] = [dict(r) for r in records]
 
     def append(self, record: Mapping[str, Any]) -> None:
-        """Add an epoch's record. Records may have different keys, since not every epoch is validated.
+        """Add one epoch's metrics. Epochs may have different metrics, since not every epoch is validated.
 
         Args:
             record: Metric values by name. NumPy values are converted to Python types.
         """
-        self.records.append({name: _to_builtin(value) for name, value in record.items()})
+        self.records.append({name: _numpy_to_python(value) for name, value in record.items()})
 
     def __len__(self) -> int:
         return len(self.records)
@@ -89,15 +89,15 @@ class History:
         return list(dict.fromkeys(name for r in self.records for name in r))
 
     def to_json(self) -> str:
-        """Serialize the records as a JSON list. Non-finite numbers become "nan", "inf" and "-inf"."""
+        """Serialize the per-epoch metrics as a JSON list. Non-finite numbers become "nan", "inf" and "-inf"."""
         return json.dumps([jsonable(r) for r in self.records], indent=1, allow_nan=False)
 
     def to_json_lines(self) -> str:
-        """Serialize the records as JSON Lines, one epoch per line."""
+        """Serialize the training history as JSON Lines, one epoch per line."""
         return "".join(json.dumps(jsonable(r), allow_nan=False) + "\n" for r in self.records)
 
     def to_csv(self) -> str:
-        """Serialize the records as CSV with a header. Absent metrics are empty, and lists are written as JSON."""
+        """Serialize the history as CSV with one row per epoch. Absent metrics are empty, and lists become JSON."""
         out = io.StringIO()
         writer = csv.DictWriter(out, self.names, restval="", lineterminator="\n")
         writer.writeheader()
@@ -117,14 +117,14 @@ class History:
         """
         stripped = text.strip()
         records = json.loads(stripped) if stripped.startswith("[") else map(json.loads, stripped.splitlines())
-        return cls(map(_parse_nonfinite, records))
+        return cls(map(_parse_nan_and_inf_strings, records))
 
     def __repr__(self) -> str:
         """Format the scalar metrics as a table with one row per epoch, omitting the middle of a long history."""
         if not self.records:
             return "History: no epochs yet"
         names = [n for n in self.names if not any(isinstance(r.get(n), list) for r in self.records)]
-        rows = [[_format_cell(r.get(n)) for n in names] for r in self.records]
+        rows = [[_format_table_cell(r.get(n)) for n in names] for r in self.records]
         if len(rows) > TABLE_ROWS:
             half = TABLE_ROWS // 2
             rows = [*rows[:half], ["..."] * len(names), *rows[-half:]]
@@ -185,20 +185,20 @@ def _is_timing_metric(name: str) -> bool:
     return name == "seconds" or name.endswith("_s")
 
 
-def _to_builtin(value: Any) -> Any:
+def _numpy_to_python(value: Any) -> Any:
     """Convert NumPy scalars and arrays to Python numbers and lists."""
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def _parse_nonfinite(value: Any) -> Any:
+def _parse_nan_and_inf_strings(value: Any) -> Any:
     if isinstance(value, dict):
-        return {k: _parse_nonfinite(v) for k, v in value.items()}
+        return {k: _parse_nan_and_inf_strings(v) for k, v in value.items()}
     if isinstance(value, list):
-        return [_parse_nonfinite(v) for v in value]
+        return [_parse_nan_and_inf_strings(v) for v in value]
     return float(value) if value in ("nan", "inf", "-inf") else value
 
 
-def _format_cell(value: Any) -> str:
+def _format_table_cell(value: Any) -> str:
     if value is None:
         return ""
     if isinstance(value, float):

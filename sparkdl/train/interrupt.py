@@ -26,7 +26,7 @@ OnInterrupt = Literal["raise", "return"]  # whether to raise `Interrupted` or re
 
 
 class Stoppable(Protocol):
-    """A fit or search that accepts stop requests, and records the first reason and the signal behind it."""
+    """Interface of a training run or hyperparameter search that can be asked to stop, for example by Ctrl-C."""
 
     stop_reason: str | None
     signal: int | None
@@ -44,14 +44,16 @@ def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
         yield
         return
 
-    def handle(number: int, frame: FrameType | None) -> None:
+    def handle_stop_signal(number: int, frame: FrameType | None) -> None:
         if run.stop_reason == INTERRUPTED:
             raise KeyboardInterrupt
         log.warning("interrupted: stopping after this step; interrupt again to stop immediately")
         run.signal = number
         run.stop(INTERRUPTED)
 
-    previous_handlers = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM)}
+    previous_handlers = {
+        number: signal.signal(number, handle_stop_signal) for number in (signal.SIGINT, signal.SIGTERM)
+    }
     try:
         yield
     finally:

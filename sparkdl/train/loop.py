@@ -28,8 +28,9 @@ log = logging.getLogger(__name__)
 class Loop:
     """Runs the training loop, on the driver or, for peer-to-peer strategies, on every worker.
 
-    A strategy passes its `Steps` to `fit`. If the steps run remotely, the driver instead enters `fit_context` and sends
-    the workers' reports to `step_end`, `epoch_end` and `save`.
+    A distribution strategy passes its implementation of a training step (`Steps`) to `fit`. If the workers run their
+    own loops, the driver instead enters `manage_fit_lifecycle` and forwards their reports to `notify_step_end`,
+    `record_finished_epoch` and `save_checkpoint_if_due`.
 
     An epoch ends with validation, the schedule, the history, the callbacks and the checkpoint, in that order. The
     checkpoint therefore includes the callbacks' decisions.
@@ -54,11 +55,11 @@ class Loop:
         self.profile = Profile("driver") if task.training.profile else None
         self._last_step_updates = 1
         run.epochs, run.steps_per_epoch = task.training.epochs, task.steps_per_epoch
-        run.figures = self._list_record_keys()
+        run.figures = self._list_history_columns()
         run.marks = None if task.tables is None else DirtyRowTracker(task.model.layout, task.tables)
         watched, metrics = (
             task.schedule.monitored_metric,
-            self._list_metrics(),
+            self._list_metric_names(),
         )  # excludes times, which differ by worker
         if watched is not None and watched not in metrics:
             raise ConfigError(f"schedule.monitor must name a metric; got {watched!r}. Available: {', '.join(metrics)}.")
@@ -116,7 +117,7 @@ class Loop:
         self.callbacks.step_end(self.run, logs)
 
     def epoch_end(self, record: Mapping[str, Any]) -> None:
-        """Append a completed epoch's record to the history and pass it to the callbacks.
+        """Append a finished epoch's metrics to the training history and pass them to the callbacks.
 
         Args:
             record: The epoch's metrics by name.
@@ -132,12 +133,12 @@ class Loop:
                 self.run, self._last_step_updates
             )
 
-    def _list_metrics(self) -> tuple[str, ...]:
+    def _list_metric_names(self) -> tuple[str, ...]:
         names = self.task.metrics.names
         return (*names, *(f"val_{name}" for name in names)) if self.task.info.valid_rows else tuple(names)
 
-    def _list_record_keys(self) -> tuple[str, ...]:
-        return ("epoch", "step", *self._list_metrics(), "lr", "seconds", "samples_per_s")
+    def _list_history_columns(self) -> tuple[str, ...]:
+        return ("epoch", "step", *self._list_metric_names(), "lr", "seconds", "samples_per_s")
 
     def _run_epoch(self, steps: Steps) -> None:
         run = self.run
@@ -147,7 +148,7 @@ class Loop:
             if not self._run_step(steps) or run.stop_reason is not None:
                 break
         if run.step_in_epoch >= self.task.steps_per_epoch:  # greater if the checkpoint had longer epochs
-            self._end_epoch(steps)
+            self._validate_and_finish_epoch(steps)
 
     def _run_step(self, steps: Steps) -> bool:
         """Run one update. Return False if it failed after a stop request, e.g. because Ctrl-C ended the JVM."""
@@ -185,7 +186,7 @@ class Loop:
             "samples_per_s": run.epoch_rows / max(run.epoch_seconds, 1e-9),
         }
 
-    def _end_epoch(self, steps: Steps) -> None:
+    def _validate_and_finish_epoch(self, steps: Steps) -> None:
         run, task = self.run, self.task
         record: dict[str, Any] = {"epoch": run.epoch + 1, "step": run.step}
         record |= task.metrics.results(steps.reduce_metric_sums(run.epoch_metrics))

@@ -110,7 +110,10 @@ class TrainState:
             setattr(self, name, counters[name])
 
     def state(self) -> StateSnapshot:
-        """Return a snapshot that shares this state's arrays. It omits history, callbacks and the stop reason."""
+        """Return a snapshot of the parameters, optimizer state and progress, for a checkpoint or a worker.
+
+        Arrays are shared, not copied. The history, callback state and stop reason are omitted.
+        """
         strategy, values = split_arrays_from_state("strategy/", self.strategy_state)
         arrays = {"params": self.params, "metrics": self.epoch_metrics} | strategy
         arrays |= {f"opt/{name}": slot for name, slot in self.opt_state.items()}
@@ -135,9 +138,9 @@ class TrainState:
             assert self.marks is not None
             arrays = self.marks.of(rows).put(arrays, self.state().arrays)
         self.mark_rows_changed(rows)
-        _copy_into(self.params, arrays["params"])
+        _copy_array_in_place(self.params, arrays["params"])
         for name, slot in select_by_prefix("opt/", arrays).items():
-            _copy_into(self.opt_state.setdefault(name, slot), slot)
+            _copy_array_in_place(self.opt_state.setdefault(name, slot), slot)
         self.epoch_metrics = arrays["metrics"]
         self.restore_counters(values["run"])
         self.schedule_state = dict(values["schedule"])
@@ -182,7 +185,7 @@ class TrainState:
             self.stop_reason = reason
 
 
-def _copy_into(target: Array, values: Array) -> None:
+def _copy_array_in_place(target: Array, values: Array) -> None:
     if target is not values:
         np.copyto(target, values)
 

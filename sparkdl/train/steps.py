@@ -13,7 +13,7 @@ __all__ = ["Step", "Steps"]
 
 
 class Step(NamedTuple):
-    """The result of one call to `Steps.step`.
+    """The loss, metrics and timings that a distribution strategy reports after a training step.
 
     Attributes:
         sums: Statistics summed over all workers.
@@ -52,7 +52,7 @@ class Steps(ABC):
 
     @abstractmethod
     def evaluate(self, params: Array) -> Array:
-        """Return the metric sums of `params` over all workers' validation rows.
+        """Evaluate the model on all workers' validation rows, and return the running sums of the loss and metrics.
 
         Args:
             params: Flat parameter vector to evaluate.
@@ -70,7 +70,7 @@ class Steps(ABC):
         return sums
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
-        """Return strategy-specific metrics to add to the record of the completed epoch."""
+        """Return strategy-specific metrics to add to the finished epoch's training history entry."""
         return {}
 
     def sync_stop_decision(self) -> None:  # noqa: B027  # optional hook

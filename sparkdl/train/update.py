@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class StepSums(NamedTuple):
-    """Statistics of one update.
+    """The loss totals, learning rate and gradient norm of one optimizer step.
 
     Attributes:
         loss: Sum of the weighted losses.
@@ -47,7 +47,7 @@ def learning_rate(task: FitSpec, run: TrainState) -> float:
 
 
 def learning_rate_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> float:
-    """Return the learning rate of update `step`, counted from 0."""
+    """Return the scheduled learning rate of optimizer step number `step`, counted from 0."""
     factor: Callable[..., float] = task.schedule.factor
     return task.optimizer.lr * factor(step, task.steps_per_epoch, task.total_steps, schedule_state)
 

@@ -116,13 +116,13 @@ class LakeTable:
         return TrainingWindowData(
             _add_missing_columns(fresh, train),
             train.where(
-                (self._build_partition_filter(window.train) | self._is_in_replay_sample(train, seen))
-                & ~self._is_held_out(train)
+                (self._build_partition_filter(window.train) | self._build_replay_sample_filter(train, seen))
+                & ~self._build_holdout_filter(train)
             ),
-            holdout.where(~self._build_partition_filter(window.known) | self._is_held_out(holdout))
+            holdout.where(~self._build_partition_filter(window.known) | self._build_holdout_filter(holdout))
             if window.known
             else holdout,
-            None if older is None else older.where(self._is_held_out(older)),
+            None if older is None else older.where(self._build_holdout_filter(older)),
             read(sorted({*window.train, *window.holdout})),
         )
 
@@ -179,8 +179,8 @@ class LakeTable:
         else:
             fresh, rest = self._source.read(seen, window.fresh), self._read_partitions(seen, others)
         check_columns(self._columns, fresh.columns)
-        sampled = self._is_in_replay_sample(rest, seen) | (
-            self._build_partition_filter(window.older) & self._is_held_out(rest)
+        sampled = self._build_replay_sample_filter(rest, seen) | (
+            self._build_partition_filter(window.older) & self._build_holdout_filter(rest)
         )
         rest = rest.where(self._build_partition_filter(complete) | sampled).select(*map(quote_column, self._columns))
         self._cached += [df.persist(StorageLevel.DISK_ONLY) for df in (fresh, rest)]
@@ -221,20 +221,20 @@ class LakeTable:
     def _build_partition_filter(self, values: Collection[str]) -> Column:
         return build_partition_filter(self._lake.partition, values, self._lake.type)
 
-    def _is_held_out(self, df: DataFrame) -> Column:
-        return self._hash_rows(df) < self._config.evaluation.holdout_fraction
+    def _build_holdout_filter(self, df: DataFrame) -> Column:
+        return self._hash_rows_to_unit_interval(df) < self._config.evaluation.holdout_fraction
 
-    def _is_in_replay_sample(self, df: DataFrame, seen: Manifest) -> Column:
-        return self._hash_rows(df, f"replay {seen.until}") < self._config.window.replay
+    def _build_replay_sample_filter(self, df: DataFrame, seen: Manifest) -> Column:
+        return self._hash_rows_to_unit_interval(df, f"replay {seen.until}") < self._config.window.replay
 
-    def _hash_rows(self, df: DataFrame, salt: str = "") -> Column:
+    def _hash_rows_to_unit_interval(self, df: DataFrame, salt: str = "") -> Column:
         spec = self._config.data.spec
         return hash_to_unit_interval(df, spec.key or spec.read_columns, salt)
 
 
-def _add_missing_columns(df: DataFrame, like: DataFrame) -> DataFrame:
-    """Add a null column to `df` for each column that only the reference DataFrame `like` has."""
-    for field in like.schema:
+def _add_missing_columns(df: DataFrame, reference: DataFrame) -> DataFrame:
+    """Add a null column to `df` for each column that only the DataFrame `reference` has."""
+    for field in reference.schema:
         if field.name not in df.columns:
             df = df.withColumn(field.name, F.lit(None).cast(field.dataType))
     return df

@@ -1,4 +1,4 @@
-"""Manifests, which list a lake's partitions at one point in time, and their differences."""
+"""Listings (manifests) of a table's partitions at one point in time, and the differences between two listings."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class PartitionChanges(NamedTuple):
 
     def __str__(self) -> str:
         parts = [
-            f"{len(values)} {name} ({_format_values(values)})"
+            f"{len(values)} {name} ({_format_partition_values(values)})"
             for name, values in zip(self._fields, self, strict=True)
             if values
         ]
@@ -116,11 +116,11 @@ class Manifest:
         return PartitionChanges(
             tuple(value for value in now if value not in before),
             tuple(value for value, digest in now.items() if comparable and before.get(value, digest) != digest),
-            tuple(v for v in before if v not in now and v not in known_gone and self._is_in_range(v)),
+            tuple(v for v in before if v not in now and v not in known_gone and self._covers_partition_value(v)),
         )
 
     def with_row_counts(self, rows: Mapping[str, int]) -> Manifest:
-        """Return a copy with the given row counts, keyed by partition value."""
+        """Return a copy of this partition listing with updated row counts. `rows` maps partition values to counts."""
         return replace(self, partitions=tuple(p._replace(rows=rows.get(p.value, p.rows)) for p in self.partitions))
 
     def with_partitions(self, newer: Manifest, values: Collection[str]) -> Manifest:
@@ -133,17 +133,20 @@ class Manifest:
         selected = (p for p in newer.partitions if p.value in wanted)
         added = {p.value: p._replace(rows=rows.get(p[:2]) if p.rows is None else p.rows) for p in selected}
         if missing := wanted - added.keys():
-            raise DataError(f"These partitions are not in the manifest: {_format_values(sorted(missing))}.")
+            raise DataError(
+                "Cannot record partitions as trained on unless they were listed in the table. "
+                f"These partitions are not in the manifest: {_format_partition_values(sorted(missing))}."
+            )
         present = {*newer.values}
         kept = (
-            p._replace(gone=p.value not in present and (p.gone or newer._is_in_range(p.value)))
+            p._replace(gone=p.value not in present and (p.gone or newer._covers_partition_value(p.value)))
             for p in self.partitions
             if p.value not in added
         )
         return replace(newer, partitions=(*kept, *added.values()))
 
     def to_json(self) -> dict[str, Any]:
-        """Convert the manifest to a JSON-compatible dict, with each partition as a list of its fields."""
+        """Convert this partition listing to a JSON-compatible dict, with each partition as a list of its fields."""
         limits = {"since": self.since, "until": self.until, "version": self.version}
         return {
             "format_version": FORMAT_VERSION,
@@ -155,19 +158,19 @@ class Manifest:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Manifest:
-        """Restore a manifest from `to_json` output, raising ModelFormatError if its format is too new."""
+        """Restore a partition listing from `to_json` output, raising ModelFormatError if its format is too new."""
         check_format_version(data, FORMAT_VERSION, "manifest.json")
         partitions = tuple(Partition(*fields) for fields in data["partitions"])
         return cls(data["kind"], data["type"], partitions, data["since"], data["until"], data["version"])
 
-    def _is_in_range(self, value: str) -> bool:
+    def _covers_partition_value(self, value: str) -> bool:
         """Return whether a partition value is within the range that this listing covers, bounds included."""
         key = self.order(value)
         after = self.since is None or key >= self.order(self.since)
         return after and (self.until is None or key <= self.order(self.until))
 
 
-def _format_values(values: Iterable[str]) -> str:
+def _format_partition_values(values: Iterable[str]) -> str:
     """Format partition values for a message, showing only the first and last of a long list."""
     names = list(values)
     return ", ".join(names) if len(names) <= MAX_LISTED else f"{names[0]} ... {names[-1]}"

@@ -1,4 +1,4 @@
-"""Selection of the partitions that a retraining run trains on, replays and evaluates on."""
+"""Selection of the new and old table partitions that a retraining run trains on and evaluates on."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 
 __all__ = ["Window", "plan_window"]
 
-OLDER = 10  # maximum number of older partitions used to measure forgetting
+MAX_OLDER_PARTITIONS = 10  # maximum number of older partitions used to measure forgetting
 
 
 @dataclass(frozen=True)
@@ -41,12 +41,12 @@ class Window:
     known: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        replay = f", replay a sample of {_format_value_range(self.replay)}" if self.replay else ""
-        return f"train on {_format_value_range(self.train)}{replay}, evaluate on {_format_value_range(self.holdout)}"
+        replay = f", replay a sample of {_format_partitions(self.replay)}" if self.replay else ""
+        return f"train on {_format_partitions(self.train)}{replay}, evaluate on {_format_partitions(self.holdout)}"
 
     @property
     def partition_warnings(self) -> tuple[str, ...]:
-        """Warnings about late, changed and deleted partitions."""
+        """Warnings about table partitions that arrived out of order, or were changed or deleted after training."""
         _, changed, removed = self.changes
         templates = (
             ("{} arrived late.", self.late),
@@ -86,7 +86,7 @@ def plan_window(
     if champion is None and config.first:
         fresh = [*_take_last(fresh, config.first)]
     if not fresh:
-        raise DataError(_explain_no_data(seen, champion, held_out))
+        raise DataError(_build_no_training_data_message(seen, champion, held_out))
     trained, now = {*known}, {*fresh}
     old = [value for value in seen.values if value in trained and value not in now]
     again = _take_last(old, config.lookback)
@@ -98,7 +98,7 @@ def plan_window(
     overlap = tuple(v for v in holdout if v in used)
     if overlap == holdout and not evaluation.holdout_fraction:
         raise DataError(
-            f"No unseen rows to evaluate on: {_format_value_range(holdout)} is also used for training. Wait for a new "
+            f"No unseen rows to evaluate on: {_format_partitions(holdout)} is also used for training. Wait for a new "
             "partition, or set evaluation.holdout_fraction above 0."
         )
     return Window(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
@@ -110,26 +110,26 @@ def _take_last(values: Sequence[str], count: int) -> tuple[str, ...]:
 
 
 def _sample_evenly(values: tuple[str, ...]) -> tuple[str, ...]:
-    """Pick evenly spaced values from a list of partition values. The constant `OLDER` limits their number."""
-    count = min(OLDER, len(values))
+    """Pick up to `MAX_OLDER_PARTITIONS` evenly spaced values from a list of partition values."""
+    count = min(MAX_OLDER_PARTITIONS, len(values))
     return tuple(values[(2 * i + 1) * len(values) // (2 * count)] for i in range(count))
 
 
-def _explain_no_data(seen: Manifest, champion: Manifest | None, held_out: tuple[str, ...]) -> str:
+def _build_no_training_data_message(seen: Manifest, champion: Manifest | None, held_out: tuple[str, ...]) -> str:
     """Build the error message for a run that has nothing to train on."""
     until = "" if seen.until is None else f" up to {seen.until}"
     if not seen.partitions:
         return f"The lake has no partitions{until}. Check lake.path, lake.partition and the date."
-    reserved = f", apart from {_format_value_range(held_out)}, reserved for evaluation" if held_out else ""
+    reserved = f", apart from {_format_partitions(held_out)}, reserved for evaluation" if held_out else ""
     return f"No {'' if champion is None else 'new '}data to train on{until}{reserved}. Wait for more partitions."
 
 
 def _describe_partitions(values: tuple[str, ...]) -> str:
     """Describe one or more partitions for the start of a warning message."""
-    return f"partition {values[0]}" if len(values) == 1 else f"each of {_format_value_range(values)}"
+    return f"partition {values[0]}" if len(values) == 1 else f"each of {_format_partitions(values)}"
 
 
-def _format_value_range(values: tuple[str, ...]) -> str:
+def _format_partitions(values: tuple[str, ...]) -> str:
     """Format partitions as a count and range, such as "3 partitions (1 to 3)"."""
     if len(values) < 2:
         return f"partition {values[0]}" if values else "nothing"

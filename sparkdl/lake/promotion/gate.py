@@ -1,4 +1,4 @@
-"""The promotion gate: compares a candidate with the production version on the same rows."""
+"""Deciding whether a newly trained model may replace the production model, by comparing both on the same rows."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Verdict:
         )
 
     def to_json(self) -> dict[str, Any]:
-        """Convert the verdict to a JSON-compatible dict."""
+        """Convert the comparison of the new and the production model to a JSON-compatible dict."""
         return asdict(self) | {
             "score": self.score._asdict(),
             "older": self.older and self.older._asdict(),
@@ -87,7 +87,7 @@ def evaluate_candidate(
     """Evaluate a candidate and the production model in one pass, and apply the promotion rules.
 
     Args:
-        challenger: The candidate.
+        challenger: The newly trained model.
         champion: The production model, or None for the first version.
         holdout: Labeled DataFrame or Arrow table that neither model was trained on.
         older: Held-out rows of older partitions, or None.
@@ -98,7 +98,7 @@ def evaluate_candidate(
         ConfigError: If the metric does not suit the models.
     """
     models = [challenger] if champion is None else [challenger, champion]
-    metric = config.metric or _default_metric(challenger)
+    metric = config.metric or _choose_default_metric(challenger)
     (scores, *rest), compute_metric = accumulate_scores(
         models, metric, [holdout] if older is None else [holdout, older], config.slices
     )
@@ -153,7 +153,7 @@ def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: Evaluat
         for name, part in verdict.slices.items()
         if config.floor is not None
         and part.rows >= config.min_slice_rows
-        and _misses_slice_threshold(part, config.floor, sign)
+        and _fails_subgroup_threshold(part, config.floor, sign)
     ]
     if below:
         more = f" and {len(below) - MAX_LISTED} more" if len(below) > MAX_LISTED else ""
@@ -167,13 +167,13 @@ def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: Evaluat
     return replace(verdict, reasons=tuple(reasons))
 
 
-def _misses_slice_threshold(part: Score, floor: float, sign: int) -> bool:
+def _fails_subgroup_threshold(subgroup_score: Score, floor: float, sign: int) -> bool:
     """Return whether the candidate model fails on a subset of the evaluation rows.
 
     The candidate fails if it scores worse than the threshold `floor` and also worse than any production model.
     """
-    regressed = part.champion is None or sign * (part.challenger - part.champion) < 0
-    return sign * (part.challenger - floor) < 0 and regressed
+    regressed = subgroup_score.champion is None or sign * (subgroup_score.challenger - subgroup_score.champion) < 0
+    return sign * (subgroup_score.challenger - floor) < 0 and regressed
 
 
 def _format_metric_improvement(gain: float) -> str:
@@ -181,7 +181,7 @@ def _format_metric_improvement(gain: float) -> str:
     return f"{abs(gain):.2g} {'better' if gain > 0 else 'worse'}" if gain else "no difference"
 
 
-def _default_metric(model: TrainedModel) -> Metric:
+def _choose_default_metric(model: TrainedModel) -> Metric:
     values = model.model.loss.target == "values" and not model.model.loss.from_logits
     return MeanSquaredError() if values else LogLoss()
 

@@ -1,4 +1,7 @@
-"""Single-pass evaluation of several models, accumulating metric sums by hash bucket and by slice."""
+"""Evaluation of several models in one pass over the data.
+
+Metric sums are kept per hash bucket of rows, for the bootstrap, and per value of selected columns, for subgroups.
+"""
 
 from __future__ import annotations
 
@@ -88,11 +91,11 @@ def accumulate_scores(
         ConfigError: If the metric does not suit the models.
         DataError: If the rows do not match the models' columns.
     """
-    evaluator = _Evaluator.from_models(models, metric, slices)
+    evaluator = _MultiModelEvaluator.from_models(models, metric, slices)
     if isinstance(tables[0], DataFrame):
         totals = _evaluate_on_spark(evaluator, tables)
     else:
-        totals = [evaluator.scores(table.combine_chunks().to_batches()) for table in tables]
+        totals = [evaluator.evaluate_batches(table.combine_chunks().to_batches()) for table in tables]
 
     def compute_metric(model: int, sums: Array) -> float | None:
         metric_set = evaluator.metric_sets[model]
@@ -109,11 +112,11 @@ def check_comparable(model: TrainedModel, label: str | tuple[str, ...] | None, m
             "registry.name for the new model."
         )
     if metric is not None:
-        _Evaluator.from_models([model], metric, ())
+        _MultiModelEvaluator.from_models([model], metric, ())
 
 
 @dataclass(frozen=True, eq=False)
-class _Evaluator:
+class _MultiModelEvaluator:
     """The models and metric settings that are sent to each evaluation task."""
 
     models: tuple[Scorer, ...]
@@ -123,13 +126,17 @@ class _Evaluator:
     slices: tuple[str, ...]
 
     @classmethod
-    def from_models(cls, models: Sequence[TrainedModel], metric: Metric, slices: Sequence[str]) -> _Evaluator:
+    def from_models(cls, models: Sequence[TrainedModel], metric: Metric, slices: Sequence[str]) -> _MultiModelEvaluator:
         primary = models[0].data.spec
         if others := {m.data.spec.label for m in models} - {primary.label}:
-            raise ConfigError(f"models that predict {primary.label!r} and {others.pop()!r} cannot be compared.")
+            raise ConfigError(
+                f"models that predict {primary.label!r} and {others.pop()!r} cannot be compared. Use the same "
+                "data.label for both, or a new registry.name."
+            )
         if any(m.data.spec.tags != primary.tags for m in models):
             raise ConfigError(
-                "multi-label models with different tags cannot be compared. Set data.tags, or a new registry.name."
+                "multi-label models with different tags cannot be compared. Set data.tags to the production model's "
+                "labels, or use a new registry.name."
             )
         shared_columns = {name: getattr(primary, name) for name in ("label", "weight", "key", "text", "target")}
         specs = tuple(replace(m.data.evaluation_spec, **shared_columns) for m in models)
@@ -143,7 +150,10 @@ class _Evaluator:
             except ValueError as e:
                 raise ConfigError(f"evaluation.metric: {e}") from e
         if len({each.size for each in metric_sets}) > 1:
-            raise ConfigError("the two versions predict targets of different shapes, which cannot be compared.")
+            raise ConfigError(
+                "The new model and the production model predict targets of different shapes, which cannot be compared. "
+                "Use a different registry.name for the new model."
+            )
         scorers = tuple(Scorer(m.model, m.params, m.data) for m in models)
         return cls(scorers, tuple(metric_sets), specs, LabelMap(classes) if classes else None, tuple(slices))
 
@@ -152,13 +162,13 @@ class _Evaluator:
         """The names of the columns to read: those that the models use, and those that the metric is grouped by."""
         return tuple(dict.fromkeys([*(name for spec in self.specs for name in spec.read_columns), *self.slices]))
 
-    def create_empty(self) -> Scores:
+    def create_zero_metric_sums(self) -> Scores:
         """Create a metric accumulator for all models, with every sum at zero."""
         return Scores(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].size)), {})
 
-    def scores(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> Scores:
-        """Accumulate the metric sums over record batches."""
-        totals = self.create_empty()
+    def evaluate_batches(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> Scores:
+        """Run all compared models on Arrow record batches, and return the running sums of their metric."""
+        totals = self.create_zero_metric_sums()
         step, start = min(scorer.chunk_rows for scorer in self.models), 0
         for batch in batches:
             for at in range(0, batch.num_rows, step):
@@ -169,25 +179,27 @@ class _Evaluator:
     def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int) -> Scores:
         encoded = self._encode_rows(chunk, start)
         if not encoded:
-            return self.create_empty()
+            return self.create_zero_metric_sums()
         first, usable = encoded[0], np.logical_and.reduce([rows.usable for rows in encoded])
         keep = usable[first.usable]
         y, w, bucket = first.rows.y[keep], first.rows.w, assign_shards(first.h[keep], BUCKETS)
         w = np.ones(len(y)) if w is None else w[keep]
         y = y.astype(self.specs[0].dtype) if self.labels is None else self.labels.encode(y, unknown=-1)
         x = (rows.rows.x[usable[rows.usable]] for rows in encoded)
-        z = [self._compute_outputs(scorer, rows) for scorer, rows in zip(self.models, x, strict=True)]
+        z = [self._compute_model_outputs(scorer, rows) for scorer, rows in zip(self.models, x, strict=True)]
         has_label = np.ones(len(y), bool) if self.labels is None else y >= 0
         z, y, w, bucket = [part[has_label] for part in z], y[has_label], w[has_label], bucket[has_label]
         slices: dict[tuple[str, str], Array] = {}
         for name in self.slices:
             values = chunk.column(name).filter(pa.array(usable)).filter(pa.array(has_label)).dictionary_encode("encode")
-            sums = self._sum_by_group(z, y, w, values.indices.to_numpy(), len(values.dictionary))
-            slices |= {(name, _format_value(value.as_py())): sums[:, i] for i, value in enumerate(values.dictionary)}
-        return Scores(self._sum_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
+            sums = self._sum_metrics_by_group(z, y, w, values.indices.to_numpy(), len(values.dictionary))
+            slices |= {
+                (name, _format_column_value(value.as_py())): sums[:, i] for i, value in enumerate(values.dictionary)
+            }
+        return Scores(self._sum_metrics_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
 
     def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[LabelledRows]:
-        """Encode the valid rows for each model. Return an empty list if some model has no valid row."""
+        """Convert an Arrow batch to each model's inputs and labels. Return [] if any model has no usable rows."""
         encoded: list[LabelledRows] = []
         for i, (spec, scorer) in enumerate(zip(self.specs, self.models, strict=True)):
             if spec in self.specs[:i]:
@@ -199,7 +211,7 @@ class _Evaluator:
             encoded.append(rows)
         return encoded
 
-    def _sum_by_group(self, z: Sequence[Array], y: Array, w: Array, part: Array, parts: int) -> Array:
+    def _sum_metrics_by_group(self, z: Sequence[Array], y: Array, w: Array, part: Array, parts: int) -> Array:
         """Sum each model's metric statistics per group of rows, giving an array (models, groups, statistics).
 
         `part` (N,) holds each row's group index, and `parts` is the number of groups.
@@ -213,7 +225,7 @@ class _Evaluator:
                 metric_set.update(acc[model, i], z[model][rows], y[rows], weights, known=(0.0, float(weights.sum())))
         return acc
 
-    def _compute_outputs(self, scorer: Scorer, x: Array) -> Array:
+    def _compute_model_outputs(self, scorer: Scorer, x: Array) -> Array:
         """Run one model's forward pass and return outputs (N, ..., K).
 
         K counts the classes of all compared models. Classes that this model does not know get probability 0.
@@ -227,7 +239,7 @@ class _Evaluator:
         return wide
 
 
-def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> list[Scores]:
+def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFrame]) -> list[Scores]:
     """Evaluate the models on all DataFrames in a single Spark job, and return each DataFrame's metric sums."""
     for df in tables:
         check_columns(evaluator.columns, df.columns)
@@ -243,7 +255,7 @@ def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> li
         task_results = coalesced.mapInArrow(
             functools.partial(_evaluate_partition, shared, groups), RESULT_SCHEMA
         ).collect()
-    totals = {i: evaluator.create_empty() for i in range(len(tables))}
+    totals = {i: evaluator.create_zero_metric_sums() for i in range(len(tables))}
     for i, data, keys, unknown in task_results:
         sums = unpack(zlib.decompress(data))
         slices = {(name, value): sums[str(j)] for j, (name, value) in enumerate(json.loads(keys))}
@@ -252,7 +264,7 @@ def _evaluate_on_spark(evaluator: _Evaluator, tables: Sequence[DataFrame]) -> li
 
 
 def _evaluate_partition(
-    shared: BroadcastRef[_Evaluator], groups: Groups, batches: Iterator[pa.RecordBatch]
+    shared: BroadcastRef[_MultiModelEvaluator], groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Evaluate one Spark partition, and yield one row of serialized sums per dataset."""
     evaluator, totals = shared.value, dict[int, Scores]()
@@ -260,7 +272,7 @@ def _evaluate_partition(
         batch = unbundle_columns(raw_batch, (*evaluator.columns, TABLE), groups)
         numbers = batch.column(TABLE)
         for i in pc.unique(numbers).to_pylist():
-            scores = evaluator.scores([batch.filter(pc.equal(numbers, i))])
+            scores = evaluator.evaluate_batches([batch.filter(pc.equal(numbers, i))])
             totals[i] = totals[i].plus(scores) if i in totals else scores
     for i, scores in totals.items():
         sums = {"buckets": scores.buckets} | {str(j): array for j, array in enumerate(scores.slices.values())}
@@ -269,5 +281,5 @@ def _evaluate_partition(
         yield pa.record_batch({"dataset": [i], "sums": [data], "slices": [keys], "unknown": [scores.unknown]})
 
 
-def _format_value(value: Any) -> str:
+def _format_column_value(value: Any) -> str:
     return "null" if value is None else str(value)

@@ -41,12 +41,14 @@ def sync_champion_alias(registry: Registry, uri: str) -> str | None:
     digest = hashlib.sha256(registry.files.read_bytes(posixpath.join(version.model, "model.json"))).hexdigest()
     tags = {VERSION_TAG: version.name, DIGEST_TAG: digest}
     ensure_registered_model(client, registry.name)
-    number = _find_version(client, registry.name, tags) or _upload_version(client, registry.name, version, tags)
+    number = _find_model_version_by_tags(client, registry.name, tags) or _upload_version(
+        client, registry.name, version, tags
+    )
     client.set_registered_model_alias(registry.name, ALIAS, number)
     return number
 
 
-def _find_version(client: Any, name: str, tags: dict[str, str]) -> str | None:
+def _find_model_version_by_tags(client: Any, name: str, tags: dict[str, str]) -> str | None:
     """Return the number of a ready MLflow model version that has all `tags`, or None."""
     quoted, token = f'"{name}"' if "'" in name else f"'{name}'", None
     while True:

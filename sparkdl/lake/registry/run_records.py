@@ -40,7 +40,7 @@ def find_records(registry: Registry, as_of: str) -> list[RunRecord]:
 
 
 def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
-    """Store the record of a finished run and return its path."""
+    """Store a finished retraining run's summary as a JSON file in the registry, and return the file's path."""
     number = len(find_records(registry, record["as_of"])) + 1
     text = encode_checksummed_json(jsonable({**record, "format_version": FORMAT_VERSION}))
     while not registry.files.create(
@@ -51,7 +51,7 @@ def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
 
 
 def all_records(registry: Registry, write: bool = False) -> list[RunRecord]:
-    """Return the records of all runs by start time. With `write`, also update the cache file."""
+    """Return the stored summaries of all retraining runs, oldest first. With `write`, also update their cache file."""
     cache_path = posixpath.join(registry.root, CACHE)
     try:
         records: dict[str, RunRecord] = read_checksummed_json(registry.files, cache_path)
@@ -72,15 +72,15 @@ def _list_record_files(registry: Registry) -> list[str]:
 
 
 def _validate_record(record: RunRecord, name: str) -> RunRecord:
-    """Check a record's format version, and mask credentials that an older release left in its error message."""
+    """Check the format version of a retraining run's stored summary, and mask credentials in its error message."""
     check_format_version(record, FORMAT_VERSION, f"The run record {name}")
     return record | {"reason": redact_text(str(record.get("reason", "")))}
 
 
 def _read_records(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
-    """Read the named record files, skipping corrupt ones with a warning."""
+    """Read the JSON summaries of retraining runs by file name, skipping corrupt files with a warning."""
 
-    def read(name: str) -> RunRecord | None:
+    def read_record_or_warn(name: str) -> RunRecord | None:
         try:
             return _validate_record(read_checksummed_json(registry.files, _build_record_path(registry, name)), name)
         except DAMAGED as e:
@@ -88,7 +88,11 @@ def _read_records(registry: Registry, names: list[str]) -> dict[str, RunRecord]:
             return None
 
     with ThreadPoolExecutor(READERS) as pool:
-        return {name: record for name, record in zip(names, pool.map(read, names), strict=True) if record is not None}
+        return {
+            name: record
+            for name, record in zip(names, pool.map(read_record_or_warn, names), strict=True)
+            if record is not None
+        }
 
 
 def _build_record_path(registry: Registry, *names: str) -> str:

@@ -137,7 +137,7 @@ class Registry:
         if re.fullmatch(r"\d+", str(name)) and (version := self._read_version(f"{int(name):06d}")):
             return version
         known = ", ".join(self._list_numbered_entries("versions")) or "none"
-        raise ConfigError(f"{self.root} has no version {name!r}. Available versions: {known}.")
+        raise ConfigError(f"The registry {self.root} has no version {name!r}. Available versions: {known}.")
 
     def read_version_json(self, version: Version, name: str) -> dict[str, Any]:
         """Read a JSON file from a version's folder.
@@ -188,9 +188,11 @@ class Registry:
         Returns:
             All entries, oldest first.
         """
-        path = self._path("serving", "index.json")
+        path = self._join_to_root("serving", "index.json")
         try:
-            index = {name: Promotion(*fields) for name, fields in self._read_verified_json(path)["promotions"].items()}
+            index = {
+                name: Promotion(*fields) for name, fields in self._read_checksummed_json(path)["promotions"].items()
+            }
         except (FileNotFoundError, *DAMAGED):
             index = {}
         entries = {
@@ -205,7 +207,7 @@ class Registry:
         return list(entries.values())
 
     def publish(self, write: Callable[[str], None], about: Mapping[str, Any]) -> Version:
-        """Add a version without promoting it.
+        """Add a model version to the registry without putting it into production.
 
         Args:
             write: Function that writes the version's files into the given folder. If it raises, no version is added.
@@ -216,11 +218,11 @@ class Registry:
         """
         number = int(max(self._list_numbered_entries("versions"), default="0")) + 1
         while not self.files.create(
-            self._path("versions", f"{number:06d}", "begun"), _format_current_utc_time().encode()
+            self._join_to_root("versions", f"{number:06d}", "begun"), _format_current_utc_time().encode()
         ):
             number += 1
         name = f"{number:06d}"
-        folder = self._path("versions", name)
+        folder = self._join_to_root("versions", name)
         about = {**redact(about), "published": _format_current_utc_time(), "format_version": FORMAT_VERSION}
         try:
             write(folder)
@@ -246,7 +248,7 @@ class Registry:
             ConfigError: If the version does not exist.
         """
         version = self.version(version).name
-        with self._lock_promotions() as lock:
+        with self._lock_promotion_log() as lock:
             current = self.current()
             if (current and current.name) != expected:
                 return False
@@ -258,7 +260,7 @@ class Registry:
             record = encode_checksummed_json(
                 promotion._asdict() | {"token": lock.owner["token"], "format_version": FORMAT_VERSION}
             )
-            path = self._path("serving", f"{number:06d}.json")
+            path = self._join_to_root("serving", f"{number:06d}.json")
             self.files.create(path, record)
             # Read it back: a response may have been lost, or the lock may have expired while this process was paused.
             return (
@@ -280,12 +282,18 @@ class Registry:
         """
         current = self.current()
         if current is None:
-            raise ConfigError(f"{self.root} has no production version to roll back.")
+            raise ConfigError(f"The registry {self.root} has no production version to roll back.")
         if to is None and current.parent is None:
-            raise ConfigError(f"Version {current.name} of {self.root} has no parent. Specify the version to restore.")
+            raise ConfigError(
+                f"Version {current.name} of {self.root} has no parent version to roll back to. Specify the version "
+                "to restore with --to (to= in Python)."
+            )
         target = self.version(to or str(current.parent))
         if not self.promote(target.name, current.name, reason):
-            raise ConfigError(f"Another job has just replaced version {current.name} of {self.root}. Check and retry.")
+            raise ConfigError(
+                f"Another job has just replaced version {current.name} of {self.root}. "
+                "Check which version is in production now, and repeat the rollback if it is still needed."
+            )
         return target
 
     def prune_versions(self, keep: int) -> list[str]:
@@ -306,7 +314,7 @@ class Registry:
         obsolete = [name for name in folders if name < complete[-1] and name not in complete[-keep:]]
         if not obsolete:
             return []
-        with self._lock_promotions():
+        with self._lock_promotion_log():
             current = self.current()
             deleted = [name for name in obsolete if current is None or name not in (current.name, current.parent)]
             for name in deleted:
@@ -317,15 +325,15 @@ class Registry:
         """Map each version folder's name, in ascending order, to whether it has a `version.json`."""
         if not isinstance(self.files, ObjectFiles):
             return {
-                name: self.files.exists(self._path("versions", name, VERSION))
+                name: self.files.exists(self._join_to_root("versions", name, VERSION))
                 for name in self._list_numbered_entries("versions")
             }
-        paths = {file.name for file in self.files.walk(self._path("versions"))}
+        paths = {file.name for file in self.files.walk(self._join_to_root("versions"))}
         names = sorted({path[:6] for path in paths if re.match(r"\d{6}/", path)})
         return {name: f"{name}/{VERSION}" in paths for name in names}
 
-    def _lock_promotions(self) -> Lock:
-        return Lock(self.files, self._path("serving.lock"), f"the promotion log of {self.root}", PATIENCE_S)
+    def _lock_promotion_log(self) -> Lock:
+        return Lock(self.files, self._join_to_root("serving.lock"), f"the promotion log of {self.root}", PATIENCE_S)
 
     def _iter_promotions(self) -> Iterator[Promotion]:
         """Lazily read the log of changes to the production version, newest first."""
@@ -333,20 +341,20 @@ class Registry:
 
     def _read_promotion(self, name: str) -> Promotion | None:
         try:
-            record = self._read_verified_json(self._path("serving", f"{name}.json"))
+            record = self._read_checksummed_json(self._join_to_root("serving", f"{name}.json"))
             return Promotion(*(record[key] for key in Promotion._fields))
         except DAMAGED:  # a partly written entry never took effect
             return None
 
-    def _read_verified_json(self, path: str) -> dict[str, Any]:
+    def _read_checksummed_json(self, path: str) -> dict[str, Any]:
         record = read_checksummed_json(self.files, path)
         check_format_version(record, FORMAT_VERSION, path)
         return record
 
     def _read_version(self, name: str) -> Version | None:
-        folder = self._path("versions", name)
+        folder = self._join_to_root("versions", name)
         try:
-            return Version(name, folder, self._read_verified_json(posixpath.join(folder, VERSION)))
+            return Version(name, folder, self._read_checksummed_json(posixpath.join(folder, VERSION)))
         except (FileNotFoundError, NotADirectoryError):  # not committed yet, or not a version folder
             return None
         except DAMAGED as e:
@@ -355,15 +363,15 @@ class Registry:
 
     def _delete_version(self, name: str) -> None:
         """Delete a version, starting with `version.json` so that a partly deleted one is never loaded."""
-        self.files.delete(self._path("versions", name, VERSION))
-        self.files.delete(self._path("versions", name))
+        self.files.delete(self._join_to_root("versions", name, VERSION))
+        self.files.delete(self._join_to_root("versions", name))
 
     def _list_numbered_entries(self, kind: str) -> list[str]:
-        """List the six-digit numbers in the "versions" or "serving" folder, in ascending order."""
-        entries = list_folder(self.files, self._path(kind))
+        """List the numbers of the model versions (`kind="versions"`) or promotions ("serving"), in ascending order."""
+        entries = list_folder(self.files, self._join_to_root(kind))
         return sorted(match[1] for name in entries if (match := re.fullmatch(r"(\d{6})(\.json)?", name)))
 
-    def _path(self, *parts: str) -> str:
+    def _join_to_root(self, *parts: str) -> str:
         return posixpath.join(self.root, *parts)
 
 

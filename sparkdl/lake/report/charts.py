@@ -22,7 +22,7 @@ LINES = 4  # approximate number of grid lines
 
 @dataclass(frozen=True)
 class ChartPoint:
-    """A data point: the run's index, its value, a CSS class, a tooltip and an optional error interval."""
+    """One retraining run's point in a chart: run index, value, CSS class, tooltip and optional error interval."""
 
     run: int
     value: float
@@ -65,12 +65,12 @@ class _YAxisScale:
         first = math.floor(low / step + 1e-9)
         return cls(first * step, step, max(1, math.ceil(high / step - 1e-9) - first))
 
-    def y(self, value: float) -> float:
+    def value_to_pixel(self, value: float) -> float:
         """Convert a value to pixels from the top of the chart."""
         share = (value - self.low) / (self.step * self.lines)
         return round(TOP + (1 - share) * (HEIGHT - TOP - BOTTOM), 1)
 
-    def text(self, line: int) -> str:
+    def format_tick_label(self, line: int) -> str:
         """Format the label of a grid line, with enough digits to tell it from its neighbors."""
         digits = max(0, -math.floor(math.log10(self.step)))
         return f"{self.low + line * self.step:,.{digits}f}"
@@ -88,11 +88,11 @@ def _render_chart(
         title=title,
         runs=runs,
         labeled_runs=range(len(runs) - 1, -1, -math.ceil(DATE_SPACING / STEP)),
-        ticks=[(scale.low + line * scale.step, scale.text(line)) for line in range(scale.lines + 1)],
+        ticks=[(scale.low + line * scale.step, scale.format_tick_label(line)) for line in range(scale.lines + 1)],
         width=_run_index_to_pixel(len(runs)) + AXIS_WIDTH,
         height=HEIGHT,
         x=_run_index_to_pixel,
-        y=scale.y,
+        y=scale.value_to_pixel,
         lines=lines,
         bars=bars,
     )

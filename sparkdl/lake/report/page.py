@@ -26,7 +26,7 @@ DECISIONS = {
 
 
 def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Promotion]) -> str:
-    """Render the HTML page for a model from its run records and promotions, both oldest first."""
+    """Render the HTML report of a model's retraining runs and promotions to production. Pass both oldest first."""
     shown = list(records[-MAX_RUNS:])
     dates = [str(record["as_of"]) for record in shown]
     metric = next((r["evaluation"]["metric"] for r in reversed(shown) if "evaluation" in r), "")
@@ -38,7 +38,7 @@ def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Pr
             "Highest population stability index of any column.",
             draw_bar_chart(dates, _build_drift_chart_points(shown), "Data drift"),
         ),
-        ("New rows", "", draw_bar_chart(dates, _collect_row_counts(shown), "New rows")),
+        ("New rows", "", draw_bar_chart(dates, _build_row_count_chart_points(shown), "New rows")),
     ]
     return render_template(
         "page.html.jinja",
@@ -51,7 +51,7 @@ def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Pr
 
 
 def write_page(registry: Registry) -> str:
-    """Write `index.html` into the registry and return its path. The caller must hold the registry's lock."""
+    """Write the retraining report to the registry's `index.html` and return its path. Hold the registry's lock."""
     path = posixpath.join(registry.root, PAGE)
     text = render_page(registry.name, all_records(registry, write=True), registry.promotions(update_index=True))
     registry.files.write_bytes(path, text.encode())
@@ -95,7 +95,7 @@ def _build_drift_chart_points(records: Sequence[RunRecord]) -> list[ChartPoint]:
     return points
 
 
-def _collect_row_counts(records: Sequence[RunRecord]) -> list[ChartPoint]:
+def _build_row_count_chart_points(records: Sequence[RunRecord]) -> list[ChartPoint]:
     return [
         ChartPoint(i, record["rows"], "bar", f"{record['as_of']}: {record['rows']:,}")
         for i, record in enumerate(records)

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 1
 
-Slots = Mapping[str, Array]
+StateArrays = Mapping[str, Array]
 
 
 class OptimizerState(Callback):
@@ -34,45 +34,45 @@ class OptimizerState(Callback):
         before: State from `read_optimizer_state`, or None.
     """
 
-    def __init__(self, before: Slots | None = None) -> None:
+    def __init__(self, before: StateArrays | None = None) -> None:
         self._before, self._final = before, dict[str, Array]()
         self._layout: Layout | None = None
 
     def set_layout(self, task: FitSpec) -> None:
-        """Record the model's parameter layout. Call this before training starts."""
+        """Remember the names, shapes and offsets of the model's parameters. Call this before training starts."""
         self._layout = task.model.layout
 
     def begin(self, run: TrainState) -> None:
-        """Copy the earlier optimizer state into the run, in place."""
+        """Initialize the optimizer state from that of the previous model version, unless resuming from a checkpoint."""
         if self._before is None or run.step:
             return
         assert self._layout is not None
         if {name.partition("/")[0] for name in self._before} != run.opt_state.keys():
             log.warning("Resetting the optimizer state, because the previous version used a different optimizer")
             return
-        for name, slot in run.opt_state.items():
+        for name, state_vector in run.opt_state.items():
             if name in self._before:
-                slot[...] = self._before[name]
+                state_vector[...] = self._before[name]
             else:
-                _copy_saved_optimizer_state(self._layout, slot, select_by_prefix(f"{name}/", self._before))
+                _copy_saved_optimizer_state(self._layout, state_vector, select_by_prefix(f"{name}/", self._before))
 
     def end(self, run: TrainState) -> None:
         """Capture the final optimizer state."""
         assert self._layout is not None
-        for name, slot in run.opt_state.items():
-            if slot.shape == (self._layout.num_trainable,):
+        for name, state_vector in run.opt_state.items():
+            if state_vector.shape == (self._layout.num_trainable,):
                 self._final |= {
-                    f"{name}/{s.name}": _view_parameter_state(slot, s) for s in self._layout.trainable_segments
+                    f"{name}/{s.name}": _view_parameter_state(state_vector, s) for s in self._layout.trainable_segments
                 }
             else:
-                self._final[name] = slot
+                self._final[name] = state_vector
 
     def to_bytes(self) -> bytes:
         """Serialize the final optimizer state as safetensors, keyed by state and parameter name."""
         return pack(self._final, metadata={"format_version": str(FORMAT_VERSION)})
 
 
-def read_optimizer_state(files: Files, path: str) -> Slots | None:
+def read_optimizer_state(files: Files, path: str) -> StateArrays | None:
     """Read a stored optimizer state, or return None if the file is missing. Raise ValueError if it is corrupt."""
     try:
         data = files.read_bytes(path)
@@ -83,16 +83,16 @@ def read_optimizer_state(files: Files, path: str) -> Slots | None:
     return state
 
 
-def _copy_saved_optimizer_state(layout: Layout, slot: Array, before: Slots) -> None:
-    """Copy each parameter's saved optimizer state into the flat state vector `slot`, in place.
+def _copy_saved_optimizer_state(layout: Layout, state_vector: Array, before: StateArrays) -> None:
+    """Copy each parameter's saved optimizer state into the flat state vector `state_vector`, in place.
 
     If a parameter has grown since the state was saved, only its leading entries are filled.
     """
     for segment in layout.trainable_segments:
-        old, new = before.get(segment.name), _view_parameter_state(slot, segment)
+        old, new = before.get(segment.name), _view_parameter_state(state_vector, segment)
         if old is not None and old.ndim == new.ndim and np.all(np.less_equal(old.shape, new.shape)):
             new[tuple(map(slice, old.shape))] = old
 
 
-def _view_parameter_state(slot: Array, segment: Any) -> Array:
-    return slot[segment.start : segment.stop].reshape(segment.shape)
+def _view_parameter_state(state_vector: Array, segment: Any) -> Array:
+    return state_vector[segment.start : segment.stop].reshape(segment.shape)

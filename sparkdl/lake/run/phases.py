@@ -30,16 +30,16 @@ class PhaseTimer:
     def end(self) -> None:
         """Stop timing the current phase."""
         if self._name:
-            self._seconds[self._name] = self._get_elapsed()
+            self._seconds[self._name] = self._get_current_phase_seconds()
             self._name = ""
 
     @property
     def seconds(self) -> dict[str, float]:
         """Duration of each phase in order of start, including the current phase so far."""
-        durations = self._seconds | ({self._name: self._get_elapsed()} if self._name else {})
+        durations = self._seconds | ({self._name: self._get_current_phase_seconds()} if self._name else {})
         return {name: round(value, 2) for name, value in durations.items()}
 
-    def _get_elapsed(self) -> float:
+    def _get_current_phase_seconds(self) -> float:
         return self._seconds.get(self._name, 0.0) + time.monotonic() - self._start_time
 
     def __enter__(self) -> Self:

@@ -1,4 +1,4 @@
-"""One retraining run: plan the window, check the data, train, evaluate, publish and promote."""
+"""One retraining run: select and check new data, train and evaluate a model, register it and maybe promote it."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class RetrainResult:
 
 
 class RetrainRun:
-    """Executes one retraining run. See `retrain` for the arguments."""
+    """Fine-tunes the production model on new data and decides whether to promote it. See `retrain` for arguments."""
 
     def __init__(
         self, config: Config, registry: Registry, lake: Lake, as_of: str, force: bool, from_scratch: bool
@@ -135,18 +135,21 @@ class RetrainRun:
         self._models: dict[str, TrainedModel] = {}
 
     def run(self) -> RetrainResult:
-        """Train, evaluate and publish a version, and promote it if it passes. Failures are recorded and re-raised."""
+        """Train a new model version, add it to the registry, and promote it to production if it passes evaluation.
+
+        A failure is written to the registry's run history and re-raised.
+        """
         with self.phases, self.registry.lock() as lock:
             champion = self.registry.current()
             try:
-                if previous := self._find_previous_result():
+                if previous := self._find_result_of_earlier_run():
                     return previous
                 try:
                     version = self._train_and_publish(champion, self._choose_warm_start_version(champion), lock)
                 except BaseException as e:
                     self._record_failure(e)
                     raise
-                return self._promote_and_record(version)
+                return self._promote_if_passed_and_record_run(version)
             finally:
                 self._prune_versions_and_update_reports()
 
@@ -159,7 +162,7 @@ class RetrainRun:
             self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
         )
 
-    def _find_previous_result(self) -> RetrainResult | None:
+    def _find_result_of_earlier_run(self) -> RetrainResult | None:
         """Return the result of an earlier retraining run with the same data cutoff, or None if there was none.
 
         If that run crashed after publishing its model, complete its remaining steps first.
@@ -176,7 +179,7 @@ class RetrainRun:
         log.warning(
             "Finishing an earlier run for %s, which stopped after publishing version %s", self.as_of, latest.name
         )
-        return self._promote_and_record(latest)
+        return self._promote_if_passed_and_record_run(latest)
 
     def _choose_warm_start_version(self, champion: Version | None) -> Version | None:
         """Choose the model version whose weights training starts from, if any.
@@ -206,24 +209,24 @@ class RetrainRun:
         Return the partition listing to store with the new model, the selected partitions, their rows and the check
         results.
         """
-        config, before = self.config, self._read_json(start, MANIFEST)
+        config, before = self.config, self._read_version_json(start, MANIFEST)
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         seen = self.lake.manifest(self.as_of)
         known = None if before is None else self.lake.reconcile(seen, Manifest.from_json(before))
-        rival = None if champion == start else self._read_json(champion, MANIFEST)
+        rival = None if champion == start else self._read_version_json(champion, MANIFEST)
         production = None if rival is None else Manifest.from_json(rival)
         window = plan_window(config.window, config.evaluation, seen, known, production)
         rows = self.lake.rows(seen, window, info=None if start is None else self._load_model(start).data)
         log.info("%s: %s", self.as_of, window)
         self.phases.begin("check", "checking the new rows")
         seen = self.lake.verify(seen, window, rows)
-        report = self.lake.check(rows, window, self._read_json(start, STATISTICS))
+        report = self.lake.check(rows, window, self._read_version_json(start, STATISTICS))
         warnings = [*window.partition_warnings, *report.warnings]
         if known is not None and known.kind != seen.kind:
             change = f"Earlier versions read the lake as {known.kind}, this one as {seen.kind}"
             warnings.insert(0, f"{change}: partitions that were already trained on are assumed to be unchanged.")
         self.record |= {
-            "window": {"plan": str(window)} | {name: len(values) for name, values in _iter_partition_groups(window)},
+            "window": {"plan": str(window)} | {name: len(values) for name, values in _iter_partitions_by_role(window)},
             "rows": sum(report.rows.get(value, 0) for value in window.fresh),
             "checks": {
                 "warnings": warnings,
@@ -238,7 +241,7 @@ class RetrainRun:
         return trained.with_partitions(seen.with_row_counts(report.rows), window.train), window, rows, report
 
     def _train_and_publish(self, champion: Version | None, start: Version | None, lock: Lock) -> Version:
-        """Train and evaluate a candidate, and publish it as a new version."""
+        """Train a model, compare it with the production model, and add it to the registry without promoting it."""
         manifest, _, rows, report = self._select_and_check_data(champion, start)
         production = None if champion is None else self._load_model(champion)
         if production is not None:  # fail before training instead of after it
@@ -251,17 +254,21 @@ class RetrainRun:
                 f"The lock on {self.registry.root} expired and another run took over. Nothing was saved."
             )
 
-        def write(folder: str) -> None:
+        def write_version_files(folder: str) -> None:
             trained.write(self.registry.files, folder)
             for name, value in ((MANIFEST, manifest.to_json()), (STATISTICS, report.statistics)):
                 self.registry.files.write_bytes(posixpath.join(folder, name), encode_checksummed_json(jsonable(value)))
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         self.phases.begin("publish", "publishing")
-        return self.registry.publish(write, jsonable(self._build_metadata(champion, start, verdict)))
+        return self.registry.publish(
+            write_version_files, jsonable(self._build_version_metadata(champion, start, verdict))
+        )
 
-    def _build_metadata(self, champion: Version | None, start: Version | None, verdict: Verdict) -> dict[str, Any]:
-        """Build the contents of the new version's `version.json`."""
+    def _build_version_metadata(
+        self, champion: Version | None, start: Version | None, verdict: Verdict
+    ) -> dict[str, Any]:
+        """Build a new model version's metadata: its lineage, evaluation results, library versions and configuration."""
         software = {"sparkdl": sparkdl.__version__, "python": platform.python_version()}
         return self.record | {
             "seconds": self.phases.seconds,
@@ -273,8 +280,8 @@ class RetrainRun:
             "config": self._settings,
         }
 
-    def _promote_and_record(self, version: Version) -> RetrainResult:
-        """Promote the version if it passed evaluation, then write the run record."""
+    def _promote_if_passed_and_record_run(self, version: Version) -> RetrainResult:
+        """Promote a model version to production if it passed evaluation, and store the outcome in the run history."""
         about, current = version.about, self.registry.current()
         current_name = None if current is None else current.name
         reasons = about["evaluation"]["reasons"]
@@ -302,7 +309,7 @@ class RetrainRun:
         return self.registry.promote(version.name, version.about["replaces"], version.about["told"])
 
     def _record_failure(self, error: BaseException) -> None:
-        """Write the record of a run that ended with an error."""
+        """Store a failed retraining run's error message and timings in the registry's run history."""
         decision = "stopped" if isinstance(error, DataError) else "failed"
         decision = "interrupted" if isinstance(error, KeyboardInterrupt) else decision
         reason, seconds = redact_text(str(error)) or type(error).__name__, self.phases.seconds
@@ -331,12 +338,12 @@ class RetrainRun:
             self._models[version.name] = load(version.model)
         return self._models[version.name]
 
-    def _read_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
+    def _read_version_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
         """Read a JSON file from a version's folder, or return None if there is no version."""
         return None if version is None else self.registry.read_version_json(version, name)
 
 
-def _iter_partition_groups(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
+def _iter_partitions_by_role(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield (group name, partition values) pairs that describe the data of a retraining run.
 
     Some groups name a use, such as "train" or "holdout". The others are "new", "changed" and "removed".

@@ -1,4 +1,4 @@
-"""The training step of a retraining run: warm start from the parent version, or resume from a checkpoint."""
+"""Training during a retraining run: fine-tune an earlier model version, or resume from a checkpoint."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def train_candidate(
         )
         optimizer = OptimizerState(before)
 
-    def on_start(task: FitSpec) -> None:
+    def on_training_start(task: FitSpec) -> None:
         phases.begin("train")
         if optimizer is not None:
             optimizer.set_layout(task)
@@ -79,7 +79,7 @@ def train_candidate(
                 resume="auto",
             ),
             callbacks=[phases.progress, *([optimizer] if optimizer else [])],
-            on_start=on_start,
+            on_start=on_training_start,
         )
     except (ConfigError, DataError, ModelFormatError) as e:
         if start is not None and _architecture_changed(config, start):
@@ -93,24 +93,28 @@ def train_candidate(
     return Candidate(model, optimizer)
 
 
-def _architecture_changed(config: Config, start: Version) -> bool:
+def _architecture_changed(config: Config, parent_version: Version) -> bool:
     """Return whether the configured network or features differ from those of the model version `start`."""
-    before, now = start.about["config"], jsonable(to_dict(config))
+    before, now = parent_version.about["config"], jsonable(to_dict(config))
     return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or (
         before["model"] != now["model"]
     )
 
 
 def delete_checkpoints(registry: Registry) -> None:
-    """Delete a run's checkpoints after its version has been published."""
+    """Delete a retraining run's checkpoints once its model has been saved in the registry."""
     registry.files.delete(posixpath.join(registry.root, WORK))
 
 
-def _prepare_checkpoint_folder(config: Config, registry: Registry, start: Version | None, manifest: Manifest) -> str:
+def _prepare_checkpoint_folder(
+    config: Config, registry: Registry, parent_version: Version | None, manifest: Manifest
+) -> str:
     """Return this run's checkpoint folder, and delete those of runs with other data or settings."""
     settings = {k: v for k, v in redact(to_dict(config)).items() if k not in IGNORED_SECTIONS}  # credentials may rotate
     identity = json.dumps(
-        [start and start.name, manifest.to_json() | {"version": None}, settings], sort_keys=True, default=str
+        [parent_version and parent_version.name, manifest.to_json() | {"version": None}, settings],
+        sort_keys=True,
+        default=str,
     )
     folder, digest = posixpath.join(registry.root, WORK), f"{zlib.crc32(identity.encode()):08x}"
     for name in list_folder(registry.files, folder):

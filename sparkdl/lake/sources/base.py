@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 class LakeSource(Protocol):
     """Interface to a table that is partitioned by a column, such as a date.
 
-    `manifest` lists the partitions. `read` then returns their rows as they were at the time of that listing.
+    Call `list_partitions` first. `read` then returns the rows as they were at the time of that listing.
     """
 
     def manifest(self, until: str) -> Manifest:
@@ -36,10 +36,10 @@ class LakeSource(Protocol):
         """
 
     def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
-        """Read table partitions as they were when `manifest` listed them.
+        """Read table partitions as they were when `list_partitions` listed them.
 
         Args:
-            seen: A result of `manifest`.
+            seen: A result of `list_partitions`.
             values: Partitions to read.
             columns: Columns that the caller needs, or None for all. A source may return more.
 
@@ -54,7 +54,7 @@ class LakeSource(Protocol):
         """Read the table as the input of the SQL query configured in `lake.sql`.
 
         Args:
-            seen: Partition listing from `manifest`, which determines the state of the table to read.
+            seen: Partition listing from `list_partitions`, which determines the state of the table to read.
 
         Returns:
             The table's rows. Rows outside the listed range of partitions may be included.
@@ -65,7 +65,7 @@ class LakeSource(Protocol):
 
 
 class LakeFile(NamedTuple):
-    """A data file of a lake.
+    """The path, size and other metadata of one data file in a partitioned table.
 
     Attributes:
         name: Path, relative to the lake's folder for plain files and absolute for Delta and Iceberg.

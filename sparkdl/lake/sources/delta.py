@@ -30,12 +30,12 @@ def import_deltalake() -> Any:
         import deltalake
     except ImportError as e:
         raise ConfigError(f"Delta tables require the deltalake package. {fix}") from e
-    if _parse_version(deltalake) < MIN_VERSION:
+    if _parse_package_version(deltalake) < MIN_VERSION:
         raise ConfigError(f"Delta tables require deltalake 1.6.6 or newer; got {deltalake.__version__}. {fix}")
     return deltalake
 
 
-def _parse_version(module: Any) -> tuple[int, ...]:
+def _parse_package_version(module: Any) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", module.__version__)[:3]))
 
 
@@ -50,7 +50,10 @@ class DeltaSnapshot:
             lake.path, None if version is None else int(version), stringify_options(lake)
         )
         features = {*(table.protocol().reader_features or ())}
-        if "deletionVectors" in features and _parse_version(import_deltalake()) < MIN_VERSION_FOR_DELETION_VECTORS:
+        if (
+            "deletionVectors" in features
+            and _parse_package_version(import_deltalake()) < MIN_VERSION_FOR_DELETION_VECTORS
+        ):
             raise DataError(f"{lake.path} uses deletion vectors. Upgrade to deltalake 1.7, which requires Python 3.11.")
         if unsupported := features - READER_FEATURES:
             raise DataError(
@@ -67,9 +70,9 @@ class DeltaSnapshot:
         actions = pa.table(table.get_add_actions(flatten=False))
         keys = ("path", "size_bytes", "modification_time", "num_records", "partition", "deletion_vector")
         for action in actions.select([key for key in keys if key in actions.column_names]).to_pylist():
-            file, values = _describe_file(root, action), action.get("partition") or {}
+            file, values = _extract_file_metadata(root, action), action.get("partition") or {}
             self.files.append((format_partition_value(values.get(lake.partition), lake.type), file))
-            self._predicates[file] = _build_predicate(values)
+            self._predicates[file] = _build_partition_predicate(values)
 
     def plan_scans(self, files: Sequence[LakeFile], slots: int) -> list[tuple[Scan, list[LakeFile]]]:
         # deltalake scans by predicate and not by file, so a Delta partition is the smallest unit of work.
@@ -83,10 +86,10 @@ class DeltaSnapshot:
         ]
 
 
-def _describe_file(root: str, action: Mapping[str, Any]) -> LakeFile:
+def _extract_file_metadata(root: str, action: Mapping[str, Any]) -> LakeFile:
     """Convert an `add` entry of the Delta transaction log to a `LakeFile`.
 
-    Saved manifests contain hashes of these fields, so their format must not change.
+    Model versions store hashes of these fields to detect changed data, so their format must not change.
     """
     vector, rows = action.get("deletion_vector") or {}, action.get("num_records")
     state = ""
@@ -96,7 +99,7 @@ def _describe_file(root: str, action: Mapping[str, Any]) -> LakeFile:
     return LakeFile(f"{root}/{unquote(action['path'])}", action["size_bytes"], action["modification_time"], state, rows)
 
 
-def _build_predicate(values: Mapping[str, Any]) -> str:
+def _build_partition_predicate(values: Mapping[str, Any]) -> str:
     """Build the DataFusion SQL condition that selects one partition of a Delta table.
 
     Float and binary values cannot be matched exactly, so such columns are only tested for null.

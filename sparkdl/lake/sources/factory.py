@@ -1,4 +1,4 @@
-"""Creation of the `LakeSource` for a configuration."""
+"""Selection of the reader for the configured retraining data: files, a table or a SQL query."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def open_source(
     spec: DataSpec | None = None,
     info: DataInfo | None = None,
 ) -> LakeSource:
-    """Create the data source that a `[lake]` section describes.
+    """Create a reader for the partitioned files, table or query in the configuration's `[lake]` section.
 
     Args:
         spark: Session to read with.

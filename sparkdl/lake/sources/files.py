@@ -1,4 +1,4 @@
-"""The source for Hive-style folders with one subfolder per partition, such as `day=2013-02-01`."""
+"""Reading retraining data from Hive-style folders with one subfolder per partition, such as `day=2013-02-01`."""
 
 from __future__ import annotations
 
@@ -137,12 +137,12 @@ class FileSource:
         paths = [escape_glob(f"{self._root}/{file.name}") for file in files]
         name = self._lake.partition
         with limit_listing_tasks(self._spark):
-            df = self._read_text(paths) if self.is_text else self._read_binary(paths)
+            df = self._read_csv_or_json(paths) if self.is_text else self._read_binary_format_files(paths)
         if not any(name in folders for folders, _ in self._list_files()):
             return df
         return df.withColumn(name, cast_partition_column(quote_column(name), df.schema[name].dataType, self._lake.type))
 
-    def _read_text(self, paths: Sequence[str]) -> DataFrame:
+    def _read_csv_or_json(self, paths: Sequence[str]) -> DataFrame:
         options, name = (
             {"ignoreMissingFiles": False, **self._lake.options, "basePath": self._root},
             self._lake.partition,
@@ -150,26 +150,28 @@ class FileSource:
         text = [name] if name in self._list_files()[0][0] else []
         return read_files(self._spark, paths, self._lake.format, options, spec=self._spec, info=self.info, text=text)
 
-    def _read_binary(self, paths: Sequence[str]) -> DataFrame:
+    def _read_binary_format_files(self, paths: Sequence[str]) -> DataFrame:
         options, name = {"mergeSchema": True, **STRICT, **self._lake.options}, self._lake.partition
         reader = self._spark.read.format(self._lake.format).options(**options)
         kinds = infer_partition_types([folders for folders, _ in self._list_files()], (name,))
         folders = [StructField(n, from_arrow_type(k)) for n, k in kinds.items()]
 
-        def infer(paths: Sequence[str]) -> StructType:
+        def infer_schema(paths: Sequence[str]) -> StructType:
             inferred = reader.load(list(paths)).schema
             return StructType([field for field in inferred if field.name not in kinds])
 
-        def load(group: SchemaGroup) -> DataFrame:
+        def load_file_group(group: SchemaGroup) -> DataFrame:
             partitioned_reader = self._spark.read.format(self._lake.format).options(**options, basePath=self._root)
             return partitioned_reader.schema(StructType([*group.schema, *folders])).load(list(group.files))
 
-        return union_by_name(self._group_by_schema(paths, infer), load, self._wanted)
+        return union_by_name(self._group_by_schema(paths, infer_schema), load_file_group, self._wanted)
 
-    def _group_by_schema(self, paths: Sequence[str], infer: Inference) -> list[SchemaGroup]:
+    def _group_by_schema(self, paths: Sequence[str], infer_schema: Inference) -> list[SchemaGroup]:
         """Group files by schema, inferring each file's schema only once."""
         if unknown := [path for path in paths if path not in self._schemas]:
-            self._schemas |= {path: group.schema for group in group_by_schema(unknown, infer) for path in group.files}
+            self._schemas |= {
+                path: group.schema for group in group_by_schema(unknown, infer_schema) for path in group.files
+            }
         groups: dict[int, list[str]] = {}
         for path in paths:
             groups.setdefault(id(self._schemas[path]), []).append(path)

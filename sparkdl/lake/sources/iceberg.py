@@ -35,7 +35,7 @@ class IcebergSnapshot:
         table = _load_table(lake)
         latest = table.current_snapshot()
         if latest is None:
-            raise DataError(f"The Iceberg table {lake.path or lake.table} has no rows yet.")
+            raise DataError(f"The Iceberg table {lake.path or lake.table} has no rows yet. Write data to it first.")
         self.version = version or str(latest.snapshot_id)
         # A scan of an explicit snapshot uses that snapshot's schema, and would miss a later rename.
         scan = table.scan(snapshot_id=None if int(self.version) == latest.snapshot_id else int(self.version))
@@ -53,7 +53,7 @@ class IcebergSnapshot:
         self.files: list[tuple[str | None, LakeFile]] = []
         self._tasks: dict[LakeFile, tuple[Any, dict[str, Any]]] = {}
         for task in tasks:
-            field, file = fields[task.file.spec_id], _describe_file(task)
+            field, file = fields[task.file.spec_id], _extract_file_metadata(task)
             value = None if field is None else _decode_partition_value(task.file.partition[field[0]], field[1])
             self.files.append((format_partition_value(value, lake.type), file))
             self._tasks[file] = task, {lake.partition: value} if derive else {}
@@ -123,7 +123,7 @@ def _decode_partition_value(value: Any, unit: str) -> Any:
     return start.date() if unit == "day" else start
 
 
-def _describe_file(task: Any) -> LakeFile:
+def _extract_file_metadata(task: Any) -> LakeFile:
     deletes = " ".join(sorted(file.file_path for file in task.delete_files))
     rows = None if deletes else task.file.record_count  # a delete file may cover several data files
     return LakeFile(task.file.file_path, task.file.file_size_in_bytes, 0, deletes, rows)

@@ -1,4 +1,4 @@
-"""Recursive listing of the data files in a lake's folder."""
+"""Recursive listing of the data files in a partitioned table's folder."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
     """
     try:
         if is_connect_session(spark):
-            files = _list_with_spark(spark, path)
+            files = _list_files_with_spark(spark, path)
         elif (hadoop := HadoopFiles(spark)).scheme(path) == "file":
             files = list(_walk_local_files(to_local_path(path), ""))
         else:
             files = [LakeFile(*file) for file in hadoop.walk(path)]
         folders = {file.name.partition("/")[0] for file in files}
         if STREAM_LOG in folders:
-            committed = {file.name for file in _list_with_spark(spark, path)}
+            committed = {file.name for file in _list_files_with_spark(spark, path)}
             files = [file for file in files if file.name in committed]
     except FileNotFoundError as e:
         raise DataError(f"{e.filename or path} does not exist. Check lake.path.") from e
@@ -80,7 +80,7 @@ def _walk_local_files(folder: str, prefix: str) -> Iterator[LakeFile]:
         yield LakeFile(name, status.st_size, status.st_mtime_ns // 1_000_000)
 
 
-def _list_with_spark(spark: SparkSession, path: str) -> list[LakeFile]:
+def _list_files_with_spark(spark: SparkSession, path: str) -> list[LakeFile]:
     """List non-empty files without reading them. This honors a streaming query's log and works over Spark Connect."""
     df = spark.read.format("binaryFile").option("recursiveFileLookup", True).load(escape_glob(path))
     rows = df.select("path", "length", F.unix_millis("modificationTime")).collect()

@@ -1,4 +1,4 @@
-"""The source for Spark tables and SQL queries, which detects changes from row counts and row hashes."""
+"""Reading retraining data from a Spark table or SQL query. Changes are detected from row counts and row hashes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ SQL_TOKEN = re.compile(
 def escape_sql(spark: SparkSession, sql: str, has_lake: bool) -> str:
     """Protect the braces in a query from PySpark's formatter and from Spark's variable substitution."""
 
-    def escape(match: re.Match[str]) -> str:
+    def escape_token(match: re.Match[str]) -> str:
         token = match[0]
         if token == "{lake}":
             return token
@@ -59,7 +59,7 @@ def escape_sql(spark: SparkSession, sql: str, has_lake: bool) -> str:
             token = re.sub(r"\{(\{\d+,?\d*\})\}|(?<=\\[pP])\{(\{\w+\})\}", r"\1\2", token)
         return token.replace("{", "{{").replace("}", "}}") if has_lake else token
 
-    return SQL_TOKEN.sub(escape, sql)
+    return SQL_TOKEN.sub(escape_token, sql)
 
 
 class QuerySource:
@@ -75,7 +75,7 @@ class QuerySource:
         self._cache: tuple[Manifest, DataFrame] | None = None
 
     def manifest(self, until: str) -> Manifest:
-        """List the partitions through `until`, with one aggregation over all their rows."""
+        """List the partitions whose value, such as a date, is at most `until`, with their row counts and hashes."""
         lake, last = self._lake, normalize_value(until, self._lake.type, "as_of")
         version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None
         seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
@@ -125,7 +125,10 @@ class QuerySource:
         return self._cache[1]
 
     def _select_rows_in_range(self, seen: Manifest) -> DataFrame:
-        """Select the rows whose partition value is within the listed range, null or invalid."""
+        """Read the table or run the query, and drop rows whose partition value is outside the requested range.
+
+        Rows with a null or invalid partition value are kept, so that they can be reported.
+        """
         lake, sql = self._lake, self._lake.sql
         assert seen.until is not None
         bounds = {"start": seen.since or FIRST[lake.type], "end": seen.until}
@@ -133,7 +136,7 @@ class QuerySource:
             if sql is None:
                 df = self._spark.table(lake.table or "")
             else:
-                rows = {} if "{lake}" not in sql else {"lake": self._read_input(seen)}
+                rows = {} if "{lake}" not in sql else {"lake": self._read_query_input_table(seen)}
                 parameters = {
                     name: to_partition_literal(v, lake.type) for name, v in bounds.items() if f":{name}" in sql
                 }
@@ -141,14 +144,14 @@ class QuerySource:
         except PySparkException as e:
             raise DataError(f"lake.{'table' if sql is None else 'sql'}: {summarize_error(e)}") from e
         check_columns((lake.partition,), df.columns)
-        return df.where(self._is_in_range(df, seen))
+        return df.where(self._build_partition_range_filter(df, seen))
 
-    def _read_input(self, seen: Manifest) -> DataFrame:
+    def _read_query_input_table(self, seen: Manifest) -> DataFrame:
         """Return the DataFrame that replaces `{lake}` in the user's SQL, limited to the listed partition range."""
         df = self._base.read_all(seen) if self._base is not None else self._spark.table(self._lake.table or "")
-        return df.where(self._is_in_range(df, seen)) if self._lake.partition in df.columns else df
+        return df.where(self._build_partition_range_filter(df, seen)) if self._lake.partition in df.columns else df
 
-    def _is_in_range(self, df: DataFrame, seen: Manifest) -> Column:
+    def _build_partition_range_filter(self, df: DataFrame, seen: Manifest) -> Column:
         value = self._cast_partition_column(df)
         inside = value <= to_partition_literal(seen.until or "", seen.type)
         if seen.since is not None:

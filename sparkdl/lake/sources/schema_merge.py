@@ -71,8 +71,8 @@ def union_by_name(
             types[field.name] = None if known is None else _find_common_type(known, field.dataType)
     for name in [name for name, data_type in types.items() if data_type is None]:
         if wanted is None or name in wanted:
-            raise DataError(_describe_conflict(name, groups))
-        log.warning("Skipping column %r: %s", name, _describe_conflict(name, groups))
+            raise DataError(_describe_type_conflict(name, groups))
+        log.warning("Skipping column %r: %s", name, _describe_type_conflict(name, groups))
         del types[name]
     frames = [_cast_to_common_schema(load(group), group.schema, types) for group in groups]
     first, *others = frames
@@ -107,7 +107,7 @@ def _find_common_type(a: DataType, b: DataType) -> DataType | None:
     return None if both is None else from_arrow_type(both)
 
 
-def _describe_conflict(name: str, groups: Sequence[SchemaGroup]) -> str:
+def _describe_type_conflict(name: str, groups: Sequence[SchemaGroup]) -> str:
     """Build the error message for a column with incompatible types, naming one file per type."""
     examples = {
         group.schema[name].dataType.simpleString(): group.files[0] for group in groups if name in group.schema.names

@@ -1,4 +1,4 @@
-"""The source for Delta and Iceberg tables, whose own libraries read the rows on the executors."""
+"""Reading Delta and Iceberg tables on Spark executors with the deltalake and pyiceberg packages."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ class SnapshotSource:
         scans = [
             (scan, sum_rows(part)) for scan, part in snapshot.plan_scans(files, get_default_parallelism(self._spark))
         ]
-        run = partial(_run_scans, self._name, scans, to_arrow_schema(schema))
+        run = partial(_read_assigned_files, self._name, scans, to_arrow_schema(schema))
         df = self._spark.range(0, len(scans), 1, max(1, len(scans))).mapInArrow(run, schema)
         name = self._lake.partition
         if name not in schema.names:
@@ -142,7 +142,7 @@ class SnapshotSource:
         return df.withColumn(name, cast_partition_column(quote_column(name), schema[name].dataType, self._lake.type))
 
 
-def _run_scans(
+def _read_assigned_files(
     table: str, scans: Sequence[tuple[Scan, int | None]], schema: pa.Schema, indices: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Call the file-reading functions assigned to this Spark task, and yield their record batches.
@@ -168,14 +168,14 @@ def _to_spark_schema(schema: pa.Schema, columns: Collection[str] | None) -> Stru
     for field in schema:
         if columns is None or field.name in columns:
             try:
-                fields.append(StructField(field.name, from_arrow_type(_to_storage_type(field.type))))
+                fields.append(StructField(field.name, from_arrow_type(_to_spark_compatible_type(field.type))))
             except TypeError:
                 log.warning("Skipping column %r, because Spark does not support its type %s", field.name, field.type)
     text = re.sub(r'("(?:nullable|containsNull|valueContainsNull)":)false', r"\1true", StructType(fields).json())
     return StructType.fromJson(json.loads(text))
 
 
-def _to_storage_type(arrow_type: pa.DataType) -> pa.DataType:
+def _to_spark_compatible_type(arrow_type: pa.DataType) -> pa.DataType:
     """Map Iceberg's time to microseconds since midnight, and its UUID to 16 bytes."""
     return pa.int64() if pa.types.is_time64(arrow_type) else getattr(arrow_type, "storage_type", arrow_type)
 
@@ -213,7 +213,7 @@ def stringify_options(lake: LakeConfig) -> dict[str, str]:
 
 @contextmanager
 def translate_errors(context: str) -> Iterator[None]:
-    """Convert any error of a table library to a DataError that starts with `context` and has no credentials."""
+    """Re-raise deltalake and pyiceberg errors as DataError, with `context` as a prefix and credentials masked."""
     try:
         yield
     except (SparkdlError, ImportError, MemoryError):

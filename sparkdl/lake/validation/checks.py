@@ -25,21 +25,21 @@ MAX_LISTED = 3  # unseen categories listed in a message
 
 
 class _DataQualityMeasurement(NamedTuple):
-    """A measured value, its limits, and the message to report if it exceeds one."""
+    """A data quality statistic, its thresholds for warning and for stopping, and the message to report."""
 
     value: float
     limits: Limits
     text: str
 
     def exceeds(self, limit: str) -> bool:
-        """Return whether the value exceeds the "warn" or "stop" limit."""
+        """Return whether this data quality statistic exceeds the threshold named by `limit`: "warn" or "stop"."""
         maximum = getattr(self.limits, limit)
         return maximum is not None and self.value > maximum
 
 
 @dataclass(frozen=True)
 class CheckReport:
-    """The results of a run's data checks.
+    """The results of the data quality and drift checks that precede retraining.
 
     Attributes:
         rows: Row count of each new partition.
@@ -128,33 +128,37 @@ def check_rows(
 
 
 def _measure_row_counts(
-    rows: Mapping[str, int], copies: float, recent: Mapping[str, int], config: ChecksConfig
+    rows: Mapping[str, int], duplicate_fraction: float, recent_row_counts: Mapping[str, int], config: ChecksConfig
 ) -> Iterator[_DataQualityMeasurement]:
     """Measure each partition's row count relative to the median, and the fraction of duplicate rows."""
-    usual = median([*(n for value, n in recent.items() if value not in rows), *rows.values()])
+    usual = median([*(n for value, n in recent_row_counts.items() if value not in rows), *rows.values()])
     for value, n in rows.items():
         factor = max(n, usual) / max(1, min(n, usual))
         yield _DataQualityMeasurement(
             factor, config.rows, f"partition {value} has {n:,} rows; the median is {usual:,.0f}."
         )
-    yield _DataQualityMeasurement(copies, config.duplicates, f"{copies:.1%} of the rows are duplicates.")
+    yield _DataQualityMeasurement(
+        duplicate_fraction, config.duplicates, f"{duplicate_fraction:.1%} of the rows are duplicates."
+    )
 
 
 def _measure_column_quality(
-    name: str, seen: DataProfile, now: ColumnHistogram, before: ColumnHistogram | None, config: ChecksConfig
+    name: str, profile: DataProfile, now: ColumnHistogram, before: ColumnHistogram | None, config: ChecksConfig
 ) -> Iterator[_DataQualityMeasurement]:
     """Measure a column's missing values, out-of-range numbers and unseen categories."""
     total = max(1.0, now.rows)
     if before is not None:
-        then, share = before.missing / max(1.0, before.rows), now.missing / total
+        previous_share, share = before.missing / max(1.0, before.rows), now.missing / total
         yield _DataQualityMeasurement(
-            share - then, config.nulls, f"{name} is missing in {share:.1%} of the rows, up from {then:.1%}."
+            share - previous_share,
+            config.nulls,
+            f"{name} is missing in {share:.1%} of the rows, up from {previous_share:.1%}.",
         )
     if isinstance(now, NumericHistogram) and now.low is not None:
         known = (before.low, before.high) if isinstance(before, NumericHistogram) else (None, None)
         low, high = config.ranges.get(name, known)
         if low is not None and high is not None:
-            share = seen.estimate_out_of_range_fraction(name, low, high)
+            share = profile.estimate_out_of_range_fraction(name, low, high)
             where = f"{name} is outside {low:g} to {high:g} in {share:.2%} of the rows"
             yield _DataQualityMeasurement(
                 share, config.outside, f"{where}: it ranges from {now.low:g} to {now.high:g}."
@@ -169,18 +173,18 @@ def _measure_column_quality(
 
 
 def _measure_drift(
-    name: str, index: float, recent: Sequence[float], config: ChecksConfig, is_label: bool
+    name: str, stability_index: float, recent_indices: Sequence[float], config: ChecksConfig, is_label: bool
 ) -> _DataQualityMeasurement:
     """Build the drift check of one column from its population stability index.
 
     Drift counts only if the index is higher than in all recent runs, because some columns, like weather, vary every
     day.
     """
-    maximum = max(recent, default=0.0)
-    usual = f", at most {maximum:.2f} in recent runs" if recent else ""
-    text = f"{name} has drifted: its population stability index is {index:.2f}{usual}."
+    maximum = max(recent_indices, default=0.0)
+    usual = f", at most {maximum:.2f} in recent runs" if recent_indices else ""
+    text = f"{name} has drifted: its population stability index is {stability_index:.2f}{usual}."
     return _DataQualityMeasurement(
-        index if index > maximum else 0.0, config.label_drift if is_label else config.drift, text
+        stability_index if stability_index > maximum else 0.0, config.label_drift if is_label else config.drift, text
     )
 
 

@@ -27,7 +27,7 @@ MAX_CATEGORIES = 10_000  # distinct categories stored per column
 
 
 class HistogramComparison(NamedTuple):
-    """Two histograms side by side: bucket names, reference and current row fractions, and their stability index."""
+    """A column's reference and current distribution: bucket names, row fractions and population stability index."""
 
     names: tuple[str, ...]
     before: tuple[float, ...]
@@ -65,7 +65,7 @@ class NumericHistogram:
         """Compare this reference histogram with a later one that has the same bucket edges."""
         inner = [f"{a:.4g} to {b:.4g}" for a, b in pairwise(self.edges)]
         names = [f"to {self.edges[0]:.4g}", *inner, f"above {self.edges[-1]:.4g}"] if self.edges else ["present"]
-        return _compare_counts([*names, "missing"], [*self.counts, self.missing], [*later.counts, later.missing])
+        return _compare_bucket_counts([*names, "missing"], [*self.counts, self.missing], [*later.counts, later.missing])
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ class CategoryCounts:
         names = [*self.counts][:TOP_CATEGORIES]
         before, now = ([d.counts.get(name, 0) for name in names] for d in (self, later))
         rest = [d.rows - d.missing - sum(known) for d, known in ((self, before), (later, now))]
-        return _compare_counts(
+        return _compare_bucket_counts(
             [*names, "others", "missing"], [*before, rest[0], self.missing], [*now, rest[1], later.missing]
         )
 
@@ -136,7 +136,7 @@ def population_stability(before: Sequence[float], now: Sequence[float]) -> float
     return float(np.sum((q - p) * np.log(q / p)))
 
 
-def _compare_counts(names: Sequence[str], before: Sequence[float], now: Sequence[float]) -> HistogramComparison:
+def _compare_bucket_counts(names: Sequence[str], before: Sequence[float], now: Sequence[float]) -> HistogramComparison:
     """Compare two lists of bucket counts, dropping buckets that are empty in both."""
     used = [(name, a, b) for name, a, b in zip(names, before, now, strict=True) if a or b]
     if not used:

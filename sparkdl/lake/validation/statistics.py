@@ -1,4 +1,4 @@
-"""Single-pass profiling of new rows, and the reference statistics stored with each version."""
+"""Column statistics of new training rows, and the reference statistics that later runs use to detect drift."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class DataProfile:
         self.counts = {name: ValueCounts() for name in kinds.categories}
 
     def add(self, batch: pa.RecordBatch) -> None:
-        """Add a record batch to the profile.
+        """Update the column statistics with an Arrow record batch.
 
         Its columns must be, in order: the partition value, the row hash, the numeric columns, the categorical columns,
         and a null flag for each remaining column.
@@ -91,7 +91,7 @@ class DataProfile:
                 self.missing[name] += pc.sum(column).as_py() or 0
 
     def merge(self, other: DataProfile) -> None:
-        """Merge another profile into this one, in place."""
+        """Add the column statistics of another set of rows to these statistics, in place."""
         self.rows += other.rows
         self.missing += other.missing
         self.sample.merge(other.sample)
@@ -100,7 +100,7 @@ class DataProfile:
             self.counts[name].merge(counts)
 
     def to_json(self) -> str:
-        """Serialize the profile, to send it from a task to the driver."""
+        """Serialize the column statistics, to send them from a Spark task to the driver."""
         return json.dumps(
             {
                 "rows": self.rows,
@@ -113,7 +113,7 @@ class DataProfile:
 
     @classmethod
     def from_json(cls, kinds: ColumnGroups, text: str) -> DataProfile:
-        """Restore a profile from `to_json` output."""
+        """Restore column statistics from the output of `to_json`."""
         data, new = json.loads(text), cls(kinds)
         new.rows, new.missing = Counter(data["rows"]), Counter(data["missing"])
         new.sample = RowSample.from_json(data["sample"])
@@ -159,7 +159,7 @@ class DataProfile:
 
 @dataclass(frozen=True)
 class Statistics:
-    """Reference statistics of the data that a version and its ancestors were trained on.
+    """Statistics of all data that a model has been trained on, against which new data is checked for drift.
 
     Attributes:
         columns: Histogram of each column. A partition that changed and was trained on again counts twice.
@@ -226,16 +226,16 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
     """Compute a DataFrame's column statistics in one Spark job. `missing` lists the strings to treat as null."""
     texts, empty = {name for name, kind in df.dtypes if kind == "string"}, list(missing)
 
-    def clean(name: str) -> Column:
+    def trim_and_nullify_missing(name: str) -> Column:
         text = F.trim(quote_column(name))
         return F.when(~text.isin(empty), text) if name in texts else quote_column(name)
 
     columns = [
         quote_column(partition).cast("string"),
         row_hash(df),
-        *(try_cast(clean(name), "double") for name in kinds.numbers),
-        *(clean(name).cast("string") for name in kinds.categories),
-        *(clean(name).isNull() for name in kinds.others),
+        *(try_cast(trim_and_nullify_missing(name), "double") for name in kinds.numbers),
+        *(trim_and_nullify_missing(name).cast("string") for name in kinds.categories),
+        *(trim_and_nullify_missing(name).isNull() for name in kinds.others),
     ]
     selected = df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns)))
     slots = get_default_parallelism(df.sparkSession)

@@ -69,7 +69,7 @@ class Callback:
         """
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
-        """Called after each update.
+        """Called after each optimizer step.
 
         Args:
             run: The training state. Call `run.stop(reason)` to end training.
@@ -81,7 +81,7 @@ class Callback:
 
         Args:
             run: The training state. Call `run.stop(reason)` to end training.
-            logs: The epoch's history record.
+            logs: The epoch's metrics by name.
         """
 
     def end(self, run: TrainState) -> None:
@@ -112,7 +112,9 @@ class Callback:
 
 
 class Callbacks(Callback):
-    """Calls several callbacks in order. Their states are stored by class name (`X`, `X:2`, ...).
+    """Forwards each training event to several callbacks, in order.
+
+    Checkpoints store each callback's state under its class name. Repeated classes get a suffix, as in `BestModel:2`.
 
     Args:
         callbacks: The callbacks, in calling order.
@@ -250,7 +252,7 @@ class EarlyStopping(Callback):
         self._best.restore_best_weights(run)
 
     def state(self) -> dict[str, Any]:
-        """Return the best value, its epoch and weights, and the patience counter."""
+        """Return the state to checkpoint: the best metric value, its epoch and weights, and the patience counter."""
         return {"monitor": self.monitor, "waited": self._waited, **self._best.state()}
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -384,11 +386,11 @@ class TimeBudget(Callback):
 
     def __post_init__(self) -> None:
         if not self.seconds > 0:
-            raise ConfigError(f"seconds must be a number > 0; got {self.seconds}.")
+            raise ConfigError(f"seconds must be a number > 0; got {self.seconds}. Set a positive training time limit.")
         self._start = time.monotonic()
 
     def begin(self, run: TrainState) -> None:
-        """Start the timer.
+        """Start measuring the training time that counts against the time limit.
 
         Args:
             run: The current training state.

@@ -43,7 +43,7 @@ def improvement_sign(monitor: str, mode: MonitorMode = "auto") -> int:
 
 @dataclass
 class Monitor:
-    """Reads one metric from epoch records. `sign` is +1 if higher values are better, otherwise -1."""
+    """Reads the metric that a callback watches from each epoch's logs. `sign` is +1 to maximize it, -1 to minimize."""
 
     name: str
     mode: MonitorMode = "auto"
@@ -57,10 +57,10 @@ class Monitor:
         if run.figures:
             self._check_metric_name(run.figures)
 
-    def _check_metric_name(self, known: Sequence[str]) -> None:
-        if self.name not in known:
+    def _check_metric_name(self, available_names: Sequence[str]) -> None:
+        if self.name not in available_names:
             raise ConfigError(
-                f"monitor must name a metric of the fit; got {self.name!r}. Available: {', '.join(known)}."
+                f"monitor must name a metric of the fit; got {self.name!r}. Available: {', '.join(available_names)}."
                 + (" Metrics that start with val_ require validation data." if self.name.startswith("val_") else "")
             )
 
@@ -71,7 +71,10 @@ class Monitor:
             return None
         value = logs[self.name]
         if not isinstance(value, int | float):
-            raise ConfigError(f"monitor must name a single number; {self.name!r} is {type(value).__name__}.")
+            raise ConfigError(
+                f"monitor must name a single number; {self.name!r} is {type(value).__name__}. "
+                "Choose a scalar metric, such as val_loss."
+            )
         return float(value)
 
 
@@ -85,7 +88,10 @@ class BestTracker:
     params: Array | None = None
 
     def record_if_best(self, value: float, run: TrainState, min_delta: float = 0.0, keep: bool = True) -> bool:
-        """Record `value` and return True if it beats the best by over `min_delta`. `keep` also copies the weights."""
+        """Store a metric value if it beats the best so far by more than `min_delta`, and return whether it did.
+
+        If `keep` is true, a copy of the current weights is stored with the new best value.
+        """
         if math.isnan(value) or (self.value is not None and self.sign * (value - self.value) <= min_delta):
             return False
         self.value, self.epoch = value, run.epoch

@@ -61,15 +61,15 @@ class ThrottledWriter:
     def write(self, line: str) -> None:
         """Write a line regardless of the rate limit."""
         self.write_pending_header()
-        self._write(line)
+        self._write_and_flush(line)
 
     def write_pending_header(self) -> None:
-        """Write the header line if it is still pending."""
+        """Write the line that precedes all progress output, such as the dashboard URL, unless already written."""
         first, self.first = self.first, None
         if first is not None and (line := first()):
-            self._write(line)
+            self._write_and_flush(line)
 
-    def _write(self, line: str) -> None:
+    def _write_and_flush(self, line: str) -> None:
         with suppress(OSError):  # the pipe's reader may be gone, e.g. a JVM ended by Ctrl-C
             self.out.write(line + "\n")
             self.out.flush()
@@ -142,7 +142,7 @@ class Progress(Callback):
 
     def __enter__(self) -> Self:
         if not self._depth:
-            self._open()
+            self._reset_output()
         self._depth += 1
         return self
 
@@ -159,12 +159,12 @@ class Progress(Callback):
         self._close_progress_bars()
         if self.quiet or not self._in_main_thread:
             return
-        if _supports_bar(self._lines.out):
-            bar = _get_bar_class()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
+        if _supports_progress_bar(self._lines.out):
+            bar = _get_tqdm_class()(desc=name, file=self._lines.out, leave=False, bar_format="{desc}  {elapsed}")
             self._status = _PeriodicStatusRefresher(bar.refresh, bar.close)
         else:
             self._lines.write_if_due(name)
-            self._status = _PeriodicStatusRefresher(partial(self._report_phase, name, time.monotonic()))
+            self._status = _PeriodicStatusRefresher(partial(self._write_phase_elapsed_time, name, time.monotonic()))
 
     def write_header_line(self, line: Callable[[], str]) -> None:
         """Write a header line, such as the dashboard URL, before any further progress output.
@@ -186,7 +186,7 @@ class Progress(Callback):
             run: The current training state.
         """
         if not self._depth:
-            self._open()
+            self._reset_output()
         self._started = time.monotonic()
         self._first_epoch = self._reported_epoch = run.epoch
 
@@ -212,8 +212,8 @@ class Progress(Callback):
             return
         if self._status is not None:
             self._close_progress_bars()
-        if self._bar is None and _supports_bar(self._lines.out):
-            self._bar = _create_bar(self._lines.out, run)
+        if self._bar is None and _supports_progress_bar(self._lines.out):
+            self._bar = _create_progress_bar(self._lines.out, run)
         if self._bar is not None:
             self._bar.set_postfix_str(_format_step_metrics(logs), refresh=False)
             self._bar.update()
@@ -259,13 +259,13 @@ class Progress(Callback):
         if run.stop_reason is not None and self._in_main_thread:
             self._lines.write(f"stopped after epoch {run.epoch}: {run.stop_reason}")
 
-    def _open(self) -> None:
+    def _reset_output(self) -> None:
         """Reset the output stream and timer at the start of a fit."""
         self._lines.begin()
         self._in_main_thread = threading.current_thread() is threading.main_thread()
 
-    def _report_phase(self, phase: str, began: float) -> None:
-        """Write the elapsed time of a running phase if a line is due."""
+    def _write_phase_elapsed_time(self, phase: str, began: float) -> None:
+        """Write how long a preparation phase, such as reading the data, has been running. Output is rate-limited."""
         if self._lines.is_line_due:
             self._lines.write(f"{phase}  {_format_duration(time.monotonic() - began)}")
 
@@ -282,15 +282,15 @@ class _PeriodicStatusRefresher:
     def __init__(self, refresh: Callable[[], object], clear: Callable[[], object] = lambda: None) -> None:
         self._refresh, self._clear = refresh, clear
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="sparkdl-status", daemon=True)
+        self._thread = threading.Thread(target=self._refresh_until_closed, name="sparkdl-status", daemon=True)
         self._thread.start()
 
-    def _run(self) -> None:
+    def _refresh_until_closed(self) -> None:
         while not self._stopped.wait(TICK_S):
             self._refresh()
 
     def close(self) -> None:
-        """Stop the thread and clear its output."""
+        """Stop the background thread that refreshes the status line, and erase that line."""
         self._stopped.set()
         self._thread.join()
         self._clear()
@@ -343,10 +343,10 @@ def _format_duration(seconds: float) -> str:
     return f"{hours}:{minutes:02}:{s:02}"
 
 
-def _create_bar(stream: TextIO, run: TrainState) -> Any:
+def _create_progress_bar(stream: TextIO, run: TrainState) -> Any:
     """Create a progress bar for the updates of the current epoch."""
     total_suffix = f"/{run.epochs}" if run.epochs else ""
-    return _get_bar_class()(
+    return _get_tqdm_class()(
         desc=f"epoch {run.epoch + 1}{total_suffix}",
         total=run.steps_per_epoch or None,
         initial=run.step_in_epoch - 1,
@@ -359,21 +359,21 @@ def _create_bar(stream: TextIO, run: TrainState) -> Any:
     )
 
 
-def _get_bar_class() -> Any:
+def _get_tqdm_class() -> Any:
     """Return the tqdm class for the current environment, notebook or terminal."""
     if supports_notebook_widgets():
         from tqdm.auto import tqdm
     else:
         from tqdm import tqdm
 
-    class Bar(tqdm):  # type: ignore[misc]
+    class ProgressBar(tqdm):  # type: ignore[misc]
         """Progress bar without tqdm's monitor thread, which would outlive the fit."""
 
         monitor_interval = 0
 
-    return Bar
+    return ProgressBar
 
 
-def _supports_bar(stream: TextIO) -> bool:
+def _supports_progress_bar(stream: TextIO) -> bool:
     """Return whether the stream can display an updating progress bar."""
     return supports_notebook_widgets() or stream.isatty()

@@ -26,9 +26,9 @@ class CheckpointDelta(NamedTuple):
 class FullCheckpoint:
     """The last full checkpoint written by this process, which serves as the base of incremental ones.
 
-    Increments are written until their total size reaches that of the base. Each is larger than the previous one, so a
-    new full checkpoint is cheaper from then on. If each adds a fraction f of the rows, that is after sqrt(2 / f)
-    increments.
+    An incremental checkpoint stores all embedding rows changed since the full one, so each is larger than the last.
+    Once their total size would exceed the full checkpoint's, a new full one is written. If a further fraction f of the
+    rows changes between checkpoints, that happens after sqrt(2 / f) incremental ones.
 
     Attributes:
         name: Name of the checkpoint's folder.
@@ -59,7 +59,7 @@ class FullCheckpoint:
 def merge_increment(
     state: Mapping[str, Any], increment: Mapping[str, Array], base: Mapping[str, Array]
 ) -> dict[str, Array]:
-    """Merge an incremental checkpoint's arrays into those of its base, modifying the base arrays in place.
+    """Apply an incremental checkpoint to the arrays of the full checkpoint `base` in place, and return all arrays.
 
     Raises:
         KeyError, ValueError: If the increment does not match the base.

@@ -2,7 +2,7 @@
 
 model.json           format and package versions, network, loss, input shape, data description, metrics, creation time,
                      and checksums of all files
-weights.safetensors  one tensor per parameter, named as in the layout; int8 weights have NAME and NAME:scale
+weights.safetensors  one named tensor per parameter; int8 weights have NAME and NAME:scale
 encoders.safetensors only with pretrained encoders: their configurations, tokenizers and frozen weights
 history.json         the training history, as a list of epoch records
 """
@@ -170,7 +170,7 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     record = read_checksummed_json(files, posixpath.join(path, MODEL))
     check_format_version(record, FORMAT_VERSION, f"The model in {path}")
     if len(json.dumps(record["net"])) > MAX_NET_CHARS:
-        raise InvalidValueError(f"the network description must have at most {MAX_NET_CHARS:,} characters")
+        raise InvalidValueError(f"the network description in {MODEL} must have at most {MAX_NET_CHARS:,} characters")
     in_shape = Inputs.from_json(record["inputs"]) if record.get("inputs") else tuple(record["in_shape"])
     # The first release wrote neither key, and stored custom classes under bare names that may now be built in.
     legacy = "history" not in record and "inputs" not in record
@@ -184,7 +184,10 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     tensors, matrices = split_int8_tensors(unpack(weights))
     if matrices:
         if any(model.layout.shapes().get(name) != matrix.shape for name, matrix in matrices.items()):
-            raise InvalidValueError(f"the int8 weights {', '.join(matrices)} do not match the network")
+            raise InvalidValueError(
+                f"the int8 weights {', '.join(matrices)} do not match the network's parameter names and shapes in "
+                f"{MODEL}. Quantize and save the model again."
+            )
         model = replace(model, constants=Constants(matrices))
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     copy_tensors_into(params, path, tensors, model.layout)
@@ -196,7 +199,10 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
 def _read_checksummed_file(files: Files, path: str, expected: Mapping[str, Any] | None, max_bytes: int) -> bytes:
     """Read a file after checking its size limit, and verify its checksum if one is expected."""
     if (size := files.size(path)) > max_bytes:
-        raise InvalidValueError(f"{path} has {size:,} bytes, more than the limit of {max_bytes:,}")
+        raise InvalidValueError(
+            f"{path} has {size:,} bytes, more than the limit of {max_bytes:,} for this model. The file is corrupt or "
+            "belongs to another model."
+        )
     data = files.read_bytes(path)
     if expected is not None:
         verify_checksum(data, expected, "contents")

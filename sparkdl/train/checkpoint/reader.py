@@ -50,12 +50,12 @@ class Checkpoint(NamedTuple):
         return "about" not in self.state
 
     def get_run_metadata(self, part: str) -> Any:
-        """Return an entry of the run metadata (`Checkpoints.about`), or None if it was not recorded."""
+        """Return the stored information about the training run under the key `part`, such as "data", or None."""
         return self.state.get("about", {}).get(part)
 
     @property
     def data(self) -> dict[str, Any] | None:
-        """The training data's `DataInfo` in JSON form, or None if it was not recorded."""
+        """The stored description of the training data (shapes, classes and preprocessing) as a dict, or None."""
         info: dict[str, Any] | None = self.get_run_metadata("data")
         return info
 
@@ -90,15 +90,17 @@ def _read_checkpoint(files: Files, path: str) -> Checkpoint:
     state = read_checksummed_json(files, posixpath.join(location, STATE))
     check_format_version(state, FORMAT_VERSION, f"Checkpoint {path}")
     if missing := [name for name in REQUIRED_KEYS if name not in state]:
-        raise InvalidValueError(f"{STATE} is missing the key {missing[0]!r}")
+        raise InvalidValueError(f"the checkpoint is corrupt: {STATE} is missing the key {missing[0]!r}")
     tensors = _read_tensors(files, location, state["tensors"])
-    return Checkpoint(path, state, _merge_with_base(files, path, state, tensors) if "builds_on" in state else tensors)
+    return Checkpoint(
+        path, state, _merge_with_full_checkpoint(files, path, state, tensors) if "builds_on" in state else tensors
+    )
 
 
-def _merge_with_base(
+def _merge_with_full_checkpoint(
     files: Files, path: str, state: Mapping[str, Any], increment: Mapping[str, Array]
 ) -> dict[str, Array]:
-    """Read the base of an incremental checkpoint and return the merged tensors."""
+    """Read the full checkpoint that an incremental one depends on, apply the changes and return the tensors."""
     base = posixpath.join(posixpath.dirname(path), state["builds_on"]["name"])
     try:
         base_tensors = _read_tensors(files, find_published_folder(files, base, (STATE, TENSORS)), state["builds_on"])
@@ -107,9 +109,9 @@ def _merge_with_base(
     return merge_increment(state, increment, base_tensors)
 
 
-def _read_tensors(files: Files, location: str, seal: Mapping[str, Any]) -> dict[str, Array]:
+def _read_tensors(files: Files, location: str, checksum: Mapping[str, Any]) -> dict[str, Array]:
     data = files.read_bytes(posixpath.join(location, TENSORS))
-    verify_checksum(data, seal)
+    verify_checksum(data, checksum)
     return unpack(data)
 
 

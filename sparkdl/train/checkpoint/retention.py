@@ -66,7 +66,7 @@ class CheckpointFolder:
         """Mark checkpoints after the starting `step` as disposable: they are corrupt or from another run."""
         for name in self.names():
             if parse_step(name) > step:
-                self._summaries[name] = self._read_summary(name)._replace(score=-math.inf, own=False)
+                self._summaries[name] = self._read_checkpoint_summary(name)._replace(score=-math.inf, own=False)
 
     def is_valid_base(self, name: str, base: str) -> bool:
         """Return whether the full checkpoint `base` exists and precedes the incremental checkpoint `name`."""
@@ -88,7 +88,7 @@ class CheckpointFolder:
             except OSError as e:
                 missing = sum(map(len, contents.values())) + SLACK_BYTES - self.files.room(self.folder)
                 full = e.errno in DISK_FULL_ERRNOS or (e.errno is None and missing > 0)  # Hadoop's errors have no errno
-                oldest = self._choose_eviction(name, summary.base, missing) if full else None
+                oldest = self._choose_checkpoint_to_evict(name, summary.base, missing) if full else None
                 if oldest is None:
                     raise
                 path = self.path(oldest)
@@ -100,15 +100,17 @@ class CheckpointFolder:
         """Delete expired checkpoints, temporary folders, and stale checkpoints with a step after `newest`."""
         entries = self.files.listdir(self.folder)
         names = list_checkpoint_names(self.files, self.folder, entries=entries)
-        past = [name for name in names if parse_step(name) <= parse_step(newest) and self._read_summary(name).own]
-        full = [name for name in past if self._read_summary(name).base is None]
+        past = [
+            name for name in names if parse_step(name) <= parse_step(newest) and self._read_checkpoint_summary(name).own
+        ]
+        full = [name for name in past if self._read_checkpoint_summary(name).base is None]
         keep = {*past[: self.keep_last], *full[: self.keep_last], *self._find_best_checkpoint(past)}
-        keep |= {base for name in keep if (base := self._read_summary(name).base) is not None}
+        keep |= {base for name in keep if (base := self._read_checkpoint_summary(name).base) is not None}
         for name in entries:
             if name.startswith(".step-") or (name in names and name not in keep):
                 self.files.delete(posixpath.join(self.folder, name))
 
-    def _choose_eviction(self, new: str, base: str | None, missing: int) -> str | None:
+    def _choose_checkpoint_to_evict(self, new: str, base: str | None, missing: int) -> str | None:
         """Choose a checkpoint to delete because the disk is full, and return its name.
 
         Corrupt checkpoints and those of other runs go first, then the oldest. A full checkpoint that an incremental one
@@ -116,10 +118,12 @@ class CheckpointFolder:
         would free fewer than `missing` bytes.
         """
         existing = [name for name in self.names() if name != base]
-        existing.sort(key=lambda name: parse_step(name) > parse_step(new) or not self._read_summary(name).own)
-        needed = {self._read_summary(name).base for name in existing}
+        existing.sort(
+            key=lambda name: parse_step(name) > parse_step(new) or not self._read_checkpoint_summary(name).own
+        )
+        needed = {self._read_checkpoint_summary(name).base for name in existing}
         evictable = [name for name in existing if name not in needed]
-        last = {existing[0], self._read_summary(existing[0]).base} if existing else set()
+        last = {existing[0], self._read_checkpoint_summary(existing[0]).base} if existing else set()
         if not evictable or (last.issuperset(existing) and missing > sum(map(self._get_checkpoint_bytes, existing))):
             return None
         return evictable[-1]
@@ -129,10 +133,10 @@ class CheckpointFolder:
 
     def _find_best_checkpoint(self, names: list[str]) -> list[str]:
         """Return a list with the best checkpoint (the earliest on ties), or an empty list if none has a score."""
-        best = max(reversed(names), key=lambda name: self._read_summary(name).score)
-        return [best] if self._read_summary(best).score > -math.inf else []
+        best = max(reversed(names), key=lambda name: self._read_checkpoint_summary(name).score)
+        return [best] if self._read_checkpoint_summary(best).score > -math.inf else []
 
-    def _read_summary(self, name: str) -> _CheckpointSummary:
+    def _read_checkpoint_summary(self, name: str) -> _CheckpointSummary:
         if name not in self._summaries:
             try:
                 self._summaries[name] = self._summarize_checkpoint(

@@ -80,7 +80,7 @@ class SavedWeights(NamedTuple):
     encoders: dict[str, Array] | None = None
 
     def fill(self, layout: Layout, params: Array, grown: VocabularyGrowth = NO_GROWTH) -> None:
-        """Copy the weights into `params` (layout.size,), in place.
+        """Copy the saved weights into the model's flat parameter vector `params`, in place.
 
         Entries for new classes and category values keep their initial values. So does the output layer if a standalone
         file has none of the right size (see `nn.copy_matching_weights`).
@@ -156,7 +156,7 @@ def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None
 def copy_tensors_into(
     params: Array, path: str, tensors: Mapping[str, Array], layout: Layout, grown: VocabularyGrowth = NO_GROWTH
 ) -> None:
-    """Check that named tensors match the layout, then copy them into the flat vector `params`, in place."""
+    """Check that saved tensors have the model's parameter names and shapes, then copy them into the flat `params`."""
     shapes = {name: t.shape for name, t in tensors.items()}
     expected = {name: shape for name, shape in layout.shapes().items() if name in shapes}
     grown_shapes = shapes | {
@@ -177,7 +177,7 @@ def _check_float_dtypes(path: str, tensors: Mapping[str, Array]) -> None:
 
 
 def check_layout(path: str, shapes: Mapping[str, Iterable[int]], layout: Layout) -> None:
-    """Raise ModelFormatError naming the first stored parameter whose name or shape differs from the layout."""
+    """Raise ModelFormatError naming the first stored parameter whose name or shape differs from the model's."""
     stored_shapes = [(name, tuple(shape)) for name, shape in shapes.items()]
     for stored, expected in zip_longest(stored_shapes, layout.shapes().items()):
         if stored != expected:

@@ -132,16 +132,16 @@ class Checkpoints:
             log.warning("checkpoint %s is not written: another job has taken the folder over", path)
             return
         try:
-            self._write(name, run)
+            self._write_full_or_incremental(name, run)
             self._last_saved = run.epoch, run.step
             log.info("checkpoint written: %s", path)
             self._retention.delete_expired(name)
         except OSError as e:
             log.warning("checkpoint %s could not be written; training continues without it: %s", path, e)
 
-    def _write(self, name: str, run: TrainState) -> None:
+    def _write_full_or_incremental(self, name: str, run: TrainState) -> None:
         """Write an incremental checkpoint if that is possible and cheaper, otherwise a full one."""
-        arrays, state = _collect_tensors(run), self._build_state(run)
+        arrays, state = _collect_tensors(run), self._build_json_state(run)
         increment = self._build_incremental_checkpoint(name, run, arrays)
         if increment is not None:
             try:
@@ -243,7 +243,7 @@ class Checkpoints:
     def _is_step_checkpoint_due(self, run: TrainState, updates: int) -> bool:
         return self.every_steps is not None and run.step % self.every_steps < updates
 
-    def _build_state(self, run: TrainState) -> dict[str, Any]:
+    def _build_json_state(self, run: TrainState) -> dict[str, Any]:
         return {
             "format_version": FULL_FORMAT,
             "versions": _get_library_versions(run.params),
@@ -257,7 +257,7 @@ class Checkpoints:
 
 
 def _get_library_versions(params: Array) -> dict[str, str]:
-    """Return the library versions and the kernel type, which affect floating-point rounding."""
+    """Return the sparkdl and NumPy versions and whether compiled kernels are used. All three affect rounding."""
     return {"sparkdl": sparkdl.__version__, "numpy": np.__version__, "kernels": kernels_in_use(params.dtype)}
 
 

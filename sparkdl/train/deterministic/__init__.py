@@ -1,1 +1,1 @@
-"""Virtual workers, which make results independent of the worker count."""
+"""Training that gives bitwise identical results for any number of workers."""

@@ -1,4 +1,4 @@
-"""One batched forward and backward pass for several virtual workers.
+"""One batched forward and backward pass for several virtual workers (fixed slices of a minibatch).
 
 Matrix products over few rows are slow, so dense layers, convolutions and layers without rounding process the rows of
 all virtual workers at once. Stochastic layers, layers with batch statistics and parameter gradients are computed per
@@ -32,11 +32,11 @@ from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum
 
 __all__ = ["BatchedPass", "VirtualWorkerBatch"]
 
-BY_ROWS = (Dense, Conv2D)  # layers with parameters whose output rows are independent
-ALIKE = ("im2row", "direct", "winograd2", "winograd4")  # batch-invariant convolution algorithms
+ROW_WISE_LAYERS = (Dense, Conv2D)  # layers with parameters whose output rows are independent
+BATCH_INVARIANT_ALGORITHMS = ("im2row", "direct", "winograd2", "winograd4")  # batch-invariant convolution algorithms
 BLOCK = 128  # weight rows per block, sized so that partial gradients stay in cache
 
-Judge = Callable[[Array], Array]  # maps a virtual worker's outputs to the loss gradient
+LossGradientFunction = Callable[[Array], Array]  # maps a virtual worker's outputs to the loss gradient
 
 
 class VirtualWorkerBatch(NamedTuple):
@@ -48,7 +48,7 @@ class VirtualWorkerBatch(NamedTuple):
     number: int
     x: Array
     ctx: Ctx
-    judge: Judge
+    judge: LossGradientFunction
 
 
 class BatchedPass:
@@ -73,7 +73,9 @@ class BatchedPass:
         if not isinstance(model.net, Sequential) or not enabled(dtype):
             return False
         works = [(child.layer, child.layer.cost(child.in_shape).work) for child in model.net.children(model.in_shape)]
-        return 2 * sum(work for layer, work in works if isinstance(layer, BY_ROWS)) > sum(work for _, work in works)
+        return 2 * sum(work for layer, work in works if isinstance(layer, ROW_WISE_LAYERS)) > sum(
+            work for _, work in works
+        )
 
     def run(
         self, params: Array, parts: Sequence[VirtualWorkerBatch], held: Sequence[int], sums: Mapping[Subtree, Array]
@@ -93,12 +95,15 @@ class BatchedPass:
             for vec in sums.values():
                 vec[: layout.size] = 0
             return
-        _ForwardBackwardState(
+        _ForwardBackwardPass(
             self, params, parts, held, {subtree: layout.tree(vec) for subtree, vec in sums.items()}
         ).run()
 
     def layer(self, place: int, shape: Shape, dtype: str) -> Layer:
-        """Return the layer at index `place`, with the convolution algorithm fixed for the nominal batch size."""
+        """Return the network's layer at index `place`. A convolution is pinned to one algorithm.
+
+        Pinning keeps floating-point rounding independent of how many rows are processed together.
+        """
         name, layer = self.named[place]
         if isinstance(layer, Conv2D):
             layer = layer.with_fixed_algorithm((self._rows, *shape), dtype)
@@ -106,8 +111,11 @@ class BatchedPass:
         return layer
 
     def is_batch_invariant(self, place: int, layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
-        """Return whether a layer's results are bitwise independent of batching. Probed once per layer."""
-        if isinstance(layer, Conv2D) and layer.algorithm not in ALIKE:
+        """Return whether a layer gives bitwise identical results for rows processed together and separately.
+
+        Each layer is tested once on random data, and the answer is cached.
+        """
+        if isinstance(layer, Conv2D) and layer.algorithm not in BATCH_INVARIANT_ALGORITHMS:
             return False
         if len(rows) == 1:
             return True
@@ -120,36 +128,38 @@ class _PerWorkerActivations(list[Any]):
     """A layer's saved forward activations, with one entry for each minibatch slice that ran separately."""
 
 
-class _ForwardBackwardState:
+class _ForwardBackwardPass:
     """The activations and gradient buffers of one forward and backward pass over several minibatch slices."""
 
     def __init__(
         self,
-        joint: BatchedPass,
+        batched_pass: BatchedPass,
         params: Array,
         parts: Sequence[VirtualWorkerBatch],
         held: Sequence[int],
         sums: Mapping[Subtree, Any],
     ) -> None:
-        self.joint, self.parts, self.held = joint, parts, held
-        self.count, self.p, self.dtype = joint.count, joint.model.layout.tree(params), params.dtype
+        self.batched_pass, self.parts, self.held = batched_pass, parts, held
+        self.count, self.p, self.dtype = batched_pass.count, batched_pass.model.layout.tree(params), params.dtype
         ends = np.cumsum([0, *(len(part.x) for part in parts)]).tolist()
         self.rows = [slice(*pair) for pair in pairwise(ends)]
         self.sums = {index << level: tree for (level, index), tree in sums.items()}  # by first virtual worker
         self.caches: list[Any] = []  # by layer
 
     def run(self) -> None:
-        z = self._forward(self.joint.model.cast_input(np.concatenate([part.x for part in self.parts]), self.dtype))
+        z = self._forward(
+            self.batched_pass.model.cast_input(np.concatenate([part.x for part in self.parts]), self.dtype)
+        )
         dz = np.concatenate([part.judge(z[at]) for part, at in zip(self.parts, self.rows, strict=True)])
         self._backward(dz.astype(self.dtype, copy=False))
 
     def _forward(self, x: Array) -> Array:
-        for place, (name, _) in enumerate(self.joint.named):
-            layer = self.joint.layer(place, x.shape[1:], self.dtype.str)
-            p, by_rows = self.p.get(name, {}), isinstance(layer, BY_ROWS)
+        for place, (name, _) in enumerate(self.batched_pass.named):
+            layer = self.batched_pass.layer(place, x.shape[1:], self.dtype.str)
+            p, by_rows = self.p.get(name, {}), isinstance(layer, ROW_WISE_LAYERS)
             with batch_invariant_matmul() if by_rows else nullcontext():
                 if isinstance(layer, EXACT) or (
-                    by_rows and self.joint.is_batch_invariant(place, layer, p, x, self.rows)
+                    by_rows and self.batched_pass.is_batch_invariant(place, layer, p, x, self.rows)
                 ):
                     x, cache = run_forward(layer, p, x, self.parts[0].ctx.child(name))
                     self.caches.append(cache)
@@ -163,7 +173,7 @@ class _ForwardBackwardState:
         return x
 
     def _backward(self, dy: Array) -> None:
-        named, like = self.joint.named, next(iter(self.sums.values()))
+        named, like = self.batched_pass.named, next(iter(self.sums.values()))
         # Backpropagation stops at the first trainable layer, whose input gradient is not needed.
         first = next(
             (i for i, (name, _) in enumerate(named) if needs_gradient(Gradients(like.get(name, {})))), len(named)
@@ -171,7 +181,7 @@ class _ForwardBackwardState:
         for place in reversed(range(first, len(named))):
             name, layer = named[place]
             p, cache, dx = self.p.get(name, {}), self.caches.pop(), place > first
-            if isinstance(layer, BY_ROWS):
+            if isinstance(layer, ROW_WISE_LAYERS):
                 each = (
                     cache
                     if isinstance(cache, _PerWorkerActivations)
@@ -180,16 +190,16 @@ class _ForwardBackwardState:
                 if isinstance(layer, Dense):
                     self._sum_dense_gradients(name, each, dy)
                 else:
-                    self._backward_separately(name, layer, p, each, dy, False)
+                    self._backward_per_virtual_worker(name, layer, p, each, dy, False)
                 if dx:
                     with batch_invariant_matmul():
-                        dy = self._input_gradient(name, layer, p, cache, dy)
+                        dy = self._compute_input_gradient(name, layer, p, cache, dy)
             elif isinstance(cache, _PerWorkerActivations):
-                dy = self._backward_separately(name, layer, p, cache, dy, dx)
+                dy = self._backward_per_virtual_worker(name, layer, p, cache, dy, dx)
             else:
-                dy = self._input_gradient(name, layer, p, cache, dy)
+                dy = self._compute_input_gradient(name, layer, p, cache, dy)
 
-    def _input_gradient(self, name: str, layer: Layer, p: Any, cache: Any, dy: Array) -> Array:
+    def _compute_input_gradient(self, name: str, layer: Layer, p: Any, cache: Any, dy: Array) -> Array:
         """Compute a layer's input gradient without its parameter gradients."""
         none, ctx = _make_readonly_gradients(p), self.parts[0].ctx.child(name)
         if not isinstance(cache, _PerWorkerActivations):
@@ -197,23 +207,25 @@ class _ForwardBackwardState:
         parts = zip(cache, self.rows, strict=True)
         return np.concatenate([run_backward(layer, p, own, dy[at], none, ctx) for own, at in parts])
 
-    def _backward_separately(
+    def _backward_per_virtual_worker(
         self, name: str, layer: Layer, p: Any, caches: Sequence[Any], dy: Array, dx: bool
     ) -> Array:
         """Backpropagate through a layer separately for each minibatch slice, and sum the parameter gradients."""
         results: list[Array] = []
 
-        def back(i: int, g: Any) -> None:
+        def backpropagate_slice(i: int, g: Any) -> None:
             part, places = self.parts[i], Gradients(g)
             ctx = replace(part.ctx.child(name), dx=dx)
             results.append(run_backward(layer, p, caches[i], dy[self.rows[i]], places, ctx))
             zero_untouched_gradients(places)
 
         if p:
-            self._tree_reduce({first: tree[name] for first, tree in self.sums.items()}, back)
+            self._sum_gradients_in_tree_order(
+                {first: tree[name] for first, tree in self.sums.items()}, backpropagate_slice
+            )
         else:
             for i in range(len(self.parts)):
-                back(i, {})
+                backpropagate_slice(i, {})
         return np.concatenate(results) if dx else dy
 
     def _sum_dense_gradients(self, name: str, inputs: Sequence[Array], dy: Array) -> None:
@@ -222,45 +234,51 @@ class _ForwardBackwardState:
         like = next(iter(own.values()))
         if "b" in like:
 
-            def sum_rows(i: int, g: Any) -> None:
+            def write_bias_gradient(i: int, g: Any) -> None:
                 _sum_rows_into(g["b"], dy[self.rows[i]])
 
-            self._tree_reduce({first: {"b": each["b"]} for first, each in own.items()}, sum_rows)
+            self._sum_gradients_in_tree_order(
+                {first: {"b": each["b"]} for first, each in own.items()}, write_bias_gradient
+            )
         if not like["W"].flags.writeable:
             return
         for at in range(0, len(like["W"]), BLOCK):
             block = slice(at, at + BLOCK)
 
-            def multiply(i: int, g: Any, block: slice = block) -> None:
+            def write_weight_gradient(i: int, g: Any, block: slice = block) -> None:
                 add_product_to_gradient(
                     LazyAccumulator(g["W"]),
                     _flatten_leading_axes(inputs[i])[:, block].T,
                     _flatten_leading_axes(dy[self.rows[i]]),
                 )
 
-            self._tree_reduce({first: {"W": each["W"][block]} for first, each in own.items()}, multiply)
+            self._sum_gradients_in_tree_order(
+                {first: {"W": each["W"][block]} for first, each in own.items()}, write_weight_gradient
+            )
 
-    def _tree_reduce(self, own: Mapping[int, Any], make: Callable[[int, Any], None]) -> None:
-        """Sum the virtual workers' gradients in a fixed binary tree order, so that rounding is reproducible.
+    def _sum_gradients_in_tree_order(
+        self, output_buffers: Mapping[int, Any], write_gradient: Callable[[int, Any], None]
+    ) -> None:
+        """Sum the gradients of the minibatch slices in a fixed binary tree order, so that rounding is reproducible.
 
-        `make(i, g)` must write the gradient of virtual worker i into the buffers g.
+        `write_gradient(i, g)` must write the gradient of slice i into the buffers g.
         """
         tree, at = TreeSum(self.count), {part.number: i for i, part in enumerate(self.parts)}
-        like = next(iter(own.values()))
+        like = next(iter(output_buffers.values()))
         for number in self.held:
-            g = own[number] if number in own else _allocate_like(like)
+            g = output_buffers[number] if number in output_buffers else _allocate_gradient_buffers(like)
             arrays = tuple(_iter_writable_gradients(g))
             if number in at:
-                make(at[number], g)
+                write_gradient(at[number], g)
             else:
                 for array in arrays:
                     array[...] = 0
             tree.add((0, number), arrays)
 
 
-def _slice_saved_activations(cache: Any, at: slice) -> Any:
+def _slice_saved_activations(cache: Any, rows: slice) -> Any:
     """Select rows from the forward cache of a dense layer or a convolution."""
-    return cache[at] if isinstance(cache, np.ndarray) else (cache[0][at], *cache[1:])
+    return cache[rows] if isinstance(cache, np.ndarray) else (cache[0][rows], *cache[1:])
 
 
 def _probe_batch_invariance(layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
@@ -284,10 +302,10 @@ def _make_readonly_gradients(p: Mapping[str, Array]) -> Gradients:
     return Gradients(places)
 
 
-def _allocate_like(tree: Mapping[str, Any]) -> dict[str, Any]:
+def _allocate_gradient_buffers(tree: Mapping[str, Any]) -> dict[str, Any]:
     """Allocate a nested dict of gradient buffers shaped like `tree`. Frozen parameters reuse their buffers."""
     return {
-        name: _allocate_like(value)
+        name: _allocate_gradient_buffers(value)
         if isinstance(value, Mapping)
         else np.empty_like(value)
         if value.flags.writeable
@@ -306,7 +324,7 @@ def _iter_writable_gradients(tree: Mapping[str, Any]) -> Iterable[Array]:
 
 
 def _flatten_leading_axes(x: Array) -> Array:
-    """Reshape (N, ..., D) to (R, D)."""
+    """Reshape an array to a matrix by merging all axes except the last."""
     return x.reshape(-1, x.shape[-1])
 
 

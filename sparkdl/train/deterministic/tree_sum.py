@@ -41,14 +41,14 @@ class TreeSum:
         while 1 << level < self.count:
             sibling = level, index ^ 1
             if sibling in self.found:
-                term = _add_terms(self.found.pop(sibling), term)
+                term = _add_arrays_in_place(self.found.pop(sibling), term)
             elif sibling[1] << level < self.count:  # the sibling exists but has not arrived
                 break
             level, index = level + 1, index >> 1
         self.found[level, index] = term
 
     def merge(self, other: TreeSum) -> None:
-        """Add all subtree sums of `other`, in place."""
+        """Add the partial sums of another `TreeSum` to this one in place, keeping the fixed order of additions."""
         for subtree, term in other.found.items():
             self.add(subtree, term)
 
@@ -60,10 +60,14 @@ class TreeSum:
 
 
 def find_covered_subtrees(count: int, held: Iterable[int]) -> list[Subtree]:
-    """List the largest subtrees of the summation tree whose leaf indices are all in `held`, sorted."""
+    """Find which partial sums a worker can compute alone when `count` terms are added along a binary tree.
+
+    `held` lists the indices of the worker's terms. Return the largest subtrees that contain only those terms, as sorted
+    (level, index) pairs.
+    """
     return sorted(TreeSum(count, {(0, i): () for i in held}).found)
 
 
-def _add_terms(a: Arrays, b: Arrays) -> Arrays:
+def _add_arrays_in_place(a: Arrays, b: Arrays) -> Arrays:
     with np.errstate(all="ignore"):  # the update checks for non-finite values
         return tuple(np.add(x, y, out=x) for x, y in zip(a, b, strict=True))

@@ -27,7 +27,10 @@ _cache: WeakKeyDictionary[ShardWorker, VirtualWorkers] = WeakKeyDictionary()
 
 
 def wrap_virtual_workers(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
-    """Wrap a worker in `VirtualWorkers` if `training.virtual_workers` is set. Otherwise return it unchanged."""
+    """Wrap a worker so that its gradient sums do not depend on the number of workers.
+
+    The worker is returned unchanged unless `training.virtual_workers` is set.
+    """
     if worker.task.training.virtual_workers is None:
         return worker
     if worker not in _cache:
@@ -70,20 +73,22 @@ class VirtualWorkers:
         ]
         if not is_blas_single_threaded():
             limit_blas_threads()
-        self._joint: BatchedPass | None = None
+        self._batched_pass: BatchedPass | None = None
         if task.training.accumulate == 1 and BatchedPass.is_worthwhile(task.model, task.training.dtype):
-            self._joint = BatchedPass(task.model, self.count, -(-task.training.batch_size // self.count))
+            self._batched_pass = BatchedPass(task.model, self.count, -(-task.training.batch_size // self.count))
 
     def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient sums for the virtual workers of this data shard.
 
         A virtual worker is a fixed slice of each minibatch that does not depend on the number of real workers.
         """
-        if self._joint is None:
+        if self._batched_pass is None:
             return self._sum_over_workers(lambda worker: worker.gradient(params, epoch, step))
         groups = [group.tolist() for group in np.array_split(range(len(self._workers)), self._threads.count)]
         each = [[self._workers[i] for i in group] for group in groups if group]
-        results = self._threads.parallel_map(lambda group: self._run_batched(group, params, epoch, step), each)
+        results = self._threads.parallel_map(
+            lambda group: self._compute_batched_gradients(group, params, epoch, step), each
+        )
         total = functools.reduce(PartialResult.plus, results)
         return total._replace(data_s=total.data_s / len(each), work_s=total.work_s / len(each))
 
@@ -99,9 +104,11 @@ class VirtualWorkers:
             total = total.plus(part._replace(vec=NONE, metrics=NONE, virtual=term))
         return total._replace(data_s=total.data_s / at_once, work_s=total.work_s / at_once)
 
-    def _run_batched(self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int) -> PartialResult:
+    def _compute_batched_gradients(
+        self, workers: Sequence[ShardWorker], params: Array, epoch: int, step: int
+    ) -> PartialResult:
         """Compute the gradient sums of several consecutive minibatch slices (virtual workers) in one pass."""
-        assert self._joint is not None
+        assert self._batched_pass is not None
         begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].create_profile_if_due()
         held = [worker.share.number for worker in workers]
         length = StepVector.length(layout)
@@ -111,7 +118,9 @@ class VirtualWorkers:
         for worker in workers:
             for index in worker.rows.of(epoch, step):
                 if len(index):
-                    x, loss_gradient = self._load_batch(worker, index, epoch, totals[worker.share.number])
+                    x, loss_gradient = self._load_batch_and_loss_function(
+                        worker, index, epoch, totals[worker.share.number]
+                    )
                     rows.append(
                         VirtualWorkerBatch(
                             worker.share.number, x, worker.create_layer_context(epoch, step, profile), loss_gradient
@@ -119,7 +128,7 @@ class VirtualWorkers:
                     )
         data_s = time.perf_counter() - begun
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
-            self._joint.run(params, rows, held, vecs)
+            self._batched_pass.run(params, rows, held, vecs)
         metric_sums = TreeSum(self.count, {(0, number): values for number, values in totals.items()})
         terms = TreeSum(self.count)
         for subtree, (tail, metrics) in metric_sums.found.items():
@@ -127,7 +136,7 @@ class VirtualWorkers:
             terms.found[subtree] = vecs[subtree], metrics
         return PartialResult(NONE, NONE, data_s, profile, time.perf_counter() - begun, virtual=terms)
 
-    def _load_batch(
+    def _load_batch_and_loss_function(
         self, worker: ShardWorker, index: Array, epoch: int, totals: Arrays
     ) -> tuple[Array, Callable[[Array], Array]]:
         """Load a minibatch and build its loss gradient function, which also records the metrics."""

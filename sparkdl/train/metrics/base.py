@@ -37,12 +37,12 @@ class Metric(ABC):
 
     @abstractmethod
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        """Add a batch to the accumulator, in place.
+        """Add a batch's contribution to the metric's running sums, in place.
 
         Args:
             acc: Accumulator (size,), float64.
             z: Network outputs (N, ...).
-            pred: Predictions `loss.link(z)`. For classification, these are the class probabilities (N, K) or the
+            pred: Predictions derived from z. For classification, these are the class probabilities (N, K) or the
                 probability of the positive class (N, 1).
             y: Targets. For classification, these are class indices (N,).
             w: Sample weights (N,).

@@ -258,7 +258,7 @@ class _PerClassMetric(Metric):
 
 @dataclass(frozen=True)
 class Precision(_PerClassMetric):
-    """Precision: TP / (TP + FP).
+    """Precision: the fraction of predicted positives that are true positives.
 
     Args:
         average: "macro" averages over the classes that occur as a target or prediction, "micro" pools the counts of all
@@ -271,7 +271,7 @@ class Precision(_PerClassMetric):
 
 @dataclass(frozen=True)
 class Recall(_PerClassMetric):
-    """Recall: TP / (TP + FN).
+    """Recall: the fraction of actual positives that are predicted as positive.
 
     Args:
         average: "macro", "micro" or "binary", as for `Precision`.
@@ -283,7 +283,7 @@ class Recall(_PerClassMetric):
 
 @dataclass(frozen=True)
 class F1(_PerClassMetric):
-    """F1 score: 2 TP / (2 TP + FP + FN).
+    """F1 score: the harmonic mean of precision and recall.
 
     Args:
         average: "macro", "micro" or "binary", as for `Precision`.

@@ -156,10 +156,11 @@ class MetricSet:
     def __post_init__(self) -> None:
         object.__setattr__(self, "metrics", tuple(self.metrics))
         if len(set(self.names)) < len(self.names):
-            raise InvalidValueError(f"Metrics must differ in name; got {', '.join(self.names)}.")
+            raise InvalidValueError(f"Metrics must differ in name; got {', '.join(self.names)}. Remove the duplicate.")
         if self.metrics and not self.loss.comparable:
             raise InvalidValueError(
-                f"{type(self.loss).__name__} supports no metrics: its outputs are not predictions of the targets."
+                f"{type(self.loss).__name__} supports no metrics: its outputs are not predictions of the targets. "
+                "Remove the metrics."
             )
         for metric in self.metrics:
             fits = _predicts_probabilities(self.loss) if metric.target == "classes" else self.loss.target == "values"
@@ -169,29 +170,29 @@ class MetricSet:
                     f"{metric.name} compares {kind}, which {type(_unwrap_loss(self.loss)).__name__} does not predict. "
                     f"Use a metric such as {' or '.join(m.name for m in default_metrics(self.loss))}."
                 )
-            if len(self._quantiles) > 1 and isinstance(metric, POINT_METRICS):
+            if len(self._quantile_levels) > 1 and isinstance(metric, POINT_METRICS):
                 raise InvalidValueError(
-                    f"{metric.name} needs one prediction per target; got {len(self._quantiles)} quantiles. Use the "
-                    "metric pinball or coverage."
+                    f"{metric.name} needs one prediction per target; got {len(self._quantile_levels)} quantiles. "
+                    "Use the metric pinball or coverage."
                 )
             metric.size(self._get_prediction_shape(metric))
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The keys of `results`: "loss", then the name of each metric."""
-        return ("loss", *(name for name, _, _ in self._result_definitions))
+        """The names of the reported values: "loss", then the name of each metric."""
+        return ("loss", *(name for name, _, _ in self._reported_metrics))
 
     @property
     def size(self) -> int:
-        """Length of the accumulator vector."""
+        """Number of running sums needed to compute the loss and all metrics."""
         return self._accumulator_end_offsets[-1]
 
     def zeros(self) -> Array:
-        """Create an empty accumulator (size,)."""
+        """Create a vector of zeros in which `update` accumulates the running sums of the loss and metrics."""
         return np.zeros(self.size)
 
     def update(self, acc: Array, z: Array, y: Array, w: Array | None, known: tuple[float, float] | None = None) -> None:
-        """Add a batch to an accumulator, in place.
+        """Add a batch's contribution to the running sums of the loss and metrics, in place.
 
         Args:
             acc: Accumulator (size,).
@@ -212,13 +213,13 @@ class MetricSet:
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
         pred = self.loss.link(z.astype(np.float64) if self._needs_float64 else z)
-        for (_, _, column), (metric, sums) in zip(self._result_definitions, self._split_accumulator(acc), strict=True):
+        for (_, _, column), (metric, sums) in zip(self._reported_metrics, self._split_sums_by_metric(acc), strict=True):
             y_pred, y_true = pred, y
             if isinstance(metric, R2) and self.target_mean_for_r2 is not None:
                 offset = self.target_mean_for_r2.reshape(pred.shape[1:])
                 y_pred, y_true = pred - offset, y.reshape(pred.shape) - offset
             if column is not None:
-                y_pred, y_true = y_pred[:, [column]], y_true if self._quantiles else y_true[:, column]
+                y_pred, y_true = y_pred[:, [column]], y_true if self._quantile_levels else y_true[:, column]
             if self._is_multilabel(metric):
                 labels = (y_true.reshape(-1) > 0.5).astype(np.int64)
                 label_weights = np.repeat(weights, math.prod(y_pred.shape[1:]))
@@ -249,7 +250,7 @@ class MetricSet:
 
     @property
     def needs_only_label_ranks(self) -> bool:
-        """Whether every metric needs only the true class's rank, so that `update_ranks` can be used."""
+        """Whether all metrics need only the true class's position among the sorted predictions, as accuracy does."""
         return all(isinstance(metric, RankMetric) for metric in self.metrics)
 
     def update_ranks(self, acc: Array, loss: float, weight: float, ranks: Array, w: Array) -> None:
@@ -265,7 +266,7 @@ class MetricSet:
             w: Sample weights (N,).
         """
         acc[:3] += loss, weight, len(ranks)
-        for metric, sums in self._split_accumulator(acc):
+        for metric, sums in self._split_sums_by_metric(acc):
             assert isinstance(metric, RankMetric)
             metric.update_ranks(sums, ranks, w)
 
@@ -281,7 +282,8 @@ class MetricSet:
         if acc[1] == 0:
             return {}
         return {"loss": float(self.loss.unit * acc[0] / acc[1])} | {
-            name: m.result(sums) for name, (m, sums) in zip(self.names[1:], self._split_accumulator(acc), strict=True)
+            name: m.result(sums)
+            for name, (m, sums) in zip(self.names[1:], self._split_sums_by_metric(acc), strict=True)
         }
 
     def is_informative(self, acc: Array) -> bool:
@@ -290,40 +292,39 @@ class MetricSet:
         Args:
             acc: Vector of running sums, as filled by `update`.
         """
-        return bool(acc[1]) and all(metric.is_informative(sums) for metric, sums in self._split_accumulator(acc))
+        return bool(acc[1]) and all(metric.is_informative(sums) for metric, sums in self._split_sums_by_metric(acc))
 
     @cached_property
     def _accumulator_end_offsets(self) -> list[int]:
-        """End offsets of the loss sums and of each metric's sums in the accumulator."""
+        """The positions at which the loss's section and each metric's section end in the vector of running sums."""
         sizes = (
-            m.size(self._get_prediction_shape(m) if column is None else (1,))
-            for _, m, column in self._result_definitions
+            m.size(self._get_prediction_shape(m) if column is None else (1,)) for _, m, column in self._reported_metrics
         )
         return list(itertools.accumulate(sizes, initial=3))
 
     @cached_property
-    def _result_definitions(self) -> list[tuple[str, Metric, int | None]]:
+    def _reported_metrics(self) -> list[tuple[str, Metric, int | None]]:
         """A tuple (name, metric, output index) for each reported value. An index of None means all outputs."""
         entries: list[tuple[str, Metric, int | None]] = [
-            (m.name, self._fill_arguments_from_loss(m, None), None) for m in self.metrics
+            (m.name, self._configure_metric_from_loss(m, None), None) for m in self.metrics
         ]
         for metric in self.metrics:
             if type(metric) in METRICS.values() and not isinstance(metric, RecallAtK):  # others may need whole rows
                 entries += [
-                    (f"{metric.name}/{name}", self._fill_arguments_from_loss(metric, i), i)
+                    (f"{metric.name}/{name}", self._configure_metric_from_loss(metric, i), i)
                     for i, name in enumerate(self.targets)
                 ]
         return entries
 
     @cached_property
-    def _quantiles(self) -> tuple[float, ...]:
+    def _quantile_levels(self) -> tuple[float, ...]:
         loss = unwrap_loss(self.loss)
         return loss.levels if isinstance(loss, Quantile) else ()
 
-    def _fill_arguments_from_loss(self, metric: Metric, column: int | None) -> Metric:
+    def _configure_metric_from_loss(self, metric: Metric, column: int | None) -> Metric:
         """Return the metric with the training loss's quantile levels or Tweedie power filled in, where needed."""
-        if isinstance(metric, Pinball) and self._quantiles:
-            return Pinball(self._quantiles if column is None else self._quantiles[column])
+        if isinstance(metric, Pinball) and self._quantile_levels:
+            return Pinball(self._quantile_levels if column is None else self._quantile_levels[column])
         if isinstance(loss := unwrap_loss(self.loss), LogLinkLoss) and metric == Deviance():
             return Deviance(loss.power)
         return metric
@@ -335,9 +336,9 @@ class MetricSet:
     def _get_prediction_shape(self, metric: Metric) -> Shape:
         return (1,) if self._is_multilabel(metric) else self.loss.predicted(self.out_shape)
 
-    def _split_accumulator(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
+    def _split_sums_by_metric(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
         for (_, metric, _), start, stop in zip(
-            self._result_definitions, self._accumulator_end_offsets[:-1], self._accumulator_end_offsets[1:], strict=True
+            self._reported_metrics, self._accumulator_end_offsets[:-1], self._accumulator_end_offsets[1:], strict=True
         ):
             yield metric, acc[start:stop]
 

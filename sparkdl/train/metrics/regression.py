@@ -32,7 +32,7 @@ class MeanSquaredError(Metric):
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        acc += w @ (_compute_errors(pred, y) ** 2).mean(axis=1), w.sum()
+        acc += w @ (_compute_residuals(pred, y) ** 2).mean(axis=1), w.sum()
 
     def result(self, acc: Array) -> float:
         return divide_or_zero(acc[0], acc[1])
@@ -52,7 +52,7 @@ class MeanAbsoluteError(Metric):
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        acc += w @ np.abs(_compute_errors(pred, y)).mean(axis=1), w.sum()
+        acc += w @ np.abs(_compute_residuals(pred, y)).mean(axis=1), w.sum()
 
     def result(self, acc: Array) -> float:
         return divide_or_zero(acc[0], acc[1])
@@ -60,7 +60,7 @@ class MeanAbsoluteError(Metric):
 
 @dataclass(frozen=True)
 class R2(Metric):
-    """Coefficient of determination, 1 - sum w (y - pred)^2 / sum w (y - mean y)^2, averaged over outputs.
+    """Coefficient of determination (R squared), weighted by sample weight and averaged over outputs.
 
     An output with constant targets scores 1 if it is predicted exactly and 0 otherwise. Without target standardization,
     targets whose standard deviation is below 1e-6 of their mean count as constant.
@@ -76,7 +76,7 @@ class R2(Metric):
         return 1 + 3 * math.prod(out_shape)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
-        errors = _compute_errors(pred, y)
+        errors = _compute_residuals(pred, y)
         t = y.reshape(errors.shape).astype(np.float64)
         acc[0] += w.sum()
         acc[1:] += np.concatenate([w @ t, w @ t**2, w @ errors**2])
@@ -106,7 +106,7 @@ class RootMeanSquaredError(Metric):
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         acc[0] += w.sum()
-        acc[1:] += w @ _compute_errors(pred, y) ** 2
+        acc[1:] += w @ _compute_residuals(pred, y) ** 2
 
     def result(self, acc: Array) -> float:
         return divide_or_zero(np.sqrt(acc[1:]).mean(), np.sqrt(acc[0]))
@@ -187,7 +187,7 @@ class Deviance(_RowAveragedMetric):
         acc += w @ compute_deviance(y.reshape(mu.shape), mu, self.power or 1.0).mean(axis=1), w.sum()
 
 
-def _compute_errors(pred: Array, y: Array) -> Array:
+def _compute_residuals(pred: Array, y: Array) -> Array:
     """Return pred - y as (N, D) float64. The sizes must match, so nothing is broadcast."""
     flat = pred.reshape(len(pred), -1).astype(np.float64)
     return flat - y.reshape(flat.shape)

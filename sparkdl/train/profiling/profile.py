@@ -15,7 +15,7 @@ Path = tuple[str, ...]
 
 
 class Profile:
-    """Records the call counts and durations of named, nested spans. It implements `nn.Clock`.
+    """A profiler that records the call counts and durations of named, nested code sections (spans).
 
     A span's time includes its children. Layer spans have names such as `forward/conv2d_0`. Merging adds the times of
     several workers, so totals can exceed wall-clock time. A profile is picklable but not thread-safe.
@@ -83,36 +83,36 @@ class Profile:
 
     def table(self) -> DisplayText:
         """Format the time per phase and the time per layer as two text tables."""
-        phases, layers = self._build_phase_rows(), self._build_layer_rows()
+        phases, layers = self._build_phase_timing_rows(), self._build_layer_timing_rows()
         parts = []
         if phases:
-            parts.append(_format_with_header(("phase", "seconds", "share", "calls"), phases))
+            parts.append(_format_table_with_header(("phase", "seconds", "share", "calls"), phases))
         if layers:
-            parts.append(_format_with_header(("layer", "forward s", "share", "backward s", "share"), layers))
+            parts.append(_format_table_with_header(("layer", "forward s", "share", "backward s", "share"), layers))
         return DisplayText("\n\n".join(parts) or "profile: nothing was timed")
 
     def _add_span_time(self, path: Path, seconds: float, calls: int) -> None:
         self.seconds[path] = self.seconds.get(path, 0.0) + seconds
         self.calls[path] = self.calls.get(path, 0) + calls
 
-    def _build_phase_rows(self) -> list[Sequence[str]]:
+    def _build_phase_timing_rows(self) -> list[Sequence[str]]:
         rows: list[Sequence[str]] = []
         spans = [p for p in self.seconds if "/" not in p[-1]]
         for where in dict.fromkeys(p[0] for p in spans):
             total = sum(s for p, s in self.seconds.items() if p[0] == where and len(p) == 2)
             rows.append((where, f"{total:.3f}", "", ""))
-            rows += self._build_child_rows((where,), spans, total)
+            rows += self._build_nested_timing_rows((where,), spans, total)
         return rows
 
-    def _build_child_rows(self, parent: Path, spans: Iterable[Path], total: float) -> Iterator[Sequence[str]]:
-        """Yield table rows for the spans nested in `parent`, depth first and slowest first."""
+    def _build_nested_timing_rows(self, parent: Path, spans: Iterable[Path], total: float) -> Iterator[Sequence[str]]:
+        """Yield the timing report's rows for the code sections nested in `parent`, depth first and slowest first."""
         inside = [p for p in spans if p[:-1] == parent]
         for path in sorted(inside, key=lambda p: -self.seconds[p]):
             seconds, calls = self.seconds[path], self.calls[path]
             yield "  " * len(parent) + path[-1], f"{seconds:.3f}", _format_percent(seconds, total), f"{calls:,}"
-            yield from self._build_child_rows(path, spans, total)
+            yield from self._build_nested_timing_rows(path, spans, total)
 
-    def _build_layer_rows(self) -> list[Sequence[str]]:
+    def _build_layer_timing_rows(self) -> list[Sequence[str]]:
         times = self.layers()
         total = sum(sum(row.values()) for row in times.values())
         return [
@@ -121,14 +121,14 @@ class Profile:
                 *(
                     cell
                     for direction in ("forward", "backward")
-                    for cell in _format_time_cells(row.get(direction, 0.0), total)
+                    for cell in _format_seconds_and_percent(row.get(direction, 0.0), total)
                 ),
             )
             for layer, row in times.items()
         ]
 
 
-def _format_time_cells(seconds: float, total: float) -> tuple[str, str]:
+def _format_seconds_and_percent(seconds: float, total: float) -> tuple[str, str]:
     return f"{seconds:.3f}", _format_percent(seconds, total)
 
 
@@ -136,7 +136,7 @@ def _format_percent(seconds: float, total: float) -> str:
     return f"{100 * seconds / total:.1f} %" if total else ""
 
 
-def _format_with_header(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def _format_table_with_header(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a table with a horizontal rule under its header."""
     header, *body = format_table([head, *rows]).splitlines()
     return "\n".join([header, "-" * len(header), *body])

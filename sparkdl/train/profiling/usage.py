@@ -65,7 +65,7 @@ class WorkerUsage:
         self.heard: Array = np.zeros(size)
 
     def record_usage(self, rank: int, usage: Usage) -> None:
-        """Record a worker's cumulative usage."""
+        """Store a worker's latest totals of time, CPU, network and memory use."""
         self.spent[rank], self.heard[rank] = usage, time.monotonic()
 
     def record_kernel_status(self, rank: int, status: KernelStatus) -> None:
@@ -101,7 +101,7 @@ def _get_rss_bytes() -> float:
 
 
 @functools.lru_cache(maxsize=1)
-def _read_rss_bytes(process: int, second: int) -> float:
+def _read_rss_bytes(cache_key_pid: int, cache_key_time: int) -> float:
     try:
         with open("/proc/self/statm", "rb") as f:
             return float(f.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,4 +1,4 @@
-"""Embedding lookups of samples in which one position holds a variable number of indices (see `inputs.Bags`)."""
+"""Finding and renumbering the embedding rows used by variable-length inputs, as in `EmbeddingBag`."""
 
 from __future__ import annotations
 

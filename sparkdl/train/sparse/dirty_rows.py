@@ -57,7 +57,9 @@ class EmbeddingRowSelection:
         return result
 
     def put(self, own: Mapping[str, Array], whole: Mapping[str, Array]) -> dict[str, Array]:
-        """Write the selected rows back into a full training state's arrays in place, and return the arrays.
+        """Apply a partial training state (`own`) to an earlier full state (`whole`) in place, and return the arrays.
+
+        The partial state holds the selected embedding rows and all non-embedding values.
 
         Raises:
             KeyError: If the earlier state lacks an array.
@@ -69,41 +71,45 @@ class EmbeddingRowSelection:
                 full = result[name.removesuffix(CUT)] = whole[name.removesuffix(CUT)]
                 if (a.dtype, a.shape[:-1]) != (full.dtype, full.shape[:-1]):
                     raise InvalidValueError(
-                        f"Incremental array {name} must match the full state ({full.dtype} {full.shape}); "
+                        f"Array {name} of an incremental checkpoint or state transfer must match the full state "
+                        f"that it updates ({full.dtype} {full.shape}); "
                         f"got {a.dtype} {a.shape}."
                     )
                 for at in np.ndindex(a.shape[:-1]):
                     self._scatter_rows(a[at], full[at])
         return result
 
-    def _gather_rows(self, whole: Array) -> Array:
-        return np.concatenate([values[at].reshape(-1) for values, at in self._iter_parameter_views(whole)])
+    def _gather_rows(self, full_vector: Array) -> Array:
+        return np.concatenate([values[at].reshape(-1) for values, at in self._iter_parameter_views(full_vector)])
 
-    def _scatter_rows(self, own: Array, whole: Array) -> None:
-        places = list(self._iter_parameter_views(whole))
+    def _scatter_rows(self, selected_values: Array, full_vector: Array) -> None:
+        places = list(self._iter_parameter_views(full_vector))
         ends = np.cumsum([len(at) * values.shape[1] for values, at in places])
-        if len(own) != ends[-1]:
+        if len(selected_values) != ends[-1]:
             raise InvalidValueError(
-                f"An incremental state with {len(self.rows):,} rows must have {ends[-1]:,} values; got {len(own):,}."
+                f"An incremental checkpoint or state transfer is corrupt: an array with {len(self.rows):,} embedding "
+                f"rows must have {ends[-1]:,} values; got {len(selected_values):,}."
             )
-        for (values, at), part in zip(places, np.split(own, ends[:-1]), strict=True):
+        for (values, at), part in zip(places, np.split(selected_values, ends[:-1]), strict=True):
             values[at] = part.reshape(len(at), values.shape[1])
 
-    def _iter_parameter_views(self, whole: Array) -> Iterator[tuple[Array, Array]]:
-        """Yield each parameter as an (n, width) view with its selected rows; a dense parameter is one row.
+    def _iter_parameter_views(self, full_vector: Array) -> Iterator[tuple[Array, Array]]:
+        """Yield (matrix view, selected row indices) for each parameter in a flat full-model vector.
 
-        Optimizer state vectors end before the buffers, which come last in the layout.
+        A parameter other than a sparse embedding table is viewed as a single row, which is always selected.
+
+        Non-trainable parameters are skipped if the vector lacks them, as optimizer state does.
         """
         start = 0
         for name, shape in self.shapes.items():
             stop = start + math.prod(shape)
-            if stop > len(whole):
+            if stop > len(full_vector):
                 return
             count, at = 1, np.zeros(1, np.intp)
             if name in self.firsts:
                 count, first = shape[0], self.firsts[name]
                 at = self.rows[slice(*np.searchsorted(self.rows, (first, first + count)))] - first
-            yield whole[start:stop].reshape(count, (stop - start) // count), at
+            yield full_vector[start:stop].reshape(count, (stop - start) // count), at
             start = stop
 
 
@@ -132,12 +138,12 @@ class DirtyRowTracker:
             self._marks[rows] = True
 
     def clear(self) -> None:
-        """Reset the dirty flags after a snapshot."""
+        """Mark all embedding rows as unmodified. Call this after saving or sending the training state."""
         self._marks.fill(False)
         self._known = True
 
     def changed(self) -> EmbeddingRowSelection | None:
-        """Return the embedding rows modified since the last snapshot, or None if they are unknown or exceed half."""
+        """Return the embedding rows modified since `clear`, or None if over half of all rows may have changed."""
         known = self._known and np.count_nonzero(self._marks) <= MAX_DIRTY_FRACTION * len(self._marks)
         return self.of(np.flatnonzero(self._marks)) if known else None
 

@@ -20,7 +20,7 @@ from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups
 
 __all__ = ["SparseEmbedding", "SparseEmbeddings"]
 
-FEW = 0.25  # largest fraction of a table's rows that one step may look up
+MAX_LOOKUP_FRACTION = 0.25  # largest fraction of a table's rows that one step may look up
 LEAST = 100_000  # smallest parameter count; smaller tables are cheap to update densely
 SHARE = 0.5  # smallest fraction of the trainable parameters that sparse tables must hold
 
@@ -61,7 +61,9 @@ class SparseEmbeddings:
             if len(sizes) == 1 and max(uses[entry] for entry in entries) == 1:
                 table = SparseEmbedding(tuple(names), entries, sizes.pop())
                 num_params = sum(math.prod(shapes[name]) for name in names if name in shapes)
-                if num_params >= LEAST and (names[0] in token_tables or rows * len(entries) <= FEW * table.size):
+                if num_params >= LEAST and (
+                    names[0] in token_tables or rows * len(entries) <= MAX_LOOKUP_FRACTION * table.size
+                ):
                     candidates.append((table, num_params))
         share = 0 if any(table.names[0] in token_tables for table, _ in candidates) else SHARE
         if sum(num_params for _, num_params in candidates) < share * model.layout.num_trainable or not candidates:
@@ -103,7 +105,7 @@ class SparseEmbeddings:
 
     @cached_property
     def index_input_positions(self) -> Array:
-        """Positions (E,) in a flattened sample that hold embedding indices."""
+        """The columns of a flattened input sample that hold embedding indices."""
         return np.array([entry for table in self.tables for entry in table.entries], np.intp)
 
     @cached_property
@@ -113,7 +115,7 @@ class SparseEmbeddings:
 
     @cached_property
     def row_offset_by_input(self) -> Array:
-        """For each embedding index column of the input, the start of its table in the concatenated tables."""
+        """For each input column of embedding indices, the row at which its table starts if all are concatenated."""
         return self.table_row_boundaries[:-1][self.table_number_by_input]
 
     @cached_property

@@ -60,7 +60,7 @@ class WorkingSet:
         return cls(whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.rows(samples))
 
     def union_with_rows(self, rows: Sequence[Array]) -> WorkingSet:
-        """Return a copy that also includes the given embedding rows.
+        """Return a copy of this selection of embedding rows, extended with the given rows.
 
         Args:
             rows: Arrays of row indices, numbered as if all embedding tables were concatenated.
@@ -70,7 +70,9 @@ class WorkingSet:
     @cached_property
     def model(self) -> Model:
         """The model with only the selected embedding rows. Pass its inputs through `remap_sample_indices` first."""
-        return self.whole.with_embedding_rows({name: len(rows) for name, rows in self._rows_by_parameter.items()})
+        return self.whole.with_embedding_rows(
+            {name: len(rows) for name, rows in self._embedding_rows_by_parameter.items()}
+        )
 
     @property
     def layout(self) -> Layout:
@@ -109,7 +111,7 @@ class WorkingSet:
         trained = whole.size == self.whole.layout.num_trainable
         size = self.layout.num_trainable if trained else self.layout.size
         own = np.empty(size, whole.dtype) if out is None else out[:size]
-        for local, full, rows in self._iter_matching_views(own, whole):
+        for local, full, rows in self._iter_reduced_and_full_views(own, whole):
             if rows is None:
                 local[...] = full
             else:
@@ -120,10 +122,10 @@ class WorkingSet:
         """Write the selected embedding rows and all non-embedding values back into a full-model vector, in place.
 
         Args:
-            own: Flat vector of the reduced model, as returned by `take`.
+            own: Flat vector of the reduced model, as returned by `gather_from_full_vector`.
             whole: Flat vector of the full model.
         """
-        for local, full, rows in self._iter_matching_views(own, whole):
+        for local, full, rows in self._iter_reduced_and_full_views(own, whole):
             full[... if rows is None else rows] = local
 
     def update(
@@ -140,8 +142,8 @@ class WorkingSet:
             task: The specification of the fit.
             run: The training state to update.
             sums: Gradients of those parameters, summed over all workers.
-            taken: The result of `take(run.params)`, if already available. Overwritten.
-            length: Computes the global gradient norm from the working set's gradient.
+            taken: The result of `gather_from_full_vector(run.params)`, if already available. Overwritten.
+            length: Computes the global gradient norm from the gradient of those parameters.
 
         Returns:
             The loss, learning rate and gradient norm of the step.
@@ -163,7 +165,7 @@ class WorkingSet:
                 self.put(run.opt_state[name], slots[name])
             run.params, run.opt_state = params, slots
 
-    def _run_optimizer_in_place(self, task: FitSpec, run: TrainState, mean: Array, lr: float) -> None:
+    def _run_optimizer_in_place(self, task: FitSpec, run: TrainState, mean_grad: Array, lr: float) -> None:
         """Run the optimizer on one parameter range at a time, so that only the selected embedding rows are copied."""
         slots = {name: slot for name, slot in run.opt_state.items() if name != "t"}
         for local, full, rows in self._parameter_ranges_to_copy:
@@ -173,7 +175,7 @@ class WorkingSet:
             state = dict(zip(slots, moments, strict=True), t=run.opt_state["t"].copy())
             inside = [s for s in self.layout.segments if local.start <= s.start < local.stop]
             segments = [s._replace(start=s.start - local.start, stop=s.stop - local.start) for s in inside]
-            task.optimizer.step(params, mean[local.start : local.stop], state, lr, segments)
+            task.optimizer.step(params, mean_grad[local.start : local.stop], state, lr, segments)
             if rows is not None:
                 for view, piece in zip(views, pieces, strict=True):
                     view[rows] = piece
@@ -210,7 +212,9 @@ class WorkingSet:
             vec: Flat parameter or gradient vector of the model that has only the selected embedding rows.
             at: Sorted positions in `self.rows` of the embedding rows to use.
         """
-        return np.concatenate([table[places].reshape(-1) for table, places in self._iter_table_views(vec, at)])
+        return np.concatenate(
+            [table[places].reshape(-1) for table, places in self._iter_embedding_table_views(vec, at)]
+        )
 
     def count(self, at: Array) -> int:
         """Count the scalar values in some of the selected embedding rows.
@@ -219,7 +223,8 @@ class WorkingSet:
             at: Sorted positions in `self.rows` of the embedding rows to use.
         """
         widths = [
-            sum(math.prod(self._segments_by_name[name].shape[1:]) for name in t.names) for t in self.tables.tables
+            sum(math.prod(self._parameter_ranges_by_name[name].shape[1:]) for name in t.names)
+            for t in self.tables.tables
         ]
         return int(np.diff(np.searchsorted(at, self._table_start_offsets)) @ widths)
 
@@ -245,10 +250,12 @@ class WorkingSet:
         for table, places, part in self._split_values_by_table(vec, at, values):
             table[places] = part
 
-    def _split_values_by_table(self, vec: Array, at: Array, values: Array) -> Iterator[tuple[Array, Array, Array]]:
-        """Yield each embedding table's view, its selected row positions and its share of `values`."""
+    def _split_values_by_table(
+        self, vec: Array, row_positions: Array, values: Array
+    ) -> Iterator[tuple[Array, Array, Array]]:
+        """Split flat embedding values by table, yielding (embedding matrix, row indices, values for those rows)."""
         start = 0
-        for table, places in self._iter_table_views(vec, at):
+        for table, places in self._iter_embedding_table_views(vec, row_positions):
             count = len(places) * math.prod(table.shape[1:])
             yield table, places, values[start : start + count].reshape(-1, *table.shape[1:])
             start += count
@@ -263,9 +270,9 @@ class WorkingSet:
         Returns:
             The total, which covers all selected embedding rows.
         """
-        return self._pad_missing_rows(a).plus(self._pad_missing_rows(b))
+        return self._zero_pad_sparse_gradient(a).plus(self._zero_pad_sparse_gradient(b))
 
-    def _pad_missing_rows(self, part: PartialResult) -> PartialResult:
+    def _zero_pad_sparse_gradient(self, part: PartialResult) -> PartialResult:
         """Pad a sparse gradient with zeros so that it covers all selected embedding rows."""
         assert part.rows is not None
         if len(part.rows) == len(self.rows):
@@ -274,10 +281,12 @@ class WorkingSet:
         values = np.zeros(StepVector.length(self.layout), part.vec.dtype)
         for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
             place = _view_parameter_range(values, target)
-            if target.name in self._rows_by_parameter:
-                place[np.searchsorted(self._rows_by_parameter[target.name], own._rows_by_parameter[target.name])] = (
-                    _view_parameter_range(part.vec, source)
-                )
+            if target.name in self._embedding_rows_by_parameter:
+                place[
+                    np.searchsorted(
+                        self._embedding_rows_by_parameter[target.name], own._embedding_rows_by_parameter[target.name]
+                    )
+                ] = _view_parameter_range(part.vec, source)
             else:
                 place[...] = _view_parameter_range(part.vec, source)
         values[self.layout.size :] = part.vec[own.layout.size :]
@@ -285,19 +294,19 @@ class WorkingSet:
 
     @cached_property
     def _table_start_offsets(self) -> Array:
-        """Position in `rows` at which each embedding table starts, followed by the total."""
+        """Where each embedding table's rows start in the sorted list of selected rows, followed by its length."""
         return np.searchsorted(self.rows, self.tables.table_row_boundaries)
 
-    def _iter_table_views(self, vec: Array, at: Array) -> Iterator[tuple[Array, Array]]:
+    def _iter_embedding_table_views(self, vec: Array, row_positions: Array) -> Iterator[tuple[Array, Array]]:
         """Yield a view of each embedding matrix in the vector, with the requested row indices within that matrix."""
-        ends = np.searchsorted(at, self._table_start_offsets)
+        ends = np.searchsorted(row_positions, self._table_start_offsets)
         for table, start, (a, b) in zip(self.tables.tables, self._table_start_offsets, pairwise(ends), strict=False):
             for name in table.names:
-                yield _view_parameter_range(vec, self._segments_by_name[name]), at[a:b] - start
+                yield _view_parameter_range(vec, self._parameter_ranges_by_name[name]), row_positions[a:b] - start
 
     @cached_property
-    def _segments_by_name(self) -> dict[str, Segment]:
-        """The index range of each parameter in the reduced model's flat vector, by name."""
+    def _parameter_ranges_by_name(self) -> dict[str, Segment]:
+        """Each parameter's index range, by name, in a flat vector that omits the unused embedding rows."""
         return {segment.name: segment for segment in self.layout.segments}
 
     @cached_property
@@ -306,35 +315,42 @@ class WorkingSet:
         return [slice(local.start, local.stop) for local, _, rows in self._parameter_ranges_to_copy if rows is None]
 
     @cached_property
-    def _rows_by_parameter(self) -> dict[str, Array]:
-        """Table-local indices of the selected rows, by parameter name."""
+    def _embedding_rows_by_parameter(self) -> dict[str, Array]:
+        """For each embedding matrix, by parameter name, the indices of its rows that this training step uses."""
         pieces = [self.rows[a:b] for a, b in pairwise(self._table_start_offsets)]
         per_table = zip(self.tables.tables, pieces, self.tables.table_row_boundaries, strict=False)
         return {name: piece - first for table, piece, first in per_table for name in table.names}
 
     @cached_property
     def _parameter_ranges_to_copy(self) -> list[tuple[Segment, Segment, Array | None]]:
-        """The ranges to copy between the reduced and the full model, as (reduced range, full range, rows)."""
+        """Matching ranges of the full parameter vector and of a reduced one that omits unused embedding rows.
+
+        Each entry is (reduced range, full range, embedding row indices). The indices are None for other parameters.
+        """
         runs: list[tuple[Segment, Segment, Array | None]] = []
         for local, full in zip(self.layout.segments, self.whole.layout.segments, strict=True):
-            rows = self._rows_by_parameter.get(local.name)
+            rows = self._embedding_rows_by_parameter.get(local.name)
             if rows is None and runs and runs[-1][2] is None and runs[-1][0].trainable == local.trainable:
-                runs[-1] = _merge_segments(runs[-1][0], local), _merge_segments(runs[-1][1], full), None
+                runs[-1] = _merge_parameter_ranges(runs[-1][0], local), _merge_parameter_ranges(runs[-1][1], full), None
             else:
                 runs.append((local, full, rows))
         return runs
 
-    def _iter_matching_views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array, Array | None]]:
-        """Yield each parameter's views in the reduced model's vector and in the full model's vector.
+    def _iter_reduced_and_full_views(
+        self, reduced_vector: Array, full_vector: Array
+    ) -> Iterator[tuple[Array, Array, Array | None]]:
+        """Pair each parameter range of a full-model vector with its range in one that omits unused embedding rows.
+
+        Yield (reduced view, full view, embedding row indices or None).
 
         Optimizer state vectors have no entries for buffers such as BatchNorm statistics.
         """
         for local, full, rows in self._parameter_ranges_to_copy:
-            if local.stop <= own.size:
-                yield _view_parameter_range(own, local), _view_parameter_range(whole, full), rows
+            if local.stop <= reduced_vector.size:
+                yield _view_parameter_range(reduced_vector, local), _view_parameter_range(full_vector, full), rows
 
 
-def _merge_segments(first: Segment, last: Segment) -> Segment:
+def _merge_parameter_ranges(first: Segment, last: Segment) -> Segment:
     """Merge two adjacent ranges of the flat parameter vector into one range."""
     return Segment(first.name, first.start, last.stop, (last.stop - first.start,), first.trainable)
 

@@ -25,7 +25,7 @@ def retain_freed_memory(most: int = TRAINING_TRIM_BYTES) -> None:
 
 
 def release_freed_memory() -> None:
-    """Return freed memory to the operating system and restore the normal trim threshold."""
+    """Return freed memory to the operating system, and lower the amount that glibc retains from now on."""
     if (libc := _load_glibc()) is not None:
         libc.mallopt(M_TRIM_THRESHOLD, USUAL)
         libc.malloc_trim(0)

@@ -35,7 +35,10 @@ class CategoryDropout:
         self._thresholds = np.array([int(rate * 2**64) for rate in rates.values()], np.uint64)
 
     def apply(self, x: Array, rows: Array, epoch: int) -> None:
-        """Modify the encoded samples x (N, width) in place. `rows` (N,) holds their global indices."""
+        """Randomly replace category indices in x (N, width) with the index for unseen values, in place.
+
+        `rows` (N,) holds the samples' positions in the whole dataset, which seed the random draws.
+        """
         if not len(self._columns):
             return
         keys = np.random.SeedSequence((self._seed, STREAM, epoch)).generate_state(len(self._columns), np.uint64)

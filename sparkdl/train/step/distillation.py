@@ -19,7 +19,8 @@ softmax = SoftmaxCrossEntropy().link
 class Teacher:
     """A trained model whose predictions serve as soft targets for a student (Hinton et al. 2015, arXiv:1503.02531).
 
-    For classification, with logits z of the student and probabilities p of the teacher:
+    For classification, row n has student logits z_n, teacher probabilities p_n, label y_n and sample weight w_n.
+    `soft` is the weight of the teacher's term:
 
         loss_n = (1 - soft) loss(z_n, y_n) + soft T^2 w_n KL(q_n || softmax(z_n / T)),   q_n ~ p_n^(1 / T)
 
@@ -49,11 +50,15 @@ class Teacher:
         if loss.target == "values":
             soft, _, dsoft = loss(z, targets, w)
         else:
-            soft, dsoft = self._compute_kl(targets, z, w)
+            soft, dsoft = self._compute_kl_divergence(targets, z, w)
         return (1 - self.soft) * hard + self.soft * soft, weight, (1 - self.soft) * dz + self.soft * dsoft
 
-    def _compute_kl(self, q: Array, z: Array, w: Array | None) -> tuple[float, Array]:
-        """Return T^2 sum_n w_n KL(q_n || softmax(z_n / T)), averaged over ensemble members, and its gradient."""
+    def _compute_kl_divergence(self, q: Array, z: Array, w: Array | None) -> tuple[float, Array]:
+        """Return the distillation loss and its gradient with respect to the student's logits z.
+
+        The loss is the KL divergence between the teacher's probabilities q and the student's softened probabilities. It
+        is summed with sample weights w, averaged over ensemble members and scaled by the squared temperature.
+        """
         members = z.reshape(len(z), -1, z.shape[-1])
         row_weights = np.ones(len(z)) if w is None else w
         member_weights = (row_weights / members.shape[1])[:, None, None].astype(z.dtype)

@@ -37,7 +37,7 @@ MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard pe
 
 
 class ShardBatchIndex:
-    """Maps each update to the rows that it uses from one shard. Every worker computes the same mapping.
+    """Determines which rows of one data shard each optimizer step trains on.
 
     Args:
         task: Description of the fit.
@@ -52,7 +52,7 @@ class ShardBatchIndex:
         self._batches: Sequence[Array] = ()
 
     def of(self, epoch: int, step: int) -> Sequence[Array]:
-        """Return the row indices (N,) within the shard for each minibatch of update `step`."""
+        """Return the shard's row indices for one optimizer step, as one array per accumulated minibatch."""
         task = self._task
         if epoch != self._epoch:
             batches = task.plan.batches(self.offset + self.start, self.offset + self.stop, epoch)
@@ -81,13 +81,13 @@ class RowAssignment(NamedTuple):
 class ShardWorker:
     """Computes gradients and metrics over one shard, reusing threads and buffers between steps.
 
-    Strategies that communicate during a pass set the `exchange` attribute. With gradient accumulation, its `ready` hook
-    is called only for the last minibatch of an update.
+    To communicate during the forward or backward pass, set the `exchange` attribute to `CommunicationHooks`. With
+    gradient accumulation, gradients are reported as ready only in the last minibatch of an optimizer step.
 
     Args:
         task: Description of the fit.
         reader: Reader of the shard.
-        share: Row ranges of a virtual worker. Defaults to the whole shard.
+        share: Ranges of the shard's rows to use. Defaults to the whole shard.
     """
 
     def __init__(self, task: FitSpec, reader: ShardReader, share: RowAssignment | None = None) -> None:

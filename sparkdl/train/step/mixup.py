@@ -22,7 +22,7 @@ class MixupCoefficients:
     partner: Array
 
     def inputs(self, x: Array) -> Array:
-        """Mix each row of x (N, ...) with its partner."""
+        """Apply mixup to x (N, ...): replace each row with a weighted average of itself and its randomly paired row."""
         share = self.share.astype(x.dtype).reshape(-1, *[1] * (x.ndim - 1))
         mixed: Array = share * x + (1 - share) * x[self.partner]
         return mixed
@@ -30,7 +30,7 @@ class MixupCoefficients:
     def loss(self, loss: Loss, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         """Return the mixup loss sum, the sample weight sum and the gradient with respect to the outputs z.
 
-        The loss of a row is `share * loss(z, y) + (1 - share) * loss(z, y[partner])`.
+        The loss of a row is the weighted average of its losses for its own target and for its paired row's target.
         """
         w = np.ones(len(z)) if w is None else w
         own, own_weight, dz = loss(z, y, w * self.share)
@@ -39,9 +39,13 @@ class MixupCoefficients:
 
 
 def draw_mixup_coefficients(alpha: float, seed: int, epoch: int, rows: Array) -> MixupCoefficients:
-    """Draw a Beta(alpha, alpha) coefficient and a partner for each of `rows` (N,), seeded by global row index."""
+    """Draw each row's mixup weight from Beta(alpha, alpha), and choose another row of the batch to mix it with.
+
+    `rows` (N,) holds the rows' indices in the whole dataset, which seed the draws.
+    """
     drawn = [
-        _draw_lambda_and_shuffle_key(alpha, np.random.default_rng((seed, MIXUP, epoch, row))) for row in rows.tolist()
+        _draw_mixing_weight_and_shuffle_key(alpha, np.random.default_rng((seed, MIXUP, epoch, row)))
+        for row in rows.tolist()
     ]
     share, sort_key = np.array(drawn, np.float64).reshape(len(rows), 2).T
     order = np.argsort(sort_key, kind="stable")
@@ -50,5 +54,5 @@ def draw_mixup_coefficients(alpha: float, seed: int, epoch: int, rows: Array) ->
     return MixupCoefficients(share, partner)
 
 
-def _draw_lambda_and_shuffle_key(alpha: float, rng: np.random.Generator) -> tuple[float, float]:
+def _draw_mixing_weight_and_shuffle_key(alpha: float, rng: np.random.Generator) -> tuple[float, float]:
     return rng.beta(alpha, alpha), rng.random()

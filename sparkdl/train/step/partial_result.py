@@ -1,4 +1,4 @@
-"""Per-shard results of an update or evaluation, and their reduction."""
+"""The gradient and metric sums that each data shard contributes to a training step or an evaluation."""
 
 from __future__ import annotations
 

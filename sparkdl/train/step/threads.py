@@ -71,7 +71,10 @@ class Threads:
         objective: Objective | None = None,
         first: bool = False,
     ) -> tuple[BatchTotals, Array]:
-        """Run `Model.accumulate` with the rows split across the threads."""
+        """Run a forward and backward pass with the rows split across threads, and add the gradient to `grad`.
+
+        If `first` is true, `grad` is overwritten instead. Return the batch's loss totals and the network outputs.
+        """
         if (
             self._pool is None
             or ctx.exchange.outer is not None
@@ -87,7 +90,7 @@ class Threads:
         ).run(self._pool)
 
     def outputs(self, model: Model, params: Array, x: Array) -> Array:
-        """Run `Model.outputs` with the rows split across the threads."""
+        """Compute the network's outputs for x in inference mode, with the rows split across threads."""
         if self._pool is None or not self._should_split_batch(model, len(x), passes=1):
             return model.outputs(params, x)
         parts = [x[rows] for rows in _split_evenly(len(x), self.count)]
@@ -138,7 +141,7 @@ class _ThreadedForwardBackward:
         self.action: Callable[[], None] = _do_nothing
         self.barrier = Barrier(len(grads), action=lambda: self.action())
         rngs = [None] * len(grads) if ctx.rng is None else ctx.rng.spawn(len(grads))
-        self.contexts = [self._create_context(i, rng) for i, rng in enumerate(rngs)]
+        self.contexts = [self._create_thread_context(i, rng) for i, rng in enumerate(rngs)]
 
     def run(self, pool: ThreadPoolExecutor) -> tuple[BatchTotals, Array]:
         """Run all threads and return the loss sums and outputs. If a thread fails, re-raise its error."""
@@ -146,8 +149,8 @@ class _ThreadedForwardBackward:
         failed: list[BaseException | None] = []
         try:
             for i in range(1, len(self.grads)):
-                futures.append(pool.submit(_call_with_errstate, np.geterr(), self._run_thread, i))  # noqa: PERF401 - needed if a later submit fails
-            self._run_thread(0)
+                futures.append(pool.submit(_call_with_errstate, np.geterr(), self._run_thread_pass, i))  # noqa: PERF401 - needed if a later submit fails
+            self._run_thread_pass(0)
         except BrokenBarrierError as error:
             failed.append(error)
         except BaseException:  # e.g. Ctrl-C during startup: running threads must not wait for the others
@@ -161,15 +164,18 @@ class _ThreadedForwardBackward:
             raise errors[0]
         return self.sums, self.z
 
-    def _create_context(self, i: int, rng: np.random.Generator | None) -> Ctx:
-        """Create the layer context of thread i. Only thread 0 is profiled."""
+    def _create_thread_context(self, i: int, rng: np.random.Generator | None) -> Ctx:
+        """Create one thread's forward-pass context: random generator, communication hooks and (thread 0) profiler."""
         ready = None if self.ctx.exchange.ready is None else functools.partial(self._on_gradients_ready, i)
         clock = self.ctx.clock if i == 0 else None
         return replace(
-            self.ctx, rng=rng, clock=clock, exchange=CommunicationHooks(ready, functools.partial(self._allreduce, i))
+            self.ctx,
+            rng=rng,
+            clock=clock,
+            exchange=CommunicationHooks(ready, functools.partial(self._allreduce_across_threads, i)),
         )
 
-    def _run_thread(self, i: int) -> None:
+    def _run_thread_pass(self, i: int) -> None:
         model, rows, ctx = self.model, self.rows[i], self.contexts[i]
         try:
             self.z[rows], cache = model.forward(self.params, self.x[rows], ctx)
@@ -194,7 +200,7 @@ class _ThreadedForwardBackward:
             loss, weight, self.dz = self.loss_fn(self.z)
         self.sums = BatchTotals(loss, weight, len(self.x))
 
-    def _allreduce(self, i: int, array: Array) -> None:
+    def _allreduce_across_threads(self, i: int, array: Array) -> None:
         self.operands[i] = array
         self._wait_at_barrier(i, self._sum_allreduce_inputs)
         array[...] = self.total
@@ -208,7 +214,7 @@ class _ThreadedForwardBackward:
         self._wait_at_barrier(i, functools.partial(self._sum_layer_gradients, path))
 
     def _sum_layer_gradients(self, path: str) -> None:
-        """Sum a layer's gradients across threads, and call the strategy's `ready` hook."""
+        """Sum a layer's gradients across threads, then signal that they are ready to be sent to other workers."""
         for segment in self.model.layout.trainable_segments:
             if segment.name not in self.reduced and (not path or segment.name.startswith(f"{path}/")):
                 self._sum_gradient_range(segment.start, segment.stop)

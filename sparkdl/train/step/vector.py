@@ -1,4 +1,4 @@
-"""The flat buffer that holds the gradient, buffer and loss sums of one update."""
+"""One flat array for a training step's summed gradients, BatchNorm statistics and loss."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class StepVector:
 
         Args:
             layout: Names and shapes of the model's parameters.
-            values: Flat array with `length(layout)` elements.
+            values: Flat array with `compute_buffer_length(layout)` elements.
         """
         assert values.shape == (cls.length(layout),), (values.shape, layout.size)
         return cls(values, layout.num_trainable, layout.size)
@@ -63,22 +63,22 @@ class StepVector:
 
     @property
     def gradient_and_buffer_sums(self) -> Array:
-        """View of the gradient and buffer sums (size,), into which the backward pass accumulates."""
+        """View of the summed gradients and BatchNorm statistics, into which the backward pass accumulates."""
         return self.values[: self.size]
 
     @property
     def gradient(self) -> Array:
-        """View of the gradient sums (trainable,)."""
+        """View of the gradient summed over the rows, with one entry per trainable parameter."""
         return self.values[: self.trainable]
 
     @property
     def buffers(self) -> Array:
-        """View of the sums for buffers such as BatchNorm statistics (size - trainable,)."""
+        """View of the model's new non-trainable values, such as BatchNorm statistics, multiplied by the row count."""
         return self.values[self.trainable : self.size]
 
     @property
     def buffers_and_totals(self) -> Array:
-        """View of everything after the gradient: buffer sums, loss, sample weight, rows and stop requests."""
+        """View of the non-gradient sums: BatchNorm statistics, loss, sample weight, row count and stop requests."""
         return self.values[self.trainable :]
 
     @property
