@@ -57,7 +57,7 @@ def list_config_keys(cls: type) -> dict[str, ConfigKey]:
     Returns:
         A dict, in field order, from each key to its field's attribute path, annotation and whether it is required.
     """
-    return dict(_walk_fields(cls, (), "", None))
+    return dict(_iter_dataclass_config_keys(cls, (), "", None))
 
 
 def get_field_default(field: Field[Any]) -> Any:
@@ -114,12 +114,12 @@ def describe_type(kind: Any, *, python: bool = False) -> str:
     if origin in LISTS:
         item, markers = split_annotated(args[0])
         plural = NOUNS.get(item, ("", "tables" if is_dataclass(item) and not python else "values"))[1]
-        return f"a list of {'' if is_variadic(plain) else f'{len(args)} '}{plural}{_describe_bounds(markers)}"
+        return f"a list of {'' if is_variadic(plain) else f'{len(args)} '}{plural}{_describe_numeric_range(markers)}"
     if python and plain is bool:
         return "True or False"
     if python and plain not in NOUNS:
         return f"a dict or an instance of {plain.__name__}" if isinstance(plain, type) and not origin else "a dict"
-    return ("a path" if PATH in markers else NOUNS.get(plain, ("a table", ""))[0]) + _describe_bounds(markers)
+    return ("a path" if PATH in markers else NOUNS.get(plain, ("a table", ""))[0]) + _describe_numeric_range(markers)
 
 
 def matches_outer_type(plain: Any, value: Any) -> bool:
@@ -143,7 +143,7 @@ def is_variadic(plain: Any) -> bool:
     return get_origin(plain) is not tuple or get_args(plain)[-1] is Ellipsis
 
 
-def _walk_fields(
+def _iter_dataclass_config_keys(
     cls: type, path: tuple[str, ...], prefix: str, inline: Inline | None
 ) -> Iterator[tuple[str, ConfigKey]]:
     hints = get_type_hints(cls, include_extras=True)
@@ -153,19 +153,19 @@ def _walk_fields(
         kind, field_path = hints[f.name], (*path, f.name)
         plain, markers = split_annotated(kind)
         if marker := next((m for m in markers if isinstance(m, Inline)), None):
-            yield from _walk_fields(plain, field_path, prefix, marker)
+            yield from _iter_dataclass_config_keys(plain, field_path, prefix, marker)
         elif inline and isinstance(plain, type) and is_dataclass(plain):
-            yield from _walk_fields(plain, field_path, f"{prefix}{f.name}_", inline)
+            yield from _iter_dataclass_config_keys(plain, field_path, f"{prefix}{f.name}_", inline)
         else:
             within = f.metadata.get("within")
             required = f.default is MISSING and f.default_factory is MISSING
             yield prefix + f.name, ConfigKey(field_path, Annotated[kind, within] if within else kind, required)
 
 
-def _describe_bounds(markers: Iterable[Any]) -> str:
-    """Describe the Interval markers as a suffix such as " >= 1" or " > 0 and < 1"."""
+def _describe_numeric_range(annotated_metadata: Iterable[Any]) -> str:
+    """Format the numeric range in a field's `Annotated` metadata for an error message, such as " > 0 and < 1"."""
     bounds = []
-    for m in markers:
+    for m in annotated_metadata:
         if isinstance(m, Interval):
             low, high = (">=", ">")[m.ends[0] == "("], ("<=", "<")[m.ends[1] == ")"]
             bounds += [f"{sign} {end:,.15g}" for sign, end in ((low, m.low), (high, m.high)) if math.isfinite(end)]

@@ -23,7 +23,7 @@ SUGGESTION_CUTOFF = 0.5  # minimum similarity for a "did you mean" hint
 
 
 class SectionOverride(NamedTuple):
-    """A section's original contents in the file, and the keys that `--set` overrides changed."""
+    """A configuration section as written in the file, and the keys in it that command-line `--set` options changed."""
 
     file: Mapping[str, Any]
     keys: set[str]
@@ -74,7 +74,7 @@ class ConfigLocation(NamedTuple):
         Returns:
             The error, for the caller to raise.
         """
-        return self._build_prefixed_error(f"{self.key} {text}")
+        return self._build_error_with_file_name(f"{self.key} {text}")
 
     def build_value_error(self, rule: str, value: Any, hint: str = "") -> ConfigError:
         """Build a ConfigError of the form "KEY must be RULE; got VALUE.", with credentials masked.
@@ -116,7 +116,7 @@ class ConfigLocation(NamedTuple):
         keys = list(known)
         closest = find_closest_choice(name, keys, cutoff=SUGGESTION_CUTOFF)
         hint = f"did you mean {self.at(closest).key}?" if closest else f"valid keys: {', '.join(keys) or 'none'}."
-        return self._build_prefixed_error(f"unknown key {self.at(name).key}; {hint}")
+        return self._build_error_with_file_name(f"unknown key {self.at(name).key}; {hint}")
 
     def build_choice_error(self, options: Iterable[str], value: Any) -> ConfigError:
         """Build a ConfigError for a value that is not an allowed choice, suggesting the most similar choice.
@@ -146,8 +146,8 @@ class ConfigLocation(NamedTuple):
         """
         text = str(error).removeprefix(f"{self.key}.")
         if text.partition(" ")[0].partition(".")[0] in keys or not self.key:
-            return self._build_prefixed_error(self.at(text).key)
-        return self._build_prefixed_error(f"{self.key}: {error}" if self.python else f"[{self.key}] {error}")
+            return self._build_error_with_file_name(self.at(text).key)
+        return self._build_error_with_file_name(f"{self.key}: {error}" if self.python else f"[{self.key}] {error}")
 
     def check_nesting_depth(self, value: Any) -> None:
         """Check that a configuration value is not nested too deeply.
@@ -169,7 +169,7 @@ class ConfigLocation(NamedTuple):
 
     def build_nesting_error(self) -> ConfigError:
         """Build the error for a value that exceeds the nesting limit."""
-        return self._build_prefixed_error(
+        return self._build_error_with_file_name(
             f"{_truncate_text(self.key)} is nested more than {MAX_CONFIG_DEPTH} levels deep. Flatten the configuration."
         )
 
@@ -199,7 +199,7 @@ class ConfigLocation(NamedTuple):
             log.warning("%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(tag)))
         return {key: value for key, value in table.items() if key not in dropped}
 
-    def _build_prefixed_error(self, text: str) -> ConfigError:
+    def _build_error_with_file_name(self, text: str) -> ConfigError:
         return ConfigError(redact_text(f"{self.source}: {text}" if self.source else text))
 
 

@@ -40,7 +40,7 @@ class NotSerializableError(InvalidValueError):
 
 
 class NamedVariants(NamedTuple):
-    """A family of classes selected by name, written as `"adam"` or as `{"name": "adam", "lr": 0.01}`.
+    """A registry of classes that a configuration selects by name, as `"adam"` or `{"name": "adam", "lr": 0.01}`.
 
     Args:
         classes: The classes by name.
@@ -114,7 +114,7 @@ class NamedVariants(NamedTuple):
             reason = "it is not a dataclass. Decorate the class with @dataclass(frozen=True)"
         else:
             return f"{cls.__module__}:{cls.__qualname__}"
-        raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be written as data: {reason}.")
+        raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be serialized: {reason}.")
 
     def drop_stale_keys(self, name: str, arguments: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
         """Drop the constructor arguments that no longer apply after a `--set` override selected another class.
@@ -136,7 +136,7 @@ class NamedVariants(NamedTuple):
 
 
 class Codec(NamedTuple):
-    """Custom conversion functions for one type.
+    """A pair of functions that convert one type to and from configuration data (dicts, lists and scalars).
 
     Args:
         read: Builds the object from plain data and its location.
@@ -194,7 +194,7 @@ class Schema:
         Raises:
             ConfigError: If a key is unknown, missing or invalid.
         """
-        keys = self._list_keys(cls)
+        keys = self._list_dataclass_keys(cls)
         for name in table:
             if name not in keys:
                 raise where.build_unknown_key_error(str(name), keys)
@@ -225,15 +225,15 @@ class Schema:
         if plain in type(value).__mro__ and (is_dataclass(plain) or plain in self.choices):
             return value
         if choice := self._find_type_codec(kind):
-            return self._convert_with_codec(choice, value, where)
+            return self._deserialize_with_codec(choice, value, where)
         if self.tagged and isinstance(value, Mapping):
-            return self._convert_with_codec(self.tagged, value, where)
+            return self._deserialize_with_codec(self.tagged, value, where)
         if self.tagged and isinstance(value, list | tuple):
             return tuple(self.convert(Any, item, where.at(i)) for i, item in enumerate(value))
         if where.python and (origin is not None or plain in (bool, int, float, str)):
             value = _to_builtin(value)
         if origin in UNIONS:
-            return None if value is None and type(None) in args else self._convert_union(kind, value, where)
+            return None if value is None and type(None) in args else self._deserialize_union(kind, value, where)
         if not matches_outer_type(plain, value):
             listed = origin in LISTS and args[0] is str and isinstance(value, str) and not {*value} & {*'["'}
             hint = f" Write {format_value([part.strip() for part in value.split(',')])}." if listed else ""
@@ -246,7 +246,7 @@ class Schema:
             return list(items) if origin is list else tuple(items)
         if origin in MAPPINGS:
             return {key: self.convert(args[1], item, where.at(key)) for key, item in value.items()}
-        return _convert_scalar(plain, markers, value, where)
+        return _deserialize_scalar(plain, markers, value, where)
 
     def dump(self, value: Any, kind: Any = Any) -> Any:
         """Convert an object to plain data that `convert` turns back into an equal object.
@@ -266,7 +266,7 @@ class Schema:
             return choice.write(value)
         if choice is not None or (is_dataclass(value) and not isinstance(value, type)):
             family = choice or self.tagged
-            return ({family.tag: family.find_name(type(value))} if family else {}) | self._dump_fields(value)
+            return ({family.tag: family.find_name(type(value))} if family else {}) | self._dataclass_to_dict(value)
         if isinstance(value, list | tuple):
             return [self.dump(item, next(iter(get_args(split_annotated(kind)[0])), Any)) for item in value]
         if isinstance(value, Mapping) and not self.tagged:
@@ -275,13 +275,13 @@ class Schema:
             return {key: self.dump(item, item_kind) for key, item in value.items()}
         value = _to_builtin(value) if getattr(value, "ndim", None) == 0 else value
         if self.tagged and not isinstance(value, bool | int | float | str | None):
-            raise NotSerializableError(f"{value!r} cannot be written as data. Use numbers, strings or dataclasses.")
+            raise NotSerializableError(f"{value!r} cannot be serialized. Use numbers, strings or dataclasses.")
         return value
 
-    def _dump_fields(self, obj: Any) -> dict[str, Any]:
+    def _dataclass_to_dict(self, obj: Any) -> dict[str, Any]:
         table: dict[str, Any] = {}
         defaults = {f.name: get_field_default(f) for f in fields(obj)} if self.omit_defaults else {}
-        for name, key in self._list_keys(type(obj)).items():
+        for name, key in self._list_dataclass_keys(type(obj)).items():
             value, default = functools.reduce(getattr, key.path, obj), defaults.get(name, MISSING)
             if value is None and not self.tagged:  # TOML has no null
                 continue
@@ -293,45 +293,45 @@ class Schema:
                 raise NotSerializableError(f"{type(obj).__name__}.{name}: {e}") from None
         return table
 
-    def _list_keys(self, cls: type) -> dict[str, ConfigKey]:
+    def _list_dataclass_keys(self, cls: type) -> dict[str, ConfigKey]:
         if self.tagged:
             return {f.name: ConfigKey((f.name,), Any, get_field_default(f) is MISSING) for f in fields(cls) if f.init}
         return list_config_keys(cls)
 
-    def _find_type_codec(self, kind: Any) -> NamedVariants | Codec | None:
-        return self.choices.get(split_annotated(kind)[0])
+    def _find_type_codec(self, annotation: Any) -> NamedVariants | Codec | None:
+        return self.choices.get(split_annotated(annotation)[0])
 
-    def _convert_with_codec(self, choice: NamedVariants | Codec, value: Any, where: ConfigLocation) -> Any:
-        if isinstance(choice, Codec):
-            return choice.read(value, where)
-        if type(value) in choice.classes.values():
+    def _deserialize_with_codec(self, codec: NamedVariants | Codec, value: Any, location: ConfigLocation) -> Any:
+        if isinstance(codec, Codec):
+            return codec.read(value, location)
+        if type(value) in codec.classes.values():
             return value
         if not isinstance(value, str | Mapping):
-            raise where.build_value_error(f"a name or {where.mapping_type_name}", value)
-        arguments = {choice.tag: value} if isinstance(value, str) else dict(value)
-        name = arguments.pop(choice.tag) if choice.tag in arguments else choice.infer_name(arguments, where)
-        return self.build(choice.find_class(name, where), choice.drop_stale_keys(name, arguments, where), where)
+            raise location.build_value_error(f"a name or {location.mapping_type_name}", value)
+        arguments = {codec.tag: value} if isinstance(value, str) else dict(value)
+        name = arguments.pop(codec.tag) if codec.tag in arguments else codec.infer_name(arguments, location)
+        return self.build(codec.find_class(name, location), codec.drop_stale_keys(name, arguments, location), location)
 
-    def _convert_union(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
+    def _deserialize_union(self, annotation: Any, value: Any, location: ConfigLocation) -> Any:
         """Convert a value to the first matching type of a union annotation.
 
         If only one type is a candidate, that type's own error is raised, because it is more specific.
         """
-        members = split_union(kind)
+        members = split_union(annotation)
         candidates = [
             m for m in members if self._find_type_codec(m) or matches_outer_type(split_annotated(m)[0], value)
         ]
         if len(candidates) == 1 and (self._find_type_codec(candidates[0]) or isinstance(value, Mapping | list | tuple)):
-            return self.convert(candidates[0], value, where)
+            return self.convert(candidates[0], value, location)
         for member in candidates:
             try:
-                return self.convert(member, value, where)
+                return self.convert(member, value, location)
             except ConfigError:
                 continue
-        raise where.build_value_error(describe_type(kind, python=where.python), value)
+        raise location.build_value_error(describe_type(annotation, python=location.python), value)
 
     def _construct_dataclass(
-        self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], where: ConfigLocation
+        self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], location: ConfigLocation
     ) -> T:
         """Instantiate a dataclass from parsed field values, building its nested `Inline` dataclasses recursively."""
         arguments = {}
@@ -339,11 +339,11 @@ class Schema:
             if (field_path := (*path, name)) in values:
                 arguments[name] = values[field_path]
             else:
-                arguments[name] = self._construct_dataclass(get_type_hints(cls)[name], values, field_path, where)
+                arguments[name] = self._construct_dataclass(get_type_hints(cls)[name], values, field_path, location)
         try:
             return cls(**arguments)
         except (TypeError, ValueError) as e:
-            raise where.wrap_error(e, self._list_keys(cls)) from e
+            raise location.wrap_error(e, self._list_dataclass_keys(cls)) from e
 
 
 def _to_builtin(value: Any) -> Any:
@@ -353,12 +353,21 @@ def _to_builtin(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def _convert_scalar(plain: Any, markers: Iterable[Any], value: Any, where: ConfigLocation) -> Any:
-    """Check that a scalar is in its annotated range. Resolve a relative path against the base directory."""
-    if plain is float and not abs(value) <= sys.float_info.max:  # NaN, infinity, or an integer too large for a float
-        raise where.build_value_error("a finite number", value)
-    if (PATH in markers and not value) or not all(value in m for m in markers if isinstance(m, Interval)):
-        raise where.build_value_error(describe_type(Annotated[(plain, *markers)]), value)
-    if PATH in markers:
-        return resolve_path(value, where.folder)
-    return float(value) if plain is float and not isinstance(value, float) else value
+def _deserialize_scalar(
+    scalar_type: Any, annotated_metadata: Iterable[Any], value: Any, location: ConfigLocation
+) -> Any:
+    """Validate a scalar configuration value against its annotated range, and return the converted value.
+
+    Integers become floats where a float is expected. Relative paths are resolved against the configuration's folder.
+    """
+    if (
+        scalar_type is float and not abs(value) <= sys.float_info.max
+    ):  # NaN, infinity, or an integer too large for a float
+        raise location.build_value_error("a finite number", value)
+    if (PATH in annotated_metadata and not value) or not all(
+        value in m for m in annotated_metadata if isinstance(m, Interval)
+    ):
+        raise location.build_value_error(describe_type(Annotated[(scalar_type, *annotated_metadata)]), value)
+    if PATH in annotated_metadata:
+        return resolve_path(value, location.folder)
+    return float(value) if scalar_type is float and not isinstance(value, float) else value

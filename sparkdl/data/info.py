@@ -77,7 +77,10 @@ class DataInfo:
 
     @property
     def max_batch_rows(self) -> int | None:
-        """Maximum rows per preprocessing batch, or None if there is no text, image or sparse vector column."""
+        """How many rows may be preprocessed at once, to bound the memory of text, image and sparse vector columns.
+
+        None if the data has no such column and therefore needs no limit.
+        """
         return max_batch_rows(self.preprocess.columns) if isinstance(self.preprocess, TableEncoder) else None
 
     @property
@@ -90,7 +93,7 @@ class DataInfo:
 
     @property
     def evaluation_spec(self) -> DataSpec:
-        """The spec for reading test data: `scoring_spec` plus label and weight, without a validation split."""
+        """The DataSpec for reading labeled test data: features encoded as in training, and no validation split."""
         spec = self.spec
         text = tuple(name for name in spec.text if name == spec.label)
         return replace(
@@ -106,7 +109,7 @@ class DataInfo:
         """Check the column types of new data against the training data.
 
         Args:
-            packing: How the new data's columns are read and stored, as returned by `resolve` for `scoring_spec` or
+            packing: How the new data's columns are read and stored, from `resolve_column_storage` for `scoring_spec` or
                 `evaluation_spec`.
 
         Returns:
@@ -129,7 +132,7 @@ class DataInfo:
         return sum(self.train_counts[:part])
 
     def to_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict."""
+        """Return the dataset description as a JSON-serializable dict, to save with a model."""
         return {
             "spec": _spec_to_json(self.spec),
             "shape": list(self.shape),
@@ -173,7 +176,7 @@ class DataInfo:
             preprocess,
             None if data["labels"] is None else LabelMap.from_json(data["labels"]),
             data.get("checksum", ""),
-            _parse_target_scale(data.get("target_scale")),
+            _parse_target_mean_and_std(data.get("target_scale")),
             tuple(data["class_counts"]) if data.get("class_counts") else None,
             data.get("refused", ""),
             dict(data.get("csv", {})),
@@ -182,7 +185,7 @@ class DataInfo:
         )
 
 
-def _parse_target_scale(stored: Any) -> TargetScale | None:
+def _parse_target_mean_and_std(stored: Any) -> TargetScale | None:
     """Parse the saved means and standard deviations of the regression targets.
 
     Older models saved a flat list that was never applied to the outputs, so that format is ignored.

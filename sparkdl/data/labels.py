@@ -114,7 +114,7 @@ class LabelMap:
             DataError: If a label is unknown or has the wrong type.
         """
         raw = np.asarray(raw)
-        index = self._look_up_strings(raw) if raw.dtype.kind in "OU" else self._look_up_numbers(raw)
+        index = self._encode_string_labels(raw) if raw.dtype.kind in "OU" else self._encode_numeric_labels(raw)
         missing = index < 0
         if missing.any():
             if unknown is None:
@@ -127,7 +127,7 @@ class LabelMap:
                 raise DataError(
                     f"label {values[0]!r} is not one of the {len(self.classes)} classes {self.label_preview} "
                     f"({unknown_rows:,} of {total:,} rows have unknown labels). "
-                    f"{self._suggest_class(values[0])}{remedy}"
+                    f"{self._suggest_similar_class(values[0])}{remedy}"
                 )
             index[missing] = unknown
         return index
@@ -181,44 +181,44 @@ class LabelMap:
         make = {kind.__name__: kind for kind in TYPE_NAMES}[data["type"]]
         return cls(tuple(make(c) for c in data["classes"]))
 
-    def _look_up_strings(self, raw: Array) -> Array:
+    def _encode_string_labels(self, raw_labels: Array) -> Array:
         if self.type is not str:
             raise self._build_type_error("strings")
-        labels, classes = pa.array(raw, pa.string()), pa.array(self.classes, pa.string())
+        labels, classes = pa.array(raw_labels, pa.string()), pa.array(self.classes, pa.string())
         position = pc.index_in(labels, classes)
         if position.null_count:  # labels from text files are normalized, but those from other sources are not
             position = pc.coalesce(position, pc.index_in(normalize_text(labels), normalize_text(classes)))
         return np.array(position.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)
 
-    def _look_up_numbers(self, raw: Array) -> Array:
+    def _encode_numeric_labels(self, raw_labels: Array) -> Array:
         if self.type is str:
-            raise self._build_type_error(f"numbers of type {raw.dtype}")
+            raise self._build_type_error(f"numbers of type {raw_labels.dtype}")
         known = np.array(self.classes)
         known = known.astype(np.int64) if known.dtype.kind == "b" else known
-        raw = raw.astype(np.int64) if raw.dtype.kind in "biu" else raw.astype(np.float64)
-        if raw.dtype.kind == "f" and known.dtype.kind == "i":
-            return self._look_up_floats(raw)
+        raw_labels = raw_labels.astype(np.int64) if raw_labels.dtype.kind in "biu" else raw_labels.astype(np.float64)
+        if raw_labels.dtype.kind == "f" and known.dtype.kind == "i":
+            return self._encode_float_labels(raw_labels)
         order = np.argsort(known)
-        position = np.searchsorted(known, raw, sorter=order).clip(max=len(known) - 1)
+        position = np.searchsorted(known, raw_labels, sorter=order).clip(max=len(known) - 1)
         index = order[position]
-        return np.where(known[index] == raw, index, -1)
+        return np.where(known[index] == raw_labels, index, -1)
 
-    def _look_up_floats(self, raw: Array) -> Array:
+    def _encode_float_labels(self, raw_labels: Array) -> Array:
         """Return the class index of each float label when the classes are integers, or -1 if there is no match.
 
         Values are compared as integers, so that rounding cannot cause a false match above 2**53.
         """
-        whole = (np.rint(raw) == raw) & (np.abs(raw) < 2.0**63)
-        index = self._look_up_numbers(np.where(whole, raw, 0.0).astype(np.int64))
+        whole = (np.rint(raw_labels) == raw_labels) & (np.abs(raw_labels) < 2.0**63)
+        index = self._encode_numeric_labels(np.where(whole, raw_labels, 0.0).astype(np.int64))
         return np.where(whole, index, -1)
 
-    def _build_type_error(self, what: str) -> DataError:
+    def _build_type_error(self, actual_type: str) -> DataError:
         return DataError(
-            f"the label column holds {what}, but the classes are {TYPE_NAMES[self.type]}s: {self.label_preview}. "
-            "Convert the column to the type the model was trained with."
+            f"the label column holds {actual_type}, but the classes are {TYPE_NAMES[self.type]}s: "
+            f"{self.label_preview}. Convert the column to the type the model was trained with."
         )
 
-    def _suggest_class(self, label: Label) -> str:
+    def _suggest_similar_class(self, label: Label) -> str:
         """Return a "Did you mean" hint if a class is similar to `label`, else an empty string."""
         known = [c for c in self.classes if isinstance(c, str)]
         closest = find_closest_choice(label, known, cutoff=MIN_SIMILARITY) if isinstance(label, str) else None

@@ -78,7 +78,7 @@ class Preprocess:
         return x.astype(self.dtype, copy=False)
 
     def to_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict, without rounding."""
+        """Return the dtype, scale, mean and standard deviation as a JSON-serializable dict, at full precision."""
         arrays = {"mean": self.mean, "std": self.std}
         shape = None if self.mean is None else list(self.mean.shape)
         return {"dtype": self.dtype, "scale": self.scale, "shape": shape} | {

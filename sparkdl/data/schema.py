@@ -41,7 +41,7 @@ SCALAR_LABELS = ("bool", "int", "float", "string")
 
 @dataclass(frozen=True)
 class StorageField:
-    """How the features or the label of a row are read from its columns and stored.
+    """Describes how input columns become one stored array of features or labels: its source, dtype and shape.
 
     Attributes:
         columns: Source columns.
@@ -72,7 +72,7 @@ class StorageField:
 
     @property
     def name(self) -> str:
-        """Name of the first source column."""
+        """Name of the first input column that the features or labels are read from."""
         return self.columns[0]
 
     @property
@@ -82,7 +82,7 @@ class StorageField:
 
     @property
     def types(self) -> list[str]:
-        """Storage dtype of each source column."""
+        """The NumPy dtype in which each input column's values are stored."""
         types = self.dtype.split(",")
         return types if len(types) > 1 else types * len(self.columns)
 
@@ -97,7 +97,7 @@ class StorageField:
 class PackingSpec:
     """Describes how feature and label columns are read and converted to fixed-size arrays for storage.
 
-    `resolve` creates it from a DataSpec and the data's Arrow schema.
+    `resolve_column_storage` creates it from a DataSpec and the data's Arrow schema.
 
     Attributes:
         spec: The original spec.
@@ -131,8 +131,8 @@ def resolve(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
         DataError: If a column is missing, duplicated or has an unsupported type.
     """
     check_columns(spec.read_columns, schema.names)
-    features = _resolve_features(spec, _add_vector_element_fields(spec, schema))
-    label = None if spec.label is None else _resolve_targets(spec, schema)
+    features = _choose_feature_storage(spec, _add_column_per_vector_element(spec, schema))
+    label = None if spec.label is None else _choose_target_storage(spec, schema)
     if spec.weight is not None and not is_number(get_logical_type(schema.field(spec.weight).type)):
         raise _build_type_error(
             spec.weight, schema, "a weight must be a number", "Cast it, or name another column in data.weight."
@@ -192,8 +192,8 @@ def _match_training_storage_dtype(valid: StorageField, train: StorageField) -> S
     return replace(valid, dtype=train.dtype)
 
 
-def _add_vector_element_fields(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
-    """Append a float64 field for each named vector element in `spec.entries`."""
+def _add_column_per_vector_element(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
+    """Extend an Arrow schema with a float64 column for each vector element that is used as a separate feature."""
     check_columns(spec.entries, schema.names)
     for name, entries in spec.entries.items():
         if not _is_single_array_column([get_logical_type(schema.field(name).type)]):
@@ -203,7 +203,7 @@ def _add_vector_element_fields(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
     return schema
 
 
-def _resolve_features(spec: DataSpec, schema: pa.Schema) -> StorageField:
+def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     kinds = [get_logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
     if spec.image == "encoded" and not (len(kinds) == 1 and is_bytes(kind)):
@@ -214,36 +214,38 @@ def _resolve_features(spec: DataSpec, schema: pa.Schema) -> StorageField:
         )
     scoring_numbers = spec.label is None and not spec.columns and math.prod(spec.shape or (0,)) == len(kinds)
     if scoring_numbers and spec.numbers is None and all(is_number(k) or is_text(k) or k == pa.null() for k in kinds):
-        return _resolve_scalar_columns(spec, kinds)
+        return _choose_scalar_column_storage(spec, kinds)
     if spec.image == "none" and (spec.columns or not (_is_single_array_column(kinds) or all(map(is_number, kinds)))):
-        return _resolve_tabular_features(declare_integer_categories(spec, schema), kinds)
+        return _choose_tabular_storage(declare_integer_categories(spec, schema), kinds)
     if spec.numbers is not None:
         if not all(map(is_number, kinds)):
             rule = 'data.numbers and the default model, "tabular", need one column per feature'
             raise _build_type_error(spec.features[0], schema, rule, "Choose another model, such as mlp.")
-        return _resolve_tabular_features(declare_integer_categories(spec, schema), kinds)
+        return _choose_tabular_storage(declare_integer_categories(spec, schema), kinds)
     if all(map(is_number, kinds)):
-        return _resolve_scalar_columns(spec, kinds)
+        return _choose_scalar_column_storage(spec, kinds)
     if spec.image != "none":
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
         return StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
     if is_bytes(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
-    field = _resolve_array_column(spec.features, kind, spec.shape, spec.dtype)
+    field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)
     # NaN in place of a null needs a float.
     return replace(field, dtype=str(np.result_type(field.dtype, spec.dtype)), keep=True) if keep else field
 
 
-def _is_single_array_column(kinds: list[pa.DataType]) -> bool:
+def _is_single_array_column(arrow_types: list[pa.DataType]) -> bool:
     """Return whether the features are a single column of numeric arrays, vectors or bytes."""
-    element = kinds[0]
+    element = arrow_types[0]
     while is_list(element):
         element = get_logical_type(element.value_type)
-    return len(kinds) == 1 and (is_vector(kinds[0]) or is_bytes(kinds[0]) or (is_list(kinds[0]) and is_number(element)))
+    return len(arrow_types) == 1 and (
+        is_vector(arrow_types[0]) or is_bytes(arrow_types[0]) or (is_list(arrow_types[0]) and is_number(element))
+    )
 
 
-def _resolve_tabular_features(spec: DataSpec, kinds: list[pa.DataType]) -> StorageField:
-    """Choose how to read and store tabular features, which take one fixed-size record per row."""
+def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> StorageField:
+    """Choose the encoding of each tabular feature column, and the NumPy dtype that stores a row of these columns."""
     array_options = {
         "shape": spec.shape,
         "scale": spec.scale != 1.0,
@@ -251,30 +253,32 @@ def _resolve_tabular_features(spec: DataSpec, kinds: list[pa.DataType]) -> Stora
         "mean": spec.mean,
     }
     if conflicts := [name for name, value in array_options.items() if value]:
-        name, kind = next(((n, k) for n, k in zip(spec.features, kinds, strict=True) if not is_number(k)), ("", None))
+        name, kind = next(
+            ((n, k) for n, k in zip(spec.features, arrow_types, strict=True) if not is_number(k)), ("", None)
+        )
         cause = f"column {name!r} has type {kind}" if name else "the features are tabular"
         if name and spec.label is None:  # predicting with a model that was trained on numeric arrays
             raise DataError(f"{cause}, but the model was trained on numbers. Cast it to a numeric type.")
         raise DataError(
-            f"{cause}, but data.{conflicts[0]} applies only to numeric arrays. Remove it, and configure tabular "
-            "features with data.columns and data.numbers."
+            f"{cause}, but data.{conflicts[0]} applies only to numeric arrays. Remove that option, and configure "
+            "tabular features with data.columns and data.numbers."
         )
     table = tuple(
         resolve_column(name, kind, spec.columns.get(name), spec.numbers)
-        for name, kind in zip(spec.features, kinds, strict=True)
+        for name, kind in zip(spec.features, arrow_types, strict=True)
     )
     return StorageField(spec.features, "table", f"V{build_record_dtype(table).itemsize}", (), table=table)
 
 
-def _resolve_scalar_columns(spec: DataSpec, kinds: list[pa.DataType]) -> StorageField:
+def _choose_scalar_column_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> StorageField:
     """Choose how to store numeric scalar columns. Each keeps its own dtype, so nothing is rounded or widened."""
-    n, keep = len(kinds), spec.handle_invalid == "keep"
+    n, keep = len(arrow_types), spec.handle_invalid == "keep"
     if spec.shape is not None and math.prod(spec.shape) != n:
         raise DataError(
             f"data.shape {spec.shape} holds {math.prod(spec.shape)} values, but data.features names {n} columns. "
             "Correct one of them."
         )
-    types = [_choose_storage_dtype(kind, "float64") for kind in kinds]
+    types = [_choose_storage_dtype(kind, "float64") for kind in arrow_types]
     if keep:  # NaN in place of a null needs a float
         types = [str(np.result_type(t, np.float32)) for t in types]
     field = StorageField(spec.features, "scalars", format_column_dtypes(types), spec.shape or (n,), keep=keep)
@@ -283,33 +287,35 @@ def _resolve_scalar_columns(spec: DataSpec, kinds: list[pa.DataType]) -> Storage
     return replace(field, largest=min(field.largest, _max_float(spec.dtype) / abs(spec.scale)))
 
 
-def _resolve_array_column(
-    columns: tuple[str, ...], kind: pa.DataType, shape: Shape | None, training: str
+def _choose_array_column_storage(
+    columns: tuple[str, ...], arrow_type: pa.DataType, shape: Shape | None, training_dtype: str
 ) -> StorageField:
-    """Choose the storage dtype and shape of a list or vector column. `training` is the training dtype."""
-    if is_vector(kind):
-        return StorageField(columns, "vector", training, shape)
-    depth, element = 0, kind
+    """Choose the storage dtype and shape of a list or vector column. `training_dtype` is the training dtype."""
+    if is_vector(arrow_type):
+        return StorageField(columns, "vector", training_dtype, shape)
+    depth, element = 0, arrow_type
     while is_list(element):
         depth, element = depth + 1, element.value_type
     if not is_number(element):
         remedy = _suggest_numeric_conversion(element)
-        raise DataError(f"column {columns[0]!r} has type {kind}, but its elements must be numbers. {remedy}".rstrip())
+        raise DataError(
+            f"column {columns[0]!r} has type {arrow_type}, but its elements must be numbers. {remedy}".rstrip()
+        )
     if depth > 1 and (shape is None or len(shape) != depth):
         raise DataError(
-            f"column {columns[0]!r} holds lists nested {depth} deep, which needs a data.shape of {depth} sizes; "
-            + ("none was given." if shape is None else f"got {shape}.")
+            f"column {columns[0]!r} holds lists nested {depth} deep, which needs a data.shape of {depth} sizes, one "
+            "per level; " + ("none was given." if shape is None else f"got {shape}.")
         )
-    return StorageField(columns, "list", _choose_storage_dtype(element, training), shape, depth)
+    return StorageField(columns, "list", _choose_storage_dtype(element, training_dtype), shape, depth)
 
 
-def _choose_storage_dtype(element: pa.DataType, training: str) -> str:
+def _choose_storage_dtype(element: pa.DataType, training_dtype: str) -> str:
     """Choose the storage dtype for an Arrow type. Unsigned integers become the signed type that Spark uses."""
     signed = {"bool": "uint8", "uint8": "int16", "uint16": "int32", "uint32": "int64"}
     if fits_int64(element):
         return "int64" if pa.types.is_decimal(element) else signed.get(str(element), str(element))
     if pa.types.is_floating(element):
-        return training if pa.types.is_float64(element) else "float32"
+        return training_dtype if pa.types.is_float64(element) else "float32"
     return "float64"
 
 
@@ -317,7 +323,7 @@ def _max_float(dtype: str) -> float:
     return float(np.finfo(dtype).max)
 
 
-def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> StorageField:
+def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     """Choose how to read and store the targets: one column, several columns, or a list column for multi-label."""
     names = spec.label_columns
     kinds = [get_logical_type(schema.field(name).type) for name in names]
@@ -329,7 +335,7 @@ def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if len(names) == 1:
         if is_list(kinds[0]) and is_text(kinds[0].value_type):
             raise _build_type_error(names[0], schema, 'lists of tags need the loss "binary_cross_entropy"')
-        return _resolve_label(names[0], spec.target, spec.dtype, schema)
+        return _choose_single_label_storage(names[0], spec.target, spec.dtype, schema)
     for name, kind in zip(names, kinds, strict=True):
         if not is_number(kind):
             remedy = "Convert it to 0 and 1, or train a separate model for its classes."
@@ -337,17 +343,19 @@ def _resolve_targets(spec: DataSpec, schema: pa.Schema) -> StorageField:
     return StorageField(names, "scalars", "float64", (len(names),), largest=_max_float(spec.dtype))
 
 
-def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> StorageField:
+def _choose_single_label_storage(name: str, target: str, training_dtype: str, schema: pa.Schema) -> StorageField:
     kind = get_logical_type(schema.field(name).type)
     if target == "values":
         if is_number(kind):
-            return StorageField((name,), "float", "float64", largest=_max_float(training))
+            return StorageField((name,), "float", "float64", largest=_max_float(training_dtype))
         if not (is_list(kind) or is_vector(kind)):
             classes = "For classification, use the loss softmax_cross_entropy."
             remedy = classes if is_text(kind) else _suggest_numeric_conversion(kind)
             raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
         return replace(
-            _resolve_array_column((name,), kind, None, "float64"), dtype="float64", largest=_max_float(training)
+            _choose_array_column_storage((name,), kind, None, "float64"),
+            dtype="float64",
+            largest=_max_float(training_dtype),
         )
     if is_text(kind):
         return StorageField((name,), "string", "str")
@@ -363,14 +371,14 @@ def _resolve_label(name: str, target: str, training: str, schema: pa.Schema) -> 
     )
 
 
-def _suggest_numeric_conversion(kind: pa.DataType) -> str:
+def _suggest_numeric_conversion(arrow_type: pa.DataType) -> str:
     """Return advice on converting a column of this type to numbers."""
-    kind = get_logical_type(kind)
-    if is_text(kind):
+    arrow_type = get_logical_type(arrow_type)
+    if is_text(arrow_type):
         return TEXT_REMEDY
-    if pa.types.is_temporal(kind):
+    if pa.types.is_temporal(arrow_type):
         return TIME_REMEDY
-    return PARTS_REMEDY if pa.types.is_struct(kind) or pa.types.is_map(kind) else ""
+    return PARTS_REMEDY if pa.types.is_struct(arrow_type) or pa.types.is_map(arrow_type) else ""
 
 
 def _build_type_error(name: str, schema: pa.Schema, rule: str, remedy: str = "") -> DataError:

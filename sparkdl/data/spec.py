@@ -21,10 +21,10 @@ __all__ = ["DataSpec"]
 TARGETS = {"classification": "classes", "regression": "values"}
 
 
-class _DerivedTask(str):
-    """Marks a `DataSpec.task` value as derived from the older `target` argument, not set by the user.
+class _InferredTaskName(str):
+    """A string subclass that marks `DataSpec.task` as filled in automatically from its older alias, `target`.
 
-    This lets `dataclasses.replace` change either argument.
+    Only a `task` that the user set overrides `target`, so `dataclasses.replace(spec, target=...)` still takes effect.
     """
 
 
@@ -40,7 +40,7 @@ class DataSpec:
         tags: The tags to predict if the label column holds lists of tags. Other tags are ignored. By default, `fit`
             collects all tags from lists of strings.
         task: "classification" (the default) or "regression". It selects the default loss.
-        columns: Kind of individual features, such as "category" or `Category(hash=1000)`. By default a column's type
+        columns: Encoding by feature name, such as "category" or `Category(hash=1000)`. By default a column's type
             decides.
         numbers: Encoding of the numeric columns that are not in `columns`: a `Number` or a dict of its arguments.
             Without `columns` and `numbers`, all-numeric features form one plain array.
@@ -72,11 +72,11 @@ class DataSpec:
         target_std: Known standard deviation of each target. Required with `target_mean`.
         unlabelled: Label value that marks rows to ignore.
         min_category_count: In categorical columns with over 100 distinct values, values with fewer training rows are
-            treated as unseen. A column's own `min_count` or `size` takes precedence. The "tabular" preset uses 10.
+            treated as unseen. A column's own `min_count` or `size` takes precedence. The "tabular" model uses 10.
         category_dropout: Trains the embedding for unseen categories by hiding known ones at random. For a value a, a
             column with n rows per category is hidden in a / (a + n) of the rows, within 1 % to 50 %. 0 disables it. The
-            "tabular" preset uses 10.
-        defaults_version: 1 selects the column inference and "tabular" preset of sparkdl 0.1.0. Resuming and fine-tuning
+            "tabular" model uses 10.
+        defaults_version: 1 selects the column inference and "tabular" model of sparkdl 0.1.0. Resuming and fine-tuning
             use the version of the stored model.
 
     Raises:
@@ -122,7 +122,7 @@ class DataSpec:
 
     def __post_init__(self) -> None:
         self._coerce_arguments()
-        self._coerce_targets()
+        self._normalize_label_and_tags()
         for name, value, allowed in (
             ("task", self.task, (None, *TARGETS)),
             ("target", self.target, ("classes", "values")),
@@ -140,14 +140,16 @@ class DataSpec:
                 raise ConfigError(f"data.{name} must be a list of distinct column names, all strings; got {columns!r}.")
         if not _is_string_tuple(self.missing):
             raise ConfigError(f"data.missing must be a list of strings; got {self.missing!r}.")
-        if self.task is not None and type(self.task) is not _DerivedTask:
+        if self.task is not None and type(self.task) is not _InferredTaskName:
             object.__setattr__(self, "target", TARGETS[self.task])
-        object.__setattr__(self, "task", _DerivedTask("regression" if self.target == "values" else "classification"))
+        object.__setattr__(
+            self, "task", _InferredTaskName("regression" if self.target == "values" else "classification")
+        )
         self._check_value_ranges()
         self._check_option_conflicts()
 
     def _coerce_arguments(self) -> None:
-        """Convert lists, arrays, pandas indexes and single values to tuples, and dicts to column kinds."""
+        """Normalize the arguments: sequences to tuples, and column encodings to objects such as `Number`."""
         for name in ("features", "key", "text", "missing", "shape", "mean", "std", "target_mean", "target_std"):
             if (value := getattr(self, name)) is not None:
                 object.__setattr__(self, name, _to_tuple(value))
@@ -157,19 +159,20 @@ class DataSpec:
                 f'data.columns must map column names to kinds, as in {{"id": "category"}}; got {columns!r}.'
             )
         object.__setattr__(self, "columns", {name: parse_column_kind(name, kind) for name, kind in columns.items()})
-        object.__setattr__(self, "numbers", _to_number_encoding(self.numbers))
+        object.__setattr__(self, "numbers", _parse_numeric_column_encoding(self.numbers))
         for name in ("weight", "valid_column"):
             if not isinstance(value := getattr(self, name), str | None):
                 raise ConfigError(f"data.{name} must be the name of one column; got a {type(value).__name__}.")
 
-    def _coerce_targets(self) -> None:
+    def _normalize_label_and_tags(self) -> None:
         """Validate the label columns and the multi-label classes (`tags`). Unwrap a one-element list of columns."""
         label: object = self.label
         if not isinstance(label, str | None):
             names = _to_tuple(label)
             if not names or not _is_string_tuple(names) or len(set(names)) < len(names):
                 raise ConfigError(
-                    f"data.label must be the name of one column, or distinct names; got {reprlib.repr(label)}."
+                    "data.label must be the name of one column, or a list of distinct names; got "
+                    f"{reprlib.repr(label)}."
                 )
             object.__setattr__(self, "label", names if len(names) > 1 else names[0])
         object.__setattr__(self, "tags", tags := _to_tuple(self.tags))
@@ -247,7 +250,7 @@ class DataSpec:
         return tuple(dict.fromkeys((*features, *(c for c in single if c is not None), *self.key)))
 
     def check_for_training(self, parts: int, second: bool) -> None:
-        """Check that training shards can be written with this spec.
+        """Check that the label, shard count and validation settings are usable for training.
 
         Args:
             parts: Number of shards.
@@ -279,8 +282,8 @@ def _to_tuple(value: Any) -> tuple[Any, ...]:
     return tuple(item.item() if isinstance(item, np.generic) else item for item in items)
 
 
-def _to_number_encoding(value: object) -> Number | None:
-    """Convert the `numbers` argument: a Number, a dict of its arguments, or the name of a scaling method."""
+def _parse_numeric_column_encoding(value: object) -> Number | None:
+    """Build the `Number` encoding for numeric columns from a dict of its arguments or a scaling name ("quantile")."""
     if value is None or isinstance(value, Number):
         return value
     number: Number = Schema().from_python(Number, {"scale": value} if isinstance(value, str) else value, "numbers")

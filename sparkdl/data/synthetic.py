@@ -19,7 +19,7 @@ CHUNK_BYTES = 4 << 20
 
 
 def synthetic(rows: int, shape: Shape, classes: int, seed: int) -> Iterator[pa.RecordBatch]:
-    """Generate easily separable Gaussian clusters: unit variance, with centers about sqrt(2 D) apart.
+    """Generate classification data with one easily separable, unit-variance Gaussian cluster per class.
 
     Args:
         rows: Total number of rows.

@@ -45,7 +45,10 @@ def reuse_trained_tags(spec: DataSpec, trained: DataSpec) -> DataSpec:
         return spec
     new = [tag for tag in spec.tags if tag not in trained.tags]
     if len(new) == len(spec.tags):
-        raise ConfigError(f"The initial model predicts none of the tags, such as {new[0]!r}. Train from scratch.")
+        raise ConfigError(
+            "Fine-tuning cannot add multi-label classes, and the initial model predicts none of the tags in the new "
+            f"data, such as {new[0]!r}. Train from scratch."
+        )
     if new:
         log.warning("fine-tuning ignores %d new tag(s), such as %r. Train from scratch to add them", len(new), new[0])
     return replace(spec, tags=trained.tags)

@@ -1,4 +1,4 @@
-"""Access to HDFS and object stores through PyArrow, for processes that have neither a JVM nor obstore."""
+"""Access to HDFS and object stores through PyArrow, when neither Spark's JVM nor the obstore package is available."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class ArrowFiles:
         return int(info.size)
 
     def room(self, path: str) -> int:
-        """Report unlimited space, because PyArrow cannot query it."""
+        """Return `sys.maxsize` as the number of free bytes, because PyArrow cannot query a file system's free space."""
         return sys.maxsize
 
     def create(self, path: str, data: bytes) -> bool:

@@ -215,7 +215,7 @@ class LocalFiles:
             with suppress(FileNotFoundError):
                 os.remove(temporary)
             raise
-        _sync_folder(folder)
+        _fsync_folder(folder)
 
     def exists(self, path: str) -> bool:
         return os.path.exists(to_local_path(path))
@@ -238,7 +238,7 @@ class LocalFiles:
         if self.exists(target):
             raise PathExistsError(f"Cannot rename {source}: {target} exists.")
         os.rename(to_local_path(source), to_local_path(target))
-        _sync_folder(os.path.dirname(to_local_path(target)) or ".")
+        _fsync_folder(os.path.dirname(to_local_path(target)) or ".")
 
 
 def list_folder(files: Files, path: str) -> list[str]:
@@ -299,7 +299,7 @@ def to_local_path(path: str) -> str:
     return path
 
 
-def _sync_folder(folder: str) -> None:
+def _fsync_folder(folder: str) -> None:
     """Flush a folder's entries to disk, so that a rename survives a power failure."""
     handle = os.open(folder, os.O_RDONLY)
     try:

@@ -36,12 +36,12 @@ def is_remote(path: str) -> bool:
 def is_within(path: str, folder: str) -> bool:
     """Return whether a local path or URL is `folder` itself or lies below it."""
 
-    def normalize(location: str) -> str:
+    def normalize_path(location: str) -> str:
         if is_remote(location):
             return re.sub(r"^s3[an]:", "s3:", location).rstrip("/") + "/"
         return os.path.join(os.path.realpath(to_local_path(location)), "")
 
-    return normalize(path).startswith(normalize(folder))
+    return normalize_path(path).startswith(normalize_path(folder))
 
 
 def open_files(path: str, options: Mapping[str, str] | None = None) -> Files:
@@ -92,7 +92,7 @@ def arrow_filesystem(path: str, options: Mapping[str, str] | None = None) -> tup
         else:
             filesystem, prefix = fs.FileSystem.from_uri(f"{root[0]}/")
     except (ArrowException, OSError, ValueError) as e:
-        raise _connection_error(root[0], e) from None
+        raise _build_connection_error(root[0], e) from None
     return filesystem, prefix.rstrip("/") + path[root.end() :].rstrip("/")
 
 
@@ -111,13 +111,13 @@ def _resolve_s3_settings(bucket: str | None, options: Mapping[str, str] | None) 
         if value := next(filter(None, map(os.environ.get, names)), None):
             settings.setdefault(key, value)
     if "aws_region" not in settings:
-        settings["aws_region"] = "us-east-1" if "aws_endpoint_url" in settings else _look_up_region(bucket)
+        settings["aws_region"] = "us-east-1" if "aws_endpoint_url" in settings else _look_up_s3_region(bucket)
     redact(settings, "options")  # registers the secrets, so that error messages mask them
     return settings
 
 
 @functools.cache
-def _look_up_region(bucket: str) -> str:
+def _look_up_s3_region(bucket: str) -> str:
     from pyarrow import fs
 
     try:
@@ -147,10 +147,10 @@ def _create_bucket_client(root: str, settings: tuple[tuple[str, str], ...], use_
             arguments["credential_provider"] = Boto3CredentialProvider()
         return ObjectFiles(root, from_url(re.sub(r"^s3[an]:", "s3:", root), **arguments))
     except (BaseError, ValueError) as e:
-        raise _connection_error(root, e) from None
+        raise _build_connection_error(root, e) from None
 
 
-def _connection_error(root: str, error: Exception) -> ConfigError:
+def _build_connection_error(root: str, error: Exception) -> ConfigError:
     return ConfigError(
         redact_text(
             f"{root} cannot be reached from this process: {error}. Check the URL and credentials, or use a local path. "

@@ -50,7 +50,7 @@ def publish_folder(
             raise PathExistsError(f"{path} exists. Choose another path, or enable overwrite.")
         if existing == path:
             _delete_leftover_temporary_folders(files, path)  # frees disk space before writing
-        with _stage_folder(files, path) as staging:
+        with _write_via_temporary_folder(files, path) as staging:
             files.mkdirs(staging)
             for name, data in contents.items():
                 files.write_bytes(posixpath.join(staging, name), data)
@@ -64,7 +64,10 @@ def replace_folder(files: Files, path: str) -> Iterator[str]:
         ConfigError: If another job is writing to `path`.
     """
     path = path.rstrip("/")
-    with Lock(files, _build_hidden_sibling_path(path, "lock"), path), _stage_folder(files, path) as staging:
+    with (
+        Lock(files, _build_hidden_sibling_path(path, "lock"), path),
+        _write_via_temporary_folder(files, path) as staging,
+    ):
         yield staging
 
 
@@ -85,7 +88,7 @@ def find_published_folder(files: Files, path: str, names: Collection[str]) -> st
 
 
 @contextmanager
-def _stage_folder(files: Files, path: str) -> Iterator[str]:
+def _write_via_temporary_folder(files: Files, path: str) -> Iterator[str]:
     """Yield a temporary path to write to, and rename it to `path` if the context exits without an error.
 
     Temporary folders left by earlier writes are then deleted.
@@ -93,7 +96,7 @@ def _stage_folder(files: Files, path: str) -> Iterator[str]:
     staging = _build_hidden_sibling_path(path, f"new-{secrets.token_hex(4)}")
     try:
         yield staging
-        _swap_in_staged_folder(files, staging, path)
+        _move_temporary_folder_into_place(files, staging, path)
     finally:
         files.delete(staging)
     _delete_leftover_temporary_folders(files, path)
@@ -106,7 +109,7 @@ def _write_folder_if_absent(files: ObjectFiles, path: str, contents: Mapping[str
     """
     parent, folder = posixpath.split(path)
     siblings = list_folder(files, parent)
-    if folder in siblings or any(_match_temporary_folder(folder, entry) for entry in siblings):
+    if folder in siblings or any(_match_temporary_folder_name(folder, entry) for entry in siblings):
         return False
     try:
         for name, data in contents.items():
@@ -118,11 +121,11 @@ def _write_folder_if_absent(files: ObjectFiles, path: str, contents: Mapping[str
     return True
 
 
-def _match_temporary_folder(name: str, entry: str) -> re.Match[str] | None:
-    return re.fullmatch(rf"\.{re.escape(name)}\.(?:(new|old)-)?[0-9a-f]{{8}}", entry)
+def _match_temporary_folder_name(folder_name: str, candidate_name: str) -> re.Match[str] | None:
+    return re.fullmatch(rf"\.{re.escape(folder_name)}\.(?:(new|old)-)?[0-9a-f]{{8}}", candidate_name)
 
 
-def _swap_in_staged_folder(files: Files, staging: str, path: str) -> None:
+def _move_temporary_folder_into_place(files: Files, staging: str, path: str) -> None:
     if not files.exists(path):
         files.rename(staging, path)
         return
@@ -141,7 +144,7 @@ def _delete_leftover_temporary_folders(files: Files, path: str) -> None:
 
 
 def _contains_all_entries(files: Files, path: str, names: Collection[str]) -> bool:
-    """Return whether a folder contains all `names`. Only the first component of a nested name is checked."""
+    """Return whether a folder contains all the named files or subfolders. For "a/b", only "a" is checked."""
     return {name.partition("/")[0] for name in names} <= set(list_folder(files, path))
 
 
@@ -152,12 +155,15 @@ def _list_leftover_temporary_folders(files: Files, path: str) -> list[tuple[str 
     release created the folder.
     """
     folder, name = posixpath.split(path)
-    matches = (_match_temporary_folder(name, entry) for entry in list_folder(files, folder or "."))
+    matches = (_match_temporary_folder_name(name, entry) for entry in list_folder(files, folder or "."))
     return [(match[1], posixpath.join(folder, match[0])) for match in matches if match]
 
 
 def _build_hidden_sibling_path(path: str, suffix: str) -> str:
     folder, name = posixpath.split(path)
     if re.fullmatch(r"\w+://[^/]+", path):
-        raise ConfigError(f"Cannot replace the root of {path}. Use a folder inside it, such as {path}/output.")
+        raise ConfigError(
+            f"Cannot replace the root of {path}: the output path must not be a whole bucket or file system. Use a "
+            f"folder inside it, such as {path}/output."
+        )
     return posixpath.join(folder, f".{name}.{suffix}")

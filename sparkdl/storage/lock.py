@@ -55,15 +55,15 @@ class Lock:
     def __init__(self, files: Files, path: str, what: str, patience_s: float = 0.0) -> None:
         self.files, self.path, self.what, self.patience_s = files, path, what, patience_s
         self.lost = False
-        self.owner = _describe_process() | {"place": path, "format_version": FORMAT_VERSION}
+        self.owner = _describe_current_process() | {"place": path, "format_version": FORMAT_VERSION}
         self._released = threading.Event()
         self._thread = threading.Thread(target=self._send_heartbeats, name="sparkdl-lock", daemon=True)
 
     def __enter__(self) -> Lock:
         deadline = time.monotonic() + self.patience_s
         previous, changed_at, alive = None, time.monotonic(), False
-        while not self._try_create():
-            state, now = self._read_state(), time.monotonic()
+        while not self._try_create_lock_file():
+            state, now = self._read_owner_and_heartbeat(), time.monotonic()
             if state.owner.get("token") == self.owner["token"]:
                 break  # the write succeeded, but its response was lost and the client retried
             check_format_version(state.owner, FORMAT_VERSION, self.path, error=ConfigError)
@@ -72,7 +72,7 @@ class Lock:
                 previous, changed_at = state, now
             running = _is_owner_process_running(state.owner) and not _is_copied_lock_file(state.owner, self.path)
             if running is False or now - changed_at > LEASE_S:
-                self._remove_stale(state)
+                self._remove_stale_lock_file(state)
             elif (running or alive) and now >= deadline:
                 raise ConfigError(
                     f"{self.what} is in use by {_format_owner(state.owner)}. Wait for that job to finish, or use "
@@ -83,20 +83,20 @@ class Lock:
         self._thread.start()
         return self
 
-    def _remove_stale(self, stale: _LockState) -> None:
+    def _remove_stale_lock_file(self, stale: _LockState) -> None:
         """Delete an expired lock file, unless it has changed since it was read.
 
         A second lock guards the deletion. Without it, two jobs could both see the expired file, and the slower job
         could delete the lock that the faster job has just acquired.
         """
         with Lock(self.files, f"{self.path}.lock", self.what, 2 * LEASE_S):
-            if self._read_state() == stale:
+            if self._read_owner_and_heartbeat() == stale:
                 log.warning(
                     "%s was in use by %s, which has stopped; taking over", self.what, _format_owner(stale.owner)
                 )
                 self.files.delete(self.path)
 
-    def _try_create(self) -> bool:
+    def _try_create_lock_file(self) -> bool:
         """Try to create the lock file, and return whether that succeeded."""
         try:
             return self.files.create(self.path, json.dumps(self.owner).encode())
@@ -107,7 +107,7 @@ class Lock:
         self._released.set()
         self._thread.join(BEAT_S)  # times out only if the file system hangs
         try:
-            if not self._is_lost():
+            if not self._has_lost_ownership():
                 delete = self.files.delete_object if isinstance(self.files, ObjectFiles) else self.files.delete
                 delete(f"{self.path}.alive")
                 delete(self.path)
@@ -119,18 +119,18 @@ class Lock:
         while not self._released.wait(BEAT_S):
             beat += 1
             try:
-                if self._is_lost():
+                if self._has_lost_ownership():
                     log.warning("%s has been taken over by another job", self.what)
                     return
                 self.files.write_bytes(f"{self.path}.alive", str(beat).encode())
             except Exception as e:  # a temporary storage failure must not end the job
                 log.info("Could not write the heartbeat file %s.alive: %s", self.path, e)
 
-    def _is_lost(self) -> bool:
+    def _has_lost_ownership(self) -> bool:
         self.lost = self.lost or self._read_owner().get("token") != self.owner["token"]
         return self.lost
 
-    def _read_state(self) -> _LockState:
+    def _read_owner_and_heartbeat(self) -> _LockState:
         return _LockState(self._read_owner(), self._read_file(f"{self.path}.alive"))
 
     def _read_owner(self) -> dict[str, Any]:
@@ -154,15 +154,15 @@ class _LockState(NamedTuple):
     beat: bytes
 
 
-def _describe_process() -> dict[str, Any]:
-    """Describe this process for the lock file."""
+def _describe_current_process() -> dict[str, Any]:
+    """Return this process's host, PID, user, start time and a random token, which identify the owner of a lock file."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):  # an id without a name, as in many containers
         user = str(os.getuid())
     since = datetime.now().astimezone().isoformat(timespec="seconds")
     pid = os.getpid()
-    process = {"host": _get_host_id(), "pid": pid, "born": _get_start_time(pid), "user": user, "since": since}
+    process = {"host": _get_host_id(), "pid": pid, "born": _get_process_start_time(pid), "user": user, "since": since}
     return process | {"token": secrets.token_hex(8)}
 
 
@@ -173,7 +173,7 @@ def _get_host_id() -> str:
     return socket.gethostname()
 
 
-def _get_start_time(pid: int) -> str:
+def _get_process_start_time(pid: int) -> str:
     """Return a process's start time in kernel ticks, to detect reuse of its id. Return "" if it is unknown."""
     with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", encoding="latin-1") as f:
         state, *rest = f.read().rpartition(")")[2].split()
@@ -192,7 +192,7 @@ def _is_owner_process_running(owner: Mapping[str, Any]) -> bool | None:
         return False
     except OSError:  # the process belongs to another user
         pass
-    return _get_start_time(pid) == owner.get("born")
+    return _get_process_start_time(pid) == owner.get("born")
 
 
 def _is_copied_lock_file(owner: Mapping[str, Any], path: str) -> bool:

@@ -23,7 +23,7 @@ PIECE = 1 << 22  # elements copied at a time
 def mapped_zeros(shape: Sequence[int], dtype: DTypeLike) -> Array:
     """Return an array of zeros, backed by a temporary file if it is large relative to free memory."""
     nbytes = math.prod(shape) * np.dtype(dtype).itemsize
-    if not _should_back_with_file(nbytes):
+    if not _should_use_memory_mapped_file(nbytes):
         return np.zeros(shape, dtype)
     try:
         with tempfile.TemporaryFile(prefix="sparkdl-") as file:
@@ -36,7 +36,7 @@ def mapped_zeros(shape: Sequence[int], dtype: DTypeLike) -> Array:
 
 def spill_to_file(array: Array) -> Array:
     """Return a file-backed copy of `array` if it is large relative to free memory, otherwise `array` itself."""
-    if not _should_back_with_file(array.nbytes):
+    if not _should_use_memory_mapped_file(array.nbytes):
         return array
     copy = mapped_zeros(array.shape, array.dtype)
     source, target = array.reshape(-1), copy.reshape(-1)
@@ -47,7 +47,7 @@ def spill_to_file(array: Array) -> Array:
     return copy
 
 
-def _should_back_with_file(nbytes: int) -> bool:
+def _should_use_memory_mapped_file(nbytes: int) -> bool:
     if nbytes < LARGE:
         return False
     try:

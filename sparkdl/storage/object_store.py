@@ -17,7 +17,7 @@ __all__ = ["ObjectFiles"]
 
 
 class ObjectFiles:
-    """`Files` implementation for one bucket. A folder exists as long as it contains an object.
+    """File operations on one S3, Google Cloud Storage or Azure bucket. A folder exists while it contains an object.
 
     Args:
         root: URL of the bucket, such as "s3://bucket". Every path must start with it.
@@ -29,14 +29,14 @@ class ObjectFiles:
         self._conditional: bool | None = None  # whether the server honors If-None-Match; None until tested
 
     def read_bytes(self, path: str, max_bytes: int = sys.maxsize) -> bytes:
-        with _translate_errors(path):
+        with _convert_to_os_errors(path):
             response = self._store.get(self._to_object_key(path))
             if (size := response.meta["size"]) > max_bytes:
                 raise InvalidValueError(f"{path} is too large: {size:,} bytes, and the limit is {max_bytes:,}")
             return bytes(response.bytes())
 
     def size(self, path: str) -> int:
-        with _translate_errors(path):
+        with _convert_to_os_errors(path):
             return int(self._store.head(self._to_object_key(path))["size"])
 
     def room(self, path: str) -> int:
@@ -64,7 +64,7 @@ class ObjectFiles:
         return created
 
     def write_bytes(self, path: str, data: bytes) -> None:
-        with _translate_errors(path):
+        with _convert_to_os_errors(path):
             self._store.put(self._to_object_key(path), data)
 
     def exists(self, path: str) -> bool:
@@ -75,7 +75,7 @@ class ObjectFiles:
 
     def listdir(self, path: str) -> list[str]:
         key = self._to_object_key(path)
-        with _translate_errors(path):
+        with _convert_to_os_errors(path):
             listing = self._store.list_with_delimiter(key or None)
         keys = {*listing["common_prefixes"], *(entry["path"] for entry in listing["objects"])}
         if key and not keys:
@@ -85,7 +85,7 @@ class ObjectFiles:
     def walk(self, path: str) -> Iterator[FileInfo]:
         """Yield all objects under a folder, using one request per 1,000 objects."""
         key = self._to_object_key(path)
-        with _translate_errors(path):
+        with _convert_to_os_errors(path):
             for page in self._store.list(key or None, chunk_size=1000):
                 # Hadoop and Arrow write empty "folder/" markers, which obstore lists without the slash.
                 folders = {key, *(posixpath.dirname(entry["path"]) for entry in page)}
@@ -103,12 +103,12 @@ class ObjectFiles:
     def delete(self, path: str) -> None:
         key = self._to_object_key(path)
         keys = [posixpath.join(key, file.name) for file in self.walk(path)]
-        with suppress(FileNotFoundError), _translate_errors(path):
+        with suppress(FileNotFoundError), _convert_to_os_errors(path):
             self._store.delete(keys or key)
 
     def delete_object(self, path: str) -> None:
-        """Delete a single object, if it exists, without the listing that `delete` needs."""
-        with suppress(FileNotFoundError), _translate_errors(path):
+        """Delete one object if it exists. This is cheaper than `delete`, which first lists the path as a folder."""
+        with suppress(FileNotFoundError), _convert_to_os_errors(path):
             self._store.delete(self._to_object_key(path))
 
     def rename(self, source: str, target: str) -> None:
@@ -116,7 +116,7 @@ class ObjectFiles:
             raise PathExistsError(f"Cannot rename {source}: {target} exists.")
         suffixes = [f"/{file.name}" for file in self.walk(source)] or [""]
         suffixes.sort(key=lambda name: name.endswith("_SUCCESS"))  # readers take this marker to mean "complete"
-        with _translate_errors(source):
+        with _convert_to_os_errors(source):
             try:
                 for suffix in suffixes:
                     self._store.copy(self._to_object_key(source) + suffix, self._to_object_key(target) + suffix)
@@ -128,7 +128,7 @@ class ObjectFiles:
 
     def _put_if_absent(self, path: str, data: bytes) -> bool:
         try:
-            with _translate_errors(path):
+            with _convert_to_os_errors(path):
                 self._store.put(self._to_object_key(path), data, mode="create")
         except FileExistsError:
             return False
@@ -149,7 +149,7 @@ class ObjectFiles:
 
 
 @contextmanager
-def _translate_errors(path: str) -> Iterator[None]:
+def _convert_to_os_errors(path: str) -> Iterator[None]:
     """Convert obstore's exceptions to OSError subclasses, without debug output or credentials."""
     from obstore import exceptions
 

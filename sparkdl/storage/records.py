@@ -42,10 +42,12 @@ def read_checksummed_json(files: Files, path: str) -> dict[str, Any]:
         raise InvalidValueError(f"{path} is too large: {size:,} bytes, and the limit is {MOST_BYTES:,}")
     else:
         data = files.read_bytes(path)
-    seal = SEAL.search(data, max(0, len(data) - 64))
-    if seal is not None and (checksum := zlib.crc32(data[: seal.start()])) != int(seal[1]):
+    checksum_entry = SEAL.search(data, max(0, len(data) - 64))
+    if checksum_entry is not None and (checksum := zlib.crc32(data[: checksum_entry.start()])) != int(
+        checksum_entry[1]
+    ):
         raise InvalidValueError(
-            f"{path} is damaged, or was changed by hand: its checksum is {checksum}, not {int(seal[1])}. "
+            f"{path} is damaged, or was changed by hand: its checksum is {checksum}, not {int(checksum_entry[1])}. "
             'If you edited it on purpose, remove the "crc32" entry'
         )
     try:

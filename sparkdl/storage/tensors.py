@@ -45,9 +45,12 @@ def compute_checksum(data: bytes) -> dict[str, int]:
 
 def verify_checksum(data: bytes, expected: Mapping[str, Any], name: str = "weights") -> None:
     """Raise ValueError if the size or checksum of `data` differs from `expected`."""
-    for what, value in compute_checksum(data).items():
-        if value != expected[what]:
-            raise InvalidValueError(f"the {name} are damaged: their {what} is {value}, not {expected[what]}")
+    for size_or_crc, value in compute_checksum(data).items():
+        if value != expected[size_or_crc]:
+            raise InvalidValueError(
+                f"the {name} are damaged: their {size_or_crc} is {value}, not {expected[size_or_crc]} as recorded "
+                "when the file was saved"
+            )
 
 
 def select_by_prefix(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:

@@ -41,14 +41,14 @@ def get_logical_type(kind: pa.DataType) -> pa.DataType:
 
 
 def map_leaf_types(kind: pa.DataType, replace: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
-    """Apply `replace` to every type inside nested lists and structs."""
+    """Rebuild a nested Arrow list or struct type, replacing each scalar type `t` in it with `replace(t)`."""
     if pa.types.is_struct(kind):
         return pa.struct([field.with_type(map_leaf_types(field.type, replace)) for field in kind])
     return pa.list_(map_leaf_types(kind.value_type, replace)) if is_list(kind) else replace(kind)
 
 
 def is_list_view(kind: pa.DataType) -> bool:
-    """Return whether a type is a list view."""
+    """Return whether an Arrow type is `list_view` or `large_list_view`."""
     return bool(pa.types.is_list_view(kind) or pa.types.is_large_list_view(kind))
 
 

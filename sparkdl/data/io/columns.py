@@ -51,12 +51,12 @@ def report_unparsed_rows(
 
 
 def read_floats(name: str, texts: pa.Array, problems: InvalidRows, decimal: str = ".") -> pa.Array:
-    """Parse trimmed strings as float64, reporting the rows that are not numbers."""
+    """Parse a column of trimmed strings as float64, and record the rows that are not numbers in `problems`."""
     return report_unparsed_rows(name, "not a number", texts, parse_floats(texts, decimal), problems)
 
 
 def drop_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRows) -> pa.Array:
-    """Replace strings longer than `max_bytes` with null, reporting their rows."""
+    """Replace strings longer than `max_bytes` with null, and record their rows as invalid in `problems`."""
     if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
         return texts
     reason = f"longer than the limit of {max_bytes:,} bytes"
@@ -74,7 +74,10 @@ def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
         try:
             values = values.cast(pa.int64() if whole else pa.float64(), safe=whole)
         except pa.ArrowInvalid as e:
-            raise DataError(f"an integer has more than 64 bits ({e}). Cast its column to a string.") from None
+            raise DataError(
+                f"Integer columns must fit in int64, but a value has more than 64 bits ({e}). Cast that column to "
+                "strings."
+            ) from None
     if values.null_count:
         values = values.fill_null(False if pa.types.is_boolean(values.type) else 0)
     with np.errstate(over="ignore"):  # overflow gives infinity, which callers report
@@ -82,18 +85,19 @@ def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
 
 
 def read_matrix(field: StorageField, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Array, StorageField]:
-    """Read the feature or label columns of a batch as a matrix (N, width) in their storage dtype.
+    """Convert the feature or label columns of an Arrow batch to a NumPy matrix with one flattened sample per row.
 
-    Also return `field`, the description of those columns, with its sample shape filled in.
-
-    Invalid rows are added to `found` and filled with zeros. An undeclared shape is taken from the first valid row.
+    `field` names the columns and gives their dtype and sample shape. Return the matrix and `field`, with an undeclared
+    shape taken from the first valid row. Invalid rows stay in the matrix and are recorded in `found`.
     """
     if field.kind == "scalars":
-        return _read_scalars(field, batch, found), field
+        return _stack_scalar_columns(field, batch, found), field
     values = get_decoded_column(batch, field.name)
     if field.kind == "image":
-        return _read_images(field, values, found)
-    read = {"list": _read_lists, "vector": _read_vectors, "binary": _read_binary}[field.kind]
+        return _decode_image_column(field, values, found)
+    read = {"list": _list_column_to_matrix, "vector": _densify_ml_vectors, "binary": _binary_column_to_matrix}[
+        field.kind
+    ]
     x = read(field, values, found)
     if field.shape is None and x.shape[1]:
         field = replace(field, shape=(x.shape[1],), learnt=True)
@@ -108,12 +112,15 @@ def read_scalar_column(field: StorageField, batch: pa.RecordBatch, found: Invali
     if is_text(values.type):
         return drop_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, found).fill_null("")
     y = to_numpy_vector(values, field.dtype)
-    _check_finite(field, field.name, y[:, None], values, found)
+    _record_non_finite_rows(field, field.name, y[:, None], values, found)
     return pa.array(y + 0.0 if y.dtype.kind == "f" else y)  # -0.0 equals 0.0
 
 
-def _read_scalars(field: StorageField, batch: pa.RecordBatch, problems: InvalidRows) -> Array:
-    """Stack scalar columns into a matrix. Columns of mixed dtypes are packed as one byte record per row (N, 1)."""
+def _stack_scalar_columns(field: StorageField, batch: pa.RecordBatch, problems: InvalidRows) -> Array:
+    """Stack scalar Arrow columns into a NumPy matrix (rows, columns).
+
+    If the columns differ in dtype, return shape (rows, 1) instead, where each element holds the raw bytes of a row.
+    """
     packed = parse_record_layout(field.dtype)
     if packed is None:
         x = np.empty((batch.num_rows, len(field.columns)), field.dtype)
@@ -127,7 +134,7 @@ def _read_scalars(field: StorageField, batch: pa.RecordBatch, problems: InvalidR
             values = trim_and_mask_missing(values, ("",))
             parsed = read_floats(name, values, problems)
         target[:] = y = to_numpy_vector(parsed, target.dtype)
-        _check_finite(field, name, y[:, None], values, problems)
+        _record_non_finite_rows(field, name, y[:, None], values, problems)
         if values.null_count:
             null = np.flatnonzero(null_mask(values))
             problems.add(name, "null", null, "null", field.keep)
@@ -137,29 +144,32 @@ def _read_scalars(field: StorageField, batch: pa.RecordBatch, problems: InvalidR
 
 
 def to_numeric_array(field: StorageField, x: Array) -> Array:
-    """Convert stored rows, which may be byte records of mixed dtypes, to a numeric array (N, width)."""
+    """Convert stored features to a numeric matrix (rows, features).
+
+    Columns of mixed dtypes are stored as raw bytes, and are decoded here. Other input is returned unchanged.
+    """
     packed = parse_record_layout(field.dtype)
     return x if packed is None else packed.unpack_matrix(x[:, 0])
 
 
-def _read_lists(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
+def _list_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
     """Read a column of numeric lists, reporting nulls and wrong lengths."""
     arr = _cast_to_plain_lists(values)
     if field.depth > 1:
         return _read_nested_lists(field, values, arr, problems)
     null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
     problems.add(field.name, "null", np.flatnonzero(null), "null", field.keep and field.has_declared_shape)
-    width, wrong = _check_lengths(field, length, null, problems, "elements")
+    width, wrong = _find_rows_of_wrong_length(field, length, null, problems, "elements")
     valid = ~(null | wrong)
     arr = arr if valid.all() else arr.filter(pa.array(valid))
-    return _read_elements(field, values, arr.flatten(), np.flatnonzero(valid), width, problems)
+    return _list_elements_to_matrix(field, values, arr.flatten(), np.flatnonzero(valid), width, problems)
 
 
-def _read_nested_lists(field: StorageField, values: pa.Array, arr: pa.Array, problems: InvalidRows) -> Array:
-    """Read nested lists, checking the length at each level."""
+def _read_nested_lists(field: StorageField, values: pa.Array, plain_lists: pa.Array, problems: InvalidRows) -> Array:
+    """Flatten a column of nested lists into a matrix, recording rows that lack the declared shape as invalid."""
     rows, sizes = np.arange(len(values)), field.shape or ()
     for level, size in enumerate(sizes):
-        null, length = null_mask(arr), np.diff(arr.offsets.to_numpy())
+        null, length = null_mask(plain_lists), np.diff(plain_lists.offsets.to_numpy())
         wrong = ~null & (length != size)
         inner = math.prod(sizes[:level])
         bad = _find_rows_with_flagged_elements(null, rows, inner)
@@ -170,37 +180,40 @@ def _read_nested_lists(field: StorageField, values: pa.Array, arr: pa.Array, pro
             problems.add(field.name, "wrong length", bad, text)
         valid = ~(null | wrong).reshape(len(rows), inner).any(axis=1)
         if not valid.all():
-            rows, arr = rows[valid], arr.filter(pa.array(np.repeat(valid, inner)))
-        arr = arr.flatten()
-    return _read_elements(field, values, arr, rows, math.prod(sizes), problems)
+            rows, plain_lists = rows[valid], plain_lists.filter(pa.array(np.repeat(valid, inner)))
+        plain_lists = plain_lists.flatten()
+    return _list_elements_to_matrix(field, values, plain_lists, rows, math.prod(sizes), problems)
 
 
-def _read_elements(
-    field: StorageField, values: pa.Array, flat: pa.Array, rows: Array, width: int, problems: InvalidRows
+def _list_elements_to_matrix(
+    field: StorageField, values: pa.Array, flat_elements: pa.Array, rows: Array, width: int, problems: InvalidRows
 ) -> Array:
-    """Validate the flattened elements of the given `rows` and scatter them into a matrix (N, width)."""
-    x = to_numpy_vector(flat, field.dtype).reshape(len(rows), width)
-    _check_finite(field, field.name, x, values, problems, rows)
-    if flat.null_count:
-        null = null_mask(flat).reshape(x.shape)
+    """Reshape the concatenated elements of a list column into a matrix with `width` columns and a row per list.
+
+    `flat_elements` holds only the lists at the indices `rows`. Null and non-finite elements are recorded in `problems`.
+    """
+    x = to_numpy_vector(flat_elements, field.dtype).reshape(len(rows), width)
+    _record_non_finite_rows(field, field.name, x, values, problems, rows)
+    if flat_elements.null_count:
+        null = null_mask(flat_elements).reshape(x.shape)
         bad = _find_rows_with_flagged_elements(null, rows, width)
         problems.add(field.name, "null element", bad, values[int(bad[0])].as_py(), field.keep)
         if field.keep:
             x = np.where(null, np.nan, x).astype(field.dtype)
-    return _scatter_rows(field, x, rows, len(values))
+    return _scatter_into_full_batch(field, x, rows, len(values))
 
 
-def _read_vectors(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
+def _densify_ml_vectors(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
     """Densify Spark ML vectors, which are structs of (type, size, indices, values). Type 1 means dense."""
     kind, size, indices, elements = values.flatten()
     null, dense = null_mask(values), to_numpy_vector(kind, np.int8) == 1
     length = np.where(dense, to_numpy_vector(pc.list_value_length(elements), np.int64), to_numpy_vector(size, np.int64))
     problems.add(field.name, "null", np.flatnonzero(null), "null", field.keep and field.has_declared_shape)
-    width, wrong = _check_lengths(field, length, null, problems, "elements")
+    width, wrong = _find_rows_of_wrong_length(field, length, null, problems, "elements")
     rows = np.flatnonzero(~null & ~wrong)
     if dense[rows].all():
         dense_values = elements if len(rows) == len(values) else elements.take(pa.array(rows))
-        return _read_elements(field, values, dense_values.flatten(), rows, width, problems)
+        return _list_elements_to_matrix(field, values, dense_values.flatten(), rows, width, problems)
     x = np.zeros((len(values), width), field.dtype)
     dense_rows, sparse_rows = rows[dense[rows]], rows[~dense[rows]]
     x[dense_rows] = to_numpy_vector(elements.take(pa.array(dense_rows)).flatten(), field.dtype).reshape(
@@ -212,17 +225,17 @@ def _read_vectors(field: StorageField, values: pa.Array, problems: InvalidRows) 
     inside = (col >= 0) & (col < width)
     problems.add(field.name, "index outside the vector", np.unique(row[~inside]), f"size {width}")
     x[row[inside], col[inside]] = to_numpy_vector(sparse_values.flatten(), field.dtype)[inside]
-    _check_finite(field, field.name, x, values, problems)
+    _record_non_finite_rows(field, field.name, x, values, problems)
     x[null] = np.nan if field.keep else 0
     return x
 
 
-def _read_binary(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
+def _binary_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
     """Read a binary column as a uint8 matrix with one element per byte."""
     arr, rows = values.cast(pa.large_binary()), np.arange(len(values))
     null, length = null_mask(arr), to_numpy_vector(pc.binary_length(arr), np.int64)
     problems.add(field.name, "null", np.flatnonzero(null), "null")
-    width, wrong = _check_lengths(field, length, null, problems, "bytes")
+    width, wrong = _find_rows_of_wrong_length(field, length, null, problems, "bytes")
     valid = ~(null | wrong)
     if not valid.all():
         rows, arr = rows[valid], arr.filter(pa.array(valid))
@@ -231,10 +244,10 @@ def _read_binary(field: StorageField, values: pa.Array, problems: InvalidRows) -
     _, offsets, data = arr.buffers()
     first = int(np.frombuffer(offsets, np.int64)[arr.offset])
     x = np.frombuffer(data, np.uint8, len(rows) * width, first).reshape(len(rows), width)
-    return _scatter_rows(field, x, rows, len(values))
+    return _scatter_into_full_batch(field, x, rows, len(values))
 
 
-def _read_images(field: StorageField, values: pa.Array, problems: InvalidRows) -> tuple[Array, StorageField]:
+def _decode_image_column(field: StorageField, values: pa.Array, problems: InvalidRows) -> tuple[Array, StorageField]:
     problems.add(field.name, "null", np.flatnonzero(null_mask(values)), "null")
     shape, x = field.shape, np.zeros((len(values), math.prod(field.shape or (0,))), np.uint8)
     size = None if shape is None else (shape[0], shape[1])
@@ -261,8 +274,8 @@ def _read_images(field: StorageField, values: pa.Array, problems: InvalidRows) -
     return x, replace(field, shape=shape, learnt=not field.has_declared_shape)
 
 
-def _check_lengths(
-    field: StorageField, length: Array, null: Array, problems: InvalidRows, unit: str
+def _find_rows_of_wrong_length(
+    field: StorageField, lengths: Array, is_null: Array, problems: InvalidRows, unit: str
 ) -> tuple[int, Array]:
     """Return the expected sample length and a mask (N,) of the rows with another length.
 
@@ -270,16 +283,16 @@ def _check_lengths(
     """
     if field.has_declared_shape:
         width = math.prod(field.shape or ())
-        wrong = ~null & (length != width)
+        wrong = ~is_null & (lengths != width)
         if wrong.any():
-            text = f"{length[np.argmax(wrong)]} {unit}, expected {width}"
+            text = f"{lengths[np.argmax(wrong)]} {unit}, expected {width}"
             problems.add(field.name, "wrong length", np.flatnonzero(wrong), text)
         return width, wrong
-    problems.add(field.name, "empty", np.flatnonzero(~null & (length == 0)), f"no {unit}")
-    nonempty = np.flatnonzero(~null & (length > 0))
-    problems.count_sample_lengths(field.name, length[nonempty], nonempty)
-    width = math.prod(field.shape) if field.shape else int(length[nonempty[0]]) if len(nonempty) else 0
-    wrong = ~null & ((length != width) | (length == 0))
+    problems.add(field.name, "empty", np.flatnonzero(~is_null & (lengths == 0)), f"no {unit}")
+    nonempty = np.flatnonzero(~is_null & (lengths > 0))
+    problems.count_sample_lengths(field.name, lengths[nonempty], nonempty)
+    width = math.prod(field.shape) if field.shape else int(lengths[nonempty[0]]) if len(nonempty) else 0
+    wrong = ~is_null & ((lengths != width) | (lengths == 0))
     problems.bad |= wrong
     return width, wrong
 
@@ -287,23 +300,26 @@ def _check_lengths(
 def _cast_to_plain_lists(values: pa.Array) -> pa.Array:
     """Cast large and fixed-size lists to plain lists at every nesting level."""
 
-    def to_list_type(kind: pa.DataType) -> pa.DataType:
-        return pa.list_(to_list_type(kind.value_type)) if is_list(kind) else kind
+    def to_plain_list_type(arrow_type: pa.DataType) -> pa.DataType:
+        return pa.list_(to_plain_list_type(arrow_type.value_type)) if is_list(arrow_type) else arrow_type
 
-    target = to_list_type(values.type)
+    target = to_plain_list_type(values.type)
     return values if values.type == target else values.cast(target)
 
 
-def _scatter_rows(field: StorageField, x: Array, rows: Array, n: int) -> Array:
-    """Scatter `x` into the given `rows` of an n-row matrix. Other rows are NaN if `field.keep`, else 0."""
-    if len(rows) == n:
+def _scatter_into_full_batch(field: StorageField, x: Array, rows: Array, total_rows: int) -> Array:
+    """Expand a matrix of valid rows to the full batch size, placing them at the indices `rows`.
+
+    The other rows are filled with NaN if the column keeps missing values, and with 0 otherwise.
+    """
+    if len(rows) == total_rows:
         return x
-    full = np.full((n, x.shape[1]), np.nan if field.keep else 0, field.dtype)
+    full = np.full((total_rows, x.shape[1]), np.nan if field.keep else 0, field.dtype)
     full[rows] = x
     return full
 
 
-def _check_finite(
+def _record_non_finite_rows(
     field: StorageField, name: str, x: Array, values: pa.Array, problems: InvalidRows, rows: Array | None = None
 ) -> None:
     if x.dtype.kind != "f" or float(np.abs(x).max(initial=0.0)) <= field.largest:  # false for NaN, too
@@ -317,11 +333,11 @@ def _check_finite(
             problems.add(name, reason, bad, values[int(bad[0])].as_py(), field.keep)
 
 
-def _find_rows_with_flagged_elements(mask: Array, rows: Array, inner: int) -> Array:
-    """Return the indices of the rows with any element flagged in `mask`. `inner` is the element count per row."""
+def _find_rows_with_flagged_elements(mask: Array, rows: Array, elements_per_row: int) -> Array:
+    """Return the row indices, among `rows`, for which a flattened per-element mask has any True value."""
     if not mask.any():
         return rows[:0]
-    hit: Array = rows[mask.reshape(len(rows), inner).any(axis=1)]
+    hit: Array = rows[mask.reshape(len(rows), elements_per_row).any(axis=1)]
     return hit
 
 

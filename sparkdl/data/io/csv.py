@@ -30,25 +30,25 @@ Row = tuple[list[str], int]  # the fields, and the byte offset of the row's end
 
 
 class BackslashQuoteError(DataError):
-    """A field is invalid as standard CSV, but contains a quote after a backslash, as Spark writes by default."""
+    """CSV parsing failed, possibly because quotes are escaped with backslashes, as in files that Spark writes."""
 
 
 def detect_csv_layout(
     head: bytes, layout: TextFileLayout, options: ReaderOptions, expected: Collection[str], state: ReadState
 ) -> TextFileLayout:
-    """Find the separator, header row and column names in the first block of a file.
+    """Detect the separator, header row and column names from the first bytes of a CSV file.
 
-    The best separator reveals the most `expected` column names, and then gives rows of the most uniform width.
-    `layout.sep` wins ties.
+    Each candidate separator is tried. The one whose header contains the most `expected` column names is chosen, then
+    the one with the most consistent number of fields per row, and finally the default, `layout.sep`.
     """
-    start = _skip_lines(head, options.skip_rows or 0)
+    start = _find_offset_after_lines(head, options.skip_rows or 0)
     separators = [options.sep] if options.sep else list(dict.fromkeys((layout.sep, *SEPARATORS)))
     if hint := re.match(rb'"?sep=([\t -~])"?(?:\r\n?|\n)', head):  # written for Excel
         start, separators = max(start, hint.end()), [options.sep or hint[1].decode()]
     wanted = set(map(_normalize_column_name, expected))
     candidates = []
     for sep in separators:
-        if rows := _split_first_rows(head, start, sep, options.quote):
+        if rows := _parse_first_rows(head, start, sep, options.quote):
             index = _find_header(rows, wanted) if options.header and options.skip_rows is None else 0
             fields = rows[index][0]
             uniform = sum(len(row) == len(fields) for row, _ in rows[index:]) / len(rows)
@@ -72,7 +72,7 @@ def detect_csv_layout(
             f"seems to have a row of units or a second header under its header ({', '.join(map(repr, units[:3]))}), "
             "which is read as data. Remove that row."
         )
-    names = _name_columns(fields if options.header else [""] * len(fields), expected, state.path)
+    names = _make_unique_column_names(fields if options.header else [""] * len(fields), expected, state.path)
     return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
 
@@ -80,12 +80,12 @@ def _normalize_column_name(name: str) -> str:
     return normalize_string(name).casefold()
 
 
-def _skip_lines(block: bytes, lines: int) -> int:
+def _find_offset_after_lines(block: bytes, lines: int) -> int:
     """Return the byte offset after the given number of lines."""
     return max((end.end() for _, end in zip(range(lines), re.finditer(rb"\r\n?|\n", block), strict=False)), default=0)
 
 
-def _split_first_rows(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
+def _parse_first_rows(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
     """Split the first non-empty rows of a CSV file into fields, tolerating misplaced quotes."""
     s, q = re.escape(sep), re.escape(quote or "\0")
     field = re.compile(rf"(?: *{q}([^{q}]*(?:{q}{q}[^{q}]*)*){q} *?|([^{s}\r\n]*))(?:({s})|\r\n?|\n)".encode())
@@ -101,12 +101,12 @@ def _split_first_rows(head: bytes, start: int, sep: str, quote: str) -> list[Row
     return rows
 
 
-def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
+def _find_header(rows: Sequence[Row], expected_names: set[str]) -> int:
     """Return the index of the header row: the first row with the most expected column names.
 
     If no row has an expected name, choose the first row in which most fields are non-empty.
     """
-    matches = [len(wanted.intersection(map(_normalize_column_name, row))) for row, _ in rows]
+    matches = [len(expected_names.intersection(map(_normalize_column_name, row))) for row, _ in rows]
     widths = Counter(len(row) for row, _ in rows)
     width = max(widths, key=lambda size: (widths[size], size))
     if max(matches):  # a title may equal a column name
@@ -119,7 +119,7 @@ def _find_header(rows: Sequence[Row], wanted: set[str]) -> int:
     return index - 1 if index and is_data and len(rows[index - 1][0]) == width else index
 
 
-def _detect_units_row(body: Sequence[list[str]]) -> list[str]:
+def _detect_units_row(data_rows: Sequence[list[str]]) -> list[str]:
     """Detect a row of units, such as "kg", directly below a CSV header.
 
     Return that row's words in the columns that are otherwise numeric. Return an empty list if the row looks like data.
@@ -128,15 +128,15 @@ def _detect_units_row(body: Sequence[list[str]]) -> list[str]:
     def is_number(cell: str) -> bool:
         return re.match(NUMBER, cell.strip().replace(",", "")) is not None
 
-    columns = zip(*body, strict=False) if len(body) > MIN_ROWS_BELOW_UNITS else ()
+    columns = zip(*data_rows, strict=False) if len(data_rows) > MIN_ROWS_BELOW_UNITS else ()
     cells = [first.strip() for first, *rest in columns if any(rest) and all(map(is_number, filter(None, rest)))]
     return [] if any(map(is_number, cells)) else [c for c in cells if c not in (*MISSING_MARKERS, *PLACEHOLDERS)]
 
 
-def _name_columns(fields: Sequence[str], expected: Collection[str], path: str) -> tuple[str, ...]:
+def _make_unique_column_names(header_fields: Sequence[str], expected: Collection[str], path: str) -> tuple[str, ...]:
     """Return unique column names, spelled as in `expected` where only letter case or whitespace differs."""
     exact = set(expected)
-    names = [name if name in exact else name.strip() or f"_c{i}" for i, name in enumerate(fields)]
+    names = [name if name in exact else name.strip() or f"_c{i}" for i, name in enumerate(header_fields)]
     spellings = {_normalize_column_name(name): name for name in sorted(exact.difference(names))}
     names = [name if name in exact else spellings.get(_normalize_column_name(name), name) for name in names]
     counts = Counter(names)
@@ -171,24 +171,24 @@ class CsvParser:
         self._escaped = re.compile(f"{e}([{q}{e}])".encode())
 
     def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of consecutive blocks. `at_start` says whether they begin at the top of the file."""
+        """Parse blocks of CSV text into Arrow batches. If `at_start` (of the file) is true, skip the header lines."""
         state, rest = self._state, b""
         for lines in blocks:
             block = rest + lines
             if at_start and state.line <= self._layout.skip_lines:
-                start = _skip_lines(block, self._layout.skip_lines + 1 - state.line)
+                start = _find_offset_after_lines(block, self._layout.skip_lines + 1 - state.line)
                 state.line += count_lines(block[:start])
                 block = block[start:]
-            block, rest = self._split_complete_records(block)
+            block, rest = self._split_off_incomplete_row(block)
             if block and self._layout.names:
-                yield from self._drop_repeated_header_rows(self._split_fields(block)).to_batches()
+                yield from self._drop_repeated_header_rows(self._parse_to_string_table(block)).to_batches()
             state.line += count_lines(block)
             check_record_size(len(rest), state)
         if rest:
             raise self._build_quote_error(rest, 0, "a quoted field is never closed, so the file may be truncated")
 
-    def _split_complete_records(self, block: bytes) -> tuple[bytes, bytes]:
-        """Split a block into complete records, rewritten as standard CSV, and an unfinished last record."""
+    def _split_off_incomplete_row(self, block: bytes) -> tuple[bytes, bytes]:
+        """Split CSV text into complete rows, with standardized quoting, and a last row whose quote is still open."""
         if not self._quote or self._quote not in block:
             return block, b""
         if pc.match_substring_regex(pa.array([block], pa.large_binary()), self._simple_block)[0].as_py():
@@ -210,16 +210,16 @@ class CsvParser:
 
     def _build_quote_error(self, block: bytes, offset: int, problem: str) -> DataError:
         advice = 'Fix the line, or set the option quote to "" if quotes are ordinary characters in this file.'
-        return self._build_error(block, offset, f"{problem}. {advice}")
+        return self._build_parse_error(block, offset, f"{problem}. {advice}")
 
-    def _build_error(self, block: bytes, offset: int, message: str) -> DataError:
+    def _build_parse_error(self, block: bytes, offset: int, message: str) -> DataError:
         error = BackslashQuoteError if self._quote and b"\\" + self._quote in block else DataError
         return error(f"{self._state.format_location(block, offset)}: {message} {OPTION_HELP}")
 
-    def _split_fields(self, block: bytes) -> pa.Table:
+    def _parse_to_string_table(self, block: bytes) -> pa.Table:
         layout, options, malformed = self._layout, self._options, []
 
-        def handle_invalid(row: csv.InvalidRow) -> str:
+        def handle_malformed_row(row: csv.InvalidRow) -> str:
             if not row.text.strip(f" \t\x1a{layout.sep}") or row.text == "```":
                 return "skip"
             malformed.append(row)
@@ -230,7 +230,7 @@ class CsvParser:
             delimiter=layout.sep,
             quote_char=options.quote or False,
             newlines_in_values=True,
-            invalid_row_handler=handle_invalid,
+            invalid_row_handler=handle_malformed_row,
         )
         types = dict.fromkeys(layout.names, pa.string())
         convert = csv.ConvertOptions(check_utf8=False, column_types=types, null_values=[""], strings_can_be_null=True)
@@ -245,7 +245,7 @@ class CsvParser:
                 f"expected {row.expected_columns} fields separated by {layout.sep!r}, but found {row.actual_columns}: "
                 f'{row.text[:80]!r}. Fix the line, or set the option mode to "DROPMALFORMED" to skip such lines.'
             )
-            raise self._build_error(block, match.start() if match else 0, message) from None
+            raise self._build_parse_error(block, match.start() if match else 0, message) from None
         self._state.dropped += len(malformed)
         if not layout.keep_empty_rows and all(column.null_count for column in table.columns):
             table = table.filter(reduce(pc.or_, (column.is_valid() for column in table.columns)))

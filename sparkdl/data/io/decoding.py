@@ -24,7 +24,7 @@ NOT_WINDOWS_1252 = re.compile(rb"[\x80-\xff]{4}|[\xc2-\xc5][\x80-\xbf]|\xe2[\x80
 
 @dataclass(frozen=True)
 class TextFileLayout:
-    """The syntax of one text file, which a task needs in order to parse any part of it.
+    """The encoding, separator and header of a CSV or JSON file, so that any Spark task can parse a part of the file.
 
     Attributes:
         encoding: Encoding from the options or the byte-order mark. None means UTF-8 wherever that is valid.
@@ -51,7 +51,7 @@ class TextFileLayout:
 
 @dataclass
 class ReadState:
-    """The position of a parser in a file, and its observations so far.
+    """A CSV or JSON parser's current line number, with the warnings and skipped-row count for the file.
 
     Attributes:
         path: File name for messages.
@@ -85,7 +85,7 @@ def detect_wide_encoding(head: bytes) -> str | None:
 
 
 def check_record_size(size: int, state: ReadState) -> None:
-    """Raise DataError if an unfinished record already exceeds the size limit."""
+    """Raise DataError if a partly read CSV row or JSON value is already larger than MAX_RECORD_BYTES."""
     if size > MAX_RECORD_BYTES:
         raise DataError(
             f"{state.format_location()}: a CSV row or JSON value must be at most {MAX_RECORD_BYTES >> 20} MiB. "

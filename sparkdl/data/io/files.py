@@ -59,7 +59,7 @@ REMOTE_READ_BYTES = 4 << 20  # larger, because each read is a request
 
 @dataclass(frozen=True)
 class _DataFile:
-    """A data file: its name for messages, its location, and the partition values of its folders."""
+    """A data file's display name and location, and the column values from its Hive-style `key=value` folders."""
 
     name: str
     filesystem: fs.FileSystem
@@ -68,13 +68,16 @@ class _DataFile:
 
     def read_chunks(self) -> Iterator[bytes]:
         compression = COMPRESSIONS.get(self.path.lower().rpartition(".")[2])
-        with _translate_errors(self.name), self.filesystem.open_input_stream(self.path, compression) as stream:
+        with (
+            _convert_io_errors_to_data_error(self.name),
+            self.filesystem.open_input_stream(self.path, compression) as stream,
+        ):
             yield from iter(partial(stream.read, decoding.BLOCK_BYTES), b"")
 
 
 @dataclass(frozen=True)
 class FileTable:
-    """Data files with one common schema, as returned by `open_files`.
+    """A set of Parquet, CSV or JSON files that can be streamed as Arrow batches with one common schema.
 
     Attributes:
         schema: The selected columns.
@@ -100,7 +103,7 @@ class FileTable:
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Read all files in order, a few MiB at a time."""
         for file in self._files:
-            with _translate_errors(file.name):
+            with _convert_io_errors_to_data_error(file.name):
                 for batch in self._read(file, [name for name in self.schema.names if name not in file.partitions]):
                     yield conform_batch(batch, self.schema, file.partitions, file.name)
 
@@ -173,7 +176,7 @@ def open_files(
 
 
 def find_format(path: str | os.PathLike[str]) -> str:
-    """Return the format in which `open_files` would read a path, without opening any file."""
+    """Detect the format of the data at a path, such as "csv", from its file extensions or declared format."""
     declared = path.format if isinstance(path, DataFiles) else None
     return detect_format([file.path for file in _list_files(os.fspath(path), declared)], declared) or "parquet"
 
@@ -187,7 +190,10 @@ def _check_readable_without_spark(reader: TextReader, options: Mapping[str, obje
         raise ConfigError(f"Reader options for Parquet files require Spark; got {', '.join(options)}. {advice}")
     for name in reader.options.unsupported:
         if name in OPTION_FIELDS:
-            raise ConfigError(f"The reader option {name}={reader.all_options[name]!r} is invalid or requires Spark.")
+            raise ConfigError(
+                f"The reader option {name}={reader.all_options[name]!r} is invalid or requires Spark. Correct or "
+                "remove the option, or read the files with Spark."
+            )
         if name in options:
             hint = format_suggestion(name, OPTION_FIELDS, noun="options")
             raise ConfigError(f"The reader option {name!r} is unknown or requires Spark. {hint}")
@@ -197,27 +203,27 @@ def _check_readable_without_spark(reader: TextReader, options: Mapping[str, obje
 def _open_text_files(
     files: list[_DataFile], reader: TextReader, partitions: Mapping[str, pa.DataType], path: str
 ) -> FileTable:
-    def scan(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[ScanResult]:
+    def scan_column_formats(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[ScanResult]:
         for file in files:
             if layouts is None or file.name in layouts:
                 yield reader.scan(
                     FileSplit(file.name, file.read_chunks()), None if layouts is None else layouts[file.name]
                 )
 
-    def read(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read_file_batches(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         return table.read(FileSplit(file.name, file.read_chunks()), names)
 
-    table = reader.plan(scan, path)
+    table = reader.plan(scan_column_formats, path)
     types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}
     types |= partitions
     schema = pa.schema([(name, types[name]) for name in types if reader.columns is None or name in reader.columns])
-    return FileTable(schema, list(types), table.choices, files, read)
+    return FileTable(schema, list(types), table.choices, files, read_file_batches)
 
 
 def _open_parquet(
     files: list[_DataFile], columns: Collection[str] | None, partitions: Mapping[str, pa.DataType]
 ) -> FileTable:
-    def read(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def read_file_batches(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         present = set(schemas[file.name].names)
         return read_parquet_batches(file.path, [name for name in names if name in present], filesystem=file.filesystem)
 
@@ -227,14 +233,14 @@ def _open_parquet(
         distinct.setdefault(schema, path)
     names = list(dict.fromkeys([name for schema in distinct for name in schema.names] + list(partitions)))
     wanted = set(names if columns is None else columns)
-    types = _merge_types(distinct, wanted - partitions.keys()) | dict(partitions)
+    types = _find_common_column_types(distinct, wanted - partitions.keys()) | dict(partitions)
     schema = pa.schema([(name, types[name]) for name in names if name in wanted])
-    return FileTable(schema, names, ReaderChoices(), files, read)
+    return FileTable(schema, names, ReaderChoices(), files, read_file_batches)
 
 
 def _read_parquet_schema(file: _DataFile) -> pa.Schema:
     """Read a file's schema. Spark's INT96 timestamps are UTC instants, although PyArrow reports no zone for them."""
-    with _translate_errors(file.name), pq.ParquetFile(file.path, filesystem=file.filesystem) as parquet:
+    with _convert_io_errors_to_data_error(file.name), pq.ParquetFile(file.path, filesystem=file.filesystem) as parquet:
         instants = {column.path for column in parquet.schema if column.physical_type == "INT96"}
         utc = pa.timestamp("us", "UTC")
         return pa.schema(
@@ -242,12 +248,15 @@ def _read_parquet_schema(file: _DataFile) -> pa.Schema:
         )
 
 
-def _merge_types(schemas: Mapping[pa.Schema, str], wanted: set[str]) -> dict[str, pa.DataType]:
-    """Find a common type for each wanted column. `schemas` maps each schema to a file that has it."""
+def _find_common_column_types(schemas: Mapping[pa.Schema, str], column_names: set[str]) -> dict[str, pa.DataType]:
+    """Find, for each selected column, an Arrow type that holds its values in all Parquet files.
+
+    `schemas` maps each distinct schema to the path of an example file, for error messages.
+    """
     merged: dict[str, tuple[pa.DataType, str]] = {}
     for schema, path in schemas.items():
-        check_columns(wanted.intersection(schema.names), schema.names)
-        for field in (field for field in schema if field.name in wanted):
+        check_columns(column_names.intersection(schema.names), schema.names)
+        for field in (field for field in schema if field.name in column_names):
             known, first = merged.get(field.name, (field.type, path))
             if (common := find_common_type(known, field.type)) is None:
                 raise DataError(
@@ -289,7 +298,7 @@ def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
         if not any(map(_is_hidden, parts)) and not re.fullmatch(NEVER_DATA, parts[-1])
     ]
     if not files:
-        raise DataError(f"{name} is a folder without files. Check the data path.")
+        raise DataError(f"{name} is a folder without files to read. Check the data path.")
     return files
 
 
@@ -298,7 +307,7 @@ def _is_hidden(name: str) -> bool:
 
 
 @contextmanager
-def _translate_errors(path: str) -> Iterator[None]:
+def _convert_io_errors_to_data_error(path: str) -> Iterator[None]:
     try:
         yield
     except (OSError, pa.ArrowException) as error:
@@ -363,6 +372,6 @@ def _cast_column(values: pa.Array, field: pa.Field, path: str) -> pa.Array:
         return values if values.type == field.type else values.cast(field.type)
     except pa.ArrowInvalid as e:
         raise DataError(
-            f"column {field.name!r} is {values.type} in {path} and {field.type} in all files together, but not every "
-            f"value fits: {e}. Rewrite the files with one type."
+            f"column {field.name!r} is {values.type} in {path} and must be cast to {field.type} to match the other "
+            f"files, but not every value fits: {e}. Rewrite the files with one type."
         ) from e

@@ -36,12 +36,14 @@ def infer_partition_types(values: Sequence[dict[str, str | None]], text: Sequenc
     """
     names = dict.fromkeys(name for row in values for name in row)
     return {
-        name: pa.string() if name in text else _infer_type([v for row in values if (v := row.get(name)) is not None])
+        name: pa.string()
+        if name in text
+        else _infer_partition_column_type([v for row in values if (v := row.get(name)) is not None])
         for name in names
     }
 
 
-def _infer_type(values: list[str]) -> pa.DataType:
+def _infer_partition_column_type(values: list[str]) -> pa.DataType:
     if values and all(map(INTEGER.fullmatch, values)):
         bits = max(int(v).bit_length() for v in values)
         return pa.int32() if bits < 32 else pa.int64() if bits < 64 else pa.decimal128(38, 0)

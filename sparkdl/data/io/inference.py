@@ -1,7 +1,7 @@
-"""Column type inference for text files.
+"""Column type inference for CSV and JSON files.
 
-Each block of a column yields a profile: the value formats that fit all of its values. Profiles merge by intersection,
-so the inferred type does not depend on how the files were split into blocks or tasks.
+For each batch of a column, the number and date formats that parse all of its values are collected. These sets are
+intersected, so the inferred type does not depend on how the files were divided into batches or Spark tasks.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ Role = Literal["any", "number", "time", "clock", "code", "text", "verbatim", "un
 
 
 class ColumnType(NamedTuple):
-    """The Arrow type of a column and the format in which its values are written."""
+    """The inferred Arrow type of a CSV or JSON column, and its text format, such as day-first dates."""
 
     arrow_type: pa.DataType
     value_format: str = TEXT
@@ -66,18 +66,20 @@ class ColumnProfile:
     ambiguous: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def merge(self, other: ColumnProfile) -> None:
-        """Combine this profile with the profile of another block of the same column, in place."""
+        """Narrow a column's candidate number and date formats to those that also parse another batch, in place."""
         if self.candidates is None:
             self.candidates = other.candidates
         elif (others := other.candidates) is not None:
-            merged = {name: _merge_types(t, others[name]) for name, t in self.candidates.items() if name in others}
+            merged = {
+                name: _promote_arrow_types(t, others[name]) for name, t in self.candidates.items() if name in others
+            }
             self.candidates = {name: t for name, t in merged.items() if t is not None}
         self.has_text |= other.has_text
         self.all_quoted &= other.all_quoted
         self.ambiguous = other.ambiguous | self.ambiguous
 
 
-def _merge_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
+def _promote_arrow_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
     return pa.timestamp("us") if {a, b} == {pa.date32(), pa.timestamp("us")} else find_common_type(a, b)
 
 
@@ -138,13 +140,13 @@ class TypeInference:
         if not pa.types.is_string(column.type):
             fitting = (BOOLEAN,) if pa.types.is_boolean(column.type) else (PLAIN,)
             return ColumnProfile({} if role == "text" else dict.fromkeys(fitting, column.type), all_quoted=False)
-        allowed = self._list_formats(role)
+        allowed = self._list_candidate_value_formats(role)
         numbers = _try_parse_plain_numbers(column) if PLAIN in allowed else None
         if numbers is None:
-            probe = self._mask_missing(name, column[: formats.PROBE_ROWS]).drop_null()
+            probe = self._replace_missing_markers_with_null(name, column[: formats.PROBE_ROWS]).drop_null()
             if len(probe) and all(parse_values(probe, each) is None for each in allowed):
                 return ColumnProfile({}, True, quoted)
-        texts = (self._mask_missing(name, column) if numbers is None else column).drop_null()
+        texts = (self._replace_missing_markers_with_null(name, column) if numbers is None else column).drop_null()
         if not len(texts):
             return ColumnProfile(None, True, quoted)
         if (
@@ -153,7 +155,7 @@ class TypeInference:
             and pc.any(pc.match_substring_regex(texts, r"^(0\d+$|\+)")).as_py()
         ):
             return ColumnProfile({}, True, quoted)  # postal codes and phone numbers must reach the output intact
-        parsed = _parse_candidate_formats(texts, allowed, {} if numbers is None else {PLAIN: numbers.drop_null()})
+        parsed = _parse_in_each_format(texts, allowed, {} if numbers is None else {PLAIN: numbers.drop_null()})
         profile = ColumnProfile({key: values.type for key, values in parsed.items()}, True, quoted)
         for first, a in parsed.items():
             for second, b in parsed.items():
@@ -166,12 +168,13 @@ class TypeInference:
     def choose_types(
         self, profiles: Mapping[str, ColumnProfile], known: Mapping[str, str], path: str, semicolons: bool
     ) -> dict[str, ColumnType]:
-        """Choose the type of every column, or raise DataError if one is ambiguous.
+        """Choose each column's Arrow type and text format from the formats that parse all of its values.
 
-        Where several formats fit, the options decide first, then `known` (the formats of the training files), then the
-        unambiguous columns. `semicolons` says that a detected separator suggests a decimal comma.
+        If formats disagree, as for "01/02/2024", prefer the reader options, then the training files' formats (`known`),
+        then the formats of other columns. Raise DataError if the column is still ambiguous. `semicolons` is true if ";"
+        was detected as the separator, which makes a number such as "1.250" ambiguous.
         """
-        fitting = {name: self._filter_candidate_formats(name, profile) for name, profile in profiles.items()}
+        fitting = {name: self._drop_unsuitable_value_formats(name, profile) for name, profile in profiles.items()}
         evidence = {next(iter(only)) for each in fitting.values() if len(only := each.keys() - {PLAIN}) == 1}
         types = {}
         for name, candidates in fitting.items():
@@ -194,7 +197,9 @@ class TypeInference:
                         )
                     (choice,) = supported
                 elif choice != PLAIN or semicolons:
-                    raise _build_ambiguity_error(path, name, profiles[name].ambiguous[choice, rival], choice, rival)
+                    raise _build_ambiguous_format_error(
+                        path, name, profiles[name].ambiguous[choice, rival], choice, rival
+                    )
             if {choice, known.get(name)} == {formats.DAY_FIRST, formats.MONTH_FIRST}:
                 log.warning("%s: column %r has %s dates, but the training data was %s", path, name, choice, known[name])
             arrow_type = candidates[choice]
@@ -221,7 +226,7 @@ class TypeInference:
             with suppress(pa.ArrowInvalid):
                 if not pc.is_nan(numbers := column.cast(arrow_type)).true_count:
                     return numbers
-        texts = self._mask_missing(name, column)
+        texts = self._replace_missing_markers_with_null(name, column)
         if pa.types.is_string(arrow_type):
             return pc.coalesce(formats.rewrite_in_standard_format(texts, value_format), texts)
         if texts.null_count == len(texts):
@@ -233,8 +238,8 @@ class TypeInference:
     def _date_patterns(self) -> tuple[str, ...]:
         return tuple(filter(None, (self.options.timestamp_format, self.options.date_format)))
 
-    def _list_formats(self, role: Role) -> tuple[str, ...]:
-        """Return the value formats to try for a column, best first. `role` is its use, such as "number" or "time"."""
+    def _list_candidate_value_formats(self, role: Role) -> tuple[str, ...]:
+        """List the number, date and boolean formats to try, best first, given a column's use, such as "number"."""
         if role in ("text", "verbatim") or not self.options.infer_schema:
             return ()
         by_decimal = {None: formats.NUMBER_FORMATS, ".": (PLAIN, DECIMAL_POINT), ",": (DECIMAL_COMMA,)}
@@ -248,12 +253,12 @@ class TypeInference:
         }
         return allowed.get(role, times)
 
-    def _mask_missing(self, name: str, column: pa.Array) -> pa.Array:
+    def _replace_missing_markers_with_null(self, name: str, column: pa.Array) -> pa.Array:
         # A numeric marker such as "-1" would be a number in a Parquet file, so it stays one here.
         words = [marker for marker in self.missing if not re.match(NUMBER, marker)]
         return trim_and_mask_missing(column, (*MISSING_MARKERS, *words, *(() if name == self.label else PLACEHOLDERS)))
 
-    def _filter_candidate_formats(self, name: str, profile: ColumnProfile) -> dict[str, pa.DataType]:
+    def _drop_unsuitable_value_formats(self, name: str, profile: ColumnProfile) -> dict[str, pa.DataType]:
         """Remove unsuitable formats from a column's candidates.
 
         JSON strings are not parsed as numbers unless the column must be numeric. Class labels are not parsed as dates.
@@ -262,20 +267,24 @@ class TypeInference:
         candidates = (profile.candidates or {}).items()
         return {key: t for key, t in candidates if (name != self.label if pa.types.is_temporal(t) else numeric)}
 
-    def _choose_fallback_column_type(self, name: str, profile: ColumnProfile, known: str | None) -> ColumnType:
-        """Choose the type of a column whose values do not all match one format.
+    def _choose_fallback_column_type(
+        self, name: str, profile: ColumnProfile, training_format: str | None
+    ) -> ColumnType:
+        """Choose how to read a column when no single number or date format parses all of its values.
 
-        If it should hold numbers or times, its well-formed values are rewritten in standard form, so that the feature
-        encoder rejects only the other rows.
+        The column is read as strings, unless it is numeric and empty. If it should hold numbers or times, the expected
+        format is recorded too, so that valid values are still parsed and only malformed rows are rejected later.
         """
         role = self.roles.get(name)
         if profile.candidates is None and role == "number":
             return ColumnType(pa.float64(), PLAIN)
         if role == "number":
-            value_format = {",": DECIMAL_COMMA, ".": DECIMAL_POINT}.get(self.options.decimal or "", known)
+            value_format = {",": DECIMAL_COMMA, ".": DECIMAL_POINT}.get(self.options.decimal or "", training_format)
             return ColumnType(pa.string(), value_format if value_format in (DECIMAL_COMMA, DECIMAL_POINT) else TEXT)
         if role in ("time", "clock"):
-            value_format = next(iter(self._date_patterns), known if known in formats.TIME_FORMATS else ISO)
+            value_format = next(
+                iter(self._date_patterns), training_format if training_format in formats.TIME_FORMATS else ISO
+            )
             return ColumnType(pa.string(), value_format or ISO)
         return ColumnType(pa.string())
 
@@ -286,28 +295,30 @@ def _try_parse_plain_numbers(column: pa.Array) -> pa.Array | None:
     return None if numbers is None or pc.is_nan(numbers).true_count else numbers
 
 
-def _parse_candidate_formats(
-    texts: pa.Array, allowed: tuple[str, ...], parsed: dict[str, pa.Array]
+def _parse_in_each_format(
+    texts: pa.Array, value_formats: tuple[str, ...], parsed_by_format: dict[str, pa.Array]
 ) -> dict[str, pa.Array]:
-    """Try to parse the strings in each allowed format, and store each fully successful result in `parsed`."""
-    for name in allowed:
-        plain = parsed.get(PLAIN)
+    """Try to parse the strings in each allowed format, and store each fully successful result in `parsed_by_format`."""
+    for name in value_formats:
+        plain = parsed_by_format.get(PLAIN)
         if plain is not None and (name == DECIMAL_POINT or (name == DECIMAL_COMMA and pa.types.is_integer(plain.type))):
-            parsed[name] = plain
+            parsed_by_format[name] = plain
         elif (plain is None or name == DECIMAL_COMMA) and parse_values(texts[: formats.PROBE_ROWS], name) is not None:
             values = parse_values(texts, name)
-            parsed |= {} if values is None else {name: values}
-    return parsed
+            parsed_by_format |= {} if values is None else {name: values}
+    return parsed_by_format
 
 
-def _build_ambiguity_error(path: str, name: str, example: str, first: str, second: str) -> DataError:
-    if first in formats.NUMBER_FORMATS:
+def _build_ambiguous_format_error(
+    path: str, name: str, example: str, first_format: str, second_format: str
+) -> DataError:
+    if first_format in formats.NUMBER_FORMATS:
         problem, fix = "have a decimal mark or a thousands separator", 'decimal to "." or ","'
     else:
         year, mark = "yyyy" if re.search(r"\d{4}", example) else "yy", "/" if "/" in example else "-"
         orders = {formats.DAY_FIRST: ("dd", "MM", year), formats.MONTH_FIRST: ("MM", "dd", year)}
-        a, b = (mark.join(orders.get(order, (year, "MM", "dd"))) for order in (first, second))
-        problem, fix = f"be a {first} or a {second} date", f'dateFormat to "{a}" or "{b}"'
+        a, b = (mark.join(orders.get(order, (year, "MM", "dd"))) for order in (first_format, second_format))
+        problem, fix = f"be a {first_format} or a {second_format} date", f'dateFormat to "{a}" or "{b}"'
     return DataError(
         f"{path}: column {name!r} is ambiguous: {example!r} could {problem}. Set the option {fix}, or list the column "
         f"in data.text to keep it as text. {OPTION_HELP}"

@@ -29,13 +29,13 @@ class JsonParser:
         self._layout, self._options, self._state = layout, options, state
 
     def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of consecutive blocks. JSON has no header, so `at_start` is ignored."""
+        """Parse blocks of JSON text into Arrow batches. `at_start` only matters to the CSV parser and is ignored."""
         if self._layout.is_document:
             document = b""
             for block in blocks:
                 document += block
                 check_record_size(len(document), self._state)
-            yield from self._build_batches(self._load_objects(document, 0))
+            yield from self._rows_to_arrow_batches(self._parse_json_rows(document, 0))
             return
         for block in blocks:
             if (table := _read_with_arrow(block)) is not None:
@@ -43,19 +43,21 @@ class JsonParser:
                 yield from table.to_batches()
             else:
                 lines = enumerate(block.splitlines())
-                yield from self._build_batches([row for i, line in lines for row in self._load_objects(line, i)])
+                yield from self._rows_to_arrow_batches(
+                    [row for i, line in lines for row in self._parse_json_rows(line, i)]
+                )
             self._state.line += count_lines(block)
 
     def _reject_column_oriented_json(self, table: pa.Table) -> None:
         """Raise DataError for the default output of pandas' `to_json`, which would be one row of huge structs."""
-        if table.num_rows == 1 and table.num_columns > 1 and all(map(_has_numbered_fields, table.schema.types)):
+        if table.num_rows == 1 and table.num_columns > 1 and all(map(_is_struct_with_numeric_keys, table.schema.types)):
             raise DataError(
                 f"{self._state.path} must have one JSON object per row, but has one per column. With pandas, write it "
                 'with to_json(orient="records", lines=True, date_format="iso").'
             )
 
-    def _load_objects(self, text: bytes, line_offset: int) -> list[dict[str, Any]]:
-        """Parse one object or an array of objects."""
+    def _parse_json_rows(self, text: bytes, line_offset: int) -> list[dict[str, Any]]:
+        """Parse a JSON object, or an array of objects, into a list with one dict per data row."""
         try:
             value = json.loads(text) if text.strip() else []
             rows = value if isinstance(value, list) else [value]
@@ -74,7 +76,7 @@ class JsonParser:
             f'set the option mode to "DROPMALFORMED" to skip such lines. {OPTION_HELP}'
         )
 
-    def _build_batches(self, rows: list[dict[str, Any]]) -> Iterator[pa.RecordBatch]:
+    def _rows_to_arrow_batches(self, rows: list[dict[str, Any]]) -> Iterator[pa.RecordBatch]:
         fields, columns = [], []
         for name in dict.fromkeys(name for row in rows for name in row):
             values, metadata = [row.get(name) for row in rows], None
@@ -91,7 +93,7 @@ class JsonParser:
             yield pa.RecordBatch.from_struct_array(pa.array(rows, pa.struct([])))
 
 
-def _has_numbered_fields(arrow_type: pa.DataType) -> bool:
+def _is_struct_with_numeric_keys(arrow_type: pa.DataType) -> bool:
     return pa.types.is_struct(arrow_type) and len(arrow_type) > 0 and all(f.name.isdecimal() for f in arrow_type)
 
 

@@ -45,7 +45,7 @@ def normalize_string(text: str) -> str:
 
 
 def normalize_text(texts: pa.Array) -> pa.Array:
-    """Apply `normalize_string` to a string array."""
+    """Trim each string of an Arrow array, apply Unicode NFC normalization and replace no-break spaces."""
     texts = pc.utf8_trim_whitespace(texts)
     special = pc.invert(pc.string_is_ascii(texts))
     if not special.true_count:
@@ -99,7 +99,7 @@ def _parse_true_false_as_one_zero(numbers: pa.Array, texts: pa.Array) -> pa.Arra
 
 
 def _cast_or_null(texts: pa.Array, target: pa.DataType) -> pa.Array:
-    """Cast strings, using bisection to find the rare values that fail, such as 30 February."""
+    """Cast strings to an Arrow type, with null for invalid values such as 30 February, which bisection locates."""
     try:
         return texts.cast(target)
     except pa.ArrowInvalid:

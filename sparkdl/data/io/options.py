@@ -122,46 +122,44 @@ class ReaderOptions:
         return cls(**settings, unsupported=tuple(unsupported))
 
 
-def _parse_option(name: str, target: str, value: str) -> Any:
-    """Convert the value of one option. Return None for a value that only Spark supports."""
-
-    def reject(rule: str) -> ConfigError:
-        return ConfigError(f"The reader option {name} must be {rule}; got {value!r}.")
-
-    if isinstance(getattr(ReaderOptions, target), bool):
+def _parse_option(name: str, field_name: str, value: str) -> Any:
+    """Validate and convert a CSV or JSON reader option. Return None if only Spark's parser supports the value."""
+    if isinstance(getattr(ReaderOptions, field_name), bool):
         if value.lower() not in ("true", "false"):
-            raise reject("true or false")
+            raise ConfigError(f"The reader option {name} must be true or false; got {value!r}.")
         return value.lower() == "true"
-    if target == "skip_rows":
+    if field_name == "skip_rows":
         if not value.isdecimal():
-            raise reject("a non-negative integer")
+            raise ConfigError(f"The reader option {name} must be a non-negative integer; got {value!r}.")
         return int(value)
-    if target == "decimal" and value not in (".", ","):
-        raise reject('"." or ","')
-    if target == "encoding":
+    if field_name == "decimal" and value not in (".", ","):
+        raise ConfigError(f'The reader option {name} must be "." or ","; got {value!r}.')
+    if field_name == "encoding":
         try:
             "".encode(value)
         except LookupError:
             return None
         return codecs.lookup(value).name
-    if target in ("sep", "quote", "escape"):
+    if field_name in ("sep", "quote", "escape"):
         value = value.replace("\\t", "\t").replace("\0", "")
-        if value in ("\n", "\r") or (target == "sep" and not value):
-            raise reject("a character other than a line break")
+        if value in ("\n", "\r") or (field_name == "sep" and not value):
+            raise ConfigError(f"The reader option {name} must be a character other than a line break; got {value!r}.")
         return value if len(value) <= 1 and value.isascii() else None
-    if target == "mode":
+    if field_name == "mode":
         return value.upper() if value.upper() in ("FAILFAST", "DROPMALFORMED") else None
-    return None if target.endswith("_format") and date_pattern_to_regex(value) is None else value
+    return None if field_name.endswith("_format") and date_pattern_to_regex(value) is None else value
 
 
 def merge_options(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Combine two sets of reader options. `options` overrides `defaults`, also under another name or letter case."""
+    """Override default reader options with `options`, matching aliases (sep, delimiter) and ignoring letter case."""
 
-    def identify(name: str) -> str:
+    def normalize_option_name(name: str) -> str:
         return _FIELDS_BY_LOWER_NAME.get(name.lower(), name.lower())
 
-    overridden = set(map(identify, options))
-    return {name: value for name, value in defaults.items() if identify(name) not in overridden} | dict(options)
+    overridden = set(map(normalize_option_name, options))
+    return {name: value for name, value in defaults.items() if normalize_option_name(name) not in overridden} | dict(
+        options
+    )
 
 
 def is_listing_option(name: str) -> bool:

@@ -1,6 +1,6 @@
 """The reader for CSV and JSON files, used in the local process and on Spark executors alike.
 
-Reading takes two passes. `TextReader.plan` scans all rows to validate them and infer column types. `TextTable.read`
+Reading takes two passes. `TextReader.infer_schema` validates all rows and infers column types. `TextTable.read`
 then converts any part of a file. The caller supplies the bytes, so this module needs no file system and no Spark.
 """
 
@@ -41,9 +41,9 @@ class FileSplit(NamedTuple):
 
 @dataclass
 class ScanResult:
-    """The result of validating part of a text file and collecting its column formats.
+    """The errors, warnings and candidate column types from the type-inference pass over part of a CSV or JSON file.
 
-    If `rescan` is true, the whole file must be scanned again with the corrected `layout`.
+    If `rescan` is true, the whole file must be scanned again with the parser settings in `layout`.
     """
 
     state: ReadState
@@ -64,7 +64,10 @@ Scanner = Callable[[Mapping[str, TextFileLayout] | None], Iterable[ScanResult]]
 
 
 class TextReader:
-    """Detects the layout and column types of CSV or JSON files. See `open_files` for the arguments."""
+    """Detects the encoding, separator, header and column types of CSV or JSON files.
+
+    See `sparkdl.data.io.files.open_files` for the arguments.
+    """
 
     def __init__(
         self,
@@ -118,7 +121,7 @@ class TextReader:
         )
         try:
             if layout is None:
-                result.layout, blocks = self._detect_layout(split.chunks, result.state)
+                result.layout, blocks = self._detect_encoding_and_dialect(split.chunks, result.state)
             else:
                 blocks = decode_blocks(split.chunks, layout, result.state)
         except DataError as error:
@@ -126,7 +129,7 @@ class TextReader:
         if layout is None and not complete:
             return replace(result, rescan=True)
         try:
-            self._profile_columns(self.parse(blocks, result.layout, result.state, split.at_start), result)
+            self._find_candidate_column_types(self.parse(blocks, result.layout, result.state, split.at_start), result)
         except DataError as error:
             result.error = str(error)
             undecided = split.at_start and not result.layout.escape and self.options.escape is None
@@ -155,7 +158,7 @@ class TextReader:
                 raise DataError(message)
         finished.sort(key=lambda result: result.state.path)
         layouts = {result.state.path: result.layout for result in finished}
-        profiles = self._collect_columns(finished)
+        profiles = self._merge_candidate_column_types(finished)
         if not profiles:
             raise DataError(f"{path} is empty: it has no rows and no columns. Check the program that wrote it.")
         self._log_warnings(finished, profiles)
@@ -180,16 +183,18 @@ class TextReader:
     def parse(
         self, blocks: Iterable[bytes], layout: TextFileLayout, state: ReadState, at_start: bool
     ) -> Iterator[pa.RecordBatch]:
-        """Parse UTF-8 blocks into batches whose columns are not yet converted."""
+        """Parse blocks of CSV or JSON text into Arrow batches, without yet casting columns to their inferred types."""
         parser = CsvParser if self.format == "csv" else JsonParser
         return parser(layout, self.options, state).parse(blocks, at_start)
 
-    def _normalize_scalar_type(self, leaf: pa.DataType) -> pa.DataType:
-        if pa.types.is_null(leaf):  # the elements of lists that are all empty
+    def _normalize_scalar_type(self, arrow_type: pa.DataType) -> pa.DataType:
+        if pa.types.is_null(arrow_type):  # the elements of lists that are all empty
             return pa.string()
-        return pa.int64() if self.format == "json" and pa.types.is_integer(leaf) else leaf
+        return pa.int64() if self.format == "json" and pa.types.is_integer(arrow_type) else arrow_type
 
-    def _detect_layout(self, chunks: Iterator[bytes], state: ReadState) -> tuple[TextFileLayout, Iterator[bytes]]:
+    def _detect_encoding_and_dialect(
+        self, chunks: Iterator[bytes], state: ReadState
+    ) -> tuple[TextFileLayout, Iterator[bytes]]:
         """Detect a file's encoding, separator and header from its first block of bytes.
 
         Return the detected settings and an iterator over all blocks as UTF-8, including the first block.
@@ -216,8 +221,8 @@ class TextReader:
             layout = replace(layout, is_document=True, splittable=False)
         return layout, chain([head], blocks)
 
-    def _profile_columns(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
-        """Find the value formats that match each selected column, and record them in `result`."""
+    def _find_candidate_column_types(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
+        """Record in `result` which number, date and boolean formats parse all values of each selected column."""
         selected = None if self.columns is None else set(self.columns)
         for batch in batches:
             for column, values in zip(batch.schema, batch.columns, strict=True):
@@ -228,7 +233,7 @@ class TextReader:
             if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):
                 result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
 
-    def _collect_columns(self, results: Sequence[ScanResult]) -> dict[str, ColumnProfile]:
+    def _merge_candidate_column_types(self, results: Sequence[ScanResult]) -> dict[str, ColumnProfile]:
         profiles = {name: ColumnProfile() for name in dict.fromkeys(n for r in results for n in r.layout.names)}
         for result in results:
             merge_profiles(profiles, result.profiles)
@@ -239,12 +244,12 @@ class TextReader:
         kept = profiles.keys() - (blank.difference(self._expected) if self.options.header else set())
         return {name: profile for name, profile in profiles.items() if name in kept}
 
-    def _log_warnings(self, results: Sequence[ScanResult], present: Collection[str]) -> None:
+    def _log_warnings(self, results: Sequence[ScanResult], column_names: Collection[str]) -> None:
         """Log each distinct warning once, naming the first file that it applies to."""
         paths: dict[str, set[str]] = {}
         for result in results:
             names = set(result.layout.names)
-            absent = [name for name in self._expected if names and name in present and name not in names]
+            absent = [name for name in self._expected if names and name in column_names and name not in names]
             lacks = [f"has no column {name!r}, so its rows get missing values there." for name in absent]
             for warning in (*result.state.warnings, *lacks):
                 paths.setdefault(warning, set()).add(result.state.path)

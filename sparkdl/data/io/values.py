@@ -107,27 +107,30 @@ def rewrite_in_standard_format(texts: pa.Array, value_format: str) -> pa.Array:
     for regex in regexes:
         fields = pc.extract_regex(texts, f"(?i)^{regex}$")
         if fields.null_count < len(fields):
-            times = pc.coalesce(times, _format_iso(fields))
+            times = pc.coalesce(times, _regex_matches_to_iso8601(fields))
     return times
 
 
-def _format_iso(matches: pa.StructArray) -> pa.Array:
+def _regex_matches_to_iso8601(matches: pa.StructArray) -> pa.Array:
     """Assemble ISO 8601 strings from the named groups of a date regex."""
     groups = dict(zip((field.name for field in matches.type), matches.flatten(), strict=True))
     names = ("year", "month", "day", "hour", "minute", "second", "fraction", "half", "offset")
     year, month, day, hour, minute, second, fraction, half, offset = (groups.get(n, pa.scalar("")) for n in names)
     join = pc.binary_join_element_wise
 
-    def pad(digits: pa.Array) -> pa.Array:
+    def pad_to_two_digits(digits: pa.Array) -> pa.Array:
         return pc.utf8_lpad(digits.cast(pa.string()), 2, "0")
 
     century = pc.if_else(pc.less(year, "69"), "20", "19")  # the POSIX rule
     year = pc.if_else(pc.equal(pc.binary_length(year), 2), join(century, year, ""), year)
-    month = pc.coalesce(pad(pc.add(pc.index_in(pc.ascii_lower(month), pa.array(MONTHS)), 1)), month)
-    hours, half = pad(hour).cast(pa.int64()), pc.ascii_upper(half)
+    month = pc.coalesce(pad_to_two_digits(pc.add(pc.index_in(pc.ascii_lower(month), pa.array(MONTHS)), 1)), month)
+    hours, half = pad_to_two_digits(hour).cast(pa.int64()), pc.ascii_upper(half)
     hours = pc.if_else(pc.and_(pc.not_equal(half, ""), pc.equal(hours, 12)), 0, hours)
     hours = pc.if_else(pc.equal(half, "PM"), pc.add(hours, 12), hours)
-    date, clock = join(year, pad(month), pad(day), "-"), join(pad(hours), pad(minute), pad(second), ":")
+    date, clock = (
+        join(year, pad_to_two_digits(month), pad_to_two_digits(day), "-"),
+        join(pad_to_two_digits(hours), pad_to_two_digits(minute), pad_to_two_digits(second), ":"),
+    )
     offset = pc.replace_substring(pc.ascii_upper(offset), "UTC", "Z")
     return pc.if_else(pc.equal(hour, ""), date, join(date, "T", clock, ".", pc.utf8_rpad(fraction, 6, "0"), offset, ""))
 

@@ -68,7 +68,11 @@ def to_wall_clock(instants: pa.Array, zone: str) -> pa.Array:
 
 
 def _is_system_v_daylight_saving_time(standard_us: Array) -> Array:
-    """Apply Java's SystemV rule: daylight saving time lasts from the last Sunday of April to that of October."""
+    """Return a mask of the timestamps that fall in daylight saving time in Java's legacy "SystemV/..." time zones.
+
+    That period lasts from the last Sunday of April to the last Sunday of October. The input is local standard time in
+    microseconds.
+    """
     times = standard_us.astype("datetime64[us]")
     january = times.astype("datetime64[Y]").astype("datetime64[M]")
     start, end = (

@@ -1,8 +1,9 @@
-"""Assignment of rows to minibatches, as a function of only the row count, batch size and seed.
+"""Deterministic shuffling of rows into minibatches, independent of the number of workers.
 
-Rows are numbered 0..N-1 in hash order, and each shard is a contiguous range. The numbers are cut into equal strata.
-Each epoch shuffles every stratum and then takes one row from each in turn, so every shard contributes its share to
-every minibatch. Strata take turns in bit-reversed order, which spreads any range evenly (van der Corput 1935).
+All rows are sorted by a hash of their content, and each worker holds a contiguous range of them. The sorted rows are
+also divided into equal blocks (strata). Each epoch shuffles every block and then draws rows from the blocks
+round-robin, so that every worker contributes proportionally to every minibatch. Blocks are visited in bit-reversed
+order, which spaces out each worker's blocks evenly (van der Corput 1935).
 """
 
 from __future__ import annotations
@@ -46,16 +47,16 @@ class BatchPlan:
             raise DataError("there are no training rows. Check the filter, the split and data.handle_invalid.")
         if self.batch_size < 1:
             raise ConfigError(f"training.batch_size must be at least 1; got {self.batch_size}.")
-        if self.steps_per_epoch is not None and not 1 <= self.steps_per_epoch <= self._max_steps:
+        if self.steps_per_epoch is not None and not 1 <= self.steps_per_epoch <= self._max_steps_per_epoch:
             raise ConfigError(
-                f"training.steps_per_epoch must be in [1, {self._max_steps}] with {self.rows:,} rows in batches of "
-                f"{self.batch_size:,}; got {self.steps_per_epoch}. Leave it out to use all rows."
+                f"training.steps_per_epoch must be in [1, {self._max_steps_per_epoch}] with {self.rows:,} rows in "
+                f"batches of {self.batch_size:,}; got {self.steps_per_epoch}. Leave it out to use all rows."
             )
 
     @property
     def steps(self) -> int:
         """Number of minibatches per epoch."""
-        return self._max_steps if self.steps_per_epoch is None else self.steps_per_epoch
+        return self._max_steps_per_epoch if self.steps_per_epoch is None else self.steps_per_epoch
 
     def batches(self, start: int, stop: int, epoch: int) -> Sequence[Array]:
         """Select the rows that one shard contributes to each minibatch of an epoch.
@@ -70,17 +71,20 @@ class BatchPlan:
         Returns:
             One array of row indices per step, relative to `start`. An array may be empty.
         """
-        position, row = self._shuffle_epoch(start, stop, epoch)
+        position, row = self._compute_shuffled_row_positions(start, stop, epoch)
         order = np.argsort(position)
         bounds = np.searchsorted(position[order], self.batch_size * np.arange(1, self.steps + 1))
         return np.split(row[order], bounds)[: self.steps]
 
     @property
-    def _max_steps(self) -> int:
+    def _max_steps_per_epoch(self) -> int:
         return -(-self.rows // self.batch_size)
 
-    def _shuffle_epoch(self, start: int, stop: int, epoch: int) -> tuple[Array, Array]:
-        """Return the shuffled positions of the rows in [start, stop), and their indices relative to `start`."""
+    def _compute_shuffled_row_positions(self, start: int, stop: int, epoch: int) -> tuple[Array, Array]:
+        """Find where one worker's rows, with global indices in [start, stop), fall in an epoch's shuffled order.
+
+        Return the positions in that order and the matching row indices, relative to `start`.
+        """
         n = self.rows
         strata = 1 << (min(self.batch_size, n, MAX_STRATA).bit_length() - 1)
         edges = np.arange(strata + 1) * n // strata

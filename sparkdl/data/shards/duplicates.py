@@ -53,10 +53,10 @@ class OccurrenceCounter:
 
 
 class DuplicateSplitter:
-    """Splits duplicate rows between training and validation according to `valid_fraction`.
+    """Divides identical rows between the training and validation sets in the ratio given by `valid_fraction`.
 
-    Duplicates have the same hash, so they all reach one shard, initially on the same side of the split. They are
-    interchangeable, so the result does not depend on their arrival order.
+    Rows are first split by a hash of their content, which would put all copies of a row in the same set. This class
+    moves some of the copies to the other set. The outcome does not depend on the order of the rows.
 
     Attributes:
         stats: Corrections to the training statistics for the rows that were moved.
@@ -81,14 +81,14 @@ class DuplicateSplitter:
             yield valid, rows
             return
         moved = rows.filter(pa.array(~stays))
-        self._update_stats(moved, 1 if valid else -1)
+        self._update_stats_for_moved_rows(moved, 1 if valid else -1)
         yield not valid, moved
         if stays.any():
             yield valid, rows.filter(pa.array(stays))
 
-    def _update_stats(self, rows: pa.RecordBatch, times: int) -> None:
-        """Update the statistics for rows moved into the training set (`times` = 1) or out of it (`times` = -1)."""
+    def _update_stats_for_moved_rows(self, rows: pa.RecordBatch, sign: int) -> None:
+        """Update the statistics for rows moved into the training set (`sign` = 1) or out of it (`sign` = -1)."""
         columns = batch_to_columns(rows)
         x = columns["x"].reshape(rows.num_rows, -1)
         training_rows = TrainingRows(x, rows.column("y"), columns.get("w"), columns["h"])
-        self.stats.learn(self._packing, training_rows, np.ones(len(x), bool), times)
+        self.stats.learn(self._packing, training_rows, np.ones(len(x), bool), sign)

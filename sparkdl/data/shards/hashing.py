@@ -30,7 +30,7 @@ SPLIT = np.uint64(0x5851F42D4C957F2D)  # makes the split independent of the orde
 
 
 def mix64(z: Array) -> Array:
-    """Scramble z (uint64), in place: the finaliser of splitmix64 (Steele, Lea and Flood 2014), a bijection."""
+    """Hash a uint64 array in place with the invertible SplitMix64 bit mixer (Steele, Lea and Flood 2014)."""
     t = np.empty_like(z)
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         np.right_shift(z, np.uint64(shift), out=t)
@@ -42,9 +42,9 @@ def mix64(z: Array) -> Array:
 
 
 def hash_rows(x: Array) -> Array:
-    """Hash each row of a uint8 matrix (N, width) as mix64(sum(mix64(word ^ position key))) over 8-byte words.
+    """Compute a fast, non-cryptographic 64-bit hash of each row of a uint8 matrix.
 
-    The hash is not cryptographic, which makes it about ten times faster on narrow rows.
+    Each 8-byte word is XORed with a constant for its position and hashed. The sum of these hashes is hashed again.
     """
     n, width = x.shape
     words = -(-width // 8)
@@ -126,7 +126,7 @@ def prefix_with_key_hash(key: Array, content: Array) -> Array:
 
 
 def assign_shards(h: Array, parts: int) -> Array:
-    """Return the shard index (N,) of each hash. Shard r of P owns the range [r/P, (r+1)/P) * 2**64."""
+    """Map 64-bit row hashes to shard indices, by dividing the hash space into `parts` equal, consecutive ranges."""
     return (((h >> np.uint64(32)) * np.uint64(parts)) >> np.uint64(32)).astype(np.int64)
 
 

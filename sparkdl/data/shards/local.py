@@ -86,13 +86,17 @@ def write_local_shards(
     directory = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
     try:
         with ExitStack() as stack:
-            packing, blocks = _pack_dataset(batches, spec, placement, None if valid is None else False, preprocess)
+            packing, blocks = _convert_batches_to_shard_format(
+                batches, spec, placement, None if valid is None else False, preprocess
+            )
             writers = [
                 stack.enter_context(TrainValidWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing))
                 for part in range(parts)
             ]
             if valid is not None:
-                blocks = chain(blocks, _pack_dataset(valid, spec, placement, True, preprocess, packing)[1])
+                blocks = chain(
+                    blocks, _convert_batches_to_shard_format(valid, spec, placement, True, preprocess, packing)[1]
+                )
             for block in blocks:
                 writers[block.part].add(block)
             handles = tuple(writer.close() for writer in writers)
@@ -102,18 +106,22 @@ def write_local_shards(
         raise
 
 
-def _pack_dataset(
+def _convert_batches_to_shard_format(
     batches: Iterable[pa.RecordBatch],
     spec: DataSpec,
     placement: Placement,
-    valid: bool | None,
+    is_validation: bool | None,
     preprocess: Preparation | None,
-    like: PackingSpec | None = None,
+    training_packing: PackingSpec | None = None,
 ) -> tuple[PackingSpec, Iterator[PackedRows]]:
     stream = iter(batches)
     first = next(stream, None)
     if first is None:
-        raise DataError("the data have no rows. Check the path, the filter and the dates.")
-    packing = match_training_types(resolve(spec if like is None else like.validation_spec, first.schema), preprocess)
-    packing = packing if like is None else align_packing(packing, like)
-    return packing, pack_batches(chain([first], stream), packing, placement, int(bool(valid)), valid)
+        raise DataError(
+            "the data have no rows. Check the data path and any row filter or date range applied to the input."
+        )
+    packing = match_training_types(
+        resolve(spec if training_packing is None else training_packing.validation_spec, first.schema), preprocess
+    )
+    packing = packing if training_packing is None else align_packing(packing, training_packing)
+    return packing, pack_batches(chain([first], stream), packing, placement, int(bool(is_validation)), is_validation)

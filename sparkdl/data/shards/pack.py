@@ -40,7 +40,11 @@ FIRST_ROWS = 64  # read first to infer an undeclared shape
 
 
 class PackedRows(NamedTuple):
-    """A message to a shard writer: either a block of rows, or a task's statistics as JSON in `note`."""
+    """A batch of rows that is sent to the writer of one shard (a worker's share of the dataset).
+
+    `part` is the shard index, and `valid` marks validation rows. A task's last message has no rows and instead carries
+    the task's dataset statistics, as JSON in `note`.
+    """
 
     part: int
     valid: bool
@@ -49,10 +53,10 @@ class PackedRows(NamedTuple):
 
 
 class LabelledRows(NamedTuple):
-    """The M usable rows of a batch of N labeled rows.
+    """The rows of a labeled batch that passed validation, as NumPy arrays.
 
-    `rows` holds their features, targets and sample weights, and `h` (M,) their hashes. The mask `usable` (N,) marks
-    their positions in the original batch.
+    `rows` holds their features, targets and sample weights, and `h` their content hashes. The boolean mask `usable`
+    marks their positions in the original batch.
     """
 
     rows: StoredRows
@@ -82,14 +86,14 @@ def pack_batches(
         Blocks with the columns x (fixed-size bytes), y, optional weight w, optional variable-length values v and hash
         h, then one block of statistics.
     """
-    packer = _RowPacker(packing, place, valid)
+    packer = _ShardFormatConverter(packing, place, valid)
     pending: list[tuple[pa.RecordBatch, Array]] = []
     for batch in batches:
         offset = 0
         while offset < batch.num_rows:
-            piece = batch.slice(offset, packer.rows_per_slice)
+            piece = batch.slice(offset, packer.max_rows_per_batch)
             offset += piece.num_rows
-            if (packed := packer.pack(piece)) is not None:
+            if (packed := packer.convert_batch(piece)) is not None:
                 rows, in_valid = packed
                 shard = placement.assign_rows_to_ranks(rows.column("h").to_numpy())
                 pending.append((rows, 2 * shard + in_valid))
@@ -138,9 +142,9 @@ def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 
 
     Return None if no row is usable.
     """
-    packer = _RowPacker(packing, 0, valid=True)  # validation rows add no statistics
+    packer = _ShardFormatConverter(packing, 0, valid=True)  # validation rows add no statistics
     packer.stats.rows = start
-    packed = packer.pack(batch)
+    packed = packer.convert_batch(batch)
     if text := format_row_errors(packer.stats, packing):
         raise DataError(text)
     if packed is None:
@@ -148,8 +152,11 @@ def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 
     return LabelledRows(batch_to_rows(packed[0]), packed[0].column("h").to_numpy(), packer.usable)
 
 
-class _RowPacker:
-    """Converts one task's rows to the shard storage format. Undeclared shapes are inferred from the first rows."""
+class _ShardFormatConverter:
+    """Validates Arrow batches and converts them to the binary format of the workers' data files (shards).
+
+    Also collects dataset statistics. If no sample shape was declared, the first rows determine it.
+    """
 
     def __init__(self, packing: PackingSpec, place: int, valid: bool | None) -> None:
         assert packing.label is not None
@@ -162,30 +169,30 @@ class _RowPacker:
         self._payloads: Array | None = None
 
     @property
-    def rows_per_slice(self) -> int:
+    def max_rows_per_batch(self) -> int:
         """Number of rows to convert per call, chosen so that their features take at most about FLUSH_BYTES."""
         if self.features.shape is None:
             return 1 if self.features.kind == "image" else FIRST_ROWS
         rows = max(1, FLUSH_BYTES // self.features.row_bytes)
         return min(rows, max_batch_rows(self.features.table) or rows)
 
-    def pack(self, piece: pa.RecordBatch) -> tuple[pa.RecordBatch, Array] | None:
+    def convert_batch(self, batch: pa.RecordBatch) -> tuple[pa.RecordBatch, Array] | None:
         """Convert a batch to the shard storage format, dropping invalid rows.
 
         Return the converted rows and a mask that is True for the validation set, or None if no row remains.
         """
-        spec, problems = self.spec, InvalidRows(piece.num_rows, self._partition, self.stats.rows)
+        spec, problems = self.spec, InvalidRows(batch.num_rows, self._partition, self.stats.rows)
         if self.features.kind == "table":
-            table = expand_vectors(piece, spec, problems)
+            table = expand_vectors(batch, spec, problems)
             rows, self._categories = pack_records(self.features.table, table, spec.missing, problems)
             self._payloads = pack_payloads(self.features.table, table, spec.missing, problems, rows)
             x = rows.view(f"V{rows.itemsize}")[:, None]
         else:
-            x, self.features = read_matrix(self.features, piece, problems)
-        y = self._read_target(piece, problems)
-        w = None if spec.weight is None else _read_weights(spec.weight, piece, problems)
+            x, self.features = read_matrix(self.features, batch, problems)
+        y = self._read_target_column(batch, problems)
+        w = None if spec.weight is None else _read_sample_weights(spec.weight, batch, problems)
         for name in filter(None, (*spec.key, spec.valid_column)):
-            problems.add(name, "null", np.flatnonzero(null_mask(get_decoded_column(piece, name))), "null")
+            problems.add(name, "null", np.flatnonzero(null_mask(get_decoded_column(batch, name))), "null")
         self.stats.add_invalid_rows(problems)
         kept = (
             ~problems.bad
@@ -198,42 +205,45 @@ class _RowPacker:
         if not kept.all():
             ok = pa.array(kept)
             keys = pa.record_batch(
-                {name: get_decoded_column(piece, name) for name in (*spec.key, spec.valid_column) if name}
+                {name: get_decoded_column(batch, name) for name in (*spec.key, spec.valid_column) if name}
             )
-            x, y, piece = x[kept], y.filter(ok), keys.filter(ok) if keys.num_columns else keys
+            x, y, batch = x[kept], y.filter(ok), keys.filter(ok) if keys.num_columns else keys
             self._categories = {name: coded.rows(kept) for name, coded in self._categories.items()}
             self._payloads = None if self._payloads is None else self._payloads[kept]
             w = None if w is None else w.filter(ok)
-        return self._build_packed_batch(piece, np.ascontiguousarray(x), y, w)
+        return self._build_output_batch(batch, np.ascontiguousarray(x), y, w)
 
-    def _read_target(self, piece: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
+    def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
         if self.label.kind == "tags":
-            return _to_fixed_binary(encode_tags(piece, self.label.name, self.spec.tags, problems))
+            return _to_fixed_binary(encode_tags(batch, self.label.name, self.spec.tags, problems))
         if self.label.kind not in ("list", "vector", "scalars"):
-            return read_scalar_column(self.label, piece, problems)
-        y, self.label = read_matrix(self.label, piece, problems)
+            return read_scalar_column(self.label, batch, problems)
+        y, self.label = read_matrix(self.label, batch, problems)
         return _to_fixed_binary(y)
 
-    def _compute_labeled_row_mask(self, y: pa.Array, absent: int) -> Array:
-        """Return a mask (N,) of the labeled rows. `absent` is the label value that marks a row as unlabeled."""
-        value = pa.scalar(str(absent) if self.label.kind == "string" else absent, y.type)
+    def _compute_labeled_row_mask(self, y: pa.Array, unlabeled_value: int) -> Array:
+        """Return a mask (N,) of the labeled rows, meaning those whose label is not `unlabeled_value`."""
+        value = pa.scalar(str(unlabeled_value) if self.label.kind == "string" else unlabeled_value, y.type)
         return np.asarray(pc.not_equal(y, value).fill_null(True).to_numpy(zero_copy_only=False))
 
-    def _build_packed_batch(
-        self, piece: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None
+    def _build_output_batch(
+        self, batch: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None
     ) -> tuple[pa.RecordBatch, Array]:
         spec = self.spec
-        h = _compute_row_hashes(spec.key, piece, x, y, w)
+        h = _compute_row_hashes(spec.key, batch, x, y, w)
         if self._valid is not None:
             valid = np.full(len(x), self._valid)
         elif spec.valid_column is not None:
-            valid = np.asarray(get_decoded_column(piece, spec.valid_column).to_numpy(zero_copy_only=False))
+            valid = np.asarray(get_decoded_column(batch, spec.valid_column).to_numpy(zero_copy_only=False))
         else:
             valid = validation_mask(h, spec.valid_fraction)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = TrainingRows(x, y, None if w is None else w.to_numpy(), h, self._categories)
         self.stats.learn(self._packing, rows, ~valid)
-        columns = [_attach_metadata("x", _to_fixed_binary(x), self.features), _attach_metadata("y", y, self.label)]
+        columns = [
+            _attach_dtype_and_shape_metadata("x", _to_fixed_binary(x), self.features),
+            _attach_dtype_and_shape_metadata("y", y, self.label),
+        ]
         columns += [] if w is None else [(pa.field("w", pa.float64()), w)]
         if self._payloads is not None:
             assert self.stats.table is not None
@@ -251,8 +261,8 @@ def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
-def _read_weights(name: str, piece: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
-    w = read_scalar_column(StorageField((name,), "float", "float64"), piece, problems)
+def _read_sample_weights(name: str, batch: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
+    w = read_scalar_column(StorageField((name,), "float", "float64"), batch, problems)
     negative = np.flatnonzero(w.to_numpy() < 0)
     if len(negative):
         problems.add(name, "negative weight", negative, w[int(negative[0])].as_py())
@@ -260,13 +270,13 @@ def _read_weights(name: str, piece: pa.RecordBatch, problems: InvalidRows) -> pa
 
 
 def _compute_row_hashes(
-    key: tuple[str, ...], piece: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None
+    key: tuple[str, ...], batch: pa.RecordBatch, x: Array, y: pa.Array, w: pa.Array | None
 ) -> Array:
     content = [hash_rows(x.view(np.uint8)), hash_column(y), *([] if w is None else [hash_column(w)])]
     if not key:
         return combine_hashes(content)
     return prefix_with_key_hash(
-        combine_hashes([hash_column(get_decoded_column(piece, name)) for name in key]), combine_hashes(content)
+        combine_hashes([hash_column(get_decoded_column(batch, name)) for name in key]), combine_hashes(content)
     )
 
 
@@ -276,16 +286,19 @@ def _to_fixed_binary(x: Array) -> pa.Array:
     return pa.FixedSizeBinaryArray.from_buffers(pa.binary(x.shape[1] * x.itemsize), len(x), [None, pa.py_buffer(x)])
 
 
-def _attach_metadata(name: str, values: pa.Array, field: StorageField) -> tuple[pa.Field, pa.Array]:
+def _attach_dtype_and_shape_metadata(name: str, values: pa.Array, field: StorageField) -> tuple[pa.Field, pa.Array]:
     """Pair a column with an Arrow field whose metadata records its dtype and shape."""
     metadata = {"dtype": field.dtype, "shape": json.dumps(field.shape)}
     return pa.field(name, values.type, metadata=metadata), values
 
 
-def _split_by_shard(pending: list[tuple[pa.RecordBatch, Array]]) -> Iterator[PackedRows]:
-    """Split buffered rows into one block per group, where group = 2 * shard + is_validation."""
-    rows = concat_batches([r for r, _ in pending])
-    group = np.concatenate([g for _, g in pending])
+def _split_by_shard(buffered_batches: list[tuple[pa.RecordBatch, Array]]) -> Iterator[PackedRows]:
+    """Regroup buffered rows by destination shard, yielding separate batches for training and validation rows.
+
+    Each buffered batch comes with one destination per row, encoded as 2 * shard index + (1 if validation else 0).
+    """
+    rows = concat_batches([r for r, _ in buffered_batches])
+    group = np.concatenate([g for _, g in buffered_batches])
     if (group != group[0]).any():
         order = np.argsort(group, kind="stable")
         rows, group = rows.take(pa.array(order)), group[order]

@@ -35,7 +35,10 @@ class Placement:
     def __post_init__(self) -> None:
         indices = sorted(part for part in self.parts if part is not None)
         if not indices or indices != list(range(len(indices))):
-            raise InvalidValueError(f"Each data partition 0..P-1 needs one rank that reads it; got {self.parts}.")
+            raise InvalidValueError(
+                "Placement.parts must list each rank's data partition index (or None), using 0, 1, 2, ... exactly "
+                f"once each, so that every partition has one rank that reads it; got {self.parts}."
+            )
 
     @classmethod
     def of(cls, ranks: int, idle: int = 0, ranges: int | None = None) -> Placement:
@@ -56,7 +59,7 @@ class Placement:
 
     @cached_property
     def partition_ranks(self) -> Array:
-        """The ranks (P,) that read data, ordered by the range of row hashes that each rank reads."""
+        """An array that maps each data partition's index to the worker rank that reads the partition."""
         pairs = [(part, rank) for rank, part in enumerate(self.parts) if part is not None]
         return np.array([rank for _, rank in sorted(pairs)], np.int64)
 
@@ -72,7 +75,7 @@ class Placement:
         return self._rank_by_hash_range[assign_shards(h, len(self._rank_by_hash_range))]
 
     def get_hash_ranges(self, rank: int) -> list[int]:
-        """List the ranges of row hashes whose rows one worker reads.
+        """List the hash buckets assigned to one worker. Rows are distributed by bucketing a hash of each row.
 
         Args:
             rank: The worker's rank.
@@ -91,7 +94,7 @@ class Placement:
 
     @cached_property
     def _rank_by_hash_range(self) -> Array:
-        """For each range of row hashes, the worker rank that reads its rows."""
+        """An array that maps each hash bucket of rows to the worker rank that reads the bucket."""
         parts = len(self.partition_ranks)
         ranges = self.ranges or parts
         return self.partition_ranks[np.arange(ranges) * parts // ranges]

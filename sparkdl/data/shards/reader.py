@@ -23,7 +23,7 @@ BAG_EXPANSION = 24  # approximate bytes of n-grams per byte of stored text
 
 
 class ShardReader:
-    """Reads preprocessed batches (x, y, w) from one shard.
+    """Reads preprocessed batches of features x, targets y and sample weights w from one worker's data files.
 
     x has shape (N, *shape). y holds int64 class indices, or float64 targets (N, *target_shape). w holds float64 weights
     (N,) or is None. Files are memory-mapped on first use, which can raise `ShardMissing`.
@@ -115,13 +115,13 @@ class ShardReader:
 
     @cached_property
     def _cached_train_rows(self) -> Batch | None:
-        return self._preprocess_small_shard(self._train_shard, self.handle.train.bytes)
+        return self._preprocess_shard_if_cacheable(self._train_shard, self.handle.train.bytes)
 
     @cached_property
     def _cached_valid_rows(self) -> Batch | None:
-        return self._preprocess_small_shard(self._valid_shard, self.handle.valid.bytes)
+        return self._preprocess_shard_if_cacheable(self._valid_shard, self.handle.valid.bytes)
 
-    def _preprocess_small_shard(self, shard: Shard, file_bytes: int) -> Batch | None:
+    def _preprocess_shard_if_cacheable(self, shard: Shard, file_bytes: int) -> Batch | None:
         """Preprocess all rows of a shard for caching across epochs. Return None if the shard is empty or too large."""
         info = self.info
         width = 8 * (math.prod(info.shape) + math.prod(info.target_shape) + 1)

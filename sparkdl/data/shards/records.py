@@ -1,4 +1,4 @@
-"""Lossless packing of numeric columns with mixed dtypes into fixed-size records."""
+"""Lossless storage of numeric columns with mixed dtypes as NumPy structured arrays."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class RecordLayout:
         return [packed[position] for position in self._positions]
 
     def unpack_matrix(self, rows: Array) -> Array:
-        """Unpack rows (N,), structured or as raw bytes, into a matrix (N, D) of their common dtype."""
+        """Convert a structured array, or its raw bytes, to a matrix (rows, columns) of the columns' common dtype."""
         rows = rows.view(self.dtype)
         packed = np.concatenate([rows[name] for name in self.dtype.names or ()], axis=1, dtype=self._common)
         return packed.take(self._positions, axis=1)

@@ -1,4 +1,4 @@
-"""Shard files: one worker's rows, memory-mapped and indexed in hash order."""
+"""Shard files: memory-mapped Arrow files that hold one worker's share of the dataset."""
 
 from __future__ import annotations
 
@@ -73,9 +73,10 @@ class StoredRows(NamedTuple):
 
 
 class Shard:
-    """A memory-mapped shard file, in which row i is the row with the i-th smallest hash.
+    """Random access to the rows of a memory-mapped file that holds one worker's training or validation data.
 
-    A shard may be larger than memory: above RESIDENT_BYTES, only one record batch is resident at a time.
+    Rows are indexed in the order of their hashes, so indices do not depend on the order of writing. The file may be
+    larger than memory: above RESIDENT_BYTES, pages are released after each read.
 
     Args:
         piece: Path, row count and checksum of the file to open.
@@ -91,13 +92,14 @@ class Shard:
         self._batches: list[dict[str, Any]] = []
         self._record: RecordLayout | None = None  # set if the features have mixed dtypes
         self._page_ranges: list[tuple[int, int]] = []  # each batch's start and length in the file, in whole pages
-        hashes = self._open() if self.rows else np.empty(0, np.uint64)
+        hashes = self._map_file_and_read_hashes() if self.rows else np.empty(0, np.uint64)
         self._starts = np.cumsum([0, *(len(b["h"]) for b in self._batches)])
         checksum = int(hashes.sum(dtype=np.uint64))
         if (len(hashes), checksum) != (piece.rows, piece.checksum):
             raise ShardMissing(
-                f"{piece.path} holds {len(hashes)} rows with checksum {checksum:x}; expected {piece.rows} with "
-                f"{piece.checksum:x}"
+                f"The cached training data file {piece.path} is corrupt: it holds {len(hashes)} rows with checksum "
+                f"{checksum:x}; expected {piece.rows} with "
+                f"checksum {piece.checksum:x}. Run training again to rewrite the file."
             )
         self._order = np.argsort(hashes, kind="stable").astype(np.uint32 if self.rows < 2**32 else np.int64)
 
@@ -118,7 +120,7 @@ class Shard:
 
     @property
     def hashes(self) -> Array:
-        """The hashes of all rows (rows,) uint64, ascending."""
+        """The uint64 hash of each row, in ascending order, which is also the order in which rows are indexed."""
         h: Array = np.concatenate([np.empty(0, np.uint64), *(b["h"] for b in self._batches)])[self._order]
         return h
 
@@ -143,7 +145,7 @@ class Shard:
                 rows = position[destinations] - self._starts[i]
                 for name, target in out.items():
                     target[destinations] = _take_rows(batch[name], rows)
-                self._release_pages(i)
+                self._release_memory_pages(i)
         x = out["x"] if self._record is None else self._record.unpack_matrix(out["x"])
         return StoredRows(attach_payloads(x, out.get("v")), out["y"], out.get("w"))
 
@@ -173,7 +175,7 @@ class Shard:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _open(self) -> Array:
+    def _map_file_and_read_hashes(self) -> Array:
         """Map the file, create views of its columns, and return the row hashes in file order."""
         try:
             with open(self._path, "rb") as f:
@@ -185,21 +187,21 @@ class Shard:
                 batch = reader.get_batch(i)
                 self._record = parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
                 self._batches.append(batch_to_columns(batch))
-                self._page_ranges.append(_find_page_range(batch, buffer.address))
+                self._page_ranges.append(_find_memory_page_range(batch, buffer.address))
                 hashes.append(self._batches[i]["h"].copy())
-                self._release_pages(i)
+                self._release_memory_pages(i)
         except (OSError, ValueError, pa.ArrowInvalid) as e:
             raise ShardMissing(f"Cannot open the shard file {self._path}: {e}") from e
         return np.concatenate(hashes)
 
-    def _release_pages(self, i: int) -> None:
-        """Release the pages of record batch `i` of a large file. They stay in the kernel's page cache.
+    def _release_memory_pages(self, batch_index: int) -> None:
+        """Release the pages of record batch `batch_index` of a large file. They stay in the kernel's page cache.
 
         This must happen right after each read, because the kernel may map a whole huge page around each row that is
         touched.
         """
         if self._map is not None and len(self._map) > RESIDENT_BYTES and hasattr(mmap, "MADV_DONTNEED"):
-            self._map.madvise(mmap.MADV_DONTNEED, *self._page_ranges[i])
+            self._map.madvise(mmap.MADV_DONTNEED, *self._page_ranges[batch_index])
 
 
 def attach_payloads(records: Array, payloads: Array | None) -> Array:
@@ -227,19 +229,19 @@ def batch_to_rows(batch: pa.RecordBatch) -> StoredRows:
 
 def batch_to_columns(batch: pa.RecordBatch) -> dict[str, Any]:
     """Return a zero-copy view of each column of an Arrow batch in shard storage format, by column name."""
-    return {f.name: _view_column(f, batch.column(f.name)) for f in batch.schema}
+    return {f.name: _view_column_as_numpy(f, batch.column(f.name)) for f in batch.schema}
 
 
-def _find_page_range(batch: pa.RecordBatch, base: int) -> tuple[int, int]:
-    """Return the page-aligned (start, length) of a batch's buffers, in bytes from the address `base`."""
+def _find_memory_page_range(batch: pa.RecordBatch, base_address: int) -> tuple[int, int]:
+    """Return the page-aligned byte offset and length of an Arrow batch in a file mapped at `base_address`."""
     buffers = [b for column in batch.columns for b in column.buffers() if b is not None and b.size]
-    start = min(b.address for b in buffers) - base
-    stop = max(b.address + b.size for b in buffers) - base
+    start = min(b.address for b in buffers) - base_address
+    stop = max(b.address + b.size for b in buffers) - base_address
     start -= start % mmap.PAGESIZE
     return start, stop - start
 
 
-def _view_column(field: pa.Field, values: pa.Array) -> Any:
+def _view_column_as_numpy(field: pa.Field, values: pa.Array) -> Any:
     """View a shard file's column as a NumPy array without copying. Variable-length columns stay Arrow arrays."""
     if pa.types.is_string(values.type) or pa.types.is_large_binary(values.type):
         return values

@@ -1,4 +1,4 @@
-"""Writing of packed rows to shard files."""
+"""Writers for shard files, the Arrow files on local disk that hold each worker's share of the dataset."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ class ShardWriter:
         self._rows += rows.num_rows
         self._checksum += int(rows.column("h").to_numpy().sum(dtype=np.uint64))
         if self._pending_bytes >= self._batch_bytes:
-            with _explain_full_disk(self._path, self._written):
+            with _convert_disk_full_error(self._path, self._written):
                 self._flush()
 
     def close(self) -> ShardFile:
-        """Finish the file and return its description."""
+        """Finish writing the shard file, and return its path, row count, size and checksum."""
         if not self._rows:
             return ShardFile("", 0, 0, 0)
-        with _explain_full_disk(self._path, self._written):
+        with _convert_disk_full_error(self._path, self._written):
             self._flush()
             self._close_file()
         os.replace(self._temporary_path, self._path)
@@ -95,7 +95,7 @@ class ShardWriter:
 
 
 @contextmanager
-def _explain_full_disk(path: str, written: int) -> Iterator[None]:
+def _convert_disk_full_error(path: str, bytes_written: int) -> Iterator[None]:
     """Convert a disk-full error to a TrainingError that names the host, the folder and the setting to change."""
     try:
         yield
@@ -105,8 +105,8 @@ def _explain_full_disk(path: str, written: int) -> Iterator[None]:
         folder = os.path.dirname(path)
         setting = "spark.local.dir" if "SPARK_LOCAL_DIRS" in os.environ else "TMPDIR"
         raise TrainingError(
-            f"no space is left on host {socket.gethostname()} in {folder}: {written / 1e6:,.0f} MB of a shard were "
-            f"written before the disk filled up. Free some space, or set a folder on a larger disk in {setting}."
+            f"no space is left on host {socket.gethostname()} in {folder}: {bytes_written / 1e6:,.0f} MB of a shard "
+            f"were written before the disk filled up. Free some space, or set a folder on a larger disk in {setting}."
         ) from e
 
 
@@ -128,7 +128,7 @@ class TrainValidWriter:
         self._stats, self._duplicates = DatasetStats(), None if packing is None else DuplicateSplitter(packing)
 
     def add(self, block: PackedRows) -> None:
-        """Write a block of rows, or merge a block of statistics."""
+        """Append received rows to the training or validation file, and accumulate any statistics sent with them."""
         if block.note is not None:
             self._stats.merge(DatasetStats.from_json(block.note))
         if block.rows is not None:

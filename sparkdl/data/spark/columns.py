@@ -47,7 +47,7 @@ def plan_spark_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Tab
     Return the new DataFrame and a function that restores the original columns from its Arrow batches.
     """
     columns, groups = select_bundled_columns(df, names)
-    return columns, partial(_unbundle_batches, tuple(names), groups)
+    return columns, partial(_split_array_columns_in_batches, tuple(names), groups)
 
 
 def bundle_columns(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
@@ -78,7 +78,7 @@ def unbundle_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups
     return pa.RecordBatch.from_arrays([columns[i] for i in range(len(names))], list(names))
 
 
-def _unbundle_batches(
+def _split_array_columns_in_batches(
     names: Sequence[str], groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     return (unbundle_columns(batch, names, groups) for batch in batches)
@@ -96,18 +96,18 @@ def repartition_by_id(df: DataFrame, parts: int, name: str) -> DataFrame:
     if hasattr(df, "repartitionById"):
         return df.repartitionById(parts, name)
     # Up to Spark 4.0 there is only hash partitioning, so map each ID to a number that hashes to it.
-    numbers = F.array(*(F.lit(number) for number in _find_partition_keys(parts)))
+    numbers = F.array(*(F.lit(number) for number in _find_key_hashing_to_each_partition(parts)))
     return df.repartition(parts, F.get(numbers, quote_column(name)))
 
 
 @lru_cache(maxsize=8)
-def _find_partition_keys(parts: int) -> tuple[int, ...]:
+def _find_key_hashing_to_each_partition(num_partitions: int) -> tuple[int, ...]:
     """Find, for each partition, an integer that Spark's hash partitioning assigns to it."""
-    keys: Array = np.full(parts, -1)
-    start, step = 0, 16 * parts
+    keys: Array = np.full(num_partitions, -1)
+    start, step = 0, 16 * num_partitions
     while (keys < 0).any():
         numbers = np.arange(start, start + step, dtype=np.uint32)
-        keys[_murmur3(numbers).astype(np.int64) % parts] = numbers
+        keys[_murmur3(numbers).astype(np.int64) % num_partitions] = numbers
         start += step
     return tuple(keys.tolist())
 

@@ -47,7 +47,7 @@ def summarize_error(error: BaseException) -> str:
         return (
             detail
             if missing is None
-            else f"{detail} on an executor{_describe_interpreter()}. {_advise_install(missing[1])}"
+            else f"{detail} on an executor{_describe_executor_python()}. {_format_install_advice(missing[1])}"
         )
     causes = JAVA_ERROR.findall(text)
     cause = causes[-1].strip() if causes else text.strip().split("\n\n")[0]
@@ -77,7 +77,7 @@ def convert_ingest_error(error: Exception) -> Exception:
     return TrainingError(f"Spark could not prepare the data: {summarize_error(error)}")
 
 
-def _describe_interpreter() -> str:
+def _describe_executor_python() -> str:
     """Return a clause that names the executors' Python interpreter, or "" if it is unknown."""
     session = SparkSession.getActiveSession()
     with suppress(*SPARK_ENDED):
@@ -86,7 +86,7 @@ def _describe_interpreter() -> str:
     return ""
 
 
-def _advise_install(module: str) -> str:
+def _format_install_advice(module: str) -> str:
     """Return advice for a module that is installed on the driver but not on the executors."""
     session = SparkSession.getActiveSession()
     connect = session is not None and is_connect_session(session)

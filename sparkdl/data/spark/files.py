@@ -53,7 +53,7 @@ __all__ = ["CHOICES_KEY", "get_reader_choices", "read_files"]
 
 log = logging.getLogger(__name__)
 
-CHOICES_KEY = "sparkdl.reader"  # column metadata that carries ReaderChoices from `read_files` to the model
+CHOICES_KEY = "sparkdl.reader"  # column metadata that carries reader settings from `read_files` to the model
 LINE = "_sparkdl_line"  # Spark's default name, "value", could clash with a partition column
 
 
@@ -96,7 +96,7 @@ def read_files(
     listing = {key: value for key, value in options.items() if is_listing_option(key)}
     file_format = detect_format(paths, format)
     try:
-        file_format = file_format or detect_format(_load_lines(spark, paths, listing).inputFiles()) or "parquet"
+        file_format = file_format or detect_format(_load_raw_lines(spark, paths, listing).inputFiles()) or "parquet"
         if format is None and file_format == "parquet" and _has_delta_log(spark, paths[0]):
             raise build_delta_error(name)
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
@@ -111,7 +111,7 @@ def read_files(
             rows = read_with_spark_parser(spark, paths, reader, listing)
             choices = ReaderChoices(select_storable_options(reader.all_options), {"format": file_format})
         else:
-            rows, choices = _read_text(_load_lines(spark, paths, listing), reader, name)
+            rows, choices = _parse_csv_or_json_lines(_load_raw_lines(spark, paths, listing), reader, name)
     except SPARK_ERRORS as error:
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
     return (
@@ -133,7 +133,7 @@ def _store_reader_options_in_metadata(df: DataFrame, choices: ReaderChoices, lab
 
 
 def _has_delta_log(spark: Any, path: str) -> bool:
-    """Return whether a path is a Delta table. Spark Connect cannot see the log, so there the answer is False."""
+    """Return whether a folder is a Delta table. Always False on Spark Connect, which cannot check for `_delta_log`."""
     if is_connect_session(spark):
         return False
     folder = spark._jvm.org.apache.hadoop.fs.Path(path)
@@ -144,23 +144,26 @@ def _has_delta_log(spark: Any, path: str) -> bool:
 def _read_binary_format(
     spark: SparkSession, paths: list[str], reader: TextReader, options: Mapping[str, Any]
 ) -> DataFrame:
-    """Read a format that has its own schema, keeping partition columns as strings where they must be text."""
+    """Read Parquet, ORC or another self-describing format with Spark.
+
+    Partition columns that are declared as text stay strings, so that a folder `zip=01067` keeps its leading zero.
+    """
     source = spark.read.format(reader.format).options(**options)
     rows = source.load(paths[0] if len(paths) == 1 else paths)
     text = {f.name for f in rows.schema if f.name in reader.text_columns and f.dataType != T.StringType()}
     if not text or reader.format not in ("parquet", "orc", "avro"):
         return rows
-    text &= set(_load_lines(spark, paths, options).columns)
+    text &= set(_load_raw_lines(spark, paths, options).columns)
     fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]
     return source.schema(T.StructType(fields)).load(paths)
 
 
-def _load_lines(spark: SparkSession, paths: list[str], options: Mapping[str, Any]) -> DataFrame:
-    """Load the undecoded lines and the partition columns. Carriage returns stay part of the lines."""
+def _load_raw_lines(spark: SparkSession, paths: list[str], options: Mapping[str, Any]) -> DataFrame:
+    """Load text files as a DataFrame with one raw line per row, plus partition columns. Carriage returns are kept."""
     return spark.read.format("text").schema(f"{LINE} string").options(**options, lineSep="\n").load(paths)
 
 
-def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFrame, ReaderChoices]:
+def _parse_csv_or_json_lines(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFrame, ReaderChoices]:
     use_driver_python(source.sparkSession)
     start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
     lines = source.select(
@@ -173,14 +176,14 @@ def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFr
         lines = lines.where(~F.substring_index("uri", "/", -1).isin(accompanying))
     uris: dict[str, str] = {}
 
-    def scan(layouts: Mapping[str, TextFileLayout] | None) -> Iterator[ScanResult]:
-        selected = lines.where("split < 2") if layouts is None else _select_files(lines, layouts, uris)
-        task = partial(_scan_splits, reader, layouts or {})
+    def scan_column_formats(layouts: Mapping[str, TextFileLayout] | None) -> Iterator[ScanResult]:
+        selected = lines.where("split < 2") if layouts is None else _filter_lines_by_file(lines, layouts, uris)
+        task = partial(_infer_types_of_file_splits, reader, layouts or {})
         for uri, result in selected.mapInArrow(task, "uri string, result string").collect():
             uris[_to_display_path(uri)] = uri
-            yield _decode_scan_result(result)
+            yield _scan_result_from_json(result)
 
-    table = reader.plan(scan, name)
+    table = reader.plan(scan_column_formats, name)
     keys = [key for key in source.columns if key != LINE]
     folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
     partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}
@@ -189,8 +192,8 @@ def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFr
     if reader.columns is not None and types.keys() >= set(reader.columns):  # else later errors list all columns
         types = {key: value for key, value in types.items() if key in reader.columns}
     schema = from_arrow_schema(pa.schema(list(types.items())))
-    task = partial(_read_splits, table, to_arrow_schema(schema), partitions)
-    rows = _select_files(lines, table.layouts, uris).mapInArrow(task, schema)
+    task = partial(_parse_file_splits, table, to_arrow_schema(schema), partitions)
+    rows = _filter_lines_by_file(lines, table.layouts, uris).mapInArrow(task, schema)
     # Naive times are features as written. In all other columns they get Spark's usual type, in the session time zone.
     naive = [f.name for f in schema if f.dataType == T.TimestampNTZType() and f.name not in reader.inference.roles]
     if naive and reader.inference.default_role == "unused":
@@ -198,8 +201,13 @@ def _read_text(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFr
     return rows, table.choices
 
 
-def _select_files(lines: DataFrame, layouts: Mapping[str, TextFileLayout], uris: Mapping[str, str]) -> DataFrame:
-    """Select the lines of the given files. Each file that is not splittable goes to a single task, in order."""
+def _filter_lines_by_file(
+    lines: DataFrame, layouts: Mapping[str, TextFileLayout], uris: Mapping[str, str]
+) -> DataFrame:
+    """Filter a DataFrame of text lines to the files named in `layouts`.
+
+    A file that must be parsed sequentially, such as CSV with multiline fields, is moved to one partition in line order.
+    """
     parts = []
     for splittable in (True, False):
         if chosen := [uris[path] for path, layout in layouts.items() if layout.splittable == splittable]:
@@ -217,13 +225,18 @@ def _to_display_path(uri: str) -> str:
     return "/" + path.removeprefix("file:").lstrip("/") if path.startswith("file:") else str(redact(path))
 
 
-def _group_lines_by_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, FileSplit]]:
-    """Reassemble a task's lines into file splits, each with the URI of its file."""
-    for (uri, code), runs in groupby(_join_lines(batches), key=lambda run: run[:2]):
-        yield uri, FileSplit(_to_display_path(uri), _coalesce_chunks(run[2] for run in runs), code < 2, bool(code % 2))
+def _group_lines_by_file_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, FileSplit]]:
+    """Group a Spark task's text lines by input split (a byte range of a file), yielding (URI, split)."""
+    for (uri, code), runs in groupby(_join_lines_per_file_split(batches), key=lambda run: run[:2]):
+        yield (
+            uri,
+            FileSplit(
+                _to_display_path(uri), _regroup_into_fixed_size_blocks(run[2] for run in runs), code < 2, bool(code % 2)
+            ),
+        )
 
 
-def _join_lines(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, bytes]]:
+def _join_lines_per_file_split(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, bytes]]:
     """Concatenate consecutive lines of the same file split, yielding (file URI, split identifier, text)."""
     for batch in batches:
         uris, codes, lines = batch.columns
@@ -234,8 +247,8 @@ def _join_lines(batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[str, int, b
             start = stop
 
 
-def _coalesce_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Regroup chunks into blocks of BLOCK_BYTES, the same blocks that are read without Spark."""
+def _regroup_into_fixed_size_blocks(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Regroup byte strings into blocks of BLOCK_BYTES, the same blocks that the parser receives without Spark."""
     buffer = bytearray()
     for chunk in chunks:
         buffer += chunk
@@ -245,15 +258,15 @@ def _coalesce_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
     yield bytes(buffer)
 
 
-def _scan_splits(
+def _infer_types_of_file_splits(
     reader: TextReader, layouts: Mapping[str, TextFileLayout], batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Validate a Spark task's file splits and collect the value formats of their columns.
+    """Validate the CSV or JSON lines of one Spark task, and yield each input split's candidate column types.
 
-    The results for completed files are merged in the task, to limit memory use on the driver.
+    The results for complete files are merged in the task, to limit memory use on the driver.
     """
     results, merged = [], None
-    for uri, split in _group_lines_by_split(batches):
+    for uri, split in _group_lines_by_file_split(batches):
         result = reader.scan(split, layouts.get(split.path))
         if split.at_start and split.at_end and not result.rescan:
             if merged is None:
@@ -263,22 +276,22 @@ def _scan_splits(
                 result.profiles = {}
         results.append((uri, result))
     for uri, result in results:
-        yield pa.record_batch({"uri": [uri], "result": [_encode_scan_result(result)]})
+        yield pa.record_batch({"uri": [uri], "result": [_scan_result_to_json(result)]})
 
 
-def _read_splits(
+def _parse_file_splits(
     table: TextTable,
     schema: pa.Schema,
     partitions: Mapping[str, Mapping[str, str | None]],
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    for _, split in _group_lines_by_split(batches):
+    for _, split in _group_lines_by_file_split(batches):
         for batch in table.read(split, schema.names):
             yield conform_batch(batch, schema, partitions[split.path], split.path)
 
 
-def _encode_scan_result(result: ScanResult) -> str:
-    """Serialize a scan result as JSON, so that the driver does not have to unpickle task output."""
+def _scan_result_to_json(result: ScanResult) -> str:
+    """Serialize a task's type-inference result as JSON, so that the driver does not have to unpickle task output."""
     profiles = {}
     for name, profile in result.profiles.items():
         types = profile.candidates
@@ -289,7 +302,7 @@ def _encode_scan_result(result: ScanResult) -> str:
     )
 
 
-def _decode_scan_result(text: str) -> ScanResult:
+def _scan_result_from_json(text: str) -> ScanResult:
     state, layout, profiles, error, rescan = json.loads(text)
     for name, (encoded, has_text, all_quoted, ambiguous) in profiles.items():
         types = encoded and {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}

@@ -1,6 +1,6 @@
-"""Persist the shard handles of a fit in Spark, one per partition.
+"""Cache the locations of the workers' data files (shards) in Spark, with one partition per shard.
 
-The cached blocks give later tasks a locality preference for the executor that holds their shard.
+Spark prefers to run a task where its partition is cached, so training tasks run on the executor that has their files.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class HandleRdd:
 
     def __init__(self, written: DataFrame) -> None:
         with require_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
-            self.rdd: RDD[ShardHandle] = written.rdd.map(_read_handle_row).persist(StorageLevel.MEMORY_AND_DISK)
+            self.rdd: RDD[ShardHandle] = written.rdd.map(_shard_handle_from_row).persist(StorageLevel.MEMORY_AND_DISK)
 
     def collect(self) -> tuple[ShardHandle, ...]:
         with require_executors(self.rdd.context):
@@ -87,7 +87,7 @@ class HandleFrame:
     """Caches the locations of the shard files in a locally checkpointed DataFrame, for Spark Connect.
 
     `persist` is unreliable here: UDFs are pickled again for every job, and different bytes miss the cache. A checkpoint
-    has no lineage, so `renew` must be called after an executor is lost.
+    has no lineage, so `invalidate_cache` must be called after an executor is lost.
     """
 
     def __init__(self, written: DataFrame) -> None:
@@ -113,7 +113,7 @@ class HandleFrame:
         If writing the shards failed, run one task per core and pass an empty description instead.
         """
         frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
-        frame.mapInArrow(partial(_apply_to_handles, fn, self._checkpoint is not None), HANDLES).toArrow()
+        frame.mapInArrow(partial(_call_for_each_shard, fn, self._checkpoint is not None), HANDLES).toArrow()
 
     def renew(self) -> None:
         self._checkpoint = None
@@ -133,9 +133,9 @@ def encode_handle(handle: ShardHandle) -> pa.RecordBatch:
 
 
 def decode_handles(batches: Any) -> Iterator[ShardHandle]:
-    """Yield each shard's file locations and statistics from Arrow batches that `encode_handle` created."""
+    """Yield each shard's file locations and statistics from Arrow batches that `shard_handle_to_arrow` created."""
     for batch in batches:
-        yield from map(_parse_handle, batch.column(0).to_pylist())
+        yield from map(_shard_handle_from_json, batch.column(0).to_pylist())
 
 
 def exclude_modules_from_gc() -> None:
@@ -151,19 +151,19 @@ def exclude_modules_from_gc() -> None:
         _frozen_modules = len(sys.modules)
 
 
-def _apply_to_handles(
-    fn: Callable[[ShardHandle], None], written: bool, batches: Iterator[pa.RecordBatch]
+def _call_for_each_shard(
+    fn: Callable[[ShardHandle], None], shards_exist: bool, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    for handle in decode_handles(batches) if written else (NOWHERE for _ in batches):
+    for handle in decode_handles(batches) if shards_exist else (NOWHERE for _ in batches):
         fn(handle)
     return iter(())
 
 
-def _read_handle_row(row: tuple[str]) -> ShardHandle:
+def _shard_handle_from_row(row: tuple[str]) -> ShardHandle:
     exclude_modules_from_gc()
-    return _parse_handle(row[0])
+    return _shard_handle_from_json(row[0])
 
 
-def _parse_handle(text: str) -> ShardHandle:
+def _shard_handle_from_json(text: str) -> ShardHandle:
     part, train, valid, stats = json.loads(text)
     return ShardHandle(part, ShardFile(*train), ShardFile(*valid), stats)

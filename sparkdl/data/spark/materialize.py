@@ -1,8 +1,8 @@
-"""Materialization of a DataFrame as one shard per worker on the executors' disks, in a single pass.
+"""Write a DataFrame to the executors' local disks in one pass, as one shard (share of the rows) per worker.
 
-The first stage validates rows and packs them into blocks of a few MiB, each addressed to a shard. After a shuffle, the
-second stage writes each shard to local scratch space and yields a small handle. The handles are persisted: later jobs
-run over them, and their lineage rebuilds a lost shard.
+The first Spark stage validates the rows and groups them by destination shard. After a shuffle, the second stage writes
+each shard and returns its file paths. Spark caches these paths, so later jobs run next to the files and a lost shard
+can be recomputed.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class SparkShards:
         over: Callable[[Placement, LabelMap | None, Preparation], SparkShards],
     ) -> None:
         self.kept, self.handles, self.info = kept, handles, info
-        self._folder, self._over = folder, over
+        self._folder, self._reshard = folder, over
 
     def delete(self) -> None:
         """Delete the shard files, and unpersist the Spark dataset that records their locations."""
@@ -103,14 +103,15 @@ class SparkShards:
             if any((a.rows, a.checksum) != (b.rows, b.checksum) for a, b in zip(old[1:3], new[1:3], strict=True)):
                 raise TrainingError(
                     f"shard {old.part} was lost, and its source has changed since it was written: it had "
-                    f"{old.train.rows:,} training and {old.valid.rows:,} validation rows, and now has a different "
-                    f"{new.train.rows:,} and {new.valid.rows:,}. Restart training on a fixed snapshot of the data."
+                    f"{old.train.rows:,} training and {old.valid.rows:,} validation rows, and rereading gave "
+                    "different content, with "
+                    f"{new.train.rows:,} and {new.valid.rows:,} rows. Restart training on a fixed snapshot of the data."
                 )
         self.handles = handles
 
     def over(self, placement: Placement) -> SparkShards:
         """Reshard the data for another assignment of rows to workers, keeping the fitted labels and preprocessing."""
-        return self._over(placement, self.info.labels, self.info.preprocess)
+        return self._reshard(placement, self.info.labels, self.info.preprocess)
 
     def __enter__(self) -> SparkShards:
         return self
@@ -168,12 +169,16 @@ def write_shards(
                 )
             )
         try:
-            kept = persist_handles(_plan_shard_write(tables, placement, folder, share, scan=True))
+            kept = persist_handles(
+                _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=True)
+            )
             handles = kept.collect()
         except SPARK_ERRORS as e:
             if not is_direct_read_error(e):
                 raise
-            kept = persist_handles(_plan_shard_write(tables, placement, folder, share, scan=False))
+            kept = persist_handles(
+                _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=False)
+            )
             handles = kept.collect()
         info = build_data_info(handles, packing, labels, preprocess, placement)
     except BaseException as e:
@@ -188,10 +193,10 @@ def write_shards(
     rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
     log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)
 
-    def over(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
+    def reshard(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
         return write_shards(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess, share=share)
 
-    return SparkShards(kept, handles, info, folder, over)
+    return SparkShards(kept, handles, info, folder, reshard)
 
 
 def resolve_packing(df: DataFrame, spec: DataSpec) -> PackingSpec:
@@ -217,63 +222,74 @@ def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
     return converted
 
 
-def _plan_shard_write(
-    tables: Sequence[tuple[DataFrame, PackingSpec, bool | None]],
+def _build_shard_writing_dataframe(
+    datasets: Sequence[tuple[DataFrame, PackingSpec, bool | None]],
     placement: Placement,
     folder: str,
-    share: Share | None,
-    scan: bool,
+    broadcast: Share | None,
+    allow_direct_read: bool,
 ) -> DataFrame:
     """Build a lazy DataFrame that writes the shard files when evaluated, with one result row describing each shard.
 
-    Each entry of `tables` is (DataFrame, storage settings, whether it is validation data). If `scan` is true, tasks may
-    read Parquet files directly.
+    Each entry of `datasets` is (DataFrame, storage settings, whether it is validation data). If `allow_direct_read` is
+    true, tasks may read Parquet files with PyArrow, bypassing the JVM.
     """
-    packed, packings = [], [packing for _, packing, _ in tables]
-    shared = SimpleNamespace(value=packings) if share is None else share(packings)
-    for i, (df, packing, valid) in enumerate(tables):
+    packed, packings = [], [packing for _, packing, _ in datasets]
+    shared = SimpleNamespace(value=packings) if broadcast is None else broadcast(packings)
+    for i, (df, packing, valid) in enumerate(datasets):
         names = packing.spec.read_columns
-        source, read = (scan and plan_direct_read(df, names)) or plan_spark_read(df, names)
+        source, read = (allow_direct_read and plan_direct_read(df, names)) or plan_spark_read(df, names)
         packed.append(
-            source.mapInArrow(partial(_run_task, _run_pack_task, shared, i, (read, placement, valid)), BLOCKS)
+            source.mapInArrow(
+                partial(
+                    _call_with_storage_settings, _group_partition_rows_by_shard, shared, i, (read, placement, valid)
+                ),
+                BLOCKS,
+            )
         )
     blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
-    return blocks.mapInArrow(partial(_run_task, partial(_run_write_task, folder), shared, 0, ()), HANDLES)
+    return blocks.mapInArrow(
+        partial(_call_with_storage_settings, partial(_write_partition_to_shard, folder), shared, 0, ()), HANDLES
+    )
 
 
-def _run_task(
+def _call_with_storage_settings(
     task: Callable[..., Iterator[pa.RecordBatch]],
     packings: Any,
-    index: int,
-    extra: Any,
+    dataset_index: int,
+    extra_args: Any,
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
-    """Run a shard preparation function on an executor's input batches.
+    """Call `task` on a partition's Arrow batches, passing the column storage settings that the driver shared.
 
-    `packings` holds the storage settings of all datasets, and `index` selects the dataset. The function receives that
-    dataset's settings, the `extra` arguments and the batches.
+    `packings.value` lists the settings of the training and validation data, and `dataset_index` selects one of them.
+    The call is `task(settings, *extra_args, batches)`.
     """
-    return task(packings.value[index], *extra, batches)
+    return task(packings.value[dataset_index], *extra_args, batches)
 
 
-def _run_pack_task(
-    packing: PackingSpec, read: TableReader, placement: Placement, valid: bool | None, batches: Iterator[pa.RecordBatch]
+def _group_partition_rows_by_shard(
+    packing: PackingSpec,
+    read_batches: TableReader,
+    placement: Placement,
+    is_validation: bool | None,
+    batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
     context = TaskContext.get()
     assert context is not None
     pending: list[PackedRows] = []
     size = 0
-    for block in pack_batches(read(batches), packing, placement, context.partitionId(), valid):
+    for block in pack_batches(read_batches(batches), packing, placement, context.partitionId(), is_validation):
         pending.append(block)
         size += 0 if block.rows is None else block.rows.nbytes
         if size >= FLUSH_BYTES or block.note is not None:
-            yield _serialize_blocks(pending)
+            yield _serialize_rows_for_shuffle(pending)
             pending, size = [], 0
     exclude_modules_from_gc()
 
 
-def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
+def _serialize_rows_for_shuffle(blocks: list[PackedRows]) -> pa.RecordBatch:
     part, valid, rows, note = zip(*blocks, strict=True)
     return pa.RecordBatch.from_arrays(
         [
@@ -286,7 +302,9 @@ def _serialize_blocks(blocks: list[PackedRows]) -> pa.RecordBatch:
     )
 
 
-def _run_write_task(folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _write_partition_to_shard(
+    folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
     """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
     context = TaskContext.get()
     assert context is not None
@@ -308,17 +326,17 @@ def resolve_scratch_folder(folder: str) -> str:
     return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
 
 
-def _delete_shards(kept: PersistedHandles, folder: str, handles: tuple[ShardHandle, ...] = ()) -> None:
+def _delete_shards(persisted_handles: PersistedHandles, folder: str, handles: tuple[ShardHandle, ...] = ()) -> None:
     """Delete the shard files on all executors. Failures are only logged, since Spark cleans up later anyway."""
-    directories = {directory for handle in handles for directory in _list_directories(handle)}
+    directories = {directory for handle in handles for directory in _list_shard_directories(handle)}
     try:
         try:
             if directories and all(map(os.path.isdir, directories)):  # executors on this machine
                 _remove_directories(directories)
             else:
-                kept.foreach(partial(_remove_local_shards, folder))
+                persisted_handles.foreach(partial(_remove_local_shards, folder))
         finally:
-            kept.forget()
+            persisted_handles.forget()
     except Exception as e:
         log.warning(
             "could not delete the shard folders %s; they remain until their executors end: %s",
@@ -328,10 +346,10 @@ def _delete_shards(kept: PersistedHandles, folder: str, handles: tuple[ShardHand
 
 
 def _remove_local_shards(folder: str, handle: ShardHandle) -> None:
-    _remove_directories({resolve_scratch_folder(folder), *_list_directories(handle)})
+    _remove_directories({resolve_scratch_folder(folder), *_list_shard_directories(handle)})
 
 
-def _list_directories(handle: ShardHandle) -> set[str]:
+def _list_shard_directories(handle: ShardHandle) -> set[str]:
     return {os.path.dirname(piece.path) for piece in (handle.train, handle.valid) if piece.path}
 
 

@@ -30,7 +30,7 @@ def read_with_spark_parser(
     if reader.options.decimal or reader.options.skip_rows:
         raise ConfigError(
             "The reader options decimal and skipRows cannot be combined with options that need Spark's own parser; got "
-            f"{', '.join(reader.options.unsupported)}."
+            f"{', '.join(reader.options.unsupported)}. Remove those options, or remove decimal and skipRows."
         )
     options = merge_options({"mode": "FAILFAST", **(STRICT_CSV if reader.format == "csv" else {})}, reader.all_options)
     source = spark.read.format(reader.format).options(**options, **listing)
@@ -54,9 +54,7 @@ def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequenc
     for rows in (df.limit(PROBE_ROWS), df):
         if not candidates:
             return df
-        (totals,) = rows.agg(
-            *(c for name in candidates for c in _build_number_counting_aggregates(name, missing))
-        ).collect()
+        (totals,) = rows.agg(*(c for name in candidates for c in _count_numeric_strings(name, missing))).collect()
         counts = {name: tuple(totals[3 * i : 3 * i + 3]) for i, name in enumerate(candidates)}
         candidates = [name for name, (numbers, words, _) in counts.items() if not words and (numbers or rows is not df)]
     for name in candidates:
@@ -65,7 +63,7 @@ def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequenc
     return df
 
 
-def _build_number_counting_aggregates(name: str, missing: Sequence[str]) -> list[Column]:
+def _count_numeric_strings(name: str, missing: Sequence[str]) -> list[Column]:
     """Build aggregates that count the numbers, non-numbers and non-integers among a column's non-missing values."""
     value = F.trim(quote_column(name))
     present, number = ~value.isin([*missing]), value.rlike(NUMBER) & ~value.rlike(LONG_IDENTIFIER)

@@ -64,16 +64,18 @@ def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Ta
     try:
         wanted = df.select(*(quote_column(name) for name in df.columns if name in set(names)))
         scan = _find_unfiltered_parquet_scan(wanted)
-        partitions = None if scan is None else _list_file_ranges(scan)
+        partitions = None if scan is None else _list_byte_ranges_per_partition(scan)
     except SPARK_ERRORS:  # different Spark internals, a restricted session, or an invalid plan
         return None
     if not partitions:
         return None
     schema = to_arrow_schema(wanted.schema)
     schema = pa.schema([schema.field(name) for name in names])
-    if not all(_has_schema(path, schema) for path in {path for path, *_ in chain(*partitions)}):
+    if not all(_file_matches_schema(path, schema) for path in {path for path, *_ in chain(*partitions)}):
         return None
-    return df.sparkSession.range(0, len(partitions), 1, len(partitions)), partial(_read_partitions, partitions, schema)
+    return df.sparkSession.range(0, len(partitions), 1, len(partitions)), partial(
+        _read_partitions_with_pyarrow, partitions, schema
+    )
 
 
 def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
@@ -91,7 +93,7 @@ def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
     return plan if same and known else None  # excludes partition columns, case mismatches and timestamps
 
 
-def _list_file_ranges(scan: Any) -> list[list[Extent]] | None:
+def _list_byte_ranges_per_partition(scan: Any) -> list[list[Extent]] | None:
     """List the (path, start byte, stop byte) ranges that each Spark partition reads.
 
     Return None if the files are remote, or if there are many small files.
@@ -111,7 +113,7 @@ def _list_file_ranges(scan: Any) -> list[list[Extent]] | None:
     return extents
 
 
-def _has_schema(path: str, schema: pa.Schema) -> bool:
+def _file_matches_schema(path: str, schema: pa.Schema) -> bool:
     """Return whether a Parquet file has all columns of `schema`, with the same types."""
     try:
         file_schema = pq.read_schema(path)
@@ -121,14 +123,19 @@ def _has_schema(path: str, schema: pa.Schema) -> bool:
     return all(a == b or (is_text(a) and is_text(b)) for a, b in zip(kinds, schema.types, strict=True))
 
 
-def _read_partitions(
+def _read_partitions_with_pyarrow(
     partitions: Sequence[Sequence[Extent]], schema: pa.Schema, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Read the partitions whose IDs are in `batches`."""
+    """Read the Parquet data of Spark partitions with PyArrow.
+
+    The input `batches` hold only partition IDs. `partitions` lists the file byte ranges to read for each ID.
+    """
     for number in chain.from_iterable(batch.column(0).to_pylist() for batch in batches):
         for path, *part in partitions[number]:
             try:
                 for batch in read_parquet_batches(path, schema.names, part, BATCH_ROWS):
                     yield batch.select(schema.names).cast(schema)
             except (OSError, KeyError, pa.ArrowException) as e:
-                raise DirectReadError(f"{path}: {e}") from e
+                raise DirectReadError(
+                    f"An executor cannot read {path} with PyArrow, so Spark's Parquet reader is needed: {e}"
+                ) from e

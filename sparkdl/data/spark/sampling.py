@@ -1,4 +1,4 @@
-"""Reading the first rows of a DataFrame, to detect the kinds of its columns."""
+"""Sampling of a DataFrame's first rows, to detect columns of free text or sparse vectors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ VECTOR_ROWS = 10
 
 
 def detect_column_kinds(df: DataFrame, names: Sequence[str], missing: Sequence[str] = ("",)) -> dict[str, Kind]:
-    """Find free text and wide sparse vectors among the named columns. Other column types cost no Spark job."""
+    """Sample a DataFrame to find the columns that hold free text or high-dimensional sparse vectors.
+
+    Return a `Text` or `SparseVector` encoding for each such column. Only string and vector columns are sampled.
+    """
     fields = [field for field in df.schema if field.name in names and df.columns.count(field.name) == 1]
     strings = [field.name for field in fields if field.dataType.simpleString() == "string"]
     kinds: dict[str, Kind | None] = {}

@@ -28,8 +28,8 @@ __all__ = [
     "use_driver_python",
 ]
 
-LATER = "spark.sql.execution.pyspark.python"  # can be set at run time, but applies only to DataFrame UDFs
-EARLY = "spark.pyspark.python"
+RUNTIME_PYTHON_KEY = "spark.sql.execution.pyspark.python"  # can be set at run time, but applies only to DataFrame UDFs
+STARTUP_PYTHON_KEY = "spark.pyspark.python"
 MANY = 1 << 14  # more rows than any cluster has cores
 NO_EXECUTORS_S = 3600  # generous, because a batch queue may be full for a long time
 
@@ -67,7 +67,7 @@ def require_executors(context: SparkContext) -> Iterator[None]:
     """Cancel this thread's jobs and raise TrainingError if the application has no executor for `NO_EXECUTORS_S`."""
     tag, finished, starved = f"sparkdl-{uuid.uuid4().hex}", threading.Event(), threading.Event()
 
-    def watch() -> None:
+    def cancel_jobs_if_no_executors() -> None:
         waited_s = 0
         with suppress(Exception):  # the JVM has exited, which the job itself reports
             while not finished.wait(1):
@@ -77,7 +77,7 @@ def require_executors(context: SparkContext) -> Iterator[None]:
                     context.cancelJobsWithTag(tag)
 
     add_job_tag(context, tag)
-    threading.Thread(target=watch, name="sparkdl-executors", daemon=True).start()
+    threading.Thread(target=cancel_jobs_if_no_executors, name="sparkdl-executors", daemon=True).start()
     try:
         yield
     except Exception as error:
@@ -102,14 +102,16 @@ def use_driver_python(spark: SparkSession) -> None:
         return
     if is_connect_session(spark):  # only a server that this process has started is sure to be on this machine
         if "SPARK_LOCAL_REMOTE" in os.environ and not get_worker_python(spark):
-            spark.conf.set(LATER, sys.executable)
+            spark.conf.set(RUNTIME_PYTHON_KEY, sys.executable)
         return
     context: Any = spark.sparkContext
-    if str(context.master).startswith("local") and not context.getConf().get(EARLY):
+    if str(context.master).startswith("local") and not context.getConf().get(STARTUP_PYTHON_KEY):
         context.pythonExec = sys.executable  # read whenever a function is made ready for workers
 
 
 def get_worker_python(spark: SparkSession) -> str:
     """Return the interpreter configured for the session's Python workers, or "" if it is unknown."""
-    named = spark.conf.get(LATER, "") or (spark.conf.get(EARLY, "") if is_connect_session(spark) else "")
+    named = spark.conf.get(RUNTIME_PYTHON_KEY, "") or (
+        spark.conf.get(STARTUP_PYTHON_KEY, "") if is_connect_session(spark) else ""
+    )
     return str(named or ("" if is_connect_session(spark) else spark.sparkContext.pythonExec))

@@ -47,7 +47,7 @@ def expand_vector_columns(df: DataFrame, spec: DataSpec) -> DataSpec:
             features.append(name)
             continue
         entry_attributes = read_vector_attributes(df, name)
-        names = _name_vector_entries(name, size, entry_attributes, taken)
+        names = _choose_vector_element_names(name, size, entry_attributes, taken)
         kinds |= {names[attribute["idx"]]: Category() for attribute, nominal in entry_attributes if nominal}
         taken |= {*names}
         features += names
@@ -56,24 +56,24 @@ def expand_vector_columns(df: DataFrame, spec: DataSpec) -> DataSpec:
 
 
 def read_vector_attributes(df: DataFrame, name: str) -> list[tuple[Mapping[str, Any], bool]]:
-    """Return (ML attribute, whether it is categorical) for the entries of a vector column."""
-    groups = _get_ml_attr(df, name).get("attrs", {})
+    """List the Spark ML metadata of a vector column's elements, as (attribute dict, is categorical) pairs."""
+    groups = _get_spark_ml_metadata(df, name).get("attrs", {})
     return [(attribute, kind == "nominal") for kind, group in groups.items() for attribute in group]
 
 
-def _name_vector_entries(
-    name: str, size: int, entry_attributes: Sequence[tuple[Mapping[str, Any], bool]], taken: Collection[str]
+def _choose_vector_element_names(
+    name: str, size: int, entry_attributes: Sequence[tuple[Mapping[str, Any], bool]], used_names: Collection[str]
 ) -> list[str]:
     """Name vector entries after their source columns, or by position if those names are not unique."""
     positional = [f"{name}[{i}]" for i in range(size)]
     names = positional.copy()
     for attribute, _ in entry_attributes:
-        if attribute.get("name", name) not in {*taken, name}:
+        if attribute.get("name", name) not in {*used_names, name}:
             names[attribute["idx"]] = attribute["name"]
     return names if len({*names}) == size else positional
 
 
-def _get_ml_attr(df: DataFrame, name: str) -> Mapping[str, Any]:
+def _get_spark_ml_metadata(df: DataFrame, name: str) -> Mapping[str, Any]:
     return df.schema[name].metadata.get("ml_attr", {})  # type: ignore[no-any-return]
 
 
@@ -86,7 +86,7 @@ def _get_vector_length(df: DataFrame, name: str) -> int:
         return 0
     if isinstance(kind, T.ArrayType) and not isinstance(kind.elementType, T.NumericType):
         return 0
-    ml_attr = _get_ml_attr(df, name)
+    ml_attr = _get_spark_ml_metadata(df, name)
     if "num_attrs" in ml_attr or "attrs" in ml_attr:
         return int(ml_attr.get("num_attrs", 0)) or len(read_vector_attributes(df, name))
     column = quote_column(name)
@@ -96,14 +96,17 @@ def _get_vector_length(df: DataFrame, name: str) -> int:
 
 def list_indexed_classes(df: DataFrame, label: str | None) -> tuple[float, ...] | None:
     """Return all indices of a StringIndexer label column, including unused ones, or None for other columns."""
-    ml_attr = {} if label is None or label not in df.columns else _get_ml_attr(df, label)
+    ml_attr = {} if label is None or label not in df.columns else _get_spark_ml_metadata(df, label)
     count = len(ml_attr.get("vals", ())) or int(ml_attr.get("num_vals", 0))
     return tuple(map(float, range(count))) if ml_attr.get("type") == "nominal" and count > 1 else None
 
 
 def record_ml_attributes(df: DataFrame, info: DataInfo) -> DataInfo:
-    """Return `info` with the ML attributes of the training columns, for later use by `check_ml_attributes`."""
-    columns = {name: _read_entry_metadata(df, name) for name in info.spec.read_columns}
+    """Add the training columns' Spark ML metadata (feature names and category order) to the dataset description.
+
+    At prediction time, this metadata reveals whether a VectorAssembler or StringIndexer has changed.
+    """
+    columns = {name: _read_vector_element_metadata(df, name) for name in info.spec.read_columns}
     return replace(info, vectors={name: entries for name, entries in columns.items() if entries})
 
 
@@ -118,7 +121,7 @@ def check_ml_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -
         if not (trained := info.vectors.get(name, fallback)):
             continue
         trained_names = {entry.get("name") for entry in trained.values()}
-        for position, entry in _read_entry_metadata(df, name).items():
+        for position, entry in _read_vector_element_metadata(df, name).items():
             before = trained.get(position, {})
             old, new = before.get("name"), entry.get("name")
             # A one-hot entry is named after its category, so any other name changes its meaning.
@@ -131,21 +134,21 @@ def check_ml_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -
             _check_category_order(where, before.get("values", ()), entry.get("values", ()))
 
 
-def _check_category_order(where: str, trained: Sequence[str], current: Sequence[str]) -> None:
+def _check_category_order(column_description: str, trained: Sequence[str], current: Sequence[str]) -> None:
     for index, (old, new) in enumerate(zip(trained, current, strict=False)):
         if old not in (new, UNKNOWN_LABEL):
             raise DataError(
-                f"Index {index} in {where} means {new!r}, but it meant {old!r} in training. Reuse the fitted "
-                "StringIndexerModel, or append new categories with StringIndexerModel.from_labels."
+                f"Index {index} in {column_description} means {new!r}, but it meant {old!r} in training. Reuse the "
+                "fitted StringIndexerModel, or append new categories with StringIndexerModel.from_labels."
             )
 
 
-def _read_entry_metadata(df: DataFrame, name: str) -> dict[str, dict[str, Any]]:
+def _read_vector_element_metadata(df: DataFrame, name: str) -> dict[str, dict[str, Any]]:
     """Read the name and categories of each vector element from a column's Spark ML metadata.
 
     The result is keyed by the element's index as a string. A scalar column uses the key "".
     """
-    metadata = _get_ml_attr(df, name)
+    metadata = _get_spark_ml_metadata(df, name)
     if "vals" in metadata:
         return {"": {"values": metadata["vals"]}}
     entries = {}

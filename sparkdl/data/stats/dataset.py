@@ -31,10 +31,9 @@ MAX_NAMED = 3  # shapes shown in a message
 
 
 class TrainingRows(NamedTuple):
-    """A batch in storage format: features x (N, width), targets y (N,), sample weights w (N,) and row hashes h (N,).
+    """A batch from which dataset statistics are collected: features x, targets y, sample weights w and row hashes h.
 
-    For tabular data, x holds one fixed-size record per row, and `categories` holds the original category values if they
-    are available.
+    For tabular data, x stores categories only as hashes, and `categories` holds their original values if available.
     """
 
     x: Array
@@ -90,12 +89,12 @@ class DatasetStats:
         self.weighed += times * int(np.count_nonzero(counted))
         if spec.key and spec.valid_fraction:
             positions = compute_split_position(h) / 2.0**64
-            self._update_min_max_group_hash(float(positions.min()), float(positions.max()))
+            self._update_group_key_hash_range(float(positions.min()), float(positions.max()))
         if spec.target == "classes":
             assert packing.label is not None
-            self._add_labels(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, times)
+            self._update_label_counts(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, times)
         elif spec.standardize_target and spec.target_mean is None:
-            values = _unpack_targets(y)
+            values = _targets_to_matrix(y)
             if values.shape[1] <= MAX_ENTRIES:
                 self.target = self.target or Moments(values.shape[1])
                 self.target.add(values[counted], times=times)
@@ -107,23 +106,23 @@ class DatasetStats:
             self.moments = self.moments or Moments(train_features.shape[1])
             self.moments.add(train_features, weights, times)
 
-    def _update_min_max_group_hash(self, low: float, high: float) -> None:
+    def _update_group_key_hash_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
 
-    def _add_tabular_stats(self, packing: PackingSpec, rows: TrainingRows, counted: Array, times: int) -> None:
+    def _add_tabular_stats(self, packing: PackingSpec, rows: TrainingRows, train_mask: Array, sign: int) -> None:
         columns, (x, _, _, h, categories) = packing.features.table, rows
-        if not counted.all():
-            x, h = x[counted], h[counted]
-            categories = categories and {name: coded.rows(counted) for name, coded in categories.items()}
+        if not train_mask.all():
+            x, h = x[train_mask], h[train_mask]
+            categories = categories and {name: coded.rows(train_mask) for name, coded in categories.items()}
         self.table = self.table or TableStats.of(columns)
-        self.table.add(columns, x.view(build_record_dtype(columns)), categories, h, times)
+        self.table.add(columns, x.view(build_record_dtype(columns)), categories, h, sign)
 
-    def _add_labels(self, y: pa.Array, counted: Array, times: int) -> None:
-        """Record the distinct labels in y (N,). Only rows where the mask `counted` is True add to the class counts."""
+    def _update_label_counts(self, y: pa.Array, train_mask: Array, sign: int) -> None:
+        """Record the distinct labels in y (N,). Only rows where `train_mask` is True add to the class counts."""
         rows = dict.fromkeys(y.unique().to_pylist(), 0)
-        labels, counts = y.filter(pa.array(counted)).value_counts().flatten()
-        counted_rows = dict(zip(labels.to_pylist(), (times * counts.to_numpy()).tolist(), strict=True))
-        self._merge_labels(rows | counted_rows)
+        labels, counts = y.filter(pa.array(train_mask)).value_counts().flatten()
+        counted_rows = dict(zip(labels.to_pylist(), (sign * counts.to_numpy()).tolist(), strict=True))
+        self._merge_label_counts(rows | counted_rows)
 
     def merge(self, other: DatasetStats) -> None:
         """Add the statistics of `other`, in place."""
@@ -132,9 +131,9 @@ class DatasetStats:
         self.weighed += other.weighed
         merge_problems(self.found, other.found)
         self._merge_sample_shape_counts(other.sizes)
-        self._update_min_max_group_hash(*other.split_extent)
+        self._update_group_key_hash_range(*other.split_extent)
         self.shapes |= other.shapes
-        self._merge_labels(other.labels)
+        self._merge_label_counts(other.labels)
         if self.moments is None:
             self.moments = other.moments
         elif other.moments is not None and other.moments.columns == self.moments.columns:
@@ -170,7 +169,7 @@ class DatasetStats:
         data = json.loads(text)
         new = cls()
         new.rows, new.dropped, new.weighed = data["rows"], data["dropped"], data["weighed"]
-        new._update_min_max_group_hash(*data["split_extent"])
+        new._update_group_key_hash_range(*data["split_extent"])
         new.found = {(column, reason): RowProblem(*rest) for column, reason, *rest in data["found"]}
         new.sizes = {(column, tuple(shape)): RowProblem(*rest) for column, shape, *rest in data["sizes"]}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
@@ -185,7 +184,7 @@ class DatasetStats:
         if len(self.sizes) > MAX_SIZES:
             self.sizes = dict(sorted(self.sizes.items(), key=lambda item: -item[1].rows)[:MAX_SIZES])
 
-    def _merge_labels(self, labels: dict[Any, int] | None) -> None:
+    def _merge_label_counts(self, labels: dict[Any, int] | None) -> None:
         if self.labels is not None and labels is not None:
             self.labels = self.labels | {label: rows + self.labels.get(label, 0) for label, rows in labels.items()}
         else:
@@ -194,7 +193,7 @@ class DatasetStats:
             self.labels = None
 
 
-def _unpack_targets(y: pa.Array) -> Array:
+def _targets_to_matrix(y: pa.Array) -> Array:
     """Unpack regression targets as a float64 matrix (N, targets)."""
     if not pa.types.is_fixed_size_binary(y.type):
         return np.asarray(y.to_numpy())[:, None]
@@ -207,9 +206,9 @@ def format_row_errors(stats: DatasetStats, packing: PackingSpec) -> str | None:
     for column in dict.fromkeys(column for column, _ in stats.sizes):
         sizes = {shape: example for (name, shape), example in stats.sizes.items() if name == column}
         if len(sizes) > 1:
-            return f"{_describe_shapes(column, sizes)} {_suggest_shape_mismatch_fix(packing, column)}"
-    bad = {key: finding for key, finding in stats.found.items() if not _is_problem_tolerated(*key, packing)}
-    return f"{describe_invalid_rows(bad, stats)} {_advise_on_invalid_rows(bad, stats.rows, packing)}" if bad else None
+            return f"{_describe_shape_mismatch(column, sizes)} {_suggest_shape_mismatch_fix(packing, column)}"
+    bad = {key: finding for key, finding in stats.found.items() if not _is_invalid_value_allowed(*key, packing)}
+    return f"{describe_invalid_rows(bad, stats)} {_suggest_invalid_row_fix(bad, stats.rows, packing)}" if bad else None
 
 
 def describe_invalid_rows(found: Found, stats: DatasetStats) -> str:
@@ -223,7 +222,7 @@ def describe_invalid_rows(found: Found, stats: DatasetStats) -> str:
     return f"{summary} ({listed}{more}). First example: {example}."
 
 
-def _describe_shapes(column: str, sizes: dict[Shape, RowProblem]) -> str:
+def _describe_shape_mismatch(column: str, sizes: dict[Shape, RowProblem]) -> str:
     """Describe a column whose samples differ in shape, starting with the most common shape."""
     (usual, most), *odd = sorted(sizes.items(), key=lambda item: (-item[1].rows, item[0]))
     flat = len(usual) == 1
@@ -237,7 +236,7 @@ def _describe_shapes(column: str, sizes: dict[Shape, RowProblem]) -> str:
     return f"column {column!r}: {most.rows:,} samples have {size}, but {named}{more}."
 
 
-def _is_problem_tolerated(column: str, reason: str, packing: PackingSpec) -> bool:
+def _is_invalid_value_allowed(column: str, reason: str, packing: PackingSpec) -> bool:
     policy, features = packing.spec.handle_invalid, packing.features
     if policy == "skip":
         return True
@@ -263,19 +262,19 @@ def _suggest_shape_mismatch_fix(packing: PackingSpec, column: str) -> str:
     )
 
 
-def _advise_on_invalid_rows(bad: Found, rows: int, packing: PackingSpec) -> str:
+def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: PackingSpec) -> str:
     features = packing.features
-    for (column, reason), finding in bad.items():
-        if finding.rows == rows > 1 and reason != "wrong size":
+    for (column, reason), finding in problems.items():
+        if finding.rows == total_rows > 1 and reason != "wrong size":
             return f"Every row is affected: check the source of column {column!r}, or use another column."
-    if any(reason == "wrong size" for _, reason in bad):
+    if any(reason == "wrong size" for _, reason in problems):
         return _suggest_shape_mismatch_fix(packing, features.name)
-    if (features.name, "wrong length") in bad:
+    if (features.name, "wrong length") in problems:
         return 'Correct data.shape or the data, or drop such rows with data.handle_invalid = "skip".'
     if packing.spec.label is None:
         return "Fix the data, or use model.tolerant() (--skip-invalid) to get null predictions for such rows."
     if packing.spec.handle_invalid != "keep":
         return 'Fix the data, or drop such rows with data.handle_invalid = "skip".'
-    if not features.has_declared_shape and (features.name, "null") in bad:
+    if not features.has_declared_shape and (features.name, "null") in problems:
         return "Set data.shape, so that a null sample can be filled with NaN."
     return 'data.handle_invalid = "keep" allows only nulls, NaN and infinities among numeric features.'

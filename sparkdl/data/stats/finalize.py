@@ -1,4 +1,4 @@
-"""The driver's last ingest step: merge the task statistics, validate them and fit the preprocessing."""
+"""Merge the Spark tasks' dataset statistics on the driver, validate them, and fit the preprocessing."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ def build_data_info(
     train, valid = (tuple(piece.rows for piece in pieces) for pieces in zip(*(h[1:3] for h in handles), strict=True))
     check_grouped_split(spec, stats.split_extent)
     if not sum(train):
-        raise DataError(f"all {sum(valid):,} rows are validation rows; none are left to train on. Check the split.")
+        raise DataError(
+            f"all {sum(valid):,} rows are validation rows; none are left to train on. Check data.valid_fraction or "
+            "data.valid_column."
+        )
     if not stats.weighed:
         raise DataError(
             f"all {sum(train):,} rows have weight 0 in column {spec.weight!r}. Correct the weights, or remove "
@@ -83,9 +86,9 @@ def build_data_info(
     if preprocess is None and spec.mean is not None and spec.std is not None:
         preprocess = _build_channel_normalizer(spec, spec.mean, spec.std, shape)
     if packing.features.kind == "table":
-        preprocess = _fit_encoder(packing, stats, preprocess)
+        preprocess = _fit_tabular_encoder(packing, stats, preprocess)
         shape = preprocess.shape
-    labels = _fit_labels(stats, spec, labels) if spec.target == "classes" else None
+    labels = _fit_label_map(stats, spec, labels) if spec.target == "classes" else None
     return DataInfo(
         spec,
         shape,
@@ -94,14 +97,14 @@ def build_data_info(
         valid,
         preprocess or Preprocess(spec.dtype, spec.scale),
         labels,
-        "-".join(f"{sum(checksums) % 2**64:016x}" for checksums in _list_checksums(handles)),
-        _fit_target_scale(spec, stats),
+        "-".join(f"{sum(checksums) % 2**64:016x}" for checksums in _list_shard_checksums(handles)),
+        _compute_target_mean_and_std(spec, stats),
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
     )
 
 
-def _fit_target_scale(spec: DataSpec, stats: DatasetStats) -> TargetScale | None:
+def _compute_target_mean_and_std(spec: DataSpec, stats: DatasetStats) -> TargetScale | None:
     """Return the means and standard deviations of the regression targets, if they are standardized."""
     if spec.target_mean is not None and spec.target_std is not None:
         return spec.target_mean, spec.target_std
@@ -111,18 +114,20 @@ def _fit_target_scale(spec: DataSpec, stats: DatasetStats) -> TargetScale | None
     return tuple(mean.tolist()), tuple(np.where(std > 0, std, 1.0).tolist())
 
 
-def _fit_encoder(packing: PackingSpec, stats: DatasetStats, known: Preparation | None) -> TableEncoder:
-    """Fit the tabular feature encoder. When fine-tuning, reuse or extend the initial model's encoder (`known`)."""
+def _fit_tabular_encoder(
+    packing: PackingSpec, stats: DatasetStats, initial_encoder: Preparation | None
+) -> TableEncoder:
+    """Fit the tabular feature encoder. When fine-tuning, reuse or extend the initial model's encoder."""
     columns = packing.features.table
-    if isinstance(known, TableEncoder) and not known.grows:
-        return known
-    if isinstance(known, Preprocess):
+    if isinstance(initial_encoder, TableEncoder) and not initial_encoder.grows:
+        return initial_encoder
+    if isinstance(initial_encoder, Preprocess):
         raise DataError(
-            "the initial model was trained on arrays of numbers, but these features are tabular. Use the data "
-            "settings of that model, or train from scratch."
+            "Cannot fine-tune: the initial model was trained on arrays of numbers, but these features are tabular "
+            "columns with individual encodings. Use the data settings of that model, or train from scratch."
         )
     assert stats.table is not None
-    encoder = TableEncoder.fit(columns, stats.table, known, spec=packing.spec)
+    encoder = TableEncoder.fit(columns, stats.table, initial_encoder, spec=packing.spec)
     for line in encoder.describe():
         log.info("%s", line)
     for message in find_suspicious_columns(columns, stats.table, (*packing.spec.columns, *packing.spec.text)):
@@ -130,7 +135,7 @@ def _fit_encoder(packing: PackingSpec, stats: DatasetStats, known: Preparation |
     return encoder
 
 
-def _list_checksums(handles: Sequence[ShardHandle]) -> tuple[list[int], list[int]]:
+def _list_shard_checksums(handles: Sequence[ShardHandle]) -> tuple[list[int], list[int]]:
     """Return the training checksums and the validation checksums of all shards."""
     return [handle.train.checksum for handle in handles], [handle.valid.checksum for handle in handles]
 
@@ -155,16 +160,18 @@ def _check_invalid_rows(stats: DatasetStats, packing: PackingSpec) -> str:
     if text is not None:
         raise DataError(text)
     if not stats.rows:
-        raise DataError("the data have no rows. Check the path, the filter and the dates.")
+        raise DataError(
+            "the data have no rows. Check the data path and any row filter or date range applied to the input."
+        )
     summary = describe_invalid_rows(stats.found, stats) if stats.found else ""
     if summary:
         log.warning('data.handle_invalid = "%s": %s', packing.spec.handle_invalid, summary)
     if stats.dropped == stats.rows:
-        raise DataError(f"no usable row is left: {summary}")
+        raise DataError(f"After skipping invalid rows, no usable row is left: {summary} Fix these values in the data.")
     return summary
 
 
-def _fit_labels(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:
+def _fit_label_map(stats: DatasetStats, spec: DataSpec, labels: LabelMap | None) -> LabelMap:
     if stats.labels is None:
         raise DataError(
             f"column {spec.label!r} has more than {MAX_LABELS:,} distinct labels. For a regression "

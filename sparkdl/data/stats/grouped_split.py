@@ -28,9 +28,10 @@ class OneSidedSplitError(DataError):
 
 
 def check_grouped_split(spec: DataSpec, extent: tuple[float, float]) -> None:
-    """Raise DataError if splitting rows by group key leaves the training or validation set empty.
+    """Raise DataError if a split by group key puts all groups in the training set or all in the validation set.
 
-    `extent` holds the lowest and highest hash of a group key, scaled to [0, 1]. Data with only one group is accepted.
+    Each key is hashed to [0, 1], and groups below the validation fraction go to validation. `extent` is the (minimum,
+    maximum) of these hashes. Data with only one group is accepted.
     """
     low, high = extent
     if spec.defaults_version == 1 or low >= high or low < spec.valid_fraction <= high:

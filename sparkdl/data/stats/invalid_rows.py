@@ -30,7 +30,7 @@ class RowProblem(NamedTuple):
     text: str
 
 
-Found = dict[tuple[str, str], RowProblem]  # (column, reason) -> Finding
+Found = dict[tuple[str, str], RowProblem]  # (column, reason) -> row count and first example
 Sizes = dict[tuple[str, tuple[int, ...]], RowProblem]  # (column, shape) -> rows of that shape
 Key = TypeVar("Key")
 
@@ -83,7 +83,7 @@ class InvalidRows:
 
 
 def merge_problems(into: dict[Key, RowProblem], other: Mapping[Key, RowProblem]) -> None:
-    """Add the problem counts of `other` to `into`, in place, keeping the earliest examples."""
+    """Add the invalid-row counts of `other` to `into`, in place, keeping the earliest example row for each key."""
     for key, new in other.items():
         old = into.get(key)
         if old is not None:

@@ -20,30 +20,33 @@ SPLITTER = 2.0**27 + 1  # Veltkamp's constant, which splits a float64 significan
 
 
 class ExactSum:
-    """Exact column sums of float64 values. Each value is split as sum_k q_k * 2**(DIGIT * k), with integer q_k."""
+    """Accumulates the column sums of float64 matrices without rounding, so that the order of rows does not matter.
+
+    Each sum is kept as a fixed-point number, with integer digits in base 2**DIGIT.
+    """
 
     def __init__(self) -> None:
         self.digits: dict[int, Array] = {}  # k -> (D,) int64
 
     def add(self, v: Array) -> None:
-        """Add the rows of v (N, D) float64, which is overwritten. v must be finite."""
+        """Add the rows of a finite float64 matrix to the running column sums. `v` is overwritten."""
         spare = FLOAT_BITS - len(v).bit_length()  # bits left for q if its column sums must stay exact
         while (top := max(v.max(initial=0.0), -v.min(initial=0.0))) > 0.0:
             k = -((spare - int(np.frexp(top)[1])) // DIGIT)  # the smallest with |v| < 2^(DIGIT k + spare)
             q = np.rint(_scale_by_power_of_two(v, -DIGIT * k))
             v -= _scale_by_power_of_two(q, DIGIT * k)  # exact: both are multiples of v's last place
             digit = _sum_columns(q)
-            self._add_digit(k + 1, digit >> DIGIT)
-            self._add_digit(k, digit & (2**DIGIT - 1))
+            self._add_fixed_point_digit(k + 1, digit >> DIGIT)
+            self._add_fixed_point_digit(k, digit & (2**DIGIT - 1))
 
     def merge(self, other: ExactSum) -> None:
-        """Add the other sum, in place."""
+        """Add another accumulator's column sums to this one, in place."""
         for k, digit in other.digits.items():
-            self._add_digit(k, digit)
+            self._add_fixed_point_digit(k, digit)
 
     def add_integers(self, v: Array) -> None:
-        """Add one row of integers, int64 of shape (D,)."""
-        self._add_digit(0, v)
+        """Add an int64 vector, with one value per column, to the running column sums."""
+        self._add_fixed_point_digit(0, v)
 
     def total(self, columns: int) -> list[Fraction]:
         """Return the exact sum of each column."""
@@ -62,8 +65,8 @@ class ExactSum:
         new.digits = {int(k): np.array(digit, np.int64) for k, digit in data.items()}
         return new
 
-    def _add_digit(self, k: int, digit: Array) -> None:
-        self.digits[k] = self.digits[k] + digit if k in self.digits else digit
+    def _add_fixed_point_digit(self, position: int, digit: Array) -> None:
+        self.digits[position] = self.digits[position] + digit if position in self.digits else digit
 
 
 class Moments:
@@ -77,7 +80,7 @@ class Moments:
         self.weight, self.sum, self.square = ExactSum(), ExactSum(), ExactSum()
 
     def add(self, x: Array, w: Array | None = None, times: int = 1) -> None:
-        """Add the rows of x (N, D) with optional weights w (N,), or remove them if `times` is -1.
+        """Update the running sums with samples x (rows, features) and weights w (rows,). `times=-1` subtracts them.
 
         Raises:
             DataError: If a squared value overflows float64.
@@ -101,15 +104,15 @@ class Moments:
                 self.weight.add(share)
 
     def merge(self, other: Moments) -> None:
-        """Add the sums of `other`, in place."""
+        """Add another accumulator's total weights, sums and sums of squares to this one, in place."""
         self.weight.merge(other.weight)
         self.sum.merge(other.sum)
         self.square.merge(other.square)
 
     def mean_std(self) -> tuple[Array, Array]:
-        """Return the weighted mean (D,) and population standard deviation (D,), rounded once from exact sums.
+        """Return the weighted mean and population standard deviation of each feature.
 
-        m = sum w x / sum w and sqrt(sum w x^2 / sum w - m^2); both are 0 where a feature has no weight.
+        Both are computed from exact sums, and are 0 for a feature whose total sample weight is 0.
         """
         weight, total, square = (s.total(self.columns) for s in (self.weight, self.sum, self.square))
         mean, std = np.zeros(self.columns), np.zeros(self.columns)
@@ -136,9 +139,9 @@ class Moments:
             self.square.add(part)
 
 
-def _sum_columns(whole: Array) -> Array:
+def _sum_columns(integer_matrix: Array) -> Array:
     """Sum the columns of an integer-valued matrix. For narrow rows, a matrix product is 5x faster than `sum`."""
-    sums: Array = np.ones(len(whole)) @ whole.astype(np.float64, copy=False)
+    sums: Array = np.ones(len(integer_matrix)) @ integer_matrix.astype(np.float64, copy=False)
     return sums.astype(np.int64)
 
 
@@ -161,7 +164,7 @@ def _multiply_exactly(a: Array, b: Array) -> tuple[Array, Array]:
 
 
 def _square_exactly(v: Array) -> tuple[Array, ...]:
-    """Compute v * v exactly, as a sum of arrays. One term suffices if the values fit in float32."""
+    """Square an array without rounding error, returning one or two float64 arrays whose sum is the exact square."""
     with np.errstate(over="ignore"):
         return (v * v,) if (v.astype(np.float32) == v).all() else _multiply_exactly(v, v)
 

@@ -19,7 +19,10 @@ MIN_ROWS, MAX_ROWS, TARGET_BYTES = 10_000, 100_000, 16 << 20  # bounds on the sa
 
 
 class RowSample:
-    """A mergeable row sample that keeps the rows with the smallest hashes (a bottom-k sketch)."""
+    """A fixed-size pseudo-random sample of rows, for estimating quantiles.
+
+    It keeps the rows with the smallest hashes (a bottom-k sketch), so samples of different partitions can be merged.
+    """
 
     def __init__(self, columns: int) -> None:
         self.rows = int(np.clip(TARGET_BYTES // (8 * max(columns, 1)), MIN_ROWS, MAX_ROWS))
@@ -36,21 +39,21 @@ class RowSample:
         self._x.append(x)
         self._buffered_rows += len(h)
         if self._buffered_rows > 2 * self.rows:
-            self._sort_and_truncate()
+            self._keep_rows_with_smallest_hashes()
 
     @property
     def row_hashes(self) -> Array:
         """Hashes of the sampled rows, ascending."""
-        self._sort_and_truncate()
+        self._keep_rows_with_smallest_hashes()
         return self._h[0]
 
     @property
     def x(self) -> Array:
-        """The sampled rows (n, D), in hash order."""
-        self._sort_and_truncate()
+        """The feature values of the sampled rows, as a matrix (rows, columns) sorted by row hash."""
+        self._keep_rows_with_smallest_hashes()
         return self._x[0]
 
-    def _sort_and_truncate(self) -> None:
+    def _keep_rows_with_smallest_hashes(self) -> None:
         """Sort the buffered rows by hash and truncate them to the sample size."""
         if len(self._h) > 1:
             h, x = np.concatenate(self._h), np.concatenate(self._x)
@@ -105,9 +108,9 @@ def compute_bin_edges(x: Array, bins: int) -> Array:
 
 
 def compute_edge_ranks(knots: Array, x: Array) -> Array:
-    """Compute the rank of each bin edge among x (N,), scaled so that the ranks of x have mean 0 and variance 1.
+    """Compute the lookup table of a quantile transform: the rank of each bin edge (`knots`) among the values x.
 
-    Ties get their average rank.
+    Ranks are standardized so that the transformed x has mean 0 and variance 1. Ties get their average rank.
     """
     x = np.sort(x)
     if not len(x):

@@ -187,13 +187,13 @@ class PretrainedKind(Kind):
         object.__setattr__(self, "encoder", os.fspath(self.encoder))
         if not self.encoder and (self.is_tuned or self.revision):
             raise InvalidValueError(
-                "tune and revision apply to a pretrained model. "
+                "The Text and Image arguments tune and revision apply to a pretrained model, but none is set. "
                 "Name one in encoder, as a Hugging Face model name or a local folder."
             )
 
     @property
     def is_tuned(self) -> bool:
-        """Whether the encoder is trained as part of the network."""
+        """Whether the column's pretrained encoder is fine-tuned with the network instead of being frozen."""
         return self.tune != "frozen"
 
     @property
@@ -215,7 +215,10 @@ class PretrainedKind(Kind):
     def get_encoder(self) -> Encoder:
         """Return the loaded encoder, or raise ConfigError if there is none."""
         if not self.is_loaded:
-            raise ConfigError(f"The encoder {self.encoder!r} is not loaded. Use sparkdl.fit or sparkdl.load.")
+            raise ConfigError(
+                f"The pretrained encoder {self.encoder!r} is not loaded. Obtain the model from sparkdl.fit or "
+                "sparkdl.load, which load its encoders."
+            )
         encoder: Encoder = vars(self)["_loaded"]
         return encoder
 
@@ -288,7 +291,10 @@ def kind_from_json(data: Mapping[str, Any]) -> Kind:
 
 
 def parse_column_kind(name: str, given: Any) -> Kind:
-    """Convert an entry of `DataSpec.columns` (a Kind, a kind name or a dict) to a Kind, or raise ConfigError."""
+    """Build a column's encoding settings, such as `Category()`, from a name like "category" or a dict of arguments.
+
+    A settings object is returned unchanged. Raise ConfigError for an unknown name or invalid arguments.
+    """
     if isinstance(given, Kind):
         return given
     arguments = {"kind": given} if isinstance(given, str) else given
@@ -297,7 +303,7 @@ def parse_column_kind(name: str, given: Any) -> Kind:
     try:
         return kind_from_json(arguments)
     except (TypeError, ValueError) as e:
-        raise ConfigError(f"data.columns, {name!r}: {e}") from e
+        raise ConfigError(f"data.columns has invalid settings for column {name!r}: {e}") from e
 
 
 def has_same_encoding(a: Kind, b: Kind) -> bool:

@@ -58,7 +58,7 @@ class TableColumn:
 
     @property
     def is_variable_length(self) -> bool:
-        """Whether values vary in length, like text, and are therefore stored outside the row's fixed-size record."""
+        """Whether the column holds text, images or sparse vectors, whose stored size varies from row to row."""
         return isinstance(self.kind, Text | Image | SparseVector)
 
     @property
@@ -83,7 +83,7 @@ def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers:
     if isinstance(chosen, Time) and pa.types.is_timestamp(kind) and kind.tz is not None:
         chosen = replace(chosen, zone=chosen.zone or kind.tz)
     if isinstance(chosen, Text | Image | SparseVector):
-        return TableColumn(name, chosen, _infer_variable_length_type(name, kind, chosen), arrow_type=kind)
+        return TableColumn(name, chosen, _infer_text_image_or_vector_type(name, kind, chosen), arrow_type=kind)
     needs_list = isinstance(chosen, Categories | Steps)
     if isinstance(chosen, Categories | Steps) and not chosen.length:
         raise DataError(f"column {name!r} needs a maximum list length. Set it in data.columns, as in length=50.")
@@ -93,10 +93,11 @@ def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers:
     if needs_list != is_list(kind):
         expected = "a column of lists" if needs_list else "one value per row"
         raise DataError(
-            f'column {name!r} has type {kind}, but kind "{type(chosen).__name__.lower()}" needs {expected}.'
+            f'column {name!r} has type {kind}, but kind "{type(chosen).__name__.lower()}" needs {expected}. Convert '
+            "the column, or change its kind in data.columns."
         )
     return TableColumn(
-        name, chosen, _infer_value_type(name, kind.value_type if needs_list else kind, chosen), arrow_type=kind
+        name, chosen, _infer_logical_value_type(name, kind.value_type if needs_list else kind, chosen), arrow_type=kind
     )
 
 
@@ -131,7 +132,7 @@ def align_column_types(
         lost = [part for part in ("hour", "minute") if isinstance(a.kind, Time) and part in a.kind.parts]
         if lost and (a.source, b.source) == ("time", "date"):
             raise DataError(
-                f"column {b.name!r} holds dates, but {then} timestamps, whose {' and '.join(lost)} the model uses. "
+                f"column {b.name!r} holds dates, but {then} timestamps, and the model uses their {' and '.join(lost)}. "
                 "Pass the column as timestamps."
             )
         matched.append(b if source == b.source else replace(b, source=source))
@@ -143,30 +144,30 @@ def build_record_dtype(columns: Iterable[TableColumn]) -> np.dtype[np.void]:
     return np.dtype([(f"f{i}", column.dtype) for i, column in enumerate(columns)])
 
 
-def _infer_value_type(name: str, element: pa.DataType, kind: Kind) -> ColumnSource:
-    if pa.types.is_null(element):
+def _infer_logical_value_type(name: str, arrow_type: pa.DataType, kind: Kind) -> ColumnSource:
+    if pa.types.is_null(arrow_type):
         return "nothing"
     if isinstance(kind, Time):
-        if pa.types.is_timestamp(element) or pa.types.is_date(element) or is_text(element):
-            return "date" if pa.types.is_date(element) else "time"
+        if pa.types.is_timestamp(arrow_type) or pa.types.is_date(arrow_type) or is_text(arrow_type):
+            return "date" if pa.types.is_date(arrow_type) else "time"
         raise DataError(
-            f"column {name!r} has type {element}, not a time. Convert it to dates, timestamps or ISO 8601 strings, for "
-            "example with Spark's to_timestamp or pandas.to_datetime."
+            f"column {name!r} has type {arrow_type}, not a time. Convert it to dates, timestamps or ISO 8601 strings, "
+            "for example with Spark's to_timestamp or pandas.to_datetime."
         )
-    if is_text(element):
+    if is_text(arrow_type):
         return "text"
-    if is_list(element):
+    if is_list(arrow_type):
         raise DataError(f"column {name!r} holds lists of lists, which tabular models do not support. Flatten them.")
-    if not is_number(element):
+    if not is_number(arrow_type):
         expected = "strings, integers or booleans" if isinstance(kind, Category) else "numbers"
-        raise DataError(f"column {name!r} has type {element}, but must hold {expected}. Convert it first.")
+        raise DataError(f"column {name!r} has type {arrow_type}, but must hold {expected}. Convert it first.")
     if not isinstance(kind, Category):
         return "number"
     # Types that can exceed int64 are compared by their decimal digits.
-    return "whole" if fits_int64(element) or pa.types.is_floating(element) else "text"
+    return "whole" if fits_int64(arrow_type) or pa.types.is_floating(arrow_type) else "text"
 
 
-def _infer_variable_length_type(name: str, dtype: pa.DataType, kind: Text | Image | SparseVector) -> ColumnSource:
+def _infer_text_image_or_vector_type(name: str, dtype: pa.DataType, kind: Text | Image | SparseVector) -> ColumnSource:
     if pa.types.is_null(dtype) or pa.types.is_floating(dtype):  # pandas gives an empty column the type float64
         return "nothing"
     if isinstance(kind, Text) and (is_text(dtype) or fits_int64(dtype)):

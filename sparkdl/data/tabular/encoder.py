@@ -1,4 +1,4 @@
-"""The fitted encoder that converts packed tabular records to network inputs. It is saved with the model."""
+"""Fitted preprocessing that converts tabular rows to network inputs and is saved with the model."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ class TableEncoder:
 
     @property
     def shape(self) -> Inputs:
-        """Shape and named inputs of one encoded sample."""
+        """The shape of one encoded sample, together with the name and size of each column's slice of it."""
         return Inputs(feature.part for feature in self.features)
 
     def __call__(self, x: Array) -> Array:
@@ -125,7 +125,7 @@ class TableEncoder:
         """
         if self._has_variable_length_columns:
             return self._encode_variable_length_rows(x)
-        x = x.view(self._record_dtype)
+        x = x.view(self._structured_row_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
 
     def resolve_fine_tuning_kinds(self, spec: DataSpec) -> dict[str, Kind]:
@@ -156,12 +156,12 @@ class TableEncoder:
         return {**self.kinds, **bounds}
 
     def _encode_variable_length_rows(self, x: Array) -> Array:
-        """Encode rows that include variable-length columns, such as text, images or sparse vectors.
+        """Encode tabular rows that have text, image or sparse vector columns as a network input matrix.
 
-        If x holds only fixed-size records, all variable-length values are treated as missing.
+        If `x` lacks the "payload" field with the bytes of these columns, their values are treated as missing.
         """
         attached = x.dtype.hasobject
-        records = (x["record"].copy() if attached else x).view(self._record_dtype)
+        records = (x["record"].copy() if attached else x).view(self._structured_row_dtype)
         values = split_payloads(self.columns, records, x["payload"] if attached else np.full(len(x), b"", object))
         return np.concatenate([f.encode(values.get(i, records[f"f{i}"])) for i, f in enumerate(self.features)], axis=1)
 
@@ -170,7 +170,7 @@ class TableEncoder:
         return any(column.is_variable_length for column in self.columns)
 
     @cached_property
-    def _record_dtype(self) -> np.dtype[np.void]:
+    def _structured_row_dtype(self) -> np.dtype[np.void]:
         return build_record_dtype(self.columns)
 
     def describe(self) -> Iterator[str]:
@@ -179,7 +179,7 @@ class TableEncoder:
             yield f"{feature.column.name}: {feature.describe()}"
 
     def to_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict."""
+        """Return the fitted encoders of all columns as a JSON-serializable dict."""
         return {"table": [feature_to_json(feature) for feature in self.features]}
 
     @classmethod
@@ -212,9 +212,10 @@ Preparation = Preprocess | TableEncoder  # converts stored rows to network input
 
 
 def match_training_types(packing: PackingSpec, preprocess: Preparation | None) -> PackingSpec:
-    """Make new data's tabular columns be read with the types that they had in training.
+    """Return column read settings that convert new tabular data to the column types used in training.
 
-    Return the adjusted read and storage settings (`packing`). Raise DataError if a column cannot be converted.
+    `packing` holds the settings inferred from the new data, and `preprocess` is the model's fitted preprocessing. Raise
+    DataError if a column cannot be converted.
     """
     if not isinstance(preprocess, TableEncoder) or not packing.features.table:
         return packing

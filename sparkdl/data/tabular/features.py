@@ -51,11 +51,11 @@ class Feature(ABC):
 
     @abstractmethod
     def encode(self, stored: Array) -> Array:
-        """Encode stored values (N, ...) as float64 (N, width)."""
+        """Convert a batch of the column's raw values to network inputs, a matrix (rows, encoded width)."""
 
     @abstractmethod
     def describe(self) -> str:
-        """Summarize the encoding for the log."""
+        """Return a one-line summary of how the column is encoded, for the training log."""
 
     def export_fitted_state(self) -> dict[str, Any]:
         """Return the fitted state as a JSON-serializable dict."""
@@ -108,7 +108,9 @@ class NumberFeature(Feature):
         null, scale = np.isnan(x), cast(Number, self.column.kind).scale
         if scale == "bins":
             z = ((x - self.mean) / self.std).clip(*self.range)
-            return np.stack([np.where(null, -1.0, self._locate_in_bins(x)), np.where(null, 0.0, z)], axis=1)
+            return np.stack(
+                [np.where(null, -1.0, self._compute_fractional_bin_index(x)), np.where(null, 0.0, z)], axis=1
+            )
         x = np.where(null, self.fill, x)
         if scale == "standard":
             x = (x - self.mean) / self.std
@@ -125,13 +127,13 @@ class NumberFeature(Feature):
 
     @property
     def range(self) -> tuple[float, float]:
-        """The bounds to which a binned feature's standardized value is clipped."""
+        """The (lower, upper) z-scores at which the column is clipped when it is encoded with `scale="bins"`."""
         return self._standardize_and_clip(self.low), self._standardize_and_clip(self.high)
 
     def _standardize_and_clip(self, x: float) -> float:
         return min(max((x - self.mean) / self.std, -MAX_DEVIATIONS), MAX_DEVIATIONS)
 
-    def _locate_in_bins(self, x: Array) -> Array:
+    def _compute_fractional_bin_index(self, x: Array) -> Array:
         """Return each value's bin index plus its fractional position within the bin."""
         knots = self.knots
         with np.errstate(invalid="ignore"):
@@ -171,7 +173,7 @@ class CategoryFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class SequenceFeature(Feature):
-    """Encodes each step of a sequence as [standardized value, 1], or [0, 0] if it is missing."""
+    """Encodes a numeric time series as (standardized value, presence flag) pairs. Missing time steps are (0, 0)."""
 
     mean: float
     std: float
@@ -194,7 +196,7 @@ class SequenceFeature(Feature):
 
 @dataclass(frozen=True, eq=False)
 class TimeFeature(Feature):
-    """Encodes each cyclical part of a time as (sin, cos), or zeros if the time is missing.
+    """Encodes a timestamp's hour, weekday and other calendar cycles as (sin, cos) pairs, or zeros if it is missing.
 
     Attributes:
         knots: Quantiles of the training times, in microseconds. If there are any, the time's rank is appended.
@@ -216,9 +218,10 @@ class TimeFeature(Feature):
 
     @property
     def ranks(self) -> Array:
-        """The scaled rank of each stored quantile of the training timestamps.
+        """The values of the time trend feature at the quantiles of the training timestamps.
 
-        Interpolating between these ranks tells the network how early or late a time is within the training period.
+        The trend feature tells the network how early or late a timestamp is in the training period. It is interpolated
+        between these evenly spaced values.
         """
         return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
@@ -245,21 +248,25 @@ class TimeFeature(Feature):
         return {"knots": list(self.knots)} if self.knots else {}
 
 
-def _compute_calendar_cycle_position(times: Array, part: str) -> Array:
+def _compute_calendar_cycle_position(times: Array, cycle_name: str) -> Array:
     """Return each timestamp's position within a calendar cycle, such as hours since midnight for "hour"."""
     day = times.astype("datetime64[D]")
     minutes = (times - day).astype(np.int64) / MINUTE
-    if part == "minute":
+    if cycle_name == "minute":
         return np.asarray(minutes % 60)
-    if part == "hour":
+    if cycle_name == "hour":
         return np.asarray(minutes / 60)
     days = day.astype(np.int64)
-    if part == "weekday":  # 1 January 1970 was a Thursday
+    if cycle_name == "weekday":  # 1 January 1970 was a Thursday
         return np.asarray((days + 3) % 7 + minutes / 1440)
     month = day.astype("datetime64[M]")
-    if part == "month":
+    if cycle_name == "month":
         return np.asarray(month.astype(np.int64) % 12 + (day - month.astype("datetime64[D]")).astype(np.int64) / 31)
-    start = month.astype("datetime64[D]") if part == "monthday" else day.astype("datetime64[Y]").astype("datetime64[D]")
+    start = (
+        month.astype("datetime64[D]")
+        if cycle_name == "monthday"
+        else day.astype("datetime64[Y]").astype("datetime64[D]")
+    )
     return np.asarray((day - start).astype(np.int64) + minutes / 1440)
 
 
@@ -274,7 +281,10 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
     """Rebuild a column's fitted encoder from the output of `feature_to_json`."""
     kind, state = kind_from_json(data["kind"]), data["learnt"]
     if not isinstance(data["name"], str) or data["source"] not in get_args(ColumnSource):
-        raise InvalidValueError(f"a stored column has an invalid name or type: {data['name']!r}, {data['source']!r}")
+        raise InvalidValueError(
+            f"the saved preprocessing is corrupt: a column has an invalid name or type (name {data['name']!r}, type "
+            f"{data['source']!r})"
+        )
     column = TableColumn(data["name"], kind, data["source"])
     if isinstance(kind, Number):
         knots = np.array(state["knots"], np.float64)
@@ -284,9 +294,14 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
         else:
             ranks = np.empty(0)
         if not (np.diff(knots) >= 0).all():  # also catches NaN
-            raise InvalidValueError(f"the stored bin edges (knots) of column {column.name!r} must be ascending")
+            raise InvalidValueError(
+                f"the saved preprocessing is corrupt: the bin edges (knots) of column {column.name!r} must be ascending"
+            )
         if kind.scale == "quantile" and not (len(ranks) == len(knots) and np.isfinite(ranks).all()):
-            raise InvalidValueError(f"column {column.name!r} must store one finite rank per bin edge")
+            raise InvalidValueError(
+                f"the saved quantile transform is corrupt: column {column.name!r} must store one finite rank per bin "
+                "edge"
+            )
         return NumberFeature(column, **{**state, "knots": knots, "ranks": ranks})
     if isinstance(kind, Category):
         vocabulary = state["vocabulary"]

@@ -1,7 +1,7 @@
-"""Packing of tabular feature columns into one fixed-size record per row.
+"""Conversion of tabular feature columns to a NumPy structured array for storage.
 
-A record stores numbers as float64 (NaN if missing), categories as 64-bit codes (0 if missing) and times as local
-microseconds. Packing needs no fitted state, so the encoder's statistics are collected in the same pass.
+Numbers become float64 (NaN if missing), categories 64-bit hashes (0 if missing), and timestamps microseconds in local
+time. No fitted vocabulary or scaling is needed, so statistics can be collected in the same pass over the data.
 """
 
 from __future__ import annotations
@@ -68,23 +68,23 @@ def pack_records(
     for i, column in enumerate(columns):
         values, target = decode_arrow_encodings(batch.column(column.name)), x[f"f{i}"]
         if column.source == "nothing":
-            values = _require_all_missing(column, values, found)
-        if column.is_variable_length:  # filled by `pack_payloads`
+            values = _record_non_null_values_as_invalid(column, values, found)
+        if column.is_variable_length:  # filled by `serialize_variable_length_columns`
             continue
         if isinstance(column.kind, Category):
-            read = _read_category_lists if isinstance(column.kind, Categories) else _read_categories
+            read = _read_category_lists if isinstance(column.kind, Categories) else _dictionary_encode_column
             categories[column.name] = coded = read(column, values, missing, found)
             target[...] = np.append(hash_categories(coded.values), np.uint64(0)).take(coded.which)
         elif isinstance(column.kind, Steps):
-            target[...] = _read_sequences(column, values, missing, found)
+            target[...] = _read_padded_sequences(column, values, missing, found)
         elif isinstance(column.kind, Time):
-            target[...] = _read_times(column, values, missing, found)
+            target[...] = _read_timestamp_column(column, values, missing, found)
         else:
-            target[...] = _read_numbers(column, values, missing, found)
+            target[...] = _read_float_column(column, values, missing, found)
     return x, categories
 
 
-def _require_all_missing(column: TableColumn, values: pa.Array, problems: InvalidRows) -> pa.Array:
+def _record_non_null_values_as_invalid(column: TableColumn, values: pa.Array, problems: InvalidRows) -> pa.Array:
     """Read a column of the wrong type as all nulls, and report each non-missing value as invalid.
 
     This accepts empty columns, which pandas stores as all-NaN floats.
@@ -97,11 +97,13 @@ def _require_all_missing(column: TableColumn, values: pa.Array, problems: Invali
     return nothing
 
 
-def _read_numbers(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
+def _read_float_column(
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+) -> Array:
     """Convert a column to float64 (N,), with NaN for missing values."""
     if is_text(values.type):
         decimal = column.kind.decimal if isinstance(column.kind, Number) else "."
-        values = read_floats(column.name, trim_and_mask_missing(values, missing), problems, decimal)
+        values = read_floats(column.name, trim_and_mask_missing(values, missing_markers), problems, decimal)
     x: Array = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     infinite = np.flatnonzero(np.isinf(x))
     if len(infinite):
@@ -110,30 +112,32 @@ def _read_numbers(column: TableColumn, values: pa.Array, missing: Sequence[str],
     return x
 
 
-def _read_categories(
-    column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows
+def _dictionary_encode_column(
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
 ) -> EncodedCategories:
     """Dictionary-encode a categorical column, as normalized strings if it is a text column, otherwise as integers."""
     text = column.source == "text"
     if not text or pa.types.is_floating(values.type):
-        values = _read_integers(column, values, missing, problems)
+        values = _read_integer_column(column, values, missing_markers, problems)
     if text:
         values = drop_oversized_strings(column.name, values.cast(pa.string()), MAX_CATEGORY_BYTES, problems)
     coded = values.dictionary_encode()
     distinct, index = coded.dictionary, coded.indices
     index = (index.fill_null(-1) if index.null_count else index).to_numpy(zero_copy_only=False)
-    if text and (distinct := normalize_text(trim_and_mask_missing(distinct, missing))).null_count:
+    if text and (distinct := normalize_text(trim_and_mask_missing(distinct, missing_markers))).null_count:
         present = distinct.is_valid().to_numpy(zero_copy_only=False)
         index = np.append(np.where(present, np.cumsum(present) - 1, -1), -1)[index]
     return EncodedCategories(distinct.drop_null(), index)
 
 
-def _read_integers(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> pa.Array:
+def _read_integer_column(
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+) -> pa.Array:
     """Convert a column of any numeric or string type to int64, exactly."""
     if fits_int64(values.type):
         return values.cast(pa.int64())
     if not pa.types.is_floating(values.type):
-        texts = trim_and_mask_missing(values, missing)
+        texts = trim_and_mask_missing(values, missing_markers)
         return report_unparsed_rows(column.name, "not an integer", texts, parse_integers(texts), problems)
     x = pc.if_else(pc.is_nan(values), None, values).cast(pa.float64())  # pandas stores nullable integers as floats
     integral = pc.if_else(pc.and_(pc.is_finite(x), pc.equal(pc.floor(x), x)), x, None)
@@ -143,11 +147,13 @@ def _read_integers(column: TableColumn, values: pa.Array, missing: Sequence[str]
     return report_unparsed_rows(column.name, reason, integral, exact, problems).cast(pa.int64())
 
 
-def _read_times(column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
-    """Convert a column to local microseconds since 1970, with NO_TIME for missing values."""
+def _read_timestamp_column(
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+) -> Array:
+    """Convert a date or timestamp column to int64 microseconds since 1970 in local time. Nulls become NO_TIME."""
     zone = cast(Time, column.kind).zone
     if is_text(values.type):
-        texts = trim_and_mask_missing(values, (*missing, "NaT"))
+        texts = trim_and_mask_missing(values, (*missing_markers, "NaT"))
         values = report_unparsed_rows(column.name, "not an ISO 8601 time", texts, parse_times(texts, zone), problems)
     elif pa.types.is_timestamp(values.type) and values.type.tz is not None:
         values = to_wall_clock(values, zone or values.type.tz)
@@ -156,27 +162,29 @@ def _read_times(column: TableColumn, values: pa.Array, missing: Sequence[str], p
 
 
 def _read_category_lists(
-    column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows
+    column: TableColumn, lists: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
 ) -> EncodedCategories:
     """Dictionary-encode a column of category lists, giving every list the column's configured length.
 
     Longer lists keep their first elements. Shorter lists are padded on the right.
     """
     flat, row, position, _ = _flatten_lists(lists)
-    coded = _read_list_elements(_read_categories, column, flat, row, missing, problems)
+    coded = _read_list_elements(_dictionary_encode_column, column, flat, row, missing_markers, problems)
     length = cast(Categories, column.kind).length
     index, kept = np.full((len(lists), length), -1), position < length
     index[row[kept], position[kept]] = coded.which[kept]
     return EncodedCategories(coded.values, index)
 
 
-def _read_sequences(column: TableColumn, lists: pa.Array, missing: Sequence[str], problems: InvalidRows) -> Array:
+def _read_padded_sequences(
+    column: TableColumn, lists: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+) -> Array:
     """Convert a column of numeric lists to a matrix (N, length), using the column's configured length.
 
     Longer lists keep their last elements. Shorter lists are padded on the left with NaN.
     """
     flat, row, position, lengths = _flatten_lists(lists)
-    numbers = _read_list_elements(_read_numbers, column, flat, row, missing, problems)
+    numbers = _read_list_elements(_read_float_column, column, flat, row, missing_markers, problems)
     length = cast(Steps, column.kind).length
     x, position = np.full((len(lists), length), np.nan), position + length - lengths[row]
     x[row[position >= 0], position[position >= 0]] = numbers[position >= 0]
@@ -193,16 +201,19 @@ def _flatten_lists(lists: pa.Array) -> tuple[pa.Array, Array, Array, Array]:
 
 
 def _read_list_elements(
-    read: Callable[[TableColumn, pa.Array, Sequence[str], InvalidRows], T],
+    convert: Callable[[TableColumn, pa.Array, Sequence[str], InvalidRows], T],
     column: TableColumn,
-    flat: pa.Array,
-    row: Array,
-    missing: Sequence[str],
+    flat_elements: pa.Array,
+    row_indices: Array,
+    missing_markers: Sequence[str],
     problems: InvalidRows,
 ) -> T:
-    """Apply `read` to flattened list elements, and report each invalid element against its row."""
-    element_problems = InvalidRows(len(flat))
-    elements = read(column, flat, missing, element_problems)
+    """Convert the flattened elements of a list column with the function `convert`, and return its result.
+
+    An invalid element makes its whole row invalid. `row_indices` gives the row index of each element.
+    """
+    element_problems = InvalidRows(len(flat_elements))
+    elements = convert(column, flat_elements, missing_markers, element_problems)
     for (name, reason), problem in element_problems.found.items():
-        problems.add(name, reason, np.unique(row[element_problems.bad]), problem.text)
+        problems.add(name, reason, np.unique(row_indices[element_problems.bad]), problem.text)
     return elements

@@ -93,9 +93,9 @@ class TableStats:
             self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
 
     def add_embeddings(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
-        """Update the means and variances of the embeddings that frozen pretrained encoders produced.
+        """Update the running means and variances of text and image embeddings from frozen pretrained encoders.
 
-        x (N,) holds the rows' fixed-size records, and `payloads` (N,) their variable-length bytes.
+        `payloads` holds each row's embeddings as concatenated bytes, and the structured array `x` holds their sizes.
         """
         for i, vectors in split_payloads(columns, x, payloads).items():
             if isinstance(kind := columns[i].kind, PretrainedKind) and kind.is_frozen:
@@ -123,7 +123,7 @@ class TableStats:
             self.missing[name] = self.missing.get(name, 0) + rows
 
     def to_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict."""
+        """Return the column statistics as a JSON-serializable dict, to send to the driver."""
         return {
             "rows": self.rows,
             "moments": self.moments.to_json(),
@@ -151,8 +151,10 @@ class TableStats:
         return new
 
 
-def _dictionary_encode_hashes(stored: Array) -> EncodedCategories:
-    """Dictionary-encode category hashes as int64, for rows whose original values are no longer available."""
-    codes, which = np.unique(stored, return_inverse=True)
+def _dictionary_encode_hashes(category_hashes: Array) -> EncodedCategories:
+    """Split an array of hashed category values into its distinct hashes and an index per value (-1 if missing)."""
+    codes, which = np.unique(category_hashes, return_inverse=True)
     has_missing = int(len(codes) > 0 and codes[0] == 0)
-    return EncodedCategories(pa.array(codes[has_missing:].view(np.int64)), which.reshape(stored.shape) - has_missing)
+    return EncodedCategories(
+        pa.array(codes[has_missing:].view(np.int64)), which.reshape(category_hashes.shape) - has_missing
+    )

@@ -1,7 +1,7 @@
-"""Counting and indexing of category values. An assigned index never changes.
+"""Vocabularies that map category values to embedding indices, and the value counts from which they are built.
 
-Packed rows store a 64-bit code for each value (a bijection for integers, a hash for strings), so rows can be packed
-before the vocabulary is known. Saved models with hashed columns depend on these codes.
+Training data stores a 64-bit hash of each category, so it can be written before the vocabulary is known. Saved models
+depend on the hash function and on the assigned indices, so neither may change.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def hash_categories(values: pa.Array) -> Array:
 
 
 def _hash_strings(texts: pa.Array) -> Array:
-    """Hash strings, `WORD` bytes at a time."""
+    """Compute a uint64 hash of each string in an Arrow array, vectorized over the strings."""
     texts = texts.cast(pa.large_string())
     _, offsets, data = texts.buffers()
     ends = np.frombuffer(offsets, np.int64)[texts.offset : texts.offset + len(texts) + 1]
@@ -50,7 +50,7 @@ def _hash_strings(texts: pa.Array) -> Array:
     while len(active := active[lengths[active] > 0]):
         if len(active) < FEW_TEXTS and lengths[active].max() > len(active) * WORD:
             for i in active:
-                codes[i] = _hash_remaining_bytes(int(codes[i]), raw[starts[i] : starts[i] + lengths[i]])
+                codes[i] = _finish_string_hash(int(codes[i]), raw[starts[i] : starts[i] + lengths[i]])
             break
         take = np.minimum(lengths[active], WORD)
         width = int(take.max())
@@ -63,16 +63,16 @@ def _hash_strings(texts: pa.Array) -> Array:
     return codes
 
 
-def _hash_remaining_bytes(code: int, data: Array) -> int:
-    """Finish hashing one long string: mix its remaining bytes into the partial hash `code`, and return the result."""
+def _finish_string_hash(partial_hash: int, data: Array) -> int:
+    """Mix the remaining bytes of one long string into its partial hash, and return the final hash."""
     words = np.append(data, np.zeros(-len(data) % WORD, np.uint8)).reshape(-1, WORD)
     golden, mask = int(GOLDEN), 2**64 - 1
     for word in hash_rows(words).tolist():
-        code = (code * golden + word) & mask
-        code = (code ^ code >> 30) * 0xBF58476D1CE4E5B9 & mask
-        code = (code ^ code >> 27) * 0x94D049BB133111EB & mask
-        code ^= code >> 31
-    return code
+        partial_hash = (partial_hash * golden + word) & mask
+        partial_hash = (partial_hash ^ partial_hash >> 30) * 0xBF58476D1CE4E5B9 & mask
+        partial_hash = (partial_hash ^ partial_hash >> 27) * 0x94D049BB133111EB & mask
+        partial_hash ^= partial_hash >> 31
+    return partial_hash
 
 
 class ValueCounts:
@@ -99,16 +99,16 @@ class ValueCounts:
         self.forgotten += other.forgotten
 
     def table(self, by_code: ValueCounts | None = None) -> pa.Table:
-        """Return a (value, count) table, sorted by descending count and then by value.
+        """Return an Arrow table of category values and their counts, sorted by descending count and then by value.
 
-        `by_code` holds further counts of the same values, keyed by their hash codes as int64.
+        `by_code` holds optional corrections to add to the counts, keyed by each value's hash instead of the value.
         """
-        self._compact_counts()
+        self._aggregate_and_prune_counts()
         if not self._tables:
             return pa.table({"value": pa.array([], pa.string()), "count": [0][:0]})
         (totals,) = self._tables
         if by_code is not None:
-            by_code._compact_counts()
+            by_code._aggregate_and_prune_counts()
             (more,) = by_code._tables
             codes = pa.array(hash_categories(totals["value"].combine_chunks()).view(np.int64))
             rows = more["count"].take(pc.index_in(codes, more["value"])).fill_null(0)
@@ -117,7 +117,7 @@ class ValueCounts:
 
     def to_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict, with the counts as a compressed Arrow stream in Base64."""
-        self._compact_counts()
+        self._aggregate_and_prune_counts()
         sink = pa.BufferOutputStream()
         for table in self._tables:
             with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions(compression="zstd")) as out:
@@ -137,9 +137,9 @@ class ValueCounts:
         self._tables.append(table)
         self._pending_rows += table.num_rows
         if self._pending_rows > 2 * MAX_VALUES:
-            self._compact_counts()
+            self._aggregate_and_prune_counts()
 
-    def _compact_counts(self) -> None:
+    def _aggregate_and_prune_counts(self) -> None:
         if not self._tables:
             return
         summed = pa.concat_tables(self._tables).group_by("value").aggregate([("count", "sum")])
@@ -157,7 +157,7 @@ def _sort_by_count(totals: pa.Table) -> pa.Table:
 
 @dataclass(frozen=True, eq=False)
 class Vocabulary:
-    """The known values of a categorical column. `values[i]` has the embedding index FIRST + i."""
+    """Maps a categorical column's values to embedding indices: 0 is missing, 1 unseen, and i + 2 is `values[i]`."""
 
     values: pa.Array  # int64 or string
 
@@ -173,7 +173,10 @@ class Vocabulary:
         values = pa.concat_arrays(counts["value"].chunks) if counts["value"].num_chunks else pa.array([], pa.string())
         if known is not None and len(known.values):
             if len(values) and values.type != known.values.type:
-                raise InvalidTypeError(f"New categories must have the type {known.values.type}; got {values.type}.")
+                raise InvalidTypeError(
+                    f"New categories must have the type {known.values.type} of the model's existing vocabulary; got "
+                    f"{values.type}. Cast the column to that type."
+                )
             fresh = values.filter(pc.invert(pc.is_in(values, known.values))) if len(values) else values
             values = pa.concat_arrays([known.values, fresh]) if len(fresh) else known.values
         return cls(values[: max(size, 0 if known is None else len(known.values))] if size else values)
@@ -184,8 +187,8 @@ class Vocabulary:
         return FIRST + len(self.values)
 
     def encode(self, codes: Array) -> Array:
-        """Map hash codes from `hash_categories` (0 for missing) to int64 indices of the same shape."""
-        order, known = self._sorted_codes
+        """Map hashed category values (0 if missing) to int64 embedding indices of the same shape."""
+        order, known = self._sorted_category_hashes
         if not len(known):
             return np.where(codes == 0, MISSING, UNSEEN)
         position = np.searchsorted(known, codes).clip(max=len(known) - 1)
@@ -193,7 +196,7 @@ class Vocabulary:
         return np.where(codes == 0, MISSING, index)
 
     def to_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict."""
+        """Return the category values and their type as a JSON-serializable dict."""
         return {"type": str(self.values.type), "values": self.values.to_pylist()}
 
     @classmethod
@@ -211,7 +214,7 @@ class Vocabulary:
         return bool(pc.all(pc.match_substring_regex(numbers, r"^(0|-?[1-9]\d*)$")).as_py())
 
     @cached_property
-    def _sorted_codes(self) -> tuple[Array, Array]:
+    def _sorted_category_hashes(self) -> tuple[Array, Array]:
         # Older models stored their categories without Unicode normalization.
         codes = hash_categories(normalize_text(self.values) if pa.types.is_string(self.values.type) else self.values)
         order = np.argsort(codes, kind="stable")

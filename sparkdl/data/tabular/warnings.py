@@ -44,7 +44,7 @@ def find_suspicious_columns(
         elif name in declared:
             continue
         elif name in stats.counts:
-            if warning := _check_categorical_column(column, stats.values(name), present):
+            if warning := _build_categorical_column_warning(column, stats.values(name), present):
                 yield warning
         elif name in samples and "date" in name.lower() and not _is_outside_range(samples[name], *SERIAL_DATES):
             yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."
@@ -54,34 +54,35 @@ def _is_outside_range(x: Array, low: float, high: float) -> bool:
     return bool(((x < low) | (x > high)).any())
 
 
-def _check_categorical_column(column: TableColumn, counts: pa.Table, present: int) -> str | None:
+def _build_categorical_column_warning(column: TableColumn, counts: pa.Table, non_null_rows: int) -> str | None:
     name, values, is_text = column.name, counts["value"], column.source == "text"
     start = f"column {name!r} is text and is treated as a category, but"
-    if is_text and (share := _compute_match_fraction(counts, NUMBER)) >= MIN_SHARE:
+    if is_text and (share := _compute_regex_match_fraction(counts, NUMBER)) >= MIN_SHARE:
         words = values.filter(pc.invert(pc.match_substring_regex(values, NUMBER))).to_pylist()
         examples = ", ".join(repr(word[:40]) for word in words[:MAX_MARKERS])
         fix = f", and correct {examples} or add it to data.missing" if words else ""
-        if len(words) > MAX_MARKERS and not _compute_match_fraction(counts, r"^-?\d+\.\d+$"):
+        if len(words) > MAX_MARKERS and not _compute_regex_match_fraction(counts, r"^-?\d+\.\d+$"):
             return None
         return f'{start} {share:.0%} of its values are numbers. Set its kind to "number" in data.columns{fix}.'
-    if is_text and _compute_match_fraction(counts, WITH_COMMA) >= MIN_SHARE:
+    if is_text and _compute_regex_match_fraction(counts, WITH_COMMA) >= MIN_SHARE:
         return (
             f'{start} holds numbers with a decimal comma. In data.columns, set its kind to "number" and decimal to ",".'
         )
-    if is_text and _compute_match_fraction(counts, DATE) >= MIN_SHARE:
+    if is_text and _compute_regex_match_fraction(counts, DATE) >= MIN_SHARE:
         return f'{start} holds dates. Write them all in ISO 8601 format and set its kind to "time" in data.columns.'
-    if is_text and _compute_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
+    if is_text and _compute_regex_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
         return f"{start} holds numbers with units or separators, such as {values[0].as_py()!r}. Remove those."
-    if not isinstance(column.kind, Categories) and len(values) >= MIN_SHARE * present >= MIN_SHARE * MIN_ID_ROWS:
+    if not isinstance(column.kind, Categories) and len(values) >= MIN_SHARE * non_null_rows >= MIN_SHARE * MIN_ID_ROWS:
         return (
-            f"column {name!r} has {len(values):,} different values in {present:,} rows. If it is an identifier, remove "
+            f"column {name!r} has {len(values):,} different values in {non_null_rows:,} rows. If it is an identifier, "
+            "remove "
             "it from data.features: a model cannot learn from values that occur once. If it is free text, set its "
             'kind to "text" in data.columns.'
         )
     return None
 
 
-def _compute_match_fraction(counts: pa.Table, pattern: str) -> float:
+def _compute_regex_match_fraction(counts: pa.Table, pattern: str) -> float:
     """Return the fraction of rows whose value matches a regular expression."""
     matched = counts.filter(pc.match_substring_regex(counts["value"], pattern))
     return (pc.sum(matched["count"]).as_py() or 0) / max(pc.sum(counts["count"]).as_py() or 0, 1)

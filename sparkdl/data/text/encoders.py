@@ -52,7 +52,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
 
     Args:
         info: The stored description.
-        tensors: Output of `pack_encoders`. None loads the recorded revisions again, since checkpoints omit encoders.
+        tensors: Output of `encoders_to_tensors`. None reloads the recorded revisions, since checkpoints omit encoders.
 
     Raises:
         ConfigError: If an encoder cannot be loaded, or has changed.
@@ -64,7 +64,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
         encoder = (
             _load_column_encoder(name, feature.kind, feature.revision)
             if tensors is None
-            else _unpack_encoder(number, tensors)
+            else _load_encoder_from_tensors(number, tensors)
         )
         if encoder.revision != feature.revision:
             raise ConfigError(
@@ -72,7 +72,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
                 f"encoder now has revision {encoder.revision}. Restore its files, or train from scratch."
             )
         encoders[name] = encoder
-    return _attach_encoders(info, encoders)
+    return _attach_pretrained_encoders(info, encoders)
 
 
 def drop_tuned_weights(info: DataInfo) -> DataInfo:
@@ -81,7 +81,7 @@ def drop_tuned_weights(info: DataInfo) -> DataInfo:
     The model's own parameters hold the current weights of these encoders.
     """
     tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
-    return _attach_encoders(
+    return _attach_pretrained_encoders(
         info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned}
     )
 
@@ -104,15 +104,15 @@ def _load_column_encoder(column: str, kind: PretrainedKind, revision: str) -> En
     return encoder
 
 
-def _unpack_encoder(number: int, tensors: Mapping[str, Array]) -> Encoder:
+def _load_encoder_from_tensors(encoder_index: int, tensors: Mapping[str, Array]) -> Encoder:
     from sparkdl.pretrained import Encoder
 
-    prefix = f"{number}/"
+    prefix = f"{encoder_index}/"
     return Encoder.from_tensors({k.removeprefix(prefix): t for k, t in tensors.items() if k.startswith(prefix)})
 
 
-def _attach_encoders(info: DataInfo, encoders: Mapping[str, Encoder]) -> DataInfo:
-    """Return `info` with the given encoders, by column name, in both its spec and its preprocessing."""
+def _attach_pretrained_encoders(info: DataInfo, encoders: Mapping[str, Encoder]) -> DataInfo:
+    """Return a copy of the dataset description whose text and image columns use the given pretrained encoders."""
     if not encoders or not isinstance(info.preprocess, TableEncoder):
         return info
     features, kinds = list(info.preprocess.features), dict(info.spec.columns)

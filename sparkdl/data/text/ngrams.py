@@ -21,8 +21,8 @@ WORD_NORM = 0.7  # Euclidean norm of a text's word n-grams; that of its characte
 SPACE = ord(" ")
 
 
-class _TokenSpacingTable(dict[int, str]):
-    """A `str.translate` table that puts spaces around the characters that are tokens by themselves."""
+class _TokenizerTranslationTable(dict[int, str]):
+    """A `str.translate` table that surrounds punctuation, emoji and CJK characters with spaces, for tokenization."""
 
     def __missing__(self, code: int) -> str:
         char = chr(code)
@@ -35,7 +35,7 @@ class _TokenSpacingTable(dict[int, str]):
         return self[code]
 
 
-_SPACING = _TokenSpacingTable()
+_SPACING = _TokenizerTranslationTable()
 
 
 def split_words(text: str) -> list[str]:
@@ -44,10 +44,10 @@ def split_words(text: str) -> list[str]:
 
 
 def hash_ngrams(texts: Sequence[str], buckets: int) -> Bags:
-    """Convert texts, whose words are separated by single spaces, to sparse vectors of length `buckets`.
+    """Convert space-separated texts to sparse bag-of-n-grams vectors of length `buckets`, using the hashing trick.
 
-    The features are words, pairs of adjacent words, and 3 to 5 characters within a word, including the spaces around
-    it. Each counts once per text.
+    The n-grams are words, word bigrams, and character 3- to 5-grams of each space-padded word. An n-gram that repeats
+    within a text counts once.
     """
     padded = [f" {text} " for text in texts]
     chars = np.frombuffer("".join(padded).encode("utf-32-le"), "<u4").astype(np.uint64)
@@ -56,7 +56,7 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> Bags:
     keys = np.concatenate(
         [
             (2 * rows[starts] + family) << 32 | (mix64(hashes) % np.uint64(buckets)).view(np.int64)
-            for family, ngrams in enumerate((_hash_words(chars, rows), _hash_character_ngrams(chars)))
+            for family, ngrams in enumerate((_hash_words_and_bigrams(chars, rows), _hash_character_ngrams(chars)))
             for starts, hashes in ngrams
         ]
     )
@@ -67,7 +67,7 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> Bags:
     return Bags(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
 
 
-def _hash_words(chars: Array, rows: Array) -> Iterator[tuple[Array, Array]]:
+def _hash_words_and_bigrams(chars: Array, rows: Array) -> Iterator[tuple[Array, Array]]:
     """Yield the start positions and hashes of all words, and then those of all word pairs."""
     in_word, positions = chars != SPACE, np.arange(len(chars), dtype=np.uint64)
     starts = np.flatnonzero(in_word[1:] & ~in_word[:-1]) + 1

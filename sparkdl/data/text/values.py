@@ -1,8 +1,8 @@
-"""Packing of variable-length values: a header in the row's fixed-size record, and a payload of bytes beside it.
+"""Serialization of text, image and sparse vector columns, whose size varies from row to row.
 
-A payload holds normalized words, token IDs, pixels, the entries of a sparse vector, or the output of a frozen encoder.
-The header holds a hash of the input, the payload's size (0 if the value is missing) and whether it was truncated. Row
-hashes cover only the record, so an encoder's rounding errors never move a row to another shard or split.
+Each value is stored as a byte string (its payload): words, token IDs, pixels, sparse entries or an embedding. Its input
+hash, byte count (0 if missing) and truncation flag are stored with the row's fixed-size columns. Payloads do not affect
+which worker or validation split gets a row, so rounding differences in embeddings cannot move rows.
 """
 
 from __future__ import annotations
@@ -35,7 +35,11 @@ TEXT_ROWS, IMAGE_ROWS = 2048, 64  # rows that are processed at once
 
 
 class _SerializedColumnValues(NamedTuple):
-    """A variable-length column: each row's bytes to store, its bytes to hash, and whether it was truncated."""
+    """A text, image or sparse vector column, serialized to one byte string per row.
+
+    `payloads` holds the bytes to store, such as embeddings. `identities` holds the inputs that they were computed from,
+    for reproducible row hashes. `truncated` marks texts that were too long.
+    """
 
     payloads: Sequence[bytes]
     identities: Sequence[bytes]
@@ -65,7 +69,7 @@ def pack_payloads(
     for i, column in enumerate(columns):
         if not column.is_variable_length:
             continue
-        values = _read_column(column, decode_arrow_encodings(batch.column(column.name)), missing, problems)
+        values = _serialize_column(column, decode_arrow_encodings(batch.column(column.name)), missing, problems)
         digests = b"".join(blake2b(identity, digest_size=8).digest() for identity in values.identities)
         headers = records[f"f{i}"]
         headers[:, HASH], headers[:, TRUNCATED] = np.frombuffer(digests, "<u8"), values.truncated
@@ -88,34 +92,34 @@ def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Arr
     return by_column
 
 
-def _read_column(
+def _serialize_column(
     column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows
 ) -> _SerializedColumnValues:
     kind = column.kind
     if column.source == "nothing" or not len(values):
         return _SerializedColumnValues([b""] * len(values), [b""] * len(values))
     if isinstance(kind, Image):
-        return _read_images(column.name, kind, values, problems)
+        return _preprocess_or_embed_images(column.name, kind, values, problems)
     if isinstance(kind, SparseVector):
-        return _read_vectors(column.name, kind.size, values, problems)
+        return _serialize_sparse_vectors(column.name, kind.size, values, problems)
     assert isinstance(kind, Text)
     limit = kind.get_encoder().in_shape[0] if kind.encoder else kind.max_length or MAX_WORDS
     full = trim_and_mask_missing(values, missing).fill_null("")
     texts = pc.utf8_slice_codeunits(full, 0, CHARS_PER_TOKEN * limit).to_pylist()
-    result = _read_tokens(kind, texts) if kind.encoder else _read_words(texts, limit)
+    result = _tokenize_or_embed_texts(kind, texts) if kind.encoder else _serialize_normalized_words(texts, limit)
     was_cut = to_numpy_vector(pc.utf8_length(full), np.int64) > CHARS_PER_TOKEN * limit
     return result._replace(truncated=result.truncated | was_cut)
 
 
-def _read_words(texts: Sequence[str], limit: int) -> _SerializedColumnValues:
+def _serialize_normalized_words(texts: Sequence[str], max_words: int) -> _SerializedColumnValues:
     payloads, truncated = [], []
     for words in map(split_words, texts):
-        payloads.append(" ".join(words[:limit]).encode())
-        truncated.append(len(words) > limit)
+        payloads.append(" ".join(words[:max_words]).encode())
+        truncated.append(len(words) > max_words)
     return _SerializedColumnValues(payloads, payloads, np.array(truncated))
 
 
-def _read_tokens(kind: Text, texts: Sequence[str]) -> _SerializedColumnValues:
+def _tokenize_or_embed_texts(kind: Text, texts: Sequence[str]) -> _SerializedColumnValues:
     encoder = kind.get_encoder()
     assert hasattr(encoder.processor, "tokenize")
     tokens = encoder.processor.tokenize(texts)
@@ -127,7 +131,9 @@ def _read_tokens(kind: Text, texts: Sequence[str]) -> _SerializedColumnValues:
     return _SerializedColumnValues(payloads, ids, tokens.truncated)
 
 
-def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows) -> _SerializedColumnValues:
+def _preprocess_or_embed_images(
+    name: str, kind: Image, values: pa.Array, problems: InvalidRows
+) -> _SerializedColumnValues:
     encoder, payloads, identities = kind.get_encoder(), [b""] * len(values), [b""] * len(values)
     for start in range(0, len(values), IMAGE_ROWS):
         pixels = {}
@@ -148,8 +154,8 @@ def _read_images(name: str, kind: Image, values: pa.Array, problems: InvalidRows
     return _SerializedColumnValues(payloads, identities)
 
 
-def _read_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _SerializedColumnValues:
-    """Read the nonzero entries of Spark ML vectors (type, size, indices, values; type 1 is dense), or of arrays."""
+def _serialize_sparse_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _SerializedColumnValues:
+    """Serialize the indices and values of the nonzero elements of each Spark ML vector or array in a column."""
     is_struct = pa.types.is_struct(values.type)
     elements = values.flatten()[3] if is_struct else values
     counts = to_numpy_vector(pc.list_value_length(elements), np.int64)

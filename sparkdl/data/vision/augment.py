@@ -105,9 +105,9 @@ class ColorJitter(Augmentation):
     Integer images are rounded and clipped. An alpha channel is unchanged.
 
     Args:
-        brightness: Amount for the pixel values.
-        contrast: Amount for the distance from the image's mean gray level.
-        saturation: Amount for the distance from each pixel's gray level. Ignored for grayscale images.
+        brightness: Maximum relative change of the pixel values.
+        contrast: Maximum relative change of the distance from the image's mean gray level.
+        saturation: Maximum relative change of the distance from each pixel's gray level. Ignored for grayscale.
     """
 
     brightness: float = field(default=0.2, metadata=UNIT)

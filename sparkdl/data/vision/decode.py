@@ -41,7 +41,9 @@ def decode_image(data: bytes, channels: int | None, size: Size | None = None, re
             mode = MODES[channels or OWN_CHANNELS.get(native.mode, 3)]
             return _to_array(_resize_image(native.convert(mode), size, resize))
     except pillow.UnidentifiedImageError:
-        raise InvalidValueError(f"not an image file: it begins with {data[:EXCERPT]!r}") from None
+        raise InvalidValueError(
+            f"not an image file: it begins with {data[:EXCERPT]!r}; expected PNG, JPEG or similar"
+        ) from None
     except Exception as e:  # Pillow's decoders raise nearly anything on damaged bytes
         raise InvalidValueError(f"the image cannot be decoded: {e}") from e
 
@@ -55,7 +57,10 @@ def unpack_image(
     """
     native, shape = OPENCV.get(image["mode"]), (image["height"], image["width"], image["nChannels"])
     if native is None or native != shape[2] or min(shape) < 1 or len(image["data"]) != shape[0] * shape[1] * native:
-        raise InvalidValueError(f"not a valid 8-bit image: mode {image['mode']}, {shape}, {len(image['data'])} bytes")
+        raise InvalidValueError(
+            f"not a valid 8-bit image: Spark image mode {image['mode']}, shape {shape}, "
+            f"{len(image['data'])} bytes; expected 1, 3 or 4 channels and one byte per value"
+        )
     pixels: Array = np.frombuffer(image["data"], np.uint8).reshape(shape)
     pixels = pixels[:, :, [2, 1, 0, 3][:native] if native > 1 else [0]]
     if channels in (None, native) and (resize == "none" or shape[:2] == size):

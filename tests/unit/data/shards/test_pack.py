@@ -236,7 +236,7 @@ def test_images_of_spark_are_unpacked():
     shards, stats = pack(table, replace(IMAGES, image="spark"))
     np.testing.assert_array_equal(arrays(shards)[0], [pixels])
     assert list_problems(stats) == {("x", "not an image"): 2, ("x", "null"): 1}
-    assert stats.found["x", "not an image"].text.startswith("a.png: not a valid 8-bit image: mode -1")
+    assert stats.found["x", "not an image"].text.startswith("a.png: not a valid 8-bit image: Spark image mode -1")
 
 
 @pytest.mark.parametrize(
@@ -290,7 +290,7 @@ def test_class_labels_keep_type_and_value(name):
 
 
 def test_labels_beyond_64_bits_are_rejected():
-    with pytest.raises(DataError, match=r"an integer has more than 64 bits .* Cast its column to a string"):
+    with pytest.raises(DataError, match=r"a value has more than 64 bits .* Cast that column to strings"):
         pack(batch([[1.0]], y=pa.array([2**63], pa.uint64())))
 
 

@@ -19,5 +19,5 @@ def test_idle_ranks_do_not_change_partitions() -> None:
 
 @pytest.mark.parametrize("parts", [(), (None,), (0, 2), (0, 0), (1,)])
 def test_every_part_needs_one_reader(parts: tuple[int | None, ...]) -> None:
-    with pytest.raises(ValueError, match="needs one rank that reads it"):
+    with pytest.raises(ValueError, match="has one rank that reads it"):
         Placement(parts)

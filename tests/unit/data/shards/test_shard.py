@@ -180,7 +180,7 @@ def test_a_missing_or_wrong_file_is_detected(tmp_path, damage):
 
 def test_checksum_mismatch_is_detected(tmp_path):
     piece, other = (write(tmp_path / f"{s}.arrow", blocks(seed=s)[1]) for s in (0, 1))
-    with pytest.raises(ShardMissing, match=rf"1\.arrow holds 1000 rows with checksum {other.checksum:x}; expected"):
+    with pytest.raises(ShardMissing, match=rf"1\.arrow .* holds 1000 rows with checksum {other.checksum:x}; expected"):
         Shard.open(piece._replace(path=other.path))
     with pytest.raises(ShardMissing, match="expected 999"):
         Shard.open(piece._replace(rows=999))

@@ -230,7 +230,7 @@ def test_dates_are_rejected_if_the_model_uses_the_hour(tmp_path: Path) -> None:
     dates = table.set_column(0, "t", table["t"].cast(pa.date32()))
     with write_local_shards(table.to_batches(), DataSpec(("t", "n"), "y"), 1, tmp_path) as shards:
         info = shards.info
-    with pytest.raises(DataError, match="column 't' holds dates, but the model was trained on timestamps, whose hour"):
+    with pytest.raises(DataError, match=r"column 't' holds dates, but the model was trained on timestamps, .* hour"):
         info.match_columns(resolve(info.scoring_spec, dates.schema))
     days = DataSpec(("t", "n"), "y", columns={"t": Time(("weekday",))})
     with write_local_shards(table.to_batches(), days, 1, tmp_path) as shards:

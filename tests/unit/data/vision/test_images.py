@@ -68,9 +68,9 @@ def test_transparent_palette_becomes_rgba() -> None:
 
 def test_invalid_image_error_shows_the_first_bytes() -> None:
     pytest.importorskip("PIL.Image")
-    with pytest.raises(ValueError, match=r"^not an image file: it begins with b'\\x00garb'$"):
+    with pytest.raises(ValueError, match=r"^not an image file: it begins with b'\\x00garb'; expected PNG"):
         decode_image(b"\0garb", 3)
-    with pytest.raises(ValueError, match=r"^not an image file: it begins with b'<html><head>'$"):
+    with pytest.raises(ValueError, match=r"^not an image file: it begins with b'<html><head>'; expected PNG"):
         decode_image(b"<html><head><title>404", 3)
     with pytest.raises(ValueError, match="cannot be decoded: "):
         decode_image(png(COLOUR)[:-30], 3)
@@ -95,7 +95,7 @@ def test_structs_are_converted_and_resized_as_files_are() -> None:
 
 @pytest.mark.parametrize("changes", [{"mode": -1}, {"height": -1}, {"data": b"short"}, {"mode": 0}, {"mode": 21}])
 def test_invalid_image_structs_are_rejected(changes: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match="not a valid 8-bit image: mode"):
+    with pytest.raises(ValueError, match="not a valid 8-bit image: Spark image mode"):
         unpack_image(struct(COLOUR, **changes), None)
 
 
