@@ -1,4 +1,7 @@
-"""The interface between the runtime and a strategy: it receives a `WorkerContext` and implements `WorkerSteps`."""
+"""The interface between a worker process and a training strategy.
+
+The strategy receives the rank's resources as a `WorkerContext`, and implements its training step as `WorkerSteps`.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,7 @@ class WorkerContext:
             self.total_s[name] += seconds
 
     def build_usage_report(self, sent_bytes: float) -> dict[str, Any]:
-        """Return the payload of a USAGE message: resources used since the launch. Thread-safe."""
+        """Report this worker's time, memory and network usage since it started, for the driver. Thread-safe."""
         spent, profile = self.total_s, self.run.profile
         usage = Usage.measure_current_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
         return usage._asdict() | {"profile": None if profile is None else profile.to_dict()}
@@ -121,22 +124,22 @@ class WorkerSteps(Steps):
         return {}
 
     def changed_rows(self) -> EmbeddingRowSelection | None:
-        """Return the embedding rows changed since the last state report, or None if unknown.
+        """Return the embedding rows changed since the driver last received the weights, or None if unknown.
 
         The result must be identical on all ranks.
         """
         return None
 
     def gather_strategy_state(self, rows: EmbeddingRowSelection | None = None) -> Mapping[str, Any]:
-        """Gather the strategy state that a restart needs on rank 0. All ranks call this together.
+        """Gather on rank 0 the strategy's own checkpoint data, such as each rank's local weights. Collective.
 
-        `rows` is the result of `changed_rows` and limits the embedding rows that are included.
+        If `rows` is given, only those rows of the embedding tables are included.
         """
         own = self.per_rank_state() if rows is None else rows.take(self.per_rank_state())
         return self.context.run.strategy_state | gather_rank_state(self.context.comm, own)
 
     def get_recovery_state(self) -> Mapping[str, Array] | None:
-        """Return the arrays that `PeerStrategy.recover` needs after another rank fails, or None."""
+        """Return this rank's arrays from which training can resume after another rank fails, or None if unsupported."""
         return None
 
     def reports_skipped_updates(self) -> bool:
@@ -191,9 +194,9 @@ class PeerMode(Protocol):
 
 
 def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
-    """Gather the named arrays of all ranks on rank 0, in the format of `split_rank_state`. Other ranks get {}.
+    """Gather every rank's named arrays into one dict on rank 0, for a checkpoint. Other ranks get {}.
 
-    Arrays with the same shape on all ranks are stacked to (P, ...). The others are stored under one key per rank.
+    Arrays with the same shape on all ranks are stacked to (ranks, ...). The others are stored under one key per rank.
     """
     specs = [(name, str(a.dtype), a.shape) for name, a in own.items()]
     if comm.rank:
@@ -218,10 +221,10 @@ def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Ar
 
 
 def split_rank_state(state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[str, Any]]:
-    """Split a strategy state into the per-rank arrays of `gather_rank_state` and the remaining entries.
+    """Split a strategy's checkpoint data into two dicts: arrays saved separately by each rank, and shared entries.
 
-    Per-rank arrays are indexed by rank first. If shapes differ, the result is an object array (P,), with None for ranks
-    that had no such array.
+    Per-rank arrays are indexed by rank first. Those whose shape differs between ranks become an object array with one
+    entry per rank, which is None if that rank had no such array.
     """
     own: dict[str, Array] = {}
     rest: dict[str, Any] = {}

@@ -32,7 +32,7 @@ LOST = (
 
 @dataclass(frozen=True)
 class Failure:
-    """The root cause of a failed launch.
+    """The root cause of a failed attempt to run the workers.
 
     Attributes:
         error: Exception to show to the user.
@@ -92,7 +92,7 @@ class RankFailure:
 
 @dataclass
 class FailureEvidence:
-    """The information that the driver has collected about a failing launch.
+    """The error reports and lost connections from which the driver determines why the workers failed.
 
     Attributes:
         hosts: Host and process of each connected rank.
@@ -109,7 +109,7 @@ class FailureEvidence:
         # A rank's own server thread also aborts when it loses a peer, so such a report is the weakest evidence.
         for rank, failure in sorted(self.failed.items(), key=lambda item: item[1].kind == PeerAborted.__name__):
             if failure.own and not (failure.kind == PeerAborted.__name__ and self.lost):
-                return self._rebuild_failure(rank, failure)
+                return self._reconstruct_worker_exception(rank, failure)
         if isinstance(job_error, DriverUnreachableError):  # if no rank reached the driver, a restart will not help
             return Failure(job_error, transient=bool(self.hosts), unreachable=True)
         unreachable = any(failure.kind == RendezvousError.__name__ for failure in self.failed.values())
@@ -124,7 +124,7 @@ class FailureEvidence:
         crashed = any(sign in f"{job_error} {job_error.__cause__}" for sign in LOST)
         return Failure(job_error, transient=crashed or isinstance(job_error, WorkerExitError))
 
-    def _rebuild_failure(self, rank: int, failure: RankFailure) -> Failure:
+    def _reconstruct_worker_exception(self, rank: int, failure: RankFailure) -> Failure:
         cls = getattr(errors, failure.kind, None)
         if isinstance(cls, type) and issubclass(cls, SparkdlError):
             error: Exception = cls(failure.text)

@@ -27,7 +27,10 @@ METRIC_SUMS = "metrics"
 
 
 def send_survivor_state(link: DriverConnection, run: TrainState, arrays: Mapping[str, Array] | None) -> None:
-    """Send this rank's counters and `arrays` to the driver, unless `arrays` is None."""
+    """After another rank fails, send this rank's step counters and `arrays` to the driver for recovery.
+
+    Do nothing if `arrays` is None.
+    """
     if arrays is None:
         return
     try:
@@ -86,5 +89,5 @@ class SurvivorStates:
         return np.stack([known.get(rank, mean) for rank in range(self.size)])
 
     def names(self) -> list[str]:
-        """Return the names of the survivors' arrays, excluding the metrics."""
+        """List the names of the state arrays sent by the ranks that survived a failure, excluding the metrics."""
         return sorted(set(next(iter(self.arrays.values()))) - {METRIC_SUMS})

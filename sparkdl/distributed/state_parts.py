@@ -30,7 +30,10 @@ MEMORIES = f"strategy/{BY_RANK}{MEMORY}"
 
 
 def is_partitioned(name: str) -> bool:
-    """Return whether the named array of a `StateSnapshot` has one entry per parameter and is thus partitioned."""
+    """Return whether the named training state array is split across ranks when the model is.
+
+    This holds for the weights and for the optimizer state, except its step counter.
+    """
     return name == "params" or (name.startswith("opt/") and name != "opt/t")  # t counts updates
 
 
@@ -65,31 +68,34 @@ class ModelPart:
 
     def take(self, whole: Array) -> Array:
         """Return a copy of this rank's entries of the full model's parameter or optimizer state vector."""
-        own = mapped_zeros((self._count_values(whole),), whole.dtype)
-        for local, full in self._iter_matching_views(own, whole):
+        own = mapped_zeros((self._count_local_values(whole),), whole.dtype)
+        for local, full in self._iter_local_and_full_views(own, whole):
             local[...] = full
         return own
 
     def put(self, own: Array, whole: Array) -> None:
         """Write this rank's entries into the full model's parameter or optimizer state vector, in place."""
-        if own.shape != (self._count_values(whole),) or own.dtype != whole.dtype:
+        if own.shape != (self._count_local_values(whole),) or own.dtype != whole.dtype:
             raise TrainingError(
-                f"A worker's model partition must have {self._count_values(whole):,} {whole.dtype} values; "
+                f"A worker's model partition must have {self._count_local_values(whole):,} {whole.dtype} values; "
                 f"got {own.dtype} of shape {own.shape}."
             )
-        for local, full in self._iter_matching_views(own, whole):
+        for local, full in self._iter_local_and_full_views(own, whole):
             full[...] = local
 
-    def _count_values(self, whole: Array) -> int:
-        return self.own.size if whole.size == self.whole.size else self.own.num_trainable
+    def _count_local_values(self, full_vector: Array) -> int:
+        return self.own.size if full_vector.size == self.whole.size else self.own.num_trainable
 
-    def _iter_matching_views(self, own: Array, whole: Array) -> Iterator[tuple[Array, Array]]:
-        """Yield matching views of each parameter in both vectors. Optimizer state excludes buffers."""
+    def _iter_local_and_full_views(self, local_vector: Array, full_vector: Array) -> Iterator[tuple[Array, Array]]:
+        """For each parameter on this rank, yield its views in the rank's flat vector and in the full model's.
+
+        Non-trainable buffers are skipped if the vectors hold optimizer state.
+        """
         places = {s.name: s for s in self.whole.segments}
-        for s in self.own.segments[: None if own.size == self.own.size else len(self.own.trainable_segments)]:
+        for s in self.own.segments[: None if local_vector.size == self.own.size else len(self.own.trainable_segments)]:
             full = places[s.name]
-            view = self.slices.get(s.name, WHOLE).of(whole[full.start : full.stop].reshape(full.shape))
-            yield own[s.start : s.stop].reshape(view.shape), view
+            view = self.slices.get(s.name, WHOLE).of(full_vector[full.start : full.stop].reshape(full.shape))
+            yield local_vector[s.start : s.stop].reshape(view.shape), view
 
 
 @dataclass(frozen=True)
@@ -119,7 +125,7 @@ class StatePartitioning:
                 yield name, a
 
     def put(self, rank: int, arrays: Mapping[str, Array], whole: dict[str, Array]) -> None:
-        """Write a rank's arrays into the full state in place, allocating residual arrays as needed."""
+        """Copy one rank's weights, optimizer state and compression errors into the full model's state, in place."""
         part = self.parts[self.of_rank[rank]]
         for name, a in arrays.items():
             if name.startswith(MEMORIES):
@@ -133,10 +139,11 @@ class StatePartitioning:
 
 
 class StatePartitionCollector:
-    """Assemble a full training state on the driver from the PART messages of all ranks.
+    """Reassembles the full training state on the driver when the model is split across ranks.
 
-    Each rank sends its error-feedback residuals, and the first replica of each partition also sends the partition. The
-    rest comes from rank 0. States cannot interleave, because rank 0 waits for the driver's answer to each.
+    Each rank sends its accumulated gradient compression errors. One rank per model partition also sends the weights and
+    optimizer state, and rank 0 sends everything else. Two snapshots cannot get mixed, because rank 0 waits for the
+    driver to acknowledge each.
     """
 
     def __init__(self, parts: StatePartitioning, run: TrainState) -> None:

@@ -17,7 +17,7 @@ __all__ = ["ComputePerUpdate", "SimulatedMode", "SimulatedOutcome", "SimulationI
 
 
 class SimulationInputs(NamedTuple):
-    """The inputs of one simulation. See `simulate` for the meaning of the fields."""
+    """The cluster, compute times, model size and step count of one simulation. See `simulate` for each field."""
 
     cluster: Cluster
     compute: Compute
@@ -45,7 +45,7 @@ class SimulatedOutcome(NamedTuple):
         worker_steps: Total local steps of all workers.
         seconds: The time that those steps took.
         sent_bytes: Mean bytes sent per worker and local step.
-        staleness: For each update, how many updates behind the model parameters were that it was computed from.
+        staleness: For each gradient, the number of updates made between reading the weights and applying it.
         waiting_s: Mean time per local step that a worker waited for others.
     """
 

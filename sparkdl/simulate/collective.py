@@ -74,12 +74,12 @@ class TimedSchedule:
         self._durations: list[float] = []
 
     def finish(self, starts: Array) -> Array:
-        if self._vectorized_steps is not None:
-            return compute_finish_times(self._vectorized_steps, starts)
+        if self._vectorized_communication_rounds is not None:
+            return compute_finish_times(self._vectorized_communication_rounds, starts)
         if self._message_count > MAX_SIMULATED_MESSAGES and self.formula is not None:
             duration = self.formula()
         elif self._message_count <= MAX_EXACT_MESSAGES or len(self._durations) < SAMPLE_RUNS:
-            ends = np.array(finish_times(self._steps_by_rank, self.itemsize, self.cluster, starts))
+            ends = np.array(finish_times(self._communication_rounds_by_rank, self.itemsize, self.cluster, starts))
             self._durations.append(float(ends.max() - starts.max()))
             return ends
         else:
@@ -88,31 +88,35 @@ class TimedSchedule:
 
     @cached_property
     def sent_bytes(self) -> float:
-        """The mean bytes sent per rank, estimated from one rank for rings and very large schedules."""
+        """The mean bytes sent per rank, taken from a single rank for ring algorithms and very large collectives."""
         use_middle_rank = self.rotational or self._message_count > MAX_SIMULATED_MESSAGES
-        plans = [self._list_rank_steps(self.cluster.workers // 2)] if use_middle_rank else self._steps_by_rank
+        plans = (
+            [self._list_rank_communication_rounds(self.cluster.workers // 2)]
+            if use_middle_rank
+            else self._communication_rounds_by_rank
+        )
         elements = sum(send.stop - send.start for steps in plans for step in steps for send in step.sends)
         return elements * self.itemsize / len(plans)
 
-    def _list_rank_steps(self, rank: int) -> tuple[ScheduleStep, ...]:
+    def _list_rank_communication_rounds(self, rank: int) -> tuple[ScheduleStep, ...]:
         return materialize_steps(self.schedule, rank, self.cluster.workers, self.count, self.segment)
 
     @cached_property
     def _message_count(self) -> int:
         """The approximate number of messages sent by all ranks."""
         size = self.cluster.workers
-        return size * sum(len(step.sends) for step in self._list_rank_steps(size // 2))
+        return size * sum(len(step.sends) for step in self._list_rank_communication_rounds(size // 2))
 
     @cached_property
-    def _steps_by_rank(self) -> list[tuple[ScheduleStep, ...]]:
-        return [self._list_rank_steps(rank) for rank in range(self.cluster.workers)]
+    def _communication_rounds_by_rank(self) -> list[tuple[ScheduleStep, ...]]:
+        return [self._list_rank_communication_rounds(rank) for rank in range(self.cluster.workers)]
 
     @cached_property
-    def _vectorized_steps(self) -> list[VectorizedScheduleStep] | None:
+    def _vectorized_communication_rounds(self) -> list[VectorizedScheduleStep] | None:
         if self.rotational:
             return vectorize_symmetric_schedule(self.schedule, self.count, self.segment, self.itemsize, self.cluster)
         return (
-            vectorize_schedule(self._steps_by_rank, self.itemsize, self.cluster)
+            vectorize_schedule(self._communication_rounds_by_rank, self.itemsize, self.cluster)
             if self._message_count <= MAX_SIMULATED_MESSAGES
             else None
         )

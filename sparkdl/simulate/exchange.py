@@ -19,7 +19,7 @@ SCALARS_BYTES = 16  # size of the scalars exchanged with a reduction, such as co
 
 
 def direct_reduce_scatter(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's steps for a reduce-scatter that sends chunk r directly to rank r."""
+    """Yield a rank's sends and receives for a reduce-scatter in which chunk r goes directly to rank r."""
     bounds = chunk_bounds(count, size)
     for shift in range(1, size):
         to, source = (rank + shift) % size, (rank - shift) % size

@@ -1,6 +1,7 @@
-"""Vectorized simulation of schedules in which every rank sends and receives one message per step.
+"""Fast NumPy simulation of collectives in which every rank sends and receives one message per round.
 
-A ring of 4,096 ranks passes 33 million messages; an array for each of its 8,190 steps takes a fraction of a second.
+A ring allreduce on 4,096 ranks passes 33 million messages. Simulating each of its 8,190 rounds as one array operation
+takes a fraction of a second in total.
 """
 
 from __future__ import annotations
@@ -61,23 +62,27 @@ def vectorize_symmetric_schedule(
     ranks = np.arange(cluster.workers)
 
     @cache
-    def row(to: int, source: int, nbytes: float, reduced: bool) -> VectorizedScheduleStep:
-        peers, sources = (ranks + to) % cluster.workers, (ranks + source) % cluster.workers
-        return _build_vectorized_step(
+    def build_communication_round(
+        destination: int, source: int, nbytes: float, reduced: bool
+    ) -> VectorizedScheduleStep:
+        peers, sources = (ranks + destination) % cluster.workers, (ranks + source) % cluster.workers
+        return _build_communication_round(
             peers, sources, np.full(ranks.size, nbytes), np.full(ranks.size, reduced), cluster
         )
 
-    rows = []
+    rounds = []
     for (send,), (recv,) in materialize_steps(schedule, 0, cluster.workers, count, segment):
-        rows.append(row(send.peer, recv.peer, (send.stop - send.start) * itemsize, recv.how != "copy"))
-    return rows
+        rounds.append(
+            build_communication_round(send.peer, recv.peer, (send.stop - send.start) * itemsize, recv.how != "copy")
+        )
+    return rounds
 
 
 def build_shift_step(shift: int, nbytes: float, cluster: Cluster) -> VectorizedScheduleStep:
-    """Build the step in which each rank r sends `nbytes` to rank r + shift, which reduces them."""
+    """Build a simulated round in which each rank r sends `nbytes` to rank r + shift, which adds them to its own."""
     ranks = np.arange(cluster.workers)
     to, source = (ranks + shift) % cluster.workers, (ranks - shift) % cluster.workers
-    return _build_vectorized_step(to, source, np.full(ranks.size, nbytes), np.full(ranks.size, True), cluster)
+    return _build_communication_round(to, source, np.full(ranks.size, nbytes), np.full(ranks.size, True), cluster)
 
 
 def vectorize_schedule(
@@ -100,11 +105,11 @@ def vectorize_schedule(
             return None
         nbytes = np.array([step.sends[0].stop - step.sends[0].start for step in steps]) * itemsize
         reduced = np.array([step.recvs[0].how != "copy" for step in steps])
-        rows.append(_build_vectorized_step(to, source, nbytes, reduced, cluster))
+        rows.append(_build_communication_round(to, source, nbytes, reduced, cluster))
     return rows
 
 
-def _build_vectorized_step(
+def _build_communication_round(
     to: Array, source: Array, nbytes: Array, reduced: Array, cluster: Cluster
 ) -> VectorizedScheduleStep:
     ranks = np.arange(to.size)
@@ -115,8 +120,8 @@ def _build_vectorized_step(
     return VectorizedScheduleStep(to, source, seconds, reduced * nbytes[source] * gamma)
 
 
-def _has_host_contention(to: Array, cluster: Cluster) -> bool:
+def _has_host_contention(destinations: Array, cluster: Cluster) -> bool:
     """Return whether any host must send, or receive, two messages at the same time."""
-    here, there = np.arange(to.size) // cluster.per_host, to // cluster.per_host
+    here, there = np.arange(destinations.size) // cluster.per_host, destinations // cluster.per_host
     cross = here != there
     return any(np.bincount(hosts[cross], minlength=1).max() > 1 for hosts in (here, there))

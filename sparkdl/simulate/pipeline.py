@@ -89,15 +89,15 @@ class SimulatedPipeline(SimulatedMode):
         stages = self._count_stages_and_replica_workers(workers)[0]
         return self.microbatches or (1 if self.asynchronous or stages == 1 else MICROBATCHES_PER_STAGE) * stages
 
-    def _minibatch_seconds(self, own_s: Array, stages: int, count: int, message_s: float) -> Array:
+    def _minibatch_seconds(self, compute_s: Array, stages: int, microbatches: int, message_s: float) -> Array:
         """Return the seconds that each model replica needs to pass one minibatch through its pipeline.
 
-        `own_s` holds each replica's mean compute time per stage.
+        `compute_s` holds each replica's mean compute time per stage.
         """
         loads = np.array(self.loads) if len(self.loads) == stages else np.ones(stages)
-        times = np.multiply.outer(own_s / count, loads / (loads.mean() or 1.0))  # per microbatch and stage
+        times = np.multiply.outer(compute_s / microbatches, loads / (loads.mean() or 1.0))  # per microbatch and stage
         pace = np.maximum(times.max(axis=1), message_s)
-        whole: Array = count * pace
+        whole: Array = microbatches * pace
         if not self.asynchronous:
             whole += times.sum(axis=1) - pace + 2 * (stages - 1) * message_s
         return whole

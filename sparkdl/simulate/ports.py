@@ -1,8 +1,8 @@
-"""Message-level simulation of schedules. Each rank and host has one send port and one receive port.
+"""Message-by-message simulation of collectives. Each rank and host has one send port and one receive port.
 
-As in `comm.cost`, a message of n bytes occupies both ports for alpha + n beta, and the receiver for another n gamma if
-it is reduced. The ranks of a host share its ports to other hosts. A port goes to the message that can start first, and
-a message never holds one port while waiting for another.
+A message occupies the sender's and the receiver's port for the latency plus its transfer time. The receiver stays busy
+while it reduces the data. The ranks of a host share its ports to other hosts. A port goes to the message that can start
+first, and a message never holds one port while waiting for another.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class _CollectiveTimingSimulator:
         return recvs[self.received[rank]] if self.received[rank] < len(recvs) else None
 
     def _enqueue_send_if_ready(self, sender: int) -> None:
-        """Put the sender's next message in the heap if its receiver is ready for it too."""
+        """Schedule the sender's next simulated message if the receiver is waiting for that message."""
         if self.offered[sender] or (send := self._next_send(sender)) is None:
             return
         recv = self._next_recv(send.peer)
@@ -112,7 +112,7 @@ class _CollectiveTimingSimulator:
             heapq.heappush(self.heap, (self.ports.get_earliest_send_time(sender, send.peer), sender))
 
     def _advance_rank(self, rank: int) -> None:
-        """Advance the rank to its next step if its current step is complete."""
+        """Move a simulated rank to the collective's next round once its current sends and receives are done."""
         step = self.plans[rank][self.at[rank]]
         if self.sent[rank] == len(step.sends) and self.received[rank] == len(step.recvs):
             self.at[rank] += 1

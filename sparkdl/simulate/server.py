@@ -86,14 +86,14 @@ class _SharedServerBandwidth:
     def __init__(self, busy_s: float, least_s: float, servers: int) -> None:
         self.busy_s, self.least_s, self.servers = busy_s, least_s, servers
         self.now = self.virtual = 0.0
-        self.in_flight: list[tuple[float, int, float]] = []  # virtual end, worker (or NOBODY), end at its own port
+        self.in_flight: list[tuple[float, int, float]] = []  # virtual end, worker (or BACKGROUND), end at its own port
 
     def send(self, now: float, rank: int, share: float = 1.0) -> None:
         """Start a simulated transfer for a worker. `share` is the fraction of a full message to transfer."""
         self._advance_virtual_time(now)
         heapq.heappush(self.in_flight, (self.virtual + share * self.busy_s, rank, now + share * self.least_s))
 
-    def load(self, now: float, seconds: float) -> None:
+    def add_background_traffic(self, now: float, seconds: float) -> None:
         """Add `seconds` of background traffic that no worker waits for."""
         self._advance_virtual_time(now)
         heapq.heappush(self.in_flight, (self.virtual + seconds, BACKGROUND, now))
@@ -105,7 +105,7 @@ class _SharedServerBandwidth:
             return inf
         return self.now + max(0.0, self.in_flight[0][0] - self.virtual) * len(self.in_flight)
 
-    def pop(self) -> tuple[float, int]:
+    def complete_next_transfer(self) -> tuple[float, int]:
         """Complete the next transfer, and return its end time and its worker's rank."""
         end = self.next_completion_time
         self._advance_virtual_time(end)
@@ -189,18 +189,20 @@ class _ParameterServerSimulator:
         self.needed, self.synchronous = needed, mode.staleness_bound == 0
         self.hosting = min(mode.servers, self.size) if mode.colocated else 0  # number of workers that also run a server
         self.pushed_bytes = sum(message_bytes(setting, mode.compressor))
-        self.pushing = self._build_link(mode, self.pushed_bytes, setting.cluster.link.gamma)
-        self.pulling = self._build_link(mode, setting.nbytes, 0.0)
+        self.pushing = self._build_server_bandwidth_model(mode, self.pushed_bytes, setting.cluster.link.gamma)
+        self.pulling = self._build_server_bandwidth_model(mode, setting.nbytes, 0.0)
         self.push_count, self.versions = [0] * self.size, [0] * self.size  # push count and weight version per worker
         self.arrived = [0.0] * self.size
         self.events: list[tuple[float, int, int]] = []  # (time, rank, event type)
         self.seconds: list[Array] = []
         self.waited, self.sent = 0.0, 0
 
-    def _build_link(self, mode: SimulatedServers, nbytes: float, gamma: float) -> _SharedServerBandwidth:
+    def _build_server_bandwidth_model(
+        self, mode: SimulatedServers, nbytes: float, reduce_s_per_byte: float
+    ) -> _SharedServerBandwidth:
         alpha, beta, _ = self.setting.cluster.link
         servers = min(mode.servers, self.size) if mode.colocated else mode.servers
-        busy_s, least_s = alpha + nbytes * (beta + gamma) / servers, servers * alpha + nbytes * beta
+        busy_s, least_s = alpha + nbytes * (beta + reduce_s_per_byte) / servers, servers * alpha + nbytes * beta
         return _SharedServerBandwidth(busy_s, least_s, servers)
 
     def run(self) -> SimulatedOutcome:
@@ -239,12 +241,12 @@ class _ParameterServerSimulator:
             )
             if when <= end:
                 return heapq.heappop(self.events)
-            through, rank = (self.pushing, self.pulling)[pipe].pop()
+            through, rank = (self.pushing, self.pulling)[pipe].complete_next_transfer()
             if rank != BACKGROUND:
                 heapq.heappush(self.events, (through, rank, done))
 
     def _start_push_or_pull(
-        self, now: float, rank: int, pipe: _SharedServerBandwidth, other: _SharedServerBandwidth
+        self, now: float, rank: int, bandwidth: _SharedServerBandwidth, reverse_bandwidth: _SharedServerBandwidth
     ) -> None:
         """Start a simulated gradient push or weight pull.
 
@@ -252,11 +254,11 @@ class _ParameterServerSimulator:
         traffic in the opposite direction.
         """
         if rank >= self.hosting:
-            pipe.send(now, rank)
+            bandwidth.send(now, rank)
             return
-        remote = 1 - 1 / pipe.servers
-        pipe.send(now, rank, remote)
-        other.load(now, remote * pipe.least_s / pipe.servers)
+        remote = 1 - 1 / bandwidth.servers
+        bandwidth.send(now, rank, remote)
+        reverse_bandwidth.add_background_traffic(now, remote * bandwidth.least_s / bandwidth.servers)
 
     def _release_waiting_workers(self, now: float, ready: list[int], version: int) -> None:
         for rank in ready:

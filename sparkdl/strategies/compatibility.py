@@ -1,4 +1,4 @@
-"""The table of unsupported strategy and option pairs.
+"""Checks that reject training options which a distributed strategy does not support.
 
 Strategy constructors, `fit`, configuration files, the tests and the documentation all use `CONFLICTS`. Strategies are
 identified by class name, so that their own modules can import this one.
@@ -35,7 +35,7 @@ class TrainingSetup(NamedTuple):
 
 
 class Option(NamedTuple):
-    """A user-visible option and the predicate that tests whether a setup enables it."""
+    """A training option in a compatibility rule: its label for error messages and a test of whether it is enabled."""
 
     label: str
     is_enabled: Callable[[TrainingSetup], object]
@@ -69,15 +69,15 @@ def _make_count_option(name: str) -> Option:
     return Option(f"{name} > 1", lambda s: getattr(s.strategy, name) > 1)
 
 
-def _is_stochastic(node: object) -> bool:
-    """Return whether a layer, or any layer nested in `node`, uses dropout or batch statistics."""
-    if isinstance(node, Mapping):
-        return any(map(_is_stochastic, node.values()))
-    if isinstance(node, tuple | list):
-        return any(map(_is_stochastic, node))
-    if isinstance(node, BatchNorm) or getattr(node, "rate" if isinstance(node, Dropout) else "dropout", False):
+def _uses_dropout_or_batch_norm(layer: object) -> bool:
+    """Return whether a layer, or any layer nested in `layer`, uses dropout or batch statistics."""
+    if isinstance(layer, Mapping):
+        return any(map(_uses_dropout_or_batch_norm, layer.values()))
+    if isinstance(layer, tuple | list):
+        return any(map(_uses_dropout_or_batch_norm, layer))
+    if isinstance(layer, BatchNorm) or getattr(layer, "rate" if isinstance(layer, Dropout) else "dropout", False):
         return True
-    return is_dataclass(node) and any(_is_stochastic(getattr(node, f.name, None)) for f in fields(node))
+    return is_dataclass(layer) and any(_uses_dropout_or_batch_norm(getattr(layer, f.name, None)) for f in fields(layer))
 
 
 VIRTUAL = Option("virtual_workers", lambda s: s.training.virtual_workers)
@@ -223,7 +223,10 @@ CONFLICTS = (
         "LBFGS",
         None,
         (
-            Option("dropout or batch normalization", lambda s: isinstance(s.net, Layer) and _is_stochastic(s.net)),
+            Option(
+                "dropout or batch normalization",
+                lambda s: isinstance(s.net, Layer) and _uses_dropout_or_batch_norm(s.net),
+            ),
             Option("augment", lambda s: s.training.augment),
             Option("mixup", lambda s: s.training.mixup),
             Option("steps_per_epoch", lambda s: s.training.steps_per_epoch),
@@ -235,7 +238,7 @@ CONFLICTS = (
 
 
 def find_conflicts(setup: TrainingSetup) -> Iterator[tuple[Conflict, Option]]:
-    """Yield each violated entry of `CONFLICTS` together with the excluded option that `setup` enables."""
+    """Yield a (violated rule, offending option) pair for each unsupported option combination in `setup`."""
     names = {None, *(cls.__name__ for cls in type(setup.strategy).__mro__ if cls.__module__.startswith("sparkdl."))}
     for conflict in CONFLICTS:
         if conflict.strategy in names and (conflict.option is None or conflict.option.is_enabled(setup)):
@@ -282,7 +285,7 @@ def check_compatibility(
 
 
 def check_fit_compatibility(strategy: Strategy, task: FitSpec) -> None:
-    """Run `check_compatibility` on a fully specified fit, whose network and optimizer may depend on the data."""
+    """Raise ConfigError if the strategy does not support the network, optimizer or training options of `task`."""
     distillation = task.teacher is not None
     check_compatibility(
         strategy, task.training, optimizer=task.optimizer, net=task.model.net, distillation=distillation
@@ -309,6 +312,9 @@ def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
 def check_virtual_workers(strategy: Strategy, training: Training) -> None:
     """Check that a strategy supports `virtual_workers` and the other training options.
 
+    `virtual_workers` splits each minibatch into a fixed number of parts, to make results independent of the worker
+    count.
+
     Args:
         strategy: The training strategy.
         training: The training options.
@@ -322,7 +328,8 @@ def check_virtual_workers(strategy: Strategy, training: Training) -> None:
 def build_shard_placement(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
     """Build the function that assigns data shards to ranks.
 
-    The rows of a virtual worker stay in one shard, so there are never more shards than virtual workers.
+    If `training.virtual_workers` splits the data into a fixed number of parts for reproducibility, each part stays
+    within one shard, which limits the number of shards.
 
     Args:
         strategy: The training strategy.

@@ -57,46 +57,48 @@ class DistBelief(ModelParallel):
         """
         servers = ParameterServer(self.consistency, self.staleness, damping=self.damping, factors=False)
         division = self._partition_model(context.task, context.comm.size)
-        steps: _ReplicaSteps
+        steps: _ModelReplicaTrainer
         if self.consistency == "async":
-            steps = _AsyncSteps(context, WorkerGroup(context.comm, context.new_group, self.stages * self.tensor))
+            steps = _AsyncReplicaTrainer(
+                context, WorkerGroup(context.comm, context.new_group, self.stages * self.tensor)
+            )
         else:
-            steps = _BoundedStalenessSteps(context)
+            steps = _BoundedStalenessTrainer(context)
         steps.connect(division, servers)
         return steps
 
 
-class _ReplicaSteps(WorkerSteps):
+class _ModelReplicaTrainer(WorkerSteps):
     """Training steps of a rank that runs part of the model and sends its gradients to parameter servers."""
 
-    def connect(self, division: Partitioning, servers: ParameterServer) -> None:
-        """Connect to the adjacent stages and to the parameter servers. Collective."""
-        context, grid, rank = self.context, division.grid, self.context.comm.rank
+    def connect(self, partitioning: Partitioning, servers: ParameterServer) -> None:
+        """Connect to the adjacent pipeline stages and to the parameter servers. All ranks must call this."""
+        context, grid, rank = self.context, partitioning.grid, self.context.comm.rank
         width = grid.pipeline * grid.tensor
-        stage = division.build_stage(*grid.get_coordinates(rank)[1:])
+        stage = partitioning.build_stage(*grid.get_coordinates(rank)[1:])
         self._replica = Subgroup(context.comm, range(rank - rank % width, rank - rank % width + width))
         self._tensor_group = Subgroup(context.comm, grid.get_tensor_parallel_ranks(rank))
         self._replicated = [slice(s.start, s.stop) for s in stage.parts[0]] if grid.tensor > 1 else []
-        channels = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
-        self._passes = StagePasses(division, stage, context, channels, lambda path: None)
-        cells = [grid.get_data_parallel_ranks(first) for first in range(width)]
-        self._cell = ParameterServerGroup(servers, context, cells, stage.layout, self._compute_gradient)
+        channels = StageChannels.connect(grid, rank, context.new_group, ring=partitioning.chunks > 1)
+        self._passes = StagePasses(partitioning, stage, context, channels, lambda path: None)
+        rank_groups = [grid.get_data_parallel_ranks(first) for first in range(width)]
+        self._server_group = ParameterServerGroup(servers, context, rank_groups, stage.layout, self._compute_gradient)
 
     def allreduce(self, vec: Array) -> None:
         allreduce(self.context.comm, vec, algorithm="tree")
 
     def parameters(self) -> Array:
-        return self._sync_replicated_parameters(self._cell.pull_all())
+        return self._sync_replicated_parameters(self._server_group.pull_all())
 
     def optimizer_state(self) -> Mapping[str, Array]:
-        return self._cell.node.optimizer_state()
+        return self._server_group.node.optimizer_state()
 
     def evaluate(self, params: Array) -> Array:
         self.parameters()
         return self.reduce_metric_sums(self._passes.evaluate())
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
-        record = super().collect_epoch_metrics() | self._cell.node.collect_push_metrics()
+        record = super().collect_epoch_metrics() | self._server_group.node.collect_push_metrics()
         del record["slowest_rank"]  # stages have different loads
         return record
 
@@ -104,7 +106,7 @@ class _ReplicaSteps(WorkerSteps):
         try:
             for channel in self._passes.links.all():
                 channel.close(error)
-            self._cell.node.close(error)
+            self._server_group.node.close(error)
         finally:
             super().close(error)
 
@@ -131,15 +133,15 @@ class _ReplicaSteps(WorkerSteps):
         return PartialResult(out.values, update.metrics, self._passes.data_s, update.profile)
 
 
-class _BoundedStalenessSteps(_ReplicaSteps):
-    """Synchronous or bounded-staleness steps, in which all replicas process the same number of minibatches."""
+class _BoundedStalenessTrainer(_ModelReplicaTrainer):
+    """Runs training steps in which no model replica gets more than a set number of steps ahead of the slowest."""
 
     def step(self, epoch: int, index: int) -> Step:
-        return self._cell.step(self, epoch, index)
+        return self._server_group.step(self, epoch, index)
 
 
-class _AsyncSteps(_ReplicaSteps, AsyncSteps):
-    """Asynchronous steps, in which a work queue assigns minibatches to idle replicas."""
+class _AsyncReplicaTrainer(_ModelReplicaTrainer, AsyncSteps):
+    """Runs asynchronous training steps, in which a work queue assigns minibatches to idle model replicas."""
 
     def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
-        return self._cell.update(epoch, index)
+        return self._server_group.update(epoch, index)

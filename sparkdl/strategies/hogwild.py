@@ -80,7 +80,7 @@ class Hogwild(PeerStrategy):
 
 
 class _HogwildSteps(AsyncSteps):
-    """Hogwild on one rank. The weights (n,) and the per-worker update counts (P,) are in shared memory."""
+    """Runs lock-free SGD on one rank. The weights and each worker's update count are in shared memory."""
 
     def __init__(self, context: WorkerContext) -> None:
         _check_one_host(context.comm)

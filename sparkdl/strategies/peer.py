@@ -273,10 +273,10 @@ class PeerStrategy(ABC):
             driver = DriverAddress(group, (backend.driver_host, coordinator.port), network)
             peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
 
-            def more_can_run() -> bool:
+            def can_add_workers() -> bool:
                 return self._count_possible_workers(backend, size, wanted) > size
 
-            return LaunchMonitor(loop, coordinator, peers, self.network, parts, more_can_run).wait_for_completion()
+            return LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers).wait_for_completion()
 
     def _restore_state_for_restart(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
         """Set the training state to resume from, and log the restart."""
@@ -366,13 +366,13 @@ def _is_finished(loop: Loop) -> bool:
     return loop.run.stop_reason is not None or loop.run.epoch >= loop.task.training.epochs
 
 
-def _wait_for_slots(backend: Backend, wanted: int) -> int:
-    """Wait up to `SLOTS_S` for lost executors to return, then return the slot count, capped at `wanted`."""
+def _wait_for_slots(backend: Backend, workers: int) -> int:
+    """Wait a limited time for lost executors to return. Return the number of Spark task slots, at most `workers`."""
     deadline = time.monotonic() + SLOTS_S
     while True:
         slots = backend.slots()
-        if slots.dynamic or slots.tasks is None or slots.tasks >= wanted:  # dynamic: the launch requests executors
-            return wanted
+        if slots.dynamic or slots.tasks is None or slots.tasks >= workers:  # dynamic: the launch requests executors
+            return workers
         if time.monotonic() >= deadline:
             return slots.tasks
         time.sleep(POLL_S)

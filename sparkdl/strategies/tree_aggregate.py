@@ -176,7 +176,7 @@ class _TreeAggregateSteps(Steps):
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
         loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
-            working = _build_working_set(loop.task, part)
+            working = _select_embedding_rows_of_gradient(loop.task, part)
             if working is None:
                 sums = apply_update(loop.task, loop.run, StepVector.over(loop.task.model.layout, part.vec))
             else:
@@ -214,23 +214,23 @@ def choose_tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
 
 
 def _compute_gradient(
-    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, handle: ShardHandle
+    task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, shard: ShardHandle
 ) -> PartialResult:
-    worker = get_cached_shard_worker(task.value, handle)
+    worker = get_cached_shard_worker(task.value, shard)
     return PartialResult.compute_with_usage(
-        handle.part, lambda: wrap_virtual_workers(worker).sums(params.value, epoch, step)
+        shard.part, lambda: wrap_virtual_workers(worker).sums(params.value, epoch, step)
     )
 
 
 def _add_sparse_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: PartialResult) -> PartialResult:
-    """Add two sparse partial results over the union of their embedding rows."""
-    working = _build_working_set(task.value, a)
+    """Add two workers' gradients, each of which covers only the embedding rows that its worker looked up."""
+    working = _select_embedding_rows_of_gradient(task.value, a)
     assert working is not None
     assert b.rows is not None
     return working.union_with_rows([b.rows]).sum(a, b)
 
 
-def _build_working_set(task: FitSpec, part: PartialResult) -> WorkingSet | None:
+def _select_embedding_rows_of_gradient(task: FitSpec, part: PartialResult) -> WorkingSet | None:
     if task.tables is None or part.rows is None:
         return None
     return WorkingSet(task.model, task.tables, part.rows)

@@ -1,4 +1,4 @@
-"""The driver's server for the connections of the ranks."""
+"""The server on the Spark driver that workers connect to, to report progress and receive instructions."""
 
 from __future__ import annotations
 
@@ -70,7 +70,10 @@ class Coordinator:
         self._start_thread(self._send_heartbeats, "beat")
 
     def receive_next_report(self, timeout_s: float) -> RankMessage | None:
-        """Return the next report, or None after `timeout_s`. A closed or silent connection is reported as GONE."""
+        """Return the next message from any worker, or None after `timeout_s` seconds.
+
+        A connection that closes or times out produces a message of kind `GONE`.
+        """
         try:
             return self._reports.get(timeout=timeout_s)
         except queue.Empty:
@@ -131,7 +134,7 @@ class Coordinator:
             while len(self._wires) < self.size and not self._closed.is_set():
                 for handshake in handshakes.advance(time.monotonic() + IDLE_S):
                     try:
-                        self._register(handshake)
+                        self._register_worker_connection(handshake)
                     except (OSError, HandshakeRejected) as e:
                         handshakes.reject_connection(handshake, e)
         finally:
@@ -141,9 +144,11 @@ class Coordinator:
 
     def _check_new_connection(self, connection: ConnectionId) -> None:
         if connection.peer in self._wires or connection.stream:
-            raise HandshakeRejected(f"rank {connection.peer} is connected already")
+            raise HandshakeRejected(
+                f"rank {connection.peer} is connected already; the driver accepts one connection per rank"
+            )
 
-    def _register(self, handshake: Handshake[ConnectionId]) -> None:
+    def _register_worker_connection(self, handshake: Handshake[ConnectionId]) -> None:
         """Register an authenticated rank, start its reader thread and send it a first heartbeat."""
         rank = handshake.result.peer
         self._check_new_connection(handshake.result)
@@ -151,14 +156,14 @@ class Coordinator:
         with sending:
             with self._lock:
                 if self._closed.is_set():
-                    raise HandshakeRejected("the coordinator is closed")
+                    raise HandshakeRejected(f"rank {rank} cannot connect: the driver has stopped accepting workers")
                 self._wires[rank], aborted = (wire, sending), self._aborted
                 self._start_thread(self._read_rank_reports, f"rank-{rank}", rank, wire, aborted)
             with suppress(OSError):  # the thread that reads reports it
                 wire.send(Message(ALIVE), HANDSHAKE_S)
 
     def _read_rank_reports(self, rank: int, wire: Wire, aborted: tuple[int | None, str] | None) -> None:
-        """Queue a rank's reports until its connection ends, then queue GONE."""
+        """Queue a worker's messages until its connection ends, then queue a disconnection notice (`GONE`)."""
         if aborted is not None:
             self._send_abort(rank, *aborted)
         try:

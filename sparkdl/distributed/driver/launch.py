@@ -33,9 +33,9 @@ __all__ = ["LaunchMonitor"]
 log = logging.getLogger(__name__)
 
 TICK_S = 0.05
-LOOK_S = 2.0  # interval for asking the backend whether the ranks have started
+POLL_INTERVAL_S = 2.0  # interval for asking the backend whether the ranks have started
 NOTICE_S = 20.0  # waiting this long for task slots is logged
-LONGEST_S = 1.0  # cap on the time that one iteration of the event loop adds to the clock
+MAX_TICK_S = 1.0  # cap on the time that one iteration of the event loop adds to the clock
 
 
 class LaunchMonitor:
@@ -71,12 +71,12 @@ class LaunchMonitor:
         self._next_poll_s = 0.0
 
     def wait_for_completion(self) -> Failure | None:
-        """Wait for the launch to end and return its failure, or None. Exceptions from callbacks propagate.
+        """Wait for the workers to exit and return their failure, or None. Exceptions from callbacks propagate.
 
         After a failure, the training state is the last one that rank 0 sent.
         """
         try:
-            finish = self._process_reports()
+            finish = self._process_worker_messages()
         except BaseException:
             self._cancel_workers()
             raise
@@ -86,8 +86,8 @@ class LaunchMonitor:
                 return replace(finish.failure, transient=True)
         return finish.failure
 
-    def _process_reports(self) -> FinishLaunch:
-        """Receive the workers' reports and carry out the supervisor's actions, until one is `FinishLaunch`."""
+    def _process_worker_messages(self) -> FinishLaunch:
+        """Handle worker messages, timeouts and failures until the workers' job ends, and return its outcome."""
         run = self._loop.run
         while True:
             report = self._coordinator.receive_next_report(TICK_S)
@@ -95,9 +95,9 @@ class LaunchMonitor:
                 report = self._parts.take(report)
             if report is not None:
                 self._supervisor.report(*report)
-                self._dispatch_report(*report)
+                self._handle_worker_message(*report)
             elif self._seconds >= self._next_poll_s:
-                self._next_poll_s = self._seconds + LOOK_S
+                self._next_poll_s = self._seconds + POLL_INTERVAL_S
                 self._poll_backend()
             elif not self._job_over and self._peers.done():
                 self._job_over = True
@@ -106,7 +106,7 @@ class LaunchMonitor:
             for action in self._supervisor.tick(self._advance_timeout_clock(), stop_reason):
                 if isinstance(action, FinishLaunch):
                     return action
-                self._perform_action(action)
+                self._perform_supervisor_action(action)
             if report is not None and report.message.kind in (MessageKind.STATE, MessageKind.EPOCH):
                 self._loop.save()  # rank 0 has its answer and trains on
 
@@ -132,10 +132,10 @@ class LaunchMonitor:
     def _advance_timeout_clock(self) -> float:
         """Advance and return the clock used for worker timeouts, in seconds.
 
-        Each call adds at most `LONGEST_S`, so a slow callback or a suspended driver does not cause a timeout.
+        Each call adds at most `MAX_TICK_S`, so a slow callback or a suspended driver does not cause a timeout.
         """
         before, self._last_tick = self._last_tick, time.monotonic()
-        self._seconds += min(self._last_tick - before, LONGEST_S)
+        self._seconds += min(self._last_tick - before, MAX_TICK_S)
         return self._seconds
 
     def _get_job_error(self) -> Exception | None:
@@ -146,8 +146,8 @@ class LaunchMonitor:
             return e
         return None
 
-    def _dispatch_report(self, rank: int, message: Message) -> None:
-        """Apply a report to the training state and call the callbacks, as if the driver had run the steps."""
+    def _handle_worker_message(self, rank: int, message: Message) -> None:
+        """Apply a worker's progress message to the driver's training state, and call the training callbacks."""
         kind, data, loop = message.kind, message.data, self._loop
         if kind == MessageKind.HELLO:
             self._workers.places[rank] = f"{data['host']}, process {data['pid']}"
@@ -172,7 +172,7 @@ class LaunchMonitor:
         elif kind == MessageKind.END and data["profile"] is not None and loop.profile is not None:
             loop.profile.merge(Profile.from_dict(data["profile"]))
 
-    def _perform_action(self, action: Action) -> None:
+    def _perform_supervisor_action(self, action: Action) -> None:
         if isinstance(action, SendMessage):
             self._coordinator.send(0, action.kind, action.data)
         elif isinstance(action, AbortRanks):

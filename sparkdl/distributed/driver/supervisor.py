@@ -1,4 +1,4 @@
-"""A state machine, without I/O or a clock, that decides when a launch has ended or must be cancelled."""
+"""A state machine, without I/O or a clock, that decides when the workers' job has ended or must be cancelled."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ Action = SendMessage | AbortRanks | CancelJob | FinishLaunch
 
 @dataclass
 class _LaunchEventTimes:
-    """The times at which the supervisor first saw each launch event, or None for events still to come."""
+    """When the driver first saw the workers start, connect, fail and finish. None for events still to come."""
 
     started: float | None = None
     connected: float | None = None
@@ -62,7 +62,7 @@ class _LaunchEventTimes:
 class Supervisor:
     """State machine that detects worker failures and timeouts in one launch of the workers.
 
-    Its methods record events, and `tick` returns the actions that the driver must take.
+    Its methods record events, and `decide_next_actions` returns the actions that the driver must take.
 
     Args:
         size: Number of ranks.
@@ -94,7 +94,7 @@ class Supervisor:
         self._stalled: InsufficientSlotsError | None = None
 
     def report(self, rank: int, message: Message) -> None:
-        """Record a message from a rank, or GONE if its connection has ended."""
+        """Update a rank's status from its message, or from the notice that its connection has ended."""
         kind, data = message.kind, message.data
         if kind == MessageKind.HELLO:
             self._evidence.hosts[rank] = f"{data['host']}, process {data['pid']}"
@@ -134,7 +134,7 @@ class Supervisor:
         return len(self._evidence.hosts) == self._size
 
     def record_progress(self, progress: StartProgress) -> None:
-        """Record the scheduler's progress with ranks that start one by one. Any change restarts the start timeout."""
+        """Record how many worker tasks Spark has started so far. Any change resets the startup timeout."""
         if progress != self._progress:
             self._progress, self._since.started = progress, None
 
@@ -143,7 +143,10 @@ class Supervisor:
         self._job_over, self._job_error = True, error
 
     def tick(self, now: float, stop_reason: str | None) -> list[Action]:
-        """Return the actions due at `now` (seconds on any clock). Pass `stop_reason` to stop the fit."""
+        """Check the timeouts and return what the driver must do next, such as reply, abort the ranks or finish.
+
+        `now` is the time in seconds on any clock. Pass `stop_reason` to stop training.
+        """
         if self._progress is None:
             self._check_connections(now)
         elif cancellation := self._check_start_timeout(now, self._progress, stop_reason is not None):

@@ -52,7 +52,7 @@ class Wire:
         self._lock = threading.Lock()  # TLS does not allow a read during a write
 
     def send(self, message: Message, timeout_s: float) -> None:
-        """Send a complete message. After an OSError (including TimeoutError), the wire is unusable."""
+        """Send a complete message. After an OSError (including TimeoutError), the connection is unusable."""
         arrays = {name: np.asarray(a, order="C") for name, a in message.arrays.items()}
         specs = [[name, str(a.dtype), list(a.shape)] for name, a in arrays.items()]
         text = json.dumps([message.kind, message.data, specs]).encode()
@@ -122,7 +122,9 @@ def _parse_header(text: bytearray) -> tuple[str, dict[str, Any], list[tuple[str,
     """Parse a JSON header into kind, data and (name, dtype, shape, bytes) per array, without allocating arrays."""
     kind, data, specs = json.loads(text)
     if not isinstance(kind, str) or not isinstance(data, dict) or len({name for name, *_ in specs}) < len(specs):
-        raise InvalidValueError("the header must hold a message kind, a mapping of values and uniquely named arrays")
+        raise InvalidValueError(
+            "a message's JSON header must hold a message kind, a mapping of values and uniquely named arrays"
+        )
     return kind, data, [(str(name), dtype, shape, _compute_array_bytes(dtype, shape)) for name, dtype, shape in specs]
 
 

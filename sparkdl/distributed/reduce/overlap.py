@@ -150,7 +150,7 @@ class BucketSizeTuner:
         self.nbytes, self.may_overlap = self._sizes[0], any(self._sizes)
 
     def record_step_time(self, seconds: float) -> bool:
-        """Record a step time and return whether the bucket size changed. Collective."""
+        """Record a step time and return whether the bucket size changed. All ranks must call this."""
         if len(self._sizes) == 1:
             return False
         self._seconds[-1].append(seconds)

@@ -51,7 +51,7 @@ def check_algorithm(name: str) -> None:
 def check_algorithm_suits_hosts(name: str, slots: Slots) -> None:
     """Raise ConfigError if a hierarchical algorithm is requested but all ranks share one host."""
     if name in HIERARCHICAL and slots.within != "cluster":
-        raise ConfigError(_format_hosts_error(name, "all workers run on one host"))
+        raise ConfigError(_explain_hierarchical_allreduce_requirements(name, "all workers run on one host"))
 
 
 def create_reducer(name: str, context: WorkerContext, group: Transport | None = None) -> AllReducer:
@@ -67,7 +67,11 @@ def create_reducer(name: str, context: WorkerContext, group: Transport | None = 
         budget_s = 0.0 if isinstance(context.comm, InProcessTransport) else BUDGET_S  # not worth it for threads
         return AllReducer(comm, budget_s=budget_s, reproducible=True)
     if name in HIERARCHICAL and name not in available_algorithms(Hosts.of(comm.hosts)):
-        raise ConfigError(_format_hosts_error(name, f"{comm.size} workers run on {len(set(comm.hosts))} of them"))
+        raise ConfigError(
+            _explain_hierarchical_allreduce_requirements(
+                name, f"{comm.size} workers run on {len(set(comm.hosts))} of them"
+            )
+        )
     if name != "fastest":
         return AllReducer(comm, algorithm=name)
     known = context.run.strategy_state.get("table")
@@ -76,7 +80,7 @@ def create_reducer(name: str, context: WorkerContext, group: Transport | None = 
     return reducer
 
 
-def _format_hosts_error(name: str, actual: str) -> str:
+def _explain_hierarchical_allreduce_requirements(name: str, actual: str) -> str:
     return (
         f'strategy.algorithm = "{name}" sums within hosts and then between them: it needs several hosts, and several '
         f'workers on one of them, but {actual}. Use "auto".'
@@ -84,17 +88,18 @@ def _format_hosts_error(name: str, actual: str) -> str:
 
 
 def export_compressor_states(states: Sequence[CompressorState]) -> dict[str, Array]:
-    """Flatten the compressor states of consecutive gradient ranges into named arrays for a checkpoint."""
+    """Merge the compressor states, one per slice of the gradient vector, into one dict of arrays for a checkpoint."""
     return {f"{MEMORY}{k}/{name}": a for k, state in enumerate(states) for name, a in state.items()}
 
 
 def restore_compressor_states(
     states: Sequence[CompressorState], context: WorkerContext, heir: int = 0, sums_of: float = 1
 ) -> None:
-    """Restore compressor states after a restart, in place.
+    """Restore the gradient compressors' state from a checkpoint, in place.
 
-    If the ranks, the gradient ranges or the compressor changed, rank `heir` receives the sum of all error-feedback
-    residuals. Checkpoint format 1 stored residuals as sums; they are divided by the minibatch weight `sums_of`.
+    If the worker count, the sharding or the compressor has changed, rank `heir` receives the sum of all error-feedback
+    residuals. Old checkpoints (format 1) store residuals summed over samples, so these are divided by `sums_of`, the
+    minibatch's total sample weight.
     """
     saved = {name.removeprefix(MEMORY): a for name, a in context.own.items() if name.startswith(MEMORY)}
     for name, a in context.own.items():
@@ -124,7 +129,7 @@ def rebase_segments(segments: Sequence[Segment]) -> list[Segment]:
 
 
 class CompressedRange(NamedTuple):
-    """A range of the gradient vector with its reducer and its compressor state."""
+    """A slice of the flat gradient vector, with the allreduce that sums it and its gradient compressor's state."""
 
     where: slice
     reducer: AllReducer
@@ -132,11 +137,11 @@ class CompressedRange(NamedTuple):
 
 
 class CompressedSum:
-    """Compressed allreduce with error feedback.
+    """Allreduce of compressed gradients, in which each rank adds its compression error to its next gradient.
 
-    Each rank adds its compression error to its next vector. Gradients are therefore divided by the global minibatch
-    weight before compression, since that weight differs between steps. `summed` pairs each reducer with the consecutive
-    parameters that it reduces; other entries are left unchanged.
+    To keep those errors on the same scale in every step, gradients are divided by the minibatch's total sample weight
+    before compression. `summed` pairs each allreduce implementation with the consecutive tensors that it sums. Other
+    entries are left unchanged.
     """
 
     def __init__(

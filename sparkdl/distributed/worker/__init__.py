@@ -1,4 +1,4 @@
-"""The runtime of one rank."""
+"""The code that runs in each worker process: connection setup, training and progress reports to the driver."""
 
 from sparkdl._compat import forward_attributes
 

@@ -64,7 +64,9 @@ class _ThreadAllgather:
 
 
 class WorkerGroup:
-    """Consecutive ranks that train synchronously as one worker. Only the leader talks to servers and queues.
+    """Consecutive ranks that sum their gradients and act as one worker.
+
+    Only the first rank (the leader) talks to parameter servers and to the minibatch work queue.
 
     Groups have `members` ranks, except that the last may be smaller. The first `dedicated` ranks are servers and belong
     to no group. All ranks construct this object together.
@@ -94,7 +96,7 @@ class WorkerGroup:
 
     @property
     def is_client(self) -> bool:
-        """Whether this rank talks to servers and queues."""
+        """Whether this rank connects to parameter servers and the work queue, as leaders and server-only ranks do."""
         return self.leads or not self.trains
 
     @property

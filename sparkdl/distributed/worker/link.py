@@ -37,7 +37,7 @@ class DriverConnection:
     Methods raise TrainingError if the driver is silent for `timeout_s`, and PeerAborted if it reports a failed rank.
 
     Attributes:
-        usage: Returns the payload of a USAGE message. Once set, usage reports replace plain heartbeats.
+        usage: Function that measures this worker's resource usage. Once set, its reports replace plain heartbeats.
     """
 
     def __init__(self, wire: Wire, rank: int, size: int, timeout_s: float) -> None:

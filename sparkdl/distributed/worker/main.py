@@ -1,7 +1,7 @@
 """Entry point of a rank: connect to the other ranks, train, and report to the driver.
 
-Rank 0 reports steps, epochs and states. The driver's answers reach all ranks with the next step or, after an epoch,
-before the next one begins.
+Rank 0 sends metrics and snapshots of the training state. A stop request from the driver reaches all ranks with the next
+training step or, after an epoch, before the next epoch begins.
 """
 
 from __future__ import annotations
@@ -119,40 +119,40 @@ def run_rank(
 def _train(
     job: WorkerJob,
     arrays: Mapping[str, BroadcastRef[Array]],
-    handle: ShardHandle,
+    shard: ShardHandle,
     comm: Transport,
     new_group: NewGroup,
-    link: DriverConnection,
+    driver: DriverConnection,
 ) -> None:
     run = _restore_train_state(
         StateSnapshot({name: np.array(shared.read_once()) for name, shared in arrays.items()}, job.values), comm.rank
     )
-    own, run.strategy_state = split_rank_state(run.strategy_state)
+    rank_state, run.strategy_state = split_rank_state(run.strategy_state)
     with ExitStack() as stack:
-        worker = ShardWorker(job.task, ShardReader(handle, job.task.info))
+        worker = ShardWorker(job.task, ShardReader(shard, job.task.info))
         stack.callback(worker.close)
         joined = [comm]
 
-        def join(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
+        def join_process_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
             transports = new_group(name, endpoints)
             joined.extend(transports)
             for transport in transports:
                 stack.push(transport)  # after an error, its other ranks are told
             return transports
 
-        context = WorkerContext(job.task, run, comm, worker, join, job.every_steps, own=own)
-        link.send(MessageKind.KERNELS, kernel_status()._asdict())
+        context = WorkerContext(job.task, run, comm, worker, join_process_group, job.every_steps, own=rank_state)
+        driver.send(MessageKind.KERNELS, kernel_status()._asdict())
         steps = job.mode.steps(context)
-        stack.push(partial(_close_worker_steps, steps))
-        link.usage = lambda: context.build_usage_report(sum(transport.sent_bytes for transport in joined))
-        reporter = _Reporter(context, steps, link, job)
+        stack.push(partial(_release_strategy_resources, steps))
+        driver.usage = lambda: context.build_usage_report(sum(transport.sent_bytes for transport in joined))
+        reporter = _Reporter(context, steps, driver, job)
         loop = Loop(job.task, run, [reporter])
         try:
             loop.train(steps)
             reporter.finish(loop)
             barrier(comm)
         except CommError:
-            send_survivor_state(link, run, steps.get_recovery_state())
+            send_survivor_state(driver, run, steps.get_recovery_state())
             raise
 
 
@@ -165,7 +165,7 @@ def _restore_train_state(state: StateSnapshot, rank: int) -> TrainState:
     return run
 
 
-def _close_worker_steps(
+def _release_strategy_resources(
     steps: WorkerSteps, kind: type[BaseException] | None, error: BaseException | None, tb: object
 ) -> None:
     steps.close(error)
@@ -187,7 +187,7 @@ class _Reporter(Callback):
         if self._is_root:
             self._logs.append({"run": run.get_progress_counters(), "logs": dict(logs)})
             if time.monotonic() - self._logged >= LOG_S:
-                self._flush()
+                self._send_buffered_step_logs()
             self._poll_driver()
         due = self._every is not None and run.step % self._every == 0 and run.step != self._sent
         if due and run.step_in_epoch < run.steps_per_epoch:
@@ -227,7 +227,7 @@ class _Reporter(Callback):
             self._link.send(MessageKind.PART, {}, own | (partition if self._reports_part else {}))
         if not self._is_root:
             return
-        self._flush()
+        self._send_buffered_step_logs()
         rest = {name: a for name, a in state.arrays.items() if name not in partition}
         if rows is not None:
             rest = {**rows.take(rest), ROWS: rows.rows}
@@ -242,7 +242,7 @@ class _Reporter(Callback):
             self._steps.allreduce(skips)
             run.skipped = self._skipped = self._skipped + int(skips[0])
 
-    def _flush(self) -> None:
+    def _send_buffered_step_logs(self) -> None:
         if self._logs:
             self._link.send(MessageKind.STEPS, {"steps": self._logs})
         self._logs, self._logged = [], time.monotonic()
@@ -255,9 +255,9 @@ class _Reporter(Callback):
         self._context.stop_request = data.get("stop") or self._context.stop_request
 
 
-def _report_failure(link: DriverConnection, size: int, error: BaseException) -> None:
+def _report_failure(driver: DriverConnection, world_size: int, error: BaseException) -> None:
     """Report this rank's exception to the driver, if the driver is still reachable."""
     try:
-        link.send(MessageKind.FAILED, RankFailure.of(error, size).to_dict())
+        driver.send(MessageKind.FAILED, RankFailure.of(error, world_size).to_dict())
     except Exception as e:
         log.warning("a failure could not be reported to the driver: %s", e)

@@ -30,7 +30,10 @@ TAG = 0
 
 
 class Assignment(IntEnum):
-    """The queue's answer to a request for work. For a rank that does not train, TRAIN reports progress."""
+    """The work queue's instruction to a worker: train on a minibatch, synchronize because none is left, or stop.
+
+    To a rank that only runs a parameter server, `TRAIN` means that the workers have advanced.
+    """
 
     TRAIN = 0
     NONE_LEFT = 1
@@ -45,7 +48,7 @@ class Reply(NamedTuple):
 
 
 def serve_queue(t: Transport) -> None:
-    """Run the work queue as the last rank of `t` until all other ranks have left.
+    """Hand out minibatches to asynchronous workers until all disconnect. Runs as the last rank of transport `t`.
 
     A request is (limit, stop request, need). `limit` caps the total number of assigned minibatches, and is negative
     when a rank leaves. After a stop request nothing more is assigned, so all ranks see the same total. A rank that does
@@ -76,7 +79,10 @@ def serve_queue(t: Transport) -> None:
 
 
 class ServiceThread:
-    """A thread that serves other ranks over a transport of its own until they have left, or communication ends."""
+    """A background thread that answers other ranks' requests, such as a parameter server or a work queue.
+
+    The thread has its own connections, and runs until all clients disconnect or communication fails.
+    """
 
     def __init__(self, serve: Callable[[Transport], None], transport: Transport, name: str) -> None:
         self._serve, self._transport = serve, transport
@@ -160,10 +166,10 @@ class AsyncSteps(WorkerSteps):
         if self._service is not None:
             self._service.close()
 
-    def _request_work(self, boundary: int) -> Reply:
+    def _request_work(self, next_sync_step: int) -> Reply:
         group, answer = self.group, np.empty(2, np.int64)
         if group.is_client:
-            queue, limit = self._queue.size - 1, (boundary - self._base) * group.count
+            queue, limit = self._queue.size - 1, (next_sync_step - self._base) * group.count
             need = 0 if group.trains else (self.context.run.step - self._base + 1) * group.count
             self._queue.isend(queue, TAG, np.array([limit, self.context.stop_request is not None, need])).wait()
             self._queue.recv(queue, TAG, answer)

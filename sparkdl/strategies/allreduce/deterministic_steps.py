@@ -1,4 +1,8 @@
-"""Allreduce over virtual workers, which is bitwise identical on any number of ranks."""
+"""Allreduce training that gives bitwise identical results on any number of ranks.
+
+Each minibatch is split into a fixed number of parts ("virtual workers"), whose gradients are always added in the same
+order.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +24,20 @@ __all__ = ["VirtualWorkerSteps", "list_subtrees_by_rank"]
 
 
 def list_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
-    """For each rank, list the nodes of the fixed gradient summation tree that it can compute locally."""
+    """List, for each of `size` ranks, the partial gradient sums that it can compute without communication.
+
+    For reproducibility, the gradients of `count` fixed parts of a minibatch are added along a binary tree. Each partial
+    sum is a subtree whose leaves are all on one rank.
+    """
     placement = Placement.of(size, ranges=count)
     return [find_covered_subtrees(count, placement.get_hash_ranges(rank)) for rank in range(size)]
 
 
 class VirtualWorkerSteps(WorkerSteps):
-    """Training steps that reduce the virtual workers' gradients along a fixed binary tree."""
+    """Runs training steps whose results are bitwise identical on any number of ranks.
+
+    The gradients of a fixed number of minibatch parts ("virtual workers") are added along a fixed binary tree.
+    """
 
     def __init__(self, context: WorkerContext) -> None:
         super().__init__(context)
@@ -61,23 +72,29 @@ class VirtualWorkerSteps(WorkerSteps):
         assert part.virtual is not None
         return self._reduce_gradients_and_metrics(part.virtual)[1]
 
-    def _reduce_gradients_and_metrics(self, own: TreeSum) -> list[Array]:
+    def _reduce_gradients_and_metrics(self, local_sums: TreeSum) -> list[Array]:
         """Sum the gradients and metrics over all ranks in a fixed order. The input arrays are overwritten."""
         if self.context.comm.size == 1:
-            return list(own.total)
-        return [self._sum_in_tree_order({subtree: term[i] for subtree, term in own.found.items()}) for i in range(2)]
+            return list(local_sums.total)
+        return [
+            self._sum_in_tree_order({subtree: term[i] for subtree, term in local_sums.found.items()}) for i in range(2)
+        ]
 
-    def _sum_in_tree_order(self, own: Mapping[Subtree, Array]) -> Array:
+    def _sum_in_tree_order(self, local_sums: Mapping[Subtree, Array]) -> Array:
         """Allreduce the ranks' partial sums in a fixed tree order, by a reduce-scatter and an allgather."""
-        comm, like = self.context.comm, next(iter(own.values()))
+        comm, like = self.context.comm, next(iter(local_sums.values()))
         bounds = chunk_bounds(like.size, comm.size)
         slices = [slice(*pair) for pair in pairwise(bounds)]
         others = [peer for peer in range(comm.size) if peer != comm.rank]
-        full = [peer for peer in others if bounds[peer] < bounds[peer + 1]]
-        sends = [comm.isend(peer, 0, own[subtree][slices[peer]]) for peer in full for subtree in sorted(own)]
+        receivers = [peer for peer in others if bounds[peer] < bounds[peer + 1]]
+        sends = [
+            comm.isend(peer, 0, local_sums[subtree][slices[peer]])
+            for peer in receivers
+            for subtree in sorted(local_sums)
+        ]
         mine, whole = slices[comm.rank], np.empty_like(like)
         if mine.start < mine.stop:
-            total = TreeSum(self._count, {subtree: (a[mine],) for subtree, a in own.items()})
+            total = TreeSum(self._count, {subtree: (a[mine],) for subtree, a in local_sums.items()})
             for peer in others:
                 for subtree in self._roots[peer]:
                     part = np.empty_like(like[mine])

@@ -38,11 +38,16 @@ class EmbeddingShards:
         return StatePartitioning(tuple(map(self._build_rank_partition, ranks)), tuple(ranks))
 
     def create_shard_working_set(self, rank: int) -> WorkingSet:
-        """Create an empty selection of rows (a `WorkingSet`) from one rank's shard of the embedding tables."""
+        """Describe a rank's shard of the embedding tables as a `WorkingSet` (row subset) with no rows selected."""
         tables = SparseEmbeddings(
-            tuple(t._replace(size=n) for t, n in zip(self.tables.tables, self._count_rows(rank), strict=True))
+            tuple(
+                t._replace(size=n)
+                for t, n in zip(self.tables.tables, self._count_rows_per_embedding(rank), strict=True)
+            )
         )
-        return WorkingSet(self.model.with_embedding_rows(self._count_rows_by_name(rank)), tables, np.empty(0, np.int64))
+        return WorkingSet(
+            self.model.with_embedding_rows(self._count_rows_per_parameter(rank)), tables, np.empty(0, np.int64)
+        )
 
     def split_rows_by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
         """Group embedding row indices (n,) by the rank that stores each row.
@@ -53,7 +58,7 @@ class EmbeddingShards:
         place, holder = np.divmod(rows - self.tables.table_row_boundaries[table], self.size)
         for rank in range(self.size):
             at = np.flatnonzero(holder == rank)
-            firsts = np.cumsum([0, *self._count_rows(rank)])
+            firsts = np.cumsum([0, *self._count_rows_per_embedding(rank)])
             yield at, firsts[table[at]] + place[at]
 
     def get_dense_partition(self, rank: int) -> ModelPart:
@@ -64,20 +69,20 @@ class EmbeddingShards:
     def _build_rank_partition(self, rank: int) -> ModelPart:
         layout = self.model.layout
         return ModelPart(
-            layout.with_row_counts(self._count_rows_by_name(rank)), layout, self._get_parameter_slices(rank)
+            layout.with_row_counts(self._count_rows_per_parameter(rank)), layout, self._get_parameter_slices(rank)
         )
 
     def _get_parameter_slices(self, rank: int) -> dict[str, ParameterSlice]:
         """Map each sharded parameter to the slice that `rank` holds."""
-        return dict.fromkeys(self._count_rows_by_name(rank), ParameterSlice((slice(rank, None, self.size),)))
+        return dict.fromkeys(self._count_rows_per_parameter(rank), ParameterSlice((slice(rank, None, self.size),)))
 
-    def _count_rows(self, rank: int) -> list[int]:
+    def _count_rows_per_embedding(self, rank: int) -> list[int]:
         """Count the rows of each embedding table that `rank` holds."""
         return [len(range(rank, table.size, self.size)) for table in self.tables.tables]
 
-    def _count_rows_by_name(self, rank: int) -> dict[str, int]:
+    def _count_rows_per_parameter(self, rank: int) -> dict[str, int]:
         """Map each sharded parameter to the number of rows that `rank` holds."""
-        held = zip(self.tables.tables, self._count_rows(rank), strict=True)
+        held = zip(self.tables.tables, self._count_rows_per_embedding(rank), strict=True)
         counts = {name: count for table, count in held for name in table.names}
         if not self.divided:
             return counts
@@ -89,7 +94,7 @@ class ShardedEmbeddingLookup:
     """An all-to-all exchange in which each rank fetches the embedding rows it needs from the ranks that store them.
 
     Attributes:
-        held: The working set of local rows that any rank has requested.
+        held: The embedding rows stored on this rank that any rank has requested.
     """
 
     def __init__(self, comm: Transport, shards: EmbeddingShards, held: WorkingSet, asked: WorkingSet) -> None:
@@ -112,7 +117,8 @@ class ShardedEmbeddingLookup:
     def reduce_gradients(self, own: StepVector, allreduce: Callable[[Array], None]) -> StepVector:
         """Send each embedding row's gradient to the rank that stores the row, and allreduce all other gradients.
 
-        Owners add row gradients in rank order. The returned step vector covers `self.held`.
+        Return the summed gradients of the dense parameters and of the requested rows that this rank stores. Row
+        gradients are added in rank order.
         """
         asked, held, counts = self._asked, self.held, [self.held.count(at) for at in self._wanted]
         received = alltoallv(self._comm, [asked.gather_row_values(own.values, at) for at in self._places], counts)

@@ -27,7 +27,7 @@ __all__ = ["ShardedEmbeddingSteps", "SparseEmbeddingSteps"]
 
 
 class _BaseEmbeddingSteps(WorkerSteps):
-    """Base class of sparse steps, which sets up the allreduce and synchronized batch normalization."""
+    """Base class of training steps with sparse embedding updates. Sets up allreduce and synchronized BatchNorm."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(context)
@@ -42,7 +42,10 @@ class _BaseEmbeddingSteps(WorkerSteps):
 
 
 class SparseEmbeddingSteps(_BaseEmbeddingSteps):
-    """Steps with replicated embedding tables: ranks allgather their row indices and train on the union."""
+    """Runs training steps in which every rank holds a full copy of the embedding tables.
+
+    Only the embedding rows that some rank's minibatch looks up are allreduced and updated.
+    """
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
@@ -67,7 +70,7 @@ class SparseEmbeddingSteps(_BaseEmbeddingSteps):
 
 
 class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
-    """Steps with sharded embedding tables: each rank owns some rows and their optimizer state."""
+    """Runs training steps in which each rank stores only some embedding rows and their optimizer state."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
@@ -78,15 +81,15 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
-        asked = context.worker.prefetch_minibatches(epoch, index)
-        assert asked is not None
+        needed_rows = context.worker.prefetch_minibatches(epoch, index)
+        assert needed_rows is not None
         lookup_started = time.perf_counter()
-        lookup = self._create_embedding_lookup(asked)
+        lookup = self._create_embedding_lookup(needed_rows)
         held = lookup.held.take(run.params)
         params = lookup.params(held)
         exposed_s = time.perf_counter() - lookup_started
-        sums = StepVector.empty(asked.layout, params.dtype)
-        part = context.worker.gradient(params, epoch, index, sums, asked)
+        sums = StepVector.empty(needed_rows.layout, params.dtype)
+        part = context.worker.gradient(params, epoch, index, sums, needed_rows)
         sums.request_stop(context.stop_request is not None)
         sent = time.perf_counter()
         total = lookup.reduce_gradients(sums, self.allreduce)
@@ -98,43 +101,45 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
         return Step(summary, part.metrics, part.profile)
 
     def evaluate(self, params: Array) -> Array:
-        """Compute validation metrics. A rank that finishes early keeps serving lookups."""
+        """Compute validation metrics. A rank that runs out of data keeps sending embedding rows to the others."""
         worker, task = self.context.worker, self.context.task
         assert task.tables is not None
 
-        def outputs(x: Array) -> Array:
+        def predict_batch(x: Array) -> Array:
             self._count_active_ranks(1)
-            asked = WorkingSet.of(task.model, self._shards.tables, [x])
-            return worker.threads.outputs(asked.model, self._fetch_params(asked), asked.remap_sample_indices(x))
+            needed_rows = WorkingSet.of(task.model, self._shards.tables, [x])
+            return worker.threads.outputs(
+                needed_rows.model, self._fetch_params(needed_rows), needed_rows.remap_sample_indices(x)
+            )
 
-        sums = worker.evaluate(params, outputs).metrics
+        sums = worker.evaluate(params, predict_batch).metrics
         nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
         while self._count_active_ranks(0):
             self._fetch_params(nothing)
         self.allreduce(sums)
         return sums
 
-    def _fetch_params(self, asked: WorkingSet) -> Array:
-        lookup = self._create_embedding_lookup(asked)
+    def _fetch_params(self, needed_rows: WorkingSet) -> Array:
+        lookup = self._create_embedding_lookup(needed_rows)
         return lookup.params(lookup.held.take(self.context.run.params))
 
-    def _create_embedding_lookup(self, asked: WorkingSet) -> ShardedEmbeddingLookup:
-        return ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, asked)
+    def _create_embedding_lookup(self, needed_rows: WorkingSet) -> ShardedEmbeddingLookup:
+        return ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, needed_rows)
 
-    def _count_active_ranks(self, own: int) -> int:
+    def _count_active_ranks(self, is_active: int) -> int:
         """Count the ranks that still have validation rows."""
-        count = np.array([own])
+        count = np.array([is_active])
         recursive_doubling_allreduce(self.context.comm, count)
         return int(count[0])
 
-    def _build_gradient_norm_function(self, held: WorkingSet) -> Callable[[Array], float]:
+    def _build_gradient_norm_function(self, local_rows: WorkingSet) -> Callable[[Array], float]:
         """Build the global gradient norm function. Replicated parameters count on rank 0 only."""
 
-        def length(mean: Array) -> float:
-            parts = [held.gather_row_values(mean, np.arange(len(held.rows)))]
-            parts += [held.copy_dense_entries(mean)] if self.context.comm.rank == 0 else []
+        def compute_global_norm(gradient: Array) -> float:
+            parts = [local_rows.gather_row_values(gradient, np.arange(len(local_rows.rows)))]
+            parts += [local_rows.copy_dense_entries(gradient)] if self.context.comm.rank == 0 else []
             squares = np.array([math.fsum(norm(part) ** 2 for part in parts)])
             recursive_doubling_allreduce(self.context.comm, squares)
             return math.sqrt(squares[0])
 
-        return length
+        return compute_global_norm

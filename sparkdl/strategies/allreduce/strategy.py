@@ -135,7 +135,7 @@ class AllReduce(PeerStrategy):
         return EmbeddingShards(task.model, task.tables, workers).parts()
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the dense, sparse or deterministic step implementation for one rank.
+        """Create the object that computes, allreduces and applies the gradients on one rank.
 
         Args:
             context: This rank's training state, data and connections to the other ranks.
@@ -167,7 +167,10 @@ class AllReduce(PeerStrategy):
 
 
 class _AllReduceSteps(WorkerSteps):
-    """Dense steps, with a bucketed allreduce, a sharded optimizer or compressed gradients."""
+    """Runs data-parallel training steps on one rank, exchanging the gradients of all parameters.
+
+    Gradients are allreduced in buckets, compressed, or reduce-scattered for a sharded optimizer.
+    """
 
     def __init__(self, strategy: AllReduce, context: WorkerContext) -> None:
         super().__init__(context)

@@ -39,7 +39,7 @@ OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strat
 
 @dataclass(frozen=True)
 class RoundConfig:
-    """Configuration of the averaging rounds.
+    """Configuration of local SGD, where a round is several independent steps followed by a weight average.
 
     Attributes:
         period: Local steps per round.
@@ -57,7 +57,10 @@ class RoundConfig:
 
 
 def get_outer_optimizer_state(outer: OuterOptimizer, run: TrainState, trainable: int) -> dict[str, Array]:
-    """Return the outer optimizer's state from `run.strategy_state`, initializing it if needed."""
+    """Return the state of the optimizer that local SGD applies to the averaged weights (the outer optimizer).
+
+    The state is kept in `run.strategy_state` and created on first use. `trainable` is the trainable parameter count.
+    """
     for name, slot in outer.init(run.params[:trainable]).items():
         run.strategy_state.setdefault(f"{OUTER_SLOTS}{name}", slot)
     return {n.removeprefix(OUTER_SLOTS): a for n, a in run.strategy_state.items() if n.startswith(OUTER_SLOTS)}
@@ -76,19 +79,21 @@ class _LocalSgdUpdateVector:
     slots: dict[str, Array]
 
     @classmethod
-    def over(cls, layout: Layout, names: list[str], values: Array) -> Self:
+    def from_flat_array(cls, layout: Layout, optimizer_state_names: list[str], values: Array) -> Self:
         """Wrap a flat array, with views of its parameter changes and of each named optimizer state vector."""
         head, m = StepVector.length(layout), layout.num_trainable
         step = StepVector.over(layout, values[:head])
-        return cls(values, step, {n: values[head + i * m : head + (i + 1) * m] for i, n in enumerate(names)})
+        return cls(
+            values, step, {n: values[head + i * m : head + (i + 1) * m] for i, n in enumerate(optimizer_state_names)}
+        )
 
     @staticmethod
-    def length(layout: Layout, names: list[str]) -> int:
+    def length(layout: Layout, optimizer_state_names: list[str]) -> int:
         """Return the length of the vector that a worker sends after its local steps.
 
         The vector holds parameter changes, loss totals, optimizer state and a count of skipped steps.
         """
-        return StepVector.length(layout) + len(names) * layout.num_trainable + 1
+        return StepVector.length(layout) + len(optimizer_state_names) * layout.num_trainable + 1
 
 
 def _list_float_optimizer_states(run: TrainState) -> list[str]:
@@ -97,9 +102,11 @@ def _list_float_optimizer_states(run: TrainState) -> list[str]:
 
 
 class RoundSteps(Steps):
-    """Runs one round per call: up to `period` local steps, a weight average and an outer optimizer step.
+    """Runs local SGD from the driver, with one Spark job per averaging round.
 
-    A round never crosses an epoch boundary. With plain SGD, a one-step round equals a synchronous step.
+    In a round, each worker takes up to `period` steps independently. The driver then averages their weights and updates
+    the global model. A round never crosses an epoch boundary. With plain SGD, a one-step round equals a synchronous
+    step.
     """
 
     def __init__(
@@ -129,7 +136,7 @@ class RoundSteps(Steps):
         run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.span("update"):
             sums = self._apply_averaged_update(
-                _LocalSgdUpdateVector.over(loop.task.model.layout, self._slots, part.vec), count
+                _LocalSgdUpdateVector.from_flat_array(loop.task.model.layout, self._slots, part.vec), count
             )
         return Step(sums, part.metrics, part.profile, updates=count)
 
@@ -142,7 +149,7 @@ class RoundSteps(Steps):
             return part.metrics
 
     def _apply_averaged_update(self, reduced: _LocalSgdUpdateVector, count: int) -> StepSums:
-        """Apply the reduced result of `count` local steps to the training state, in place."""
+        """Update the global model in place with the workers' mean weight change over `count` local SGD steps."""
         rounds, run, sums = self._rounds, self._loop.run, reduced.step
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
         if sums.weight > 0:
@@ -159,28 +166,28 @@ class RoundSteps(Steps):
 
 
 def _run_local_steps_and_record_usage(*args: Any) -> PartialResult:
-    """Run `_run_local_round` and record its resource usage."""
-    return PartialResult.compute_with_usage(args[-1].part, functools.partial(_run_local_round, *args))
+    """Run one worker's local SGD steps, and return its weight changes together with its resource usage."""
+    return PartialResult.compute_with_usage(args[-1].part, functools.partial(_run_local_sgd_steps, *args))
 
 
-def _run_local_round(
+def _run_local_sgd_steps(
     task: BroadcastRef[FitSpec],
     params: BroadcastRef[Array],
-    slots: Mapping[str, BroadcastRef[Array]],
+    optimizer_state: Mapping[str, BroadcastRef[Array]],
     state: Mapping[str, Any],
     epoch: int,
     index: int,
     count: int,
-    handle: ShardHandle,
+    shard: ShardHandle,
 ) -> PartialResult:
-    """Run `count` local steps on one shard, starting from the broadcast weights."""
-    own, worker = task.value, get_cached_shard_worker(task.value, handle)
-    layout = own.model.layout
-    run = TrainState(params.value.copy(), {name: shared.value.copy() for name, shared in slots.items()})
+    """Train a copy of the broadcast weights for `count` steps on one data shard, and return the weight changes."""
+    spec, worker = task.value, get_cached_shard_worker(task.value, shard)
+    layout = spec.model.layout
+    run = TrainState(params.value.copy(), {name: shared.value.copy() for name, shared in optimizer_state.items()})
     run.schedule_state = dict(state["schedule"])
     run.restore_counters(state["run"])
     sums, loss, weight, rows = StepVector.empty(layout, run.params.dtype), 0.0, 0.0, 0
-    metrics, data_s, profile = own.metrics.zeros(), 0.0, None
+    metrics, data_s, profile = spec.metrics.zeros(), 0.0, None
     for i in range(index, index + count):
         part = worker.gradient(run.params, epoch, i, sums)
         metrics += part.metrics
@@ -189,10 +196,10 @@ def _run_local_round(
             profile = part.profile
         elif part.profile is not None:
             profile.merge(part.profile)
-        summary = apply_update(own, run, sums)
+        summary = apply_update(spec, run, sums)
         loss, weight, rows = loss + summary.loss, weight + summary.weight, rows + summary.rows
     names = _list_float_optimizer_states(run)
-    total = _LocalSgdUpdateVector.over(
+    total = _LocalSgdUpdateVector.from_flat_array(
         layout, names, np.empty(_LocalSgdUpdateVector.length(layout, names), run.params.dtype)
     )
     total.step.set_totals(loss, weight, rows)

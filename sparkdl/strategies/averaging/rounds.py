@@ -1,4 +1,4 @@
-"""Restriction of an averaging round to the embedding rows modified since the previous round."""
+"""Sparse weight averaging for local SGD: only embedding rows changed since the last average are exchanged."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ __all__ = ["ChangedRows", "RoundWeights"]
 
 
 class RoundWeights(NamedTuple):
-    """The vectors that an averaging round updates, all in the same layout.
+    """The weights and optimizer state that change when local SGD averages the workers' models, as flat vectors.
 
     Attributes:
         params: This worker's parameters.
-        shared: The global parameters after the last round, or the EASGD center.
-        outer: State of the outer optimizer.
+        shared: The global parameters after the last round, or the center variable of elastic averaging.
+        outer: State of the optimizer that is applied to the averaged weights.
         slots: State of the local optimizer.
         trainable: Number of leading entries that are trainable; buffers follow.
     """
@@ -35,54 +35,59 @@ class RoundWeights(NamedTuple):
     trainable: int
 
     def list_parameter_vectors(self) -> list[Array]:
-        """List all per-parameter vectors, without the step counters."""
+        """List the local weights, the global weights and all optimizer state vectors except step counters."""
         slots = [slot for state in (self.outer, self.slots) for name, slot in state.items() if name != "t"]
         return [self.params, self.shared, *slots]
 
     @contextmanager
     def part(self, working: WorkingSet) -> Iterator[RoundWeights]:
-        """Context manager that yields the vectors reduced to selected embedding rows, and writes changes back."""
+        """Yield a copy of the weights and optimizer state with only the embedding rows selected by `working`.
 
-        def restrict(state: Mapping[str, Array]) -> dict[str, Array]:
+        Changes to the copy are written back when the context exits.
+        """
+
+        def select_embedding_rows(state: Mapping[str, Array]) -> dict[str, Array]:
             return {name: slot if name == "t" else working.take(slot) for name, slot in state.items()}
 
         params, shared, trainable = working.take(self.params), working.take(self.shared), working.layout.num_trainable
-        part = RoundWeights(params, shared, restrict(self.outer), restrict(self.slots), trainable)
+        part = RoundWeights(
+            params, shared, select_embedding_rows(self.outer), select_embedding_rows(self.slots), trainable
+        )
         yield part
         for own, whole in zip(part.list_parameter_vectors(), self.list_parameter_vectors(), strict=True):
             working.put(own, whole)
 
 
 class ChangedRows:
-    """Tracks the embedding rows that this worker modified since the last averaging round.
+    """Tracks the embedding rows that this worker modified since the workers last averaged their weights.
 
-    All other rows are equal on every worker, so averaging only the modified rows equals a full average. The outer
-    optimizer's momentum is applied lazily.
+    All other rows are equal on every worker, so averaging only the modified rows equals a full average. Any momentum on
+    the averaged weights is applied to the modified rows only.
     """
 
     def __init__(self, model: Model, tables: SparseEmbeddings, params: Array, shared: Array) -> None:
         self._empty = WorkingSet(model, tables, np.empty(0, np.int64))
-        self._own = self._empty.union_with_rows([_find_differing_rows(model, tables, params, shared)])
+        self._own = self._empty.union_with_rows([_find_differing_embedding_rows(model, tables, params, shared)])
 
     def add(self, working: WorkingSet) -> None:
-        """Record the rows that a step modified."""
+        """Record the embedding rows that a training step modified."""
         self._own = self._own.union_with_rows([working.rows])
 
     @property
     def rows(self) -> Array:
-        """Global indices of the modified rows."""
+        """The indices of the modified embedding rows, numbered consecutively across all embedding tables."""
         return self._own.rows
 
     def clear(self) -> None:
-        """Forget the modified rows after an averaging round."""
+        """Reset the set of modified embedding rows after the workers have averaged their weights."""
         self._own = self._empty
 
     def gather_union(self, comm: Transport) -> WorkingSet:
-        """Gather the union of all ranks' modified rows. Collective."""
+        """Return the embedding rows that any rank has modified. All ranks must call this."""
         return self._empty.union_with_rows(allgatherv(comm, self._own.rows))
 
 
-def _find_differing_rows(model: Model, tables: SparseEmbeddings, a: Array, b: Array) -> Array:
+def _find_differing_embedding_rows(model: Model, tables: SparseEmbeddings, a: Array, b: Array) -> Array:
     """Find the embedding rows in which two parameter vectors differ."""
     ours, theirs, indices = model.layout.views(a), model.layout.views(b), []
     for table, first in zip(tables.tables, tables.table_row_boundaries, strict=False):

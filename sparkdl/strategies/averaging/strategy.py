@@ -96,7 +96,7 @@ class ModelAveraging(PeerStrategy):
         return super().plan(workers, slots)
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Train with direct or driver-side averaging, depending on `through`. See `Strategy.train`.
+        """Train with local SGD, averaging the weights by allreduce or on the driver as `self.through` selects.
 
         Args:
             loop: The training loop, whose state is updated in place.
@@ -182,11 +182,11 @@ class _AveragingSteps(WorkerSteps):
         return Step(summary, part.metrics, part.profile, changed=changed)
 
     def parameters(self) -> Array:
-        """Compute the current weighted average of all workers, or return the EASGD center."""
+        """Return the weighted average of all workers' parameters, or the center variable of elastic averaging."""
         result: Array = self._shared.copy()
-        share, _ = self._reduce_sample_weight()
+        sample_fraction, _ = self._compute_averaging_coefficient()
         with self._select_vectors_to_average(result) as now:
-            mean = (now.params - now.shared) * share
+            mean = (now.params - now.shared) * sample_fraction
             self.allreduce(mean)
             at = slice(now.trainable, None) if self._strategy.elastic is not None else slice(None)
             now.shared[at] += mean[at]
@@ -216,7 +216,10 @@ class _AveragingSteps(WorkerSteps):
         return {"params": self.context.run.params, "gained": self._weight, **slots}
 
     def _step_synchronously(self) -> tuple[StepSums, float, float]:
-        """Take a synchronous step; return its summary, stop requests and communication time."""
+        """Allreduce the gradients and apply them, as in the warm-up before local SGD starts.
+
+        Return the step's statistics, the number of ranks that request a stop, and the seconds spent communicating.
+        """
         context, sums, started = self.context, self._sums, time.perf_counter()
         sums.request_stop(context.stop_request is not None)
         self.allreduce(sums.values)
@@ -229,7 +232,7 @@ class _AveragingSteps(WorkerSteps):
         return summary, sums.stop_requests, exposed_s
 
     def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
-        """Take a local step, with sparse embedding updates where they apply."""
+        """Train on one minibatch without communication, updating embedding tables sparsely if enabled."""
         context, run, sums = self.context, self.context.run, self._sums
         working = None if self._changed is None else context.worker.prefetch_minibatches(epoch, index)
         if self._changed is None or working is None:
@@ -245,18 +248,21 @@ class _AveragingSteps(WorkerSteps):
         return part, summary._replace(rows=context.task.rows_in_update(index))
 
     def _average_weights_if_due(self) -> tuple[float, float]:
-        """Average the weights if a round is complete; return stop requests and communication time."""
+        """Average the workers' weights if the step number is a multiple of the averaging period.
+
+        Return the number of ranks that request a stop and the seconds spent communicating.
+        """
         if self.context.run.step % self._strategy.period:
             return 0.0, 0.0
         started = time.perf_counter()
-        share, stop_requests = self._reduce_sample_weight()
+        sample_fraction, stop_requests = self._compute_averaging_coefficient()
         with self._select_vectors_to_average(self._shared) as weights:
-            self._average_weights(weights, share)
+            self._average_weights(weights, sample_fraction)
         if self._changed is not None:
             self._changed.clear()
             if self._strategy.optimizer_state == "reset" and not self._rounds_made:
                 self._merge_optimizer_state(
-                    self.context.run.opt_state, share
+                    self.context.run.opt_state, sample_fraction
                 )  # rows that synchronous updates have changed
                 self.context.run.mark_rows_changed(None)
             self._rounds_made = True
@@ -278,23 +284,23 @@ class _AveragingSteps(WorkerSteps):
         with whole.part(working) as part:
             yield part
 
-    def _reduce_sample_weight(self) -> tuple[float, float]:
+    def _compute_averaging_coefficient(self) -> tuple[float, float]:
         """Return this rank's coefficient in the parameter average, and the number of ranks that request a stop.
 
         The coefficient is the rank's fraction of the weighted sample count since the last average.
         """
-        figures = np.array([self._weight[0], self.context.stop_request is not None])
-        self.allreduce(figures)
-        total, stop_requests = figures.tolist()
+        totals = np.array([self._weight[0], self.context.stop_request is not None])
+        self.allreduce(totals)
+        total, stop_requests = totals.tolist()
         return (float(self._weight[0]) / total if total else 0.0), stop_requests
 
-    def _average_weights(self, weights: RoundWeights, share: float) -> None:
+    def _average_weights(self, weights: RoundWeights, sample_fraction: float) -> None:
         """Average the weights of all workers, in place."""
         strategy, m = self._strategy, weights.trainable
         params, shared = weights.params, weights.shared
         delta = params - shared
         self._distance = float(np.linalg.norm(delta[:m]))
-        delta *= share
+        delta *= sample_fraction
         if strategy.elastic is not None:
             pull = strategy.elastic.pull_toward_center(params[:m], shared[:m], self.context.comm.size)
             self.allreduce(pull)
@@ -309,7 +315,7 @@ class _AveragingSteps(WorkerSteps):
         shared[m:] += delta[m:]
         if strategy.statistics == "average":
             params[m:] = shared[m:]
-        self._merge_optimizer_state(weights.slots, share)
+        self._merge_optimizer_state(weights.slots, sample_fraction)
 
     def _allreduce_parameter_changes(self, delta: Array) -> None:
         if self._compressed is None:
@@ -318,12 +324,12 @@ class _AveragingSteps(WorkerSteps):
             self._compressed.sum_over_ranks(delta[: self._m], self.context.run.step)
             self.allreduce(delta[self._m :])
 
-    def _merge_optimizer_state(self, slots: Mapping[str, Array], share: float) -> None:
+    def _merge_optimizer_state(self, state: Mapping[str, Array], sample_fraction: float) -> None:
         """Reset or average the local optimizer state, in place."""
         if self._strategy.optimizer_state == "reset":
-            for slot in slots.values():
+            for slot in state.values():
                 slot.fill(0)
             return
-        for name in sorted(name for name, slot in slots.items() if slot.dtype.kind == "f"):
-            slots[name][...] *= share
-            self.allreduce(slots[name])
+        for name in sorted(name for name, slot in state.items() if slot.dtype.kind == "f"):
+            state[name][...] *= sample_fraction
+            self.allreduce(state[name])

@@ -22,7 +22,10 @@ __all__ = ["PairwiseSteps"]
 
 
 class PairwiseSteps(AsyncSteps):
-    """AD-PSGD on one rank: compute the gradient at a snapshot and apply it to the current weights."""
+    """Runs asynchronous decentralized SGD (AD-PSGD) on one rank, averaging its weights with random peers.
+
+    Each gradient is computed on a copy of the weights, because a peer may change them during the computation.
+    """
 
     def __init__(self, period: int, pairs: Bipartite, context: WorkerContext) -> None:
         super().__init__(context)
@@ -109,12 +112,12 @@ class PairwiseSteps(AsyncSteps):
         request_average(self._pair_comm, passive, self.context.run.params, self._lock)
         return time.perf_counter() - started
 
-    def _serve_requests(self, t: Transport) -> None:
+    def _serve_requests(self, transport: Transport) -> None:
         """Answer other ranks' requests to average model weights, until all requesting ranks have disconnected."""
         present = list(self._passive)
         while present:
-            rank = t.wait_any(present)
+            rank = transport.wait_any(present)
             assert rank is not None
             present.remove(rank)
-            if serve_average(t, rank, self.context.run.params, self._lock):
+            if serve_average(transport, rank, self.context.run.params, self._lock):
                 present.append(rank)  # round-robin for fairness

@@ -95,7 +95,7 @@ class Gossip(PeerStrategy):
         try:
             check_topology(self.topology, workers, steps, "column" if self.push_sum else "metropolis")
         except ValueError as e:
-            raise ConfigError(f"strategy.topology: {e}") from e
+            raise ConfigError(f"strategy.topology is not a valid gossip graph for {workers} workers: {e}") from e
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
         """Describe gossip to the performance simulator. See `Strategy.simulated`.
@@ -143,7 +143,11 @@ class Gossip(PeerStrategy):
 
 
 class _GossipSteps(WorkerSteps):
-    """Synchronous gossip on one rank. With push-sum, `run.params` holds the de-biased weights z = x / w."""
+    """Runs synchronous decentralized SGD on one rank, averaging its parameters with those of its neighbors.
+
+    With the push-sum algorithm, each rank also tracks a scalar that corrects the bias of uneven averaging. `run.params`
+    holds the parameters divided by that scalar.
+    """
 
     def __init__(self, strategy: Gossip, context: WorkerContext) -> None:
         super().__init__(context)
@@ -186,7 +190,7 @@ class _GossipSteps(WorkerSteps):
         return Step(summary._replace(rows=context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def parameters(self) -> Array:
-        """Return the mean of all workers' parameters, each multiplied by the worker's scalar push-sum weight."""
+        """Return the mean of all workers' parameters, weighted by their bias-correction scalars if push-sum is on."""
         mean: Array = self.context.run.params * float(self._weight[0])
         self.allreduce(mean)
         mean /= self.context.comm.size
@@ -207,7 +211,7 @@ class _GossipSteps(WorkerSteps):
         return super().collect_epoch_metrics() | {"consensus_distance": distance, "sent_mb": sent / 1e6}
 
     def _get_local_state_arrays(self) -> dict[str, Array]:
-        """Return this rank's parameters, push-sum weight and optimizer state by name."""
+        """Return this rank's parameters, optimizer state and gossip bias-correction scalar (push-sum) by name."""
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, "weight": self._weight, **slots}
 

@@ -37,7 +37,10 @@ def compute_full_gradient(worker: ShardWorker, params: Array) -> PartialResult:
 
 
 def allocate_curvature_history(run: TrainState, size: int) -> None:
-    """Add an empty curvature history to the strategy state, unless a checkpoint provided a matching one."""
+    """Allocate room in `run` for the last `size` weight and gradient differences that L-BFGS keeps.
+
+    Arrays of the right shape that were restored from a checkpoint are left unchanged.
+    """
     shape = (size, run.params.size)
     if np.shape(run.strategy_state.get(STATE_KEYS[0], ())) != shape:
         arrays = np.zeros(shape, run.params.dtype), np.zeros(shape, run.params.dtype), np.zeros(size)
@@ -45,7 +48,7 @@ def allocate_curvature_history(run: TrainState, size: int) -> None:
 
 
 class _ObjectiveEvaluation(NamedTuple):
-    """The regularized objective and its gradient at `params`, with the unregularized sums."""
+    """The L2-regularized loss and its gradient at `params`, plus the plain loss and metric totals for logging."""
 
     params: Array
     value: float
@@ -60,7 +63,7 @@ class Solver:
 
     Attributes:
         reduce: Computes the sum of `compute_full_gradient` over all shards for the given parameters.
-        record: The history entries of the last iteration.
+        record: The last iteration's step size, objective, evaluation count and convergence flag.
     """
 
     task: FitSpec
@@ -101,20 +104,25 @@ class Solver:
     def _run_line_search(
         self, origin: _ObjectiveEvaluation, history: CurvatureHistory
     ) -> tuple[float, _ObjectiveEvaluation]:
-        """Return the accepted step size and the evaluation there, or 0 and `origin` if no step lowers the objective."""
+        """Search along the L-BFGS direction from `origin`. Return the step size and the new loss and gradient.
+
+        Return 0 and `origin` if no step lowers the objective.
+        """
         direction = history.compute_direction(origin.gradient)
         latest = 0.0, origin
 
-        def probe(step: float) -> LinePoint:
+        def evaluate_step_size(step: float) -> LinePoint:
             nonlocal latest
             latest = step, self._evaluate_objective(origin.params + step * direction)
             return LinePoint(step, latest[1].value, deterministic_dot(latest[1].gradient, direction))
 
         start = LinePoint(0.0, origin.value, deterministic_dot(origin.gradient, direction))
         with np.errstate(all="ignore"):
-            accepted = search_strong_wolfe(probe, start, self.max_evaluations).step if start.slope < 0 else 0.0
+            accepted = (
+                search_strong_wolfe(evaluate_step_size, start, self.max_evaluations).step if start.slope < 0 else 0.0
+            )
         if accepted and accepted != latest[0]:  # rare, and cheaper than keeping every trial's gradient
-            probe(accepted)
+            evaluate_step_size(accepted)
         return latest if accepted else (0.0, origin)
 
     def _evaluate_objective(self, params: Array) -> _ObjectiveEvaluation:

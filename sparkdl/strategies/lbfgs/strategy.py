@@ -77,7 +77,7 @@ class LBFGS(PeerStrategy):
         return replace(self, through="driver")
 
     def describe_fallback_changes(self) -> list[str]:
-        """Return an empty list, because the fallback runs the same algorithm."""
+        """Return an empty list: no L-BFGS feature is lost by falling back from allreduce to tree aggregation."""
         return []
 
     def to_full_batch_spec(self, task: FitSpec) -> FitSpec:
@@ -123,7 +123,7 @@ class LBFGS(PeerStrategy):
             loop.train(_DriverLbfgsSteps(self, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Create the allreduce-based iteration for one rank.
+        """Create the object that runs L-BFGS iterations on one rank, with gradients summed by allreduce.
 
         Args:
             context: This rank's training state, data and connections to the other ranks.
@@ -148,7 +148,7 @@ class LBFGS(PeerStrategy):
 
 
 def _check_deterministic(task: FitSpec, params: Array) -> None:
-    """Reject custom layers that draw random numbers or keep statistics; `CONFLICTS` knows only the built-in ones."""
+    """Raise ConfigError if any layer, including a custom one, draws random numbers or keeps running statistics."""
     model, rng = task.model, np.random.default_rng(0)
     initial_state = rng.bit_generator.state
     with np.errstate(all="ignore"):
@@ -230,11 +230,11 @@ class _DriverLbfgsSteps(Steps):
         return part
 
     def _aggregate_over_shards(
-        self, compute: Callable[..., PartialResult], params: Array, pace: AdaptiveTimeout
+        self, compute: Callable[..., PartialResult], params: Array, timeout: AdaptiveTimeout
     ) -> PartialResult:
         with self._backend.share(params) as weights:
             job = partial(compute, self._task, weights)
-            return self._backend.tree_aggregate(self._shards, job, PartialResult.plus, self._depth, pace)
+            return self._backend.tree_aggregate(self._shards, job, PartialResult.plus, self._depth, timeout)
 
 
 def _compute_shard_gradient(

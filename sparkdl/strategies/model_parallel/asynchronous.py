@@ -37,11 +37,11 @@ class _InFlightMinibatch:
 
 
 class AsynchronousPasses:
-    """Produces one minibatch gradient at a time while later minibatches are in flight.
+    """Runs one stage of an asynchronous pipeline, which starts new minibatches before earlier ones finish.
 
-    Stage s of S runs S - 1 - s microbatches ahead before it waits for a gradient. Minibatch i uses the weights after
-    step i - staleness, or the weights from when the pipeline started to fill. The pipeline drains at the end of an
-    epoch, before a checkpoint and on a stop request.
+    A stage runs one microbatch ahead per later stage before it waits for a gradient. Minibatches therefore use weights
+    that are a fixed number of steps old, or those from when the pipeline started to fill. The pipeline drains at the
+    end of an epoch, before a checkpoint and on a stop request.
     """
 
     def __init__(self, stage: StagePasses, grad: Array, recompute: bool) -> None:
@@ -53,9 +53,9 @@ class AsynchronousPasses:
         self._first = self._last = 0  # minibatches of the epoch between which the pipeline is not drained
 
     def run(self, epoch: int, index: int) -> UpdatePasses:
-        """Run passes until the gradient and the loss of minibatch `index` are complete."""
+        """Run forward and backward passes until the gradient and the loss of minibatch `index` are complete."""
         if not self._in_flight:
-            self._first, self._last = index, self._find_drain_step(index)
+            self._first, self._last = index, self._find_next_pipeline_flush_step(index)
             self._post_receives(epoch, index)
         oldest = self._in_flight[0]
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
@@ -67,7 +67,7 @@ class AsynchronousPasses:
                     oldest.back += 1
         if not oldest.passes.microbatch_count:
             self._grad[...] = 0
-        self._relay_loss(oldest)
+        self._pass_loss_to_previous_stage(oldest)
         self._in_flight.popleft()
         if not self._in_flight:
             self._stage.flush()
@@ -80,9 +80,10 @@ class AsynchronousPasses:
         return not self._in_flight
 
     def schedule_pipeline_drain(self, index: int) -> None:
-        """Schedule the pipeline to drain soon after step `index`. Collective over the first stages.
+        """Stop feeding new minibatches into the pipeline soon after step `index`, so that it empties.
 
-        The last minibatch is the earliest one that no first stage can have started.
+        The first stage of every model replica must call this. All of them choose the same final minibatch: the earliest
+        that none can have started yet.
         """
         self._last = min(self._last, index + self._staleness + 1)
 
@@ -120,7 +121,7 @@ class AsynchronousPasses:
         totals = None if links.gradients_in is None else links.gradients_in.post_receive([TOTALS])
         self._in_flight.append(_InFlightMinibatch(index, passes, is_last, totals))
 
-    def _relay_loss(self, batch: _InFlightMinibatch) -> None:
+    def _pass_loss_to_previous_stage(self, batch: _InFlightMinibatch) -> None:
         passes, links = batch.passes, self._stage.links
         if batch.totals is not None:
             loss, weight, rows = self._stage.wait_for_receive(batch.totals)[0].tolist()
@@ -128,7 +129,7 @@ class AsynchronousPasses:
         if links.gradients_out is not None:
             links.gradients_out.send([np.array([passes.loss, passes.weight, passes.rows], np.float64)])
 
-    def _find_drain_step(self, index: int) -> int:
+    def _find_next_pipeline_flush_step(self, index: int) -> int:
         """Find the next minibatch that ends the epoch or triggers a checkpoint."""
         context = self._stage.context
         last = context.task.steps_per_epoch - 1
@@ -136,13 +137,13 @@ class AsynchronousPasses:
             return last
         return min(last, index + context.every_steps - 1 - context.run.step % context.every_steps)
 
-    def _get_weight_version(self, of: int, now: int) -> Array:
-        """Return the possibly stale weights for a minibatch. `of` is its index and `now` is the current step."""
-        behind = now - max(self._first, of - self._staleness)
+    def _get_weight_version(self, minibatch: int, current_step: int) -> Array:
+        """Return the possibly stale weights that a minibatch must use in both its forward and backward passes."""
+        behind = current_step - max(self._first, minibatch - self._staleness)
         return self._stash[-behind] if behind else self._stage.context.run.params
 
     def _stash_weights(self) -> None:
-        """Stash the current weights before an update, reusing the oldest buffer."""
+        """Save a copy of the weights before an update, for the backward passes of minibatches still in flight."""
         if self._staleness:
             params = self._stage.context.run.params
             copy = self._stash.popleft() if len(self._stash) == self._staleness else np.empty_like(params)

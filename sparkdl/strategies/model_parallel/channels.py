@@ -69,9 +69,9 @@ class StageChannel:
         for a in arrays:
             self._comm.isend(self._peer, 0, np.ascontiguousarray(a).reshape(-1)).wait()
 
-    def _receive(self, kinds: Sequence[ExpectedArray]) -> list[Array]:
+    def _receive(self, expected_arrays: Sequence[ExpectedArray]) -> list[Array]:
         received = []
-        for shape, dtype in kinds:
+        for shape, dtype in expected_arrays:
             flat = np.empty(math.prod(shape), dtype)
             self._comm.recv(self._peer, 0, flat)
             received.append(flat.reshape(shape))
@@ -91,10 +91,10 @@ class StageChannels(NamedTuple):
 
     @classmethod
     def connect(cls, grid: Grid, rank: int, new_group: NewGroup, ring: bool = False) -> StageChannels:
-        """Connect every rank to its adjacent stages. Collective.
+        """Open this rank's connections to the previous and next pipeline stages. Collective.
 
-        Each channel has a separate endpoint, numbered kind * size + rank, because a thread that is blocked in a receive
-        cannot send.
+        Sending and receiving activations and gradients use four separate connections, because a thread that is blocked
+        in a receive cannot send. With `ring`, the last stage also connects to the first.
         """
         if grid.pipeline == 1:
             return cls(None, None, None, None)
@@ -118,5 +118,5 @@ class StageChannels(NamedTuple):
         return cls(*channels)
 
     def all(self) -> list[StageChannel]:
-        """List the channels that exist on this rank."""
+        """List this rank's connections to its adjacent pipeline stages."""
         return [channel for channel in self if channel is not None]

@@ -40,7 +40,7 @@ def measure_available_memory(backend: Backend, shards: Shards) -> int:
     return max(each - BASE_BYTES, each // 2)  # several workers may share a process
 
 
-def _probe_host_memory(handle: ShardHandle) -> _Hosts:
+def _probe_host_memory(shard: ShardHandle) -> _Hosts:
     try:
         free = available_memory()
     except OSError:  # the platform does not report free memory

@@ -19,7 +19,9 @@ __all__ = ["ShardedLossResult", "VocabParallelCrossEntropy"]
 
 
 class ShardedLossResult(NamedTuple):
-    """The result of the parallel cross-entropy over N rows, of which n are local.
+    """The loss and gradient of a cross-entropy whose logits are sharded by class across workers.
+
+    The microbatch has N samples (rows). This worker holds the labels of n samples and the logits of k classes.
 
     Attributes:
         loss: Loss summed over the local rows.
@@ -37,7 +39,7 @@ class ShardedLossResult(NamedTuple):
 
     @property
     def rank_metric_inputs(self) -> tuple[float, float, Array, Array]:
-        """The arguments for `MetricSet.update_ranks`."""
+        """The inputs for loss and top-k accuracy: (loss sum, weight sum, true-class positions, sample weights)."""
         return self.loss, self.weight, self.ranks, self.weights
 
 
@@ -50,7 +52,11 @@ class VocabParallelCrossEntropy:
         self._costs = loss.build_class_weights(classes)
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> ShardedLossResult:
-        """Compute the loss from local logits z (N, k) and the local labels and weights y, w (n,)."""
+        """Compute the cross-entropy and its gradient together with the other tensor-parallel workers.
+
+        `z` (N, k) holds the logits of this worker's k classes for all N samples. `y` and `w` (n,) are the labels and
+        weights of this worker's n samples.
+        """
         sharing, smooth, c = self._sharing, self._loss.label_smoothing, self._costs
         kept = valid_label_mask("SoftmaxCrossEntropy", y, len(y), self._classes, self._loss.ignore_index)
         weights = resolve_sample_weights(w, len(y)) * kept
@@ -73,10 +79,14 @@ class VocabParallelCrossEntropy:
         own = sharing.local_row_range
         weight = float((weights * c[labels[own]]).sum())
         return ShardedLossResult(
-            float(losses[own].sum()), weight, dz, self._rank_true_classes(z, z_label, labels, total)[own], weights
+            float(losses[own].sum()),
+            weight,
+            dz,
+            self._count_classes_above_label(z, z_label, labels, total)[own],
+            weights,
         )
 
-    def _rank_true_classes(self, z: Array, z_label: Array, labels: Array, total: Array) -> Array:
+    def _count_classes_above_label(self, z: Array, z_label: Array, labels: Array, total: Array) -> Array:
         """Count the classes that score above the true class, breaking ties by class index."""
         right = z_label[:, None].astype(z.dtype)
         before = (z == right) & (np.arange(self._own.start, self._own.stop) < labels[:, None])

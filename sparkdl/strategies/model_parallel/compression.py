@@ -22,10 +22,10 @@ RESIDUAL_KEY = f"{MEMORY}0/residual"
 
 
 class StageCompression:
-    """Reduces compressed mean gradients over the groups of ranks that share parameters.
+    """Averages a pipeline stage's gradients, with compression, over the ranks that hold the same parameters.
 
-    Error-feedback residuals are stored in the unpartitioned layout, one row per rank of a stage, so that a different
-    grid or strategy can resume from the checkpoint.
+    Each rank's accumulated compression error is checkpointed at its parameters' positions in the full model, so
+    training can resume with another partitioning or strategy.
     """
 
     def __init__(
@@ -62,16 +62,16 @@ class StageCompression:
 
     def per_rank_state(self) -> Mapping[str, Array]:
         """Return the compressor state that is not per parameter, such as PowerSGD factors."""
-        return {name: a for arrays in self._iter_auxiliary_state() for name, a in arrays.items()}
+        return {name: a for arrays in self._iter_extra_compressor_state() for name, a in arrays.items()}
 
-    def _iter_auxiliary_state(self) -> Iterator[dict[str, Array]]:
-        """Yield each group's compressor state that is not per parameter."""
+    def _iter_extra_compressor_state(self) -> Iterator[dict[str, Array]]:
+        """For each process group, yield the compressor state that is not per parameter, such as PowerSGD factors."""
         for label, state in zip(self._labels, self._sum.compressor_states, strict=True):
             yield {f"compressor/{label}/{name}": a for name, a in state.items() if name not in self._vectors}
 
     def _restore_compressor_state(self, context: WorkerContext) -> None:
         """Restore compressor state after a restart, spreading saved residuals evenly over the ranks."""
-        for others in self._iter_auxiliary_state():
+        for others in self._iter_extra_compressor_state():
             context.restore_rank_state(others)
         alone = np.ones(self._size, bool)
         for where, reducer, state in self._sum.pieces:
@@ -85,6 +85,6 @@ class StageCompression:
             self._leftover = leftover
 
     def _get_saved_state(self, context: WorkerContext, name: str) -> Array:
-        """Return the saved state `name` of all ranks of this stage, shape (ranks, size)."""
+        """Return a checkpointed gradient compressor array for this pipeline stage, shape (ranks, parameters)."""
         rows = context.own.get(f"{MEMORY}0/{name}", np.empty(0))
         return rows if rows.shape[1:] == (self._size,) else np.empty((0, self._size), self._dtype)

@@ -135,13 +135,13 @@ class Partitioning:
                 'Sequential or use the "allreduce" strategy.'
             )
         children = list(net.children(self.task.model.in_shape))
-        if len(children) < self._num_chunks:
+        if len(children) < self._num_layer_ranges:
             chunk_note, remedy = "", f"Lower it to {len(children)} or less"
             if self.chunks > 1:
                 chunk_note = f" with strategy.chunks = {self.chunks}"
                 remedy = f"Lower strategy.chunks to {max(1, len(children) // self.grid.pipeline)} or less"
             raise ConfigError(
-                f"strategy.pipeline = {self.grid.pipeline}{chunk_note} needs {self._num_chunks} layers or more, "
+                f"strategy.pipeline = {self.grid.pipeline}{chunk_note} needs {self._num_layer_ranges} layers or more, "
                 f"and this net has {len(children)}. {remedy}."
             )
         return children
@@ -185,11 +185,11 @@ class Partitioning:
         if self.cuts:
             bounds = self._resolve_configured_boundaries()
         else:
-            memory = [self._estimate_bytes(0, i, i + 1) for i in range(len(self._top_level_layers))]
-            smallest = find_balanced_stage_boundaries(memory, [0.0] * (len(memory) + 1), self._num_chunks)
+            memory = [self._estimate_stage_bytes(0, i, i + 1) for i in range(len(self._top_level_layers))]
+            smallest = find_balanced_stage_boundaries(memory, [0.0] * (len(memory) + 1), self._num_layer_ranges)
             assert smallest is not None
             bounds = smallest
-        return max(self._estimate_bytes(s, *pair) for s, pair in enumerate(pairwise(bounds))) / 1e9
+        return max(self._estimate_stage_bytes(s, *pair) for s, pair in enumerate(pairwise(bounds))) / 1e9
 
     @property
     def _stage_boundaries(self) -> tuple[int, ...]:
@@ -215,7 +215,7 @@ class Partitioning:
         rows = self._batch_rows_per_worker
         loads = [TRAINED * rows * cost.work + UPDATED * cost.parameters for cost in self._layer_costs]
         return find_balanced_stage_boundaries(
-            loads, [SENT * rows * size for size in sizes], self._num_chunks, self._stage_fits_in_memory
+            loads, [SENT * rows * size for size in sizes], self._num_layer_ranges, self._stage_fits_in_memory
         )
 
     def _resolve_configured_boundaries(self) -> tuple[int, ...]:
@@ -227,10 +227,10 @@ class Partitioning:
                     + format_suggestion(name, names[1:], noun="layers")
                 )
         bounds = (0, *map(names.index, self.cuts), len(names))
-        if len(bounds) != self._num_chunks + 1 or list(bounds) != sorted(set(bounds)):
+        if len(bounds) != self._num_layer_ranges + 1 or list(bounds) != sorted(set(bounds)):
             raise ConfigError(
-                f"strategy.cuts must name {self._num_chunks - 1} layers in network order to make {self._num_chunks} "
-                f"stages; got {', '.join(self.cuts)}."
+                f"strategy.cuts must name {self._num_layer_ranges - 1} layers in network order to make "
+                f"{self._num_layer_ranges} stages; got {', '.join(self.cuts)}."
             )
         return bounds
 
@@ -239,8 +239,8 @@ class Partitioning:
         return [child.layer.cost(child.in_shape) for child in self._top_level_layers]
 
     @property
-    def _num_chunks(self) -> int:
-        """Total number of layer chunks over all stages."""
+    def _num_layer_ranges(self) -> int:
+        """The number of consecutive layer ranges that the model is cut into, over all pipeline stages."""
         return self.grid.pipeline * self.chunks
 
     @cached_property
@@ -250,9 +250,9 @@ class Partitioning:
         return -(-rows // (self.grid.data * self.grid.tensor))
 
     def _stage_fits_in_memory(self, stage: int, start: int, stop: int) -> bool:
-        return not self.memory_gb or self._estimate_bytes(stage, start, stop) <= self.memory_gb * 1e9
+        return not self.memory_gb or self._estimate_stage_bytes(stage, start, stop) <= self.memory_gb * 1e9
 
-    def _estimate_bytes(self, stage: int, start: int, stop: int) -> float:
+    def _estimate_stage_bytes(self, stage: int, start: int, stop: int) -> float:
         """Estimate the bytes of weights, gradients, optimizer state and activations of layers start..stop."""
         return self._memory_model.of(
             start, stop, self._stage_memory_footprints[stage % self.grid.pipeline], self.chunks
@@ -272,7 +272,7 @@ class Partitioning:
 
     @cached_property
     def _stage_memory_footprints(self) -> Sequence[StageFootprint]:
-        """The parameter copies and activation rows that each stage keeps in memory."""
+        """For each pipeline stage, how many parameter-sized vectors and how many samples' activations it stores."""
         count, stages, per_stage = (
             self.choose_microbatch_count(self._batch_rows_per_worker),
             self.grid.pipeline,

@@ -1,4 +1,4 @@
-"""The grid of workers: data x pipeline x tensor."""
+"""Assignment of ranks to data-parallel replicas, pipeline stages and tensor-parallel shards."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ class GridPosition(NamedTuple):
 
 @dataclass(frozen=True)
 class Grid:
-    """A process grid of `data` replicas, each with `pipeline` stages of `tensor` shards.
+    """A process grid of `data` model replicas, each with `pipeline` stages of `tensor` shards.
 
-    Rank r = (d S + s) T + t, so tensor-parallel ranks, which communicate most, are adjacent.
+    rank = (replica * pipeline + stage) * tensor + shard, so tensor-parallel ranks, which communicate most, are
+    adjacent.
     """
 
     data: int = field(default=1, metadata=COUNT)
@@ -43,7 +44,8 @@ class Grid:
             fitting = f"{below} or {below + model}" if below else f"{model}"
             raise ConfigError(
                 f"strategy.pipeline = {pipeline} and strategy.tensor = {tensor} put each copy of the model on {model} "
-                f"workers, which does not divide training.workers = {workers}. Use {fitting} workers, or another grid."
+                f"workers, which does not divide training.workers = {workers}. Use {fitting} workers, or change "
+                "strategy.pipeline or strategy.tensor."
             )
         return cls(workers // model, pipeline, tensor)
 
@@ -72,7 +74,7 @@ class Grid:
         return tuple(self.rank(d, s, t) for t in range(self.tensor))
 
     def reader(self, rank: int) -> int:
-        """Return the first-stage rank that reads the input rows for `rank`."""
+        """Return the rank in the first pipeline stage that loads the samples which `rank` later processes."""
         d, _, t = self.get_coordinates(rank)
         return self.rank(d, 0, t)
 

@@ -43,7 +43,7 @@ class GroupGradientReducer:
             self._buckets.mark_gradients_ready(path)
 
     def sum_over_ranks(self, vec: Array) -> None:
-        """Finish summing the group's gradients and buffers in `vec`, in place."""
+        """Complete the allreduce of the gradients and non-trainable buffers in `vec`, in place."""
         if self._buckets is not None:
             self._buckets.finish()
         elif self._gradient.stop == self._buffers.start:
@@ -53,7 +53,7 @@ class GroupGradientReducer:
             self.allreduce_buffers(vec)
 
     def allreduce_buffers(self, vec: Array) -> None:
-        """Sum only the group's buffers in `vec`, in place."""
+        """Allreduce only the non-trainable entries of `vec`, such as batch normalization statistics, in place."""
         self.reducer.allreduce(vec[self._buffers])
 
     def close(self) -> None:

@@ -15,12 +15,12 @@ __all__ = ["MemoryEstimator", "StageFootprint"]
 
 @dataclass(frozen=True)
 class StageFootprint:
-    """The buffers that a pipeline stage keeps in memory.
+    """The counts that determine how much memory a pipeline stage needs.
 
     Attributes:
         vectors: Number of parameter-sized vectors.
-        rows: Number of in-flight rows.
-        once: With activation recomputation, the rows whose activations exist at one time; otherwise None.
+        rows: Peak number of samples that have run forward and await their backward pass.
+        once: With activation recomputation, the number of samples recomputed at a time; otherwise None.
     """
 
     vectors: int
@@ -49,11 +49,11 @@ class MemoryEstimator:
 
         With an interleaved schedule, the stage is assumed to hold `chunks` layer ranges of this size.
         """
-        own, memories, outputs = (sums[stop] - sums[start] for sums in self._size_prefix_sums)
+        parameters, compressor_state, outputs = (sums[stop] - sums[start] for sums in self._size_prefix_sums)
         activations = kept.rows * outputs
         if kept.once is not None:
             activations = min(activations, kept.rows * self._layer_input_sizes[start] + kept.once * outputs)
-        return self.itemsize * (chunks * (kept.vectors * own + memories) + activations)
+        return self.itemsize * (chunks * (kept.vectors * parameters + compressor_state) + activations)
 
     @cached_property
     def _size_prefix_sums(self) -> tuple[list[float], ...]:

@@ -96,9 +96,10 @@ class StagePasses:
         return self.place.stage + 1 == self.division.grid.pipeline and work.chunk + 1 == self.division.chunks
 
     def exchange(self, counts: Sequence[int], last: bool = False) -> CommunicationHooks:
-        """Build the communication hooks for a microbatch with per-rank row `counts`.
+        """Build the callbacks through which layers communicate with other ranks while processing a microbatch.
 
-        `last` indicates that the gradients are complete after this pass.
+        `counts` holds each tensor-parallel rank's number of samples. `last` marks the step's final backward pass, in
+        which finished gradients can already be allreduced.
         """
         if self.sharing is not None:
             self.sharing.begin(counts)
@@ -161,11 +162,11 @@ class StagePasses:
         self.waited_s += time.perf_counter() - started
 
     def _iter_validation_batches(
-        self, order: Sequence[PipelinePass], pieces: Sequence[tuple[int, ...]], most: int
+        self, order: Sequence[PipelinePass], batch_sizes: Sequence[tuple[int, ...]], max_rows: int
     ) -> Iterator[Batch]:
         worker, model, dtype = self.context.worker, self.context.task.model, self.context.run.params.dtype
-        counts = [self.microbatches.count(piece) for piece in pieces]
-        read = worker.reader.valid_chunks(most)
+        counts = [self.microbatches.count(piece) for piece in batch_sizes]
+        read = worker.reader.valid_chunks(max_rows)
         rest = (
             self.post_activation_receive(work, counts[work.microbatch])
             for work in order
@@ -212,7 +213,7 @@ class UpdatePasses:
                 self._gradients.append(stage.links.gradients_in.post_receive([kind]))
 
     def run(self) -> None:
-        """Run all passes in schedule order."""
+        """Run the forward and backward passes of all microbatches, in the order of the pipeline schedule."""
         if not self._order:
             self._grad[...] = 0
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
@@ -230,9 +231,12 @@ class UpdatePasses:
         return len(self._microbatches)
 
     def forward(self, work: PipelinePass, soon: bool) -> None:
-        """Run a forward pass and send its outputs. `soon` means that the backward pass comes next."""
-        stage, ctx, keep = self._stage, self._make_context(work), soon or not self._recompute
-        x, y, w = self._get_input(work, ctx)
+        """Run a microbatch forward, then send its activations to the next pipeline stage or compute its loss.
+
+        Set `soon` if its backward pass comes next. Activations are then kept even if recomputation is enabled.
+        """
+        stage, ctx, keep = self._stage, self._make_layer_context(work), soon or not self._recompute
+        x, y, w = self._load_or_receive_input(work, ctx)
         with ctx.span("compute"):
             z, cache = stage.stage.forward(self.params, work.chunk, x, replace(ctx, keep=keep))
         dz = None
@@ -268,10 +272,10 @@ class UpdatePasses:
         params, chunk = self.params, work.chunk
         if dz is None:
             (dz,) = stage.wait_for_receive(self._gradients.popleft())
-        ctx = self._make_context(work)
+        ctx = self._make_layer_context(work)
         with ctx.span("compute"):
             if cache is None:
-                cache = stage.stage.forward(params, chunk, x, self._make_context(work))[
+                cache = stage.stage.forward(params, chunk, x, self._make_layer_context(work))[
                     1
                 ]  # with the same random numbers
             dx = stage.stage.backward(params, chunk, cache, dz, self._grad, ctx, chunk not in self._started)
@@ -279,7 +283,7 @@ class UpdatePasses:
         if not stage.is_first_chunk(work):
             stage.send_input_gradient(dx)
 
-    def _get_input(self, work: PipelinePass, ctx: Ctx) -> Batch:
+    def _load_or_receive_input(self, work: PipelinePass, ctx: Ctx) -> Batch:
         stage, worker = self._stage, self._stage.context.worker
         if not stage.is_first_chunk(work):
             message = stage.wait_for_receive(self._inputs.popleft())
@@ -290,7 +294,7 @@ class UpdatePasses:
         stage.data_s += time.perf_counter() - started
         return stage.context.task.model.cast_input(x, stage.context.run.params.dtype), y, w
 
-    def _make_context(self, work: PipelinePass) -> Ctx:
+    def _make_layer_context(self, work: PipelinePass) -> Ctx:
         stage, i = self._stage, work.microbatch
         place = work.chunk * stage.division.grid.pipeline + stage.place.stage
         seeds = (stage.context.task.training.seed, DROPOUT, *self._at, stage.reader, i, place)

@@ -28,12 +28,10 @@ __all__ = ["StageReduction"]
 class StageReduction:
     """Allreduces the gradients of one pipeline stage.
 
-    Tensor-parallel parameters are summed over the data-parallel replicas. All other parameters are summed over every
-    rank of the stage.
-
-    A tensor-parallel rank sees all rows of a microbatch for its sharded parameters, but only its local rows for
-    replicated parameters. With bucketing, each of the two groups has a separate transport and thread. `together`
-    connects the ranks that step in lockstep.
+    Gradients of tensor-parallel parameters are summed over the data-parallel replicas. Other gradients are summed over
+    all ranks of the stage, because each rank computes them from its own samples only. With gradient buckets, these two
+    reductions have separate connections and threads. `together` is the process group of the ranks that step in
+    lockstep, which agree on the bucket size.
     """
 
     def __init__(
@@ -74,10 +72,10 @@ class StageReduction:
         return self._compression is not None and not is_finite(self.sums.gradient)
 
     def sum_over_ranks(self, step: int, spoilt: bool) -> Array | None:
-        """Finish the reduction. Return the mean gradient if compression is on, and otherwise None.
+        """Complete the gradient allreduce in `self.sums`. Return the mean gradient if compressing, otherwise None.
 
-        The loss and the weight in `sums` must already be reduced. `spoilt` means that some rank has a non-finite
-        gradient, in which case no compressed gradient is sent.
+        The loss and the total sample weight must already be summed over the ranks. `spoilt` means that some rank has a
+        non-finite gradient, in which case no compressed gradient is sent.
         """
         if self._compression is None:
             for group in self._groups:
@@ -91,7 +89,7 @@ class StageReduction:
         return self._compression.mean(self.sums, step)
 
     def record_step_time(self, seconds: float) -> None:
-        """Record a step time for bucket size tuning. Collective."""
+        """Record a step time for bucket size tuning. All ranks must call this."""
         if self._size.record_step_time(seconds):
             self._rebuild_buckets()
 
@@ -105,7 +103,7 @@ class StageReduction:
         return {} if self._compression is None else self._compression.partition_state()
 
     def per_rank_state(self) -> Mapping[str, Array]:
-        """Return the compressor state that is not per parameter."""
+        """Return the gradient compressor's state that is not per parameter, such as PowerSGD factors."""
         return {} if self._compression is None else self._compression.per_rank_state()
 
     def collect_traffic_metrics(self) -> dict[str, Any]:

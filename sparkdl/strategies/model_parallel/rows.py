@@ -1,4 +1,4 @@
-"""Collectives that convert activations between row-sharded and feature-sharded layouts."""
+"""Collectives that convert tensor-parallel activations between sharding by sample and sharding by feature."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class TensorParallelExchange:
         self._ends = (0, *accumulate(counts))
 
     def gather(self, x: Array) -> Array:
-        """Allgather local rows (n, ...) into all rows (N, ...)."""
+        """Allgather each worker's n samples, shape (n, ...), into the whole microbatch of N samples, (N, ...)."""
         started, own = time.perf_counter(), self.local_row_range
         whole = np.empty((self._ends[-1], *x.shape[1:]), x.dtype)
         whole[own] = x
@@ -40,7 +40,10 @@ class TensorParallelExchange:
         return whole
 
     def sum_rows(self, terms: Array) -> Array:
-        """Reduce-scatter partial sums (N, ...) into local rows (n, ...), overwriting the input."""
+        """Sum `terms` over the tensor-parallel workers and return this worker's samples (a reduce-scatter).
+
+        The input covers all N samples, shape (N, ...), and is overwritten. The output has shape (n, ...).
+        """
         started, terms = time.perf_counter(), np.ascontiguousarray(terms)
         own = reduce_scatter(self._comm, terms.reshape(-1), bounds=self._get_worker_offsets(terms))
         self.seconds += time.perf_counter() - started
@@ -48,7 +51,7 @@ class TensorParallelExchange:
         return own.reshape(rows.stop - rows.start, *terms.shape[1:]).copy()  # lets the full array be freed
 
     def reduce(self, vec: Array, op: Literal["sum", "max"]) -> None:
-        """Allreduce a per-row vector (N,) over the tensor-parallel group, in place."""
+        """Allreduce a vector of per-sample values over the tensor-parallel group, in place."""
         started = time.perf_counter()
         allreduce(self._comm, vec, op, "recursive_doubling")
         self.seconds += time.perf_counter() - started
@@ -63,7 +66,10 @@ class TensorParallelExchange:
         return self._list_feature_shards(width)[self._comm.rank]
 
     def to_rows(self, y: Array, width: int) -> Array:
-        """Convert a feature shard (N, ..., k) to local rows with all features (n, ..., width)."""
+        """Reshard activations from a split by feature to a split by sample, with an all-to-all.
+
+        k features of all N samples (N, ..., k) -> all features of this worker's n samples (n, ..., width).
+        """
         own = self.local_row_range
         whole = np.empty((own.stop - own.start, *y.shape[1:-1], width), y.dtype)
         self._all_to_all(
@@ -73,7 +79,10 @@ class TensorParallelExchange:
         return whole
 
     def to_slices(self, y: Array) -> Array:
-        """Convert local rows with all features (n, ..., K) to a feature shard (N, ..., k)."""
+        """Reshard activations from a split by sample to a split by feature, with an all-to-all.
+
+        All K features of this worker's n samples (n, ..., K) -> k features of all N samples (N, ..., k).
+        """
         slices = self._list_feature_shards(y.shape[-1])
         at = slices[self._comm.rank]
         whole = np.empty((self._ends[-1], *y.shape[1:-1], at.stop - at.start), y.dtype)
@@ -91,14 +100,14 @@ class TensorParallelExchange:
             place[...] = part.reshape(place.shape)
         self.seconds += time.perf_counter() - started
 
-    def _get_row_range(self, t: int) -> slice:
-        return slice(self._ends[t], self._ends[t + 1])
+    def _get_row_range(self, rank: int) -> slice:
+        return slice(self._ends[rank], self._ends[rank + 1])
 
     def _list_feature_shards(self, width: int) -> list[slice]:
         ends = chunk_bounds(width, self._comm.size)
         return [slice(ends[t], ends[t + 1]) for t in range(self._comm.size)]
 
-    def _get_worker_offsets(self, whole: Array) -> tuple[int, ...]:
+    def _get_worker_offsets(self, microbatch: Array) -> tuple[int, ...]:
         """Return the offsets of each worker's rows in the flattened array."""
-        size = whole.size // max(len(whole), 1)
+        size = microbatch.size // max(len(microbatch), 1)
         return tuple(end * size for end in self._ends)

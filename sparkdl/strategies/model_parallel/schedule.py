@@ -24,11 +24,12 @@ def gpipe(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[P
 
 
 def one_f_one_b(stage: int, stages: int, microbatches: int, chunks: int = 1) -> list[PipelinePass]:
-    """Alternate forward and backward passes after a warm-up (Narayanan et al. 2021, arXiv:2104.04473).
+    """List a pipeline stage's passes in the 1F1B schedule: after a warm-up, forward and backward alternate.
 
-    Stage s warms up with 2 (S - 1 - s) forward passes, plus (v - 1) S with v chunks, and holds at most one more
-    microbatch than that. Half the warm-up would fill the pipeline, but would not hide communication (Zhuang et al.
-    2022, arXiv:2211.05322). Interleaving needs a multiple of S microbatches and otherwise falls back to `gpipe`.
+    The warm-up has 2 * (stages - 1 - stage) + (chunks - 1) * stages forward passes, and at most one more microbatch
+    than that is in flight (Narayanan et al. 2021, arXiv:2104.04473). Half the warm-up would fill the pipeline, but
+    would not hide communication (Zhuang et al. 2022, arXiv:2211.05322). With several layer ranges per stage (`chunks`),
+    the GPipe schedule is used unless `microbatches` is a multiple of `stages`.
     """
     if chunks > 1 and microbatches % stages:
         return gpipe(stage, stages, microbatches, chunks)
@@ -58,16 +59,20 @@ def count_peak_in_flight(order: list[PipelinePass]) -> int:
 
 
 def bubble_fraction(stages: int, microbatches: int, chunks: int = 1) -> float:
-    """Return the pipeline bubble fraction for balanced stages: (S - 1) / (v M + S - 1)."""
+    """Return the fraction of time that equally loaded pipeline stages are idle (the pipeline bubble).
+
+    With `chunks` interleaved layer ranges per stage, this is (stages - 1) / (chunks * microbatches + stages - 1).
+    """
     return (stages - 1) / (chunks * microbatches + stages - 1)
 
 
 def _list_passes_in_direction(
     kind: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int
 ) -> list[PipelinePass]:
-    """List the passes in one direction, taking groups of S microbatches through each chunk in turn.
+    """List all forward passes, or all backward passes, of one pipeline stage in execution order.
 
-    All stages use this order, so messages arrive in the order of the posted receives.
+    Groups of `stages` microbatches go through each of the stage's `chunks` layer ranges in turn. All stages use this
+    order, so messages arrive in the order of the posted receives.
     """
     turns = range(chunks) if kind == "forward" else range(chunks - 1, -1, -1)
     return [

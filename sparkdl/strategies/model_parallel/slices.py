@@ -121,9 +121,11 @@ class _AttentionBackwardCache(NamedTuple):
 
 @dataclass(frozen=True)
 class HeadParallelAttention(Layer):
-    """Head-parallel attention: local rows (n, T, D) -> local rows (n, T, D).
+    """Tensor-parallel multi-head attention, in which this worker computes `heads` heads of the layer `whole`.
 
-    This worker computes `heads` of the heads in `whole`, of total width k: W (D, 3 k), b (3 k,), Wo (k, D), bo (D,).
+    Input and output have shape (n, T, D): this worker's n sequences of T tokens with D features. For local heads of
+    total width k, the query/key/value projection is W (D, 3 k), b (3 k,) and the output projection is Wo (k, D), bo
+    (D,).
     """
 
     whole: MultiHeadAttention
@@ -187,5 +189,5 @@ class TensorParallelBlock(Container):
 
 
 def _drop_output_bias(p: Params) -> Params:
-    """Drop the output bias, which is added once after the reduction."""
+    """Return the attention parameters without the output bias, which is added once after summing over workers."""
     return {name: value for name, value in p.items() if name != "bo"}

@@ -69,9 +69,10 @@ def select_layers_to_shard(children: Sequence[Child], patterns: Sequence[str], c
         pieces, named = _count_max_shards(layer, in_shape), any(fnmatchcase(name, pattern) for pattern in patterns)
         if named and pieces < count:
             raise ConfigError(
+                f"Cannot shard a layer over strategy.tensor = {count} workers: "
                 f"strategy.split names {name}, a {type(layer).__name__} that "
-                f"{f'has {pieces} outputs or heads' if pieces else 'cannot be split'}, for strategy.tensor = {count} "
-                f"workers. Remove it from strategy.split. Supported layer types: {kinds}."
+                f"{f'has {pieces} outputs or heads' if pieces else 'cannot be split'}. "
+                f"Remove it from strategy.split. Supported layer types: {kinds}."
             )
         large = pieces >= count and layer.cost(in_shape).parameters >= least and not isinstance(layer, Conv2D)
         if named or (large and not patterns):
@@ -79,7 +80,8 @@ def select_layers_to_shard(children: Sequence[Child], patterns: Sequence[str], c
     if not chosen:
         problem = f"strategy.split = {list(patterns)} matches none" if patterns else "the network has no large one"
         raise ConfigError(
-            f"strategy.tensor = {count} splits {kinds} layers, and {problem}. Raise strategy.pipeline instead."
+            f"Tensor parallelism found no layer to shard: strategy.tensor = {count} splits {kinds} layers, and "
+            f"{problem}. Raise strategy.pipeline instead, or name a suitable layer in strategy.split."
         )
     return frozenset(chosen)
 
@@ -88,7 +90,7 @@ def select_layers_to_shard(children: Sequence[Child], patterns: Sequence[str], c
 class TensorParallelBuilder:
     """Builds one worker's tensor-parallel layers, and records which slice of each parameter the worker holds.
 
-    After `finish`, the layers take and return local rows with all features.
+    Call `gather_sharded_output` last, so that the output has all features of this worker's samples, like the input.
     """
 
     number: int
@@ -104,9 +106,11 @@ class TensorParallelBuilder:
             widens = name in names and layer.out_shape(in_shape)[-1] > self._width
             if self._width and _supports_row_parallelism(layer) and not widens:  # widening would enlarge the reduction
                 self._add_row_parallel(name, layer)
-            elif self._width and _is_featurewise(layer):
+            elif self._width and _treats_features_independently(layer):
                 self.named.append((name, layer))
-                self._record_slices(name, layer.specs(in_shape), (..., self._get_local_shard_slice(self._width)))
+                self._record_parameter_slices(
+                    name, layer.specs(in_shape), (..., self._get_local_shard_slice(self._width))
+                )
             else:
                 self.finish(name)
                 if name not in names:
@@ -132,12 +136,12 @@ class TensorParallelBuilder:
         at = self._get_local_shard_slice(self._width)
         narrow = replace(layer, **{OUTPUTS[type(layer)]: at.stop - at.start})  # type: ignore[type-var]
         self.named.append((name, ColumnParallel(narrow)))
-        self._record_slices(name, layer.specs(in_shape), (..., at))
+        self._record_parameter_slices(name, layer.specs(in_shape), (..., at))
 
     def _add_row_parallel(self, name: str, layer: Layer) -> None:
         assert isinstance(layer, Dense | Conv2D)
         self.named.append((name, RowParallel(replace(layer, bias=False), layer.bias)))
-        self._record_slices(name, ["W"], (..., self._get_local_shard_slice(self._width), slice(None)))
+        self._record_parameter_slices(name, ["W"], (..., self._get_local_shard_slice(self._width), slice(None)))
         self._width = 0
 
     def _add_head_parallel_attention(self, name: str, layer: Layer, in_shape: Shape) -> None:
@@ -156,12 +160,12 @@ class TensorParallelBuilder:
         assert isinstance(layer, MultiHeadAttention)
         at, each = self._get_local_shard_slice(layer.heads), width // layer.heads
         self.named.append((name, HeadParallelAttention(layer, at.stop - at.start)))
-        self._record_slices(name, ["W"], (..., at, slice(None)), (width, 3, layer.heads, each))
-        self._record_slices(name, ["Wo"], (at,), (layer.heads, each, width))
+        self._record_parameter_slices(name, ["W"], (..., at, slice(None)), (width, 3, layer.heads, each))
+        self._record_parameter_slices(name, ["Wo"], (at,), (layer.heads, each, width))
         if layer.bias:
-            self._record_slices(name, ["b"], (..., at, slice(None)), (3, layer.heads, each))
+            self._record_parameter_slices(name, ["b"], (..., at, slice(None)), (3, layer.heads, each))
 
-    def _record_slices(
+    def _record_parameter_slices(
         self, name: str, keys: Iterable[str], at: tuple[object, ...], shape: Shape | None = None
     ) -> None:
         for key in keys:
@@ -177,8 +181,11 @@ def _supports_row_parallelism(layer: Layer) -> bool:
     return isinstance(layer, Dense) or (isinstance(layer, Conv2D) and layer.groups == 1)
 
 
-def _is_featurewise(layer: Layer) -> bool:
-    """Return whether a layer can run on a feature shard. Masking needs all features."""
+def _treats_features_independently(layer: Layer) -> bool:
+    """Return whether a layer treats each feature independently, so that it can run on a subset of the features.
+
+    Layers that detect padding do not qualify, because that needs all features.
+    """
     return isinstance(layer, BY_FEATURE) and getattr(layer, "mask_value", None) is None
 
 

@@ -62,7 +62,7 @@ class Stage:
 
     @cached_property
     def layout(self) -> Layout:
-        """The layout of this rank's flat parameter vector.
+        """The offset and shape of each tensor in this rank's flat parameter vector.
 
         Sharded parameters come last, so replicated parameters have the same offsets on all ranks of the stage.
         """

@@ -94,7 +94,7 @@ class ModelParallel(PeerStrategy):
         return 1 if self.pipeline == "auto" else self.pipeline
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
-        """Resolve the worker count, defaulting to one replica if unknown. See `Strategy.plan`.
+        """Choose the worker count. If the cluster size is unknown, the default is enough for one model replica.
 
         Args:
             workers: Requested number of workers, or 0 for the default.
@@ -151,10 +151,10 @@ class ModelParallel(PeerStrategy):
             workers: Total number of ranks.
         """
         check_fit_compatibility(self, task)
-        division = self._partition_model(task, workers)
-        self._check_compressor(division)
+        partitioning = self._partition_model(task, workers)
+        self._check_compressor(partitioning)
         for number in range(self.stages):
-            stage = division.build_stage(number)
+            stage = partitioning.build_stage(number)
             layers = " and ".join(f"{net.named[0][0]} to {net.named[-1][0]}" for net, _ in stage.chunks)
             log.info("stage %d: %s, %s parameters", number, layers, f"{stage.layout.size:,}")
 
@@ -171,7 +171,7 @@ class ModelParallel(PeerStrategy):
         return self._partition_model(task, workers).parts()
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
-        """Resolve `pipeline="auto"` and train. See `Strategy.train`.
+        """Train the partitioned model, first choosing the number of stages if `pipeline="auto"`.
 
         Args:
             loop: The training loop, whose state is updated in place.
@@ -217,11 +217,11 @@ class ModelParallel(PeerStrategy):
             strategy = replace(self, pipeline=stages)
             if (
                 workers % (stages * self.tensor) == 0
-                and (division := strategy._partition_model(task, workers)).fits_in_memory
+                and (partitioning := strategy._partition_model(task, workers)).fits_in_memory
             ):
-                mode = strategy._describe_pipeline(division, workers, rows, division.counted)
+                mode = strategy._build_simulated_pipeline(partitioning, workers, rows, partitioning.counted)
                 by_step_time.setdefault(
-                    estimate_step_seconds(division, mode), replace(strategy, cuts=division.stage_start_layers)
+                    estimate_step_seconds(partitioning, mode), replace(strategy, cuts=partitioning.stage_start_layers)
                 )
         if not by_step_time:
             raise self._make_memory_error(task, workers, range(least, most + 1))
@@ -236,8 +236,8 @@ class ModelParallel(PeerStrategy):
         Returns:
             The object that runs this rank's training steps.
         """
-        division = self._partition_model(context.task, context.comm.size)
-        return ModelParallelSteps(division, context, self.recompute, self.bucket_mb, self.compressor)
+        partitioning = self._partition_model(context.task, context.comm.size)
+        return ModelParallelSteps(partitioning, context, self.recompute, self.bucket_mb, self.compressor)
 
     def simulated(self, workers: int) -> SimulatedMode:
         """Describe a balanced pipeline to the performance simulator. See `Strategy.simulated`.
@@ -268,22 +268,26 @@ class ModelParallel(PeerStrategy):
         Raises:
             ConfigError: If the model cannot be partitioned.
         """
-        return self._describe_pipeline(self._partition_model(task, workers), workers, rows, seconds)
+        return self._build_simulated_pipeline(self._partition_model(task, workers), workers, rows, seconds)
 
-    def _describe_pipeline(
-        self, division: Partitioning, workers: int, rows: float, seconds: Mapping[str, float]
+    def _build_simulated_pipeline(
+        self, partitioning: Partitioning, workers: int, rows: float, seconds: Mapping[str, float]
     ) -> SimulatedMode:
-        task, mode = division.task, self.simulated(workers)
+        task, mode = partitioning.task, self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
-        count, loads = division.microbatches_per_update, division.loads(seconds) if seconds else ()
+        count, loads = partitioning.microbatches_per_update, partitioning.loads(seconds) if seconds else ()
         message_bytes = (
-            division.max_boundary_activation_size * rows * self.stages / count * np.dtype(task.training.dtype).itemsize
+            partitioning.max_boundary_activation_size
+            * rows
+            * self.stages
+            / count
+            * np.dtype(task.training.dtype).itemsize
         )
         return replace(mode, microbatches=count, loads=loads, message_bytes=message_bytes)
 
-    def _check_compressor(self, division: Partitioning) -> None:
-        """Reject a compressor without replicas, and warn if it would increase the traffic."""
-        grid, training = division.grid, division.task.training
+    def _check_compressor(self, partitioning: Partitioning) -> None:
+        """Reject gradient compression if no ranks exchange gradients, and warn if it would increase the traffic."""
+        grid, training = partitioning.grid, partitioning.task.training
         if self.compressor == Uncompressed():
             return
         if grid.data * grid.tensor == 1:
@@ -292,7 +296,7 @@ class ModelParallel(PeerStrategy):
                 f"strategy.pipeline = {grid.pipeline} are one replica. Use {2 * grid.size} workers or no compressor."
             )
         itemsize = np.dtype(training.dtype).itemsize
-        for stage in map(division.build_stage, range(grid.pipeline)):
+        for stage in map(partitioning.build_stage, range(grid.pipeline)):
             for part, ranks in zip(stage.parts, (grid.data * grid.tensor, grid.data), strict=True):
                 trainable = rebase_segments([s for s in part if s.trainable])
                 size = trainable[-1].stop if trainable else 0
@@ -301,7 +305,7 @@ class ModelParallel(PeerStrategy):
                     return
 
     def _make_memory_error(self, task: FitSpec, workers: int, counts: range) -> ConfigError:
-        """Build the error for a model that fits in memory with no available stage count."""
+        """Build the error for a model that exceeds worker memory with every usable number of pipeline stages."""
         doubled = [n for n in counts if n & (n - 1) == 0]
         fitting = (
             n for n in doubled if replace(self, pipeline=n)._partition_model(task, n * self.tensor).fits_in_memory
@@ -321,7 +325,7 @@ class ModelParallel(PeerStrategy):
         return Grid.over(workers, self.stages, self.tensor)
 
     def _partition_model(self, task: FitSpec, workers: int) -> Partitioning:
-        division = Partitioning(
+        partitioning = Partitioning(
             task,
             self._build_process_grid(workers),
             cuts=self.cuts,
@@ -334,4 +338,4 @@ class ModelParallel(PeerStrategy):
             recompute=self.recompute,
             remembered=len(self.compressor.memory.init(0, np.dtype(task.training.dtype))),
         )
-        return division if division.fits_in_memory else replace(division, small=True)
+        return partitioning if partitioning.fits_in_memory else replace(partitioning, small=True)

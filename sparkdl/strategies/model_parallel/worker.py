@@ -25,7 +25,7 @@ __all__ = ["ModelParallelSteps"]
 
 
 class ModelParallelSteps(WorkerSteps):
-    """Steps on a rank that holds one partition of the model.
+    """Runs training steps on a rank that holds one partition of the model.
 
     A step runs all microbatches, reduces the loss over all ranks, reduces the gradients over the stage's replicas,
     computes the global gradient norm and applies the optimizer. Asynchronous stages reduce only within the stage.
@@ -120,7 +120,7 @@ class ModelParallelSteps(WorkerSteps):
         self._reduction.close()
 
     def _handle_stop_requests(self, index: int, stop_requests: float) -> None:
-        """Act on stop requests. An asynchronous pipeline drains first."""
+        """Stop training if any rank asked to. An asynchronous pipeline first finishes its in-flight minibatches."""
         if self._async_passes is None:
             self.context.stop_if_requested(stop_requests)
         elif self._async_passes.is_pipeline_empty:

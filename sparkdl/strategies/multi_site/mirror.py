@@ -1,4 +1,4 @@
-"""Gaia's significance filter, and the exchange of filtered updates between the copies of a server shard.
+"""Exchange of weight updates between data centers (sites), withholding small updates until they add up.
 
 Hsieh et al. 2017, "Gaia: Geo-Distributed Machine Learning Approaching LAN Speeds" (NSDI).
 """
@@ -31,17 +31,17 @@ def _should_send_indices_as_bitmap(count: int, size: int) -> bool:
 
 
 class CrossSiteWeightShard(WeightSlice):
-    """A server shard that exchanges its significant updates with the same shard at the other sites.
+    """A parameter server shard that exchanges large weight updates with its copies in other data centers (sites).
 
-    Remote updates are applied exactly `staleness` clocks after they were sent. That hides the link's latency, bounds
+    Remote updates are applied exactly `staleness` steps after they were sent. That hides the network latency, bounds
     how far sites drift apart, and keeps the result deterministic.
 
     Args:
         shard: The site-local shard, whose arrays are shared.
         mirrors: The transport between the copies of this shard, with one rank per site.
         share: This site's fraction of the training rows, which scales its updates.
-        threshold: The significance threshold of the first epoch. Epoch t uses `threshold / sqrt(t)`.
-        staleness: The delay of remote updates, in clocks.
+        threshold: Relative weight change above which an update is sent. Epoch t uses `threshold / sqrt(t)`.
+        staleness: The delay of remote updates, in training steps.
     """
 
     def __init__(self, shard: WeightSlice, mirrors: Transport, share: float, threshold: float, staleness: int) -> None:
@@ -52,15 +52,20 @@ class CrossSiteWeightShard(WeightSlice):
         self._pending, self._in_flight = np.zeros_like(shard.params), 0
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
-        """Apply the site's update, send its significant part, and apply the remote updates that are due."""
+        """Apply the local mean gradient, then exchange large accumulated weight changes with other data centers."""
         before = self.params.copy()
         super().step(mean, buffers, factor * self._share, step)
         self._pending += self.params - before
-        self._send(*pop_significant_updates(self._pending, self.params, self._threshold / math.sqrt(self.epoch)))
+        self._send_sparse_update(
+            *pop_significant_updates(self._pending, self.params, self._threshold / math.sqrt(self.epoch))
+        )
         self._apply_remote_updates(self._staleness)
 
     def synchronize(self) -> None:
-        """Deliver all withheld updates, so that all sites have equal weights. Collective; the server must be idle."""
+        """Exchange all unsent weight changes, so that every data center has the same weights.
+
+        All copies of this shard must call this together, while their servers are idle.
+        """
         self._apply_remote_updates(0)
         # Apart from its pending updates, each copy equals site 0's up to rounding.
         own = self._pending if self.mirrors.rank else self.params
@@ -69,7 +74,7 @@ class CrossSiteWeightShard(WeightSlice):
         self.params[...], self.buffers[...] = np.split(merged, [own.size])
         self._pending.fill(0)
 
-    def _send(self, indices: Array, values: Array) -> None:
+    def _send_sparse_update(self, indices: Array, values: Array) -> None:
         positions: Array = indices.astype(np.uint32)
         if _should_send_indices_as_bitmap(len(indices), self.params.size):
             mask = np.zeros(self.params.size, np.bool_)
@@ -81,20 +86,21 @@ class CrossSiteWeightShard(WeightSlice):
         self._in_flight += 1
 
     def _apply_remote_updates(self, in_flight: int) -> None:
-        """Apply updates from other sites, oldest first, until at most `in_flight` steps remain unapplied."""
+        """Apply other data centers' weight updates, oldest first, until at most `in_flight` steps are pending."""
         while self._in_flight > in_flight:
             self._in_flight -= 1
             for peer in self._peers:
-                indices, values = self._receive(peer)
+                indices, values = self._receive_sparse_update(peer)
                 self.params[indices] += values
 
-    def _receive(self, peer: int) -> tuple[Array, Array]:
+    def _receive_sparse_update(self, peer: int) -> tuple[Array, Array]:
         comm, size = self.mirrors, self.params.size
         comm.recv(peer, TAG, header := np.empty(1, np.int64))
         count = int(header[0])
         if not 0 <= count <= size:
             raise CommError(
-                f"site {peer} announced {count} updates for a shard of {size}; expected 0 to {size}",
+                f"invalid weight update from another data center: site {peer} announced {count} updates for a "
+                f"shard of {size} weights; expected 0 to {size}",
                 rank=comm.rank,
                 peer=peer,
             )

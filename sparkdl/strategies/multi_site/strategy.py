@@ -1,4 +1,4 @@
-"""The multi-site strategy: synchronous parameter servers within each site, filtered updates between sites."""
+"""Training across data centers (sites). Each has its own parameter servers, which share only large updates."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from sparkdl.train import Step
 
 @dataclass(frozen=True, kw_only=True)
 class MultiSite(PeerStrategy):
-    """Train with parameter servers at each site, and send only significant updates between sites (Gaia).
+    """Train with parameter servers in each data center or zone (site), and share only large updates (Gaia).
 
     Workers train synchronously against their site's servers. Each server accumulates its weight changes and sends an
     entry to the other sites once it is large relative to the weight. All remaining changes are delivered at the end of
@@ -62,7 +62,7 @@ class MultiSite(PeerStrategy):
             ) from None
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
-        """Assign this rank to a site and connect it to that site's servers.
+        """Assign this rank to a data center (site) and connect it to the parameter servers there.
 
         Args:
             context: This rank's training state, data and connections to the other ranks.
@@ -70,7 +70,7 @@ class MultiSite(PeerStrategy):
         Returns:
             The object that runs this rank's training steps.
         """
-        return _SiteSteps(self, context, self._assign_sites(context.comm))
+        return _MultiSiteTrainer(self, context, self._assign_sites(context.comm))
 
     def simulated(self, workers: int) -> simulate.SimulatedMode:
         """Describe synchronous parameter servers to the simulator, which does not model cross-site links.
@@ -84,7 +84,7 @@ class MultiSite(PeerStrategy):
         return ParameterServer("bsp").simulated(workers)
 
     def _assign_sites(self, comm: Transport) -> list[list[int]]:
-        """List the ranks of each non-empty site, starting with the site of rank 0. Collective."""
+        """Group the ranks by data center (site), starting with the group of rank 0. All ranks must call this."""
         site_ids = np.zeros(comm.size, np.int64)
         site_ids[comm.rank] = self._find_site_of_local_host() if self.hosts else comm.rank * self.sites // comm.size
         allreduce(comm, site_ids, algorithm="tree")
@@ -101,8 +101,8 @@ class MultiSite(PeerStrategy):
         )
 
 
-class _SiteSteps(WorkerSteps):
-    """Training steps of one rank against its site's parameter servers, which run on the site's first ranks."""
+class _MultiSiteTrainer(WorkerSteps):
+    """Runs one rank's training steps against the parameter servers of its own data center (site)."""
 
     def __init__(self, strategy: MultiSite, context: WorkerContext, sites: list[list[int]]) -> None:
         super().__init__(context)
@@ -111,14 +111,16 @@ class _SiteSteps(WorkerSteps):
             context.restore_rank_state(
                 _prefix_optimizer_state_keys(context.run.opt_state), next(s[0] for s in sites if rank in s)
             )
-        self._cell = cell = ParameterServerGroup(ParameterServer("bsp", servers=min(map(len, sites))), context, sites)
-        shard = cell.node.shard
-        copies = [] if shard is None else [site[cell.comm.rank] for site in sites]
+        self._server_group = group = ParameterServerGroup(
+            ParameterServer("bsp", servers=min(map(len, sites))), context, sites
+        )
+        shard = group.node.shard
+        copies = [] if shard is None else [site[group.comm.rank] for site in sites]
         endpoint = Endpoint(rank, context.comm.size, tuple(peer for peer in copies if peer != rank))
         (self._wide_area,) = context.new_group("mirrors", [endpoint])
         self._mirror: CrossSiteWeightShard | None = None
         if shard is not None:  # no clock can close before this rank's first push
-            share = sum(info.train_counts[member] for member in sites[cell.index]) / info.train_rows
+            share = sum(info.train_counts[member] for member in sites[group.index]) / info.train_rows
             mirrors = Subgroup(self._wide_area, copies)
             shard.part = self._mirror = CrossSiteWeightShard(
                 shard.part, mirrors, share, strategy.threshold, strategy.staleness
@@ -131,27 +133,27 @@ class _SiteSteps(WorkerSteps):
     def step(self, epoch: int, index: int) -> Step:
         if self._mirror is not None:
             self._mirror.epoch = epoch + 1
-        return self._cell.step(self, epoch, index)
+        return self._server_group.step(self, epoch, index)
 
     def parameters(self) -> Array:
-        """Exchange all updates not yet sent between the sites, and return the resulting common model weights."""
-        cell = self._cell
-        if self._synchronized_at != cell.pusher.clock:
-            self._synchronized_at = cell.pusher.clock
-            cell.pull_all()
-            barrier(cell.comm)  # the site's servers are idle from here
-            if self._mirror is not None and cell.node.shard is not None:
+        """Exchange all updates not yet sent between data centers, and return the resulting common model weights."""
+        group = self._server_group
+        if self._synchronized_at != group.pusher.clock:
+            self._synchronized_at = group.pusher.clock
+            group.pull_all()
+            barrier(group.comm)  # the site's servers are idle from here
+            if self._mirror is not None and group.node.shard is not None:
                 self._mirror.synchronize()
-                cell.node.shard.discard_snapshot()
-            barrier(cell.comm)
-            cell.pull_all()
+                group.node.shard.discard_snapshot()
+            barrier(group.comm)
+            group.pull_all()
         return self.context.run.params
 
     def optimizer_state(self) -> Mapping[str, Array]:
-        return self._cell.node.optimizer_state()
+        return self._server_group.node.optimizer_state()
 
     def per_rank_state(self) -> Mapping[str, Array]:
-        return _prefix_optimizer_state_keys(self.optimizer_state()) if self._cell.index else {}
+        return _prefix_optimizer_state_keys(self.optimizer_state()) if self._server_group.index else {}
 
     def reports_skipped_updates(self) -> bool:
         return True
@@ -165,7 +167,7 @@ class _SiteSteps(WorkerSteps):
     def close(self, error: BaseException | None = None) -> None:
         if error is not None:  # the server thread may be waiting for another site
             self._wide_area.interrupt(f"{type(error).__name__}: {error}")
-        self._cell.node.close(error)
+        self._server_group.node.close(error)
 
 
 def _prefix_optimizer_state_keys(state: Mapping[str, Array]) -> dict[str, Array]:

@@ -1,4 +1,4 @@
-"""Independent parameter server systems on disjoint groups of ranks, from which larger strategies are composed."""
+"""Disjoint groups of ranks that each have their own parameter servers, as in `DistBelief` and `MultiSite`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class ParameterServerGroup:
         context: The rank's context in the whole job.
         cells: The ranks of every cell. Each rank belongs to exactly one.
         layout: The parameters that this cell trains. Defaults to the whole model.
-        gradient: Replaces `ShardWorker.gradient` for those parameters.
+        gradient: Custom function that computes a minibatch's gradient for those parameters.
     """
 
     def __init__(
@@ -77,18 +77,18 @@ class ParameterServerGroup:
         return self.node.pull_all(self.pusher.clock, int(progress[0]), None)
 
 
-def _create_subgroup_factory(new_group: NewGroup, cells: Sequence[Sequence[int]], index: int) -> NewGroup:
+def _create_subgroup_factory(new_group: NewGroup, rank_groups: Sequence[Sequence[int]], index: int) -> NewGroup:
     """Wrap a process group factory so that one subset of the ranks sees only itself, numbered from 0.
 
-    `sizes` holds the number of ranks in each subset, and `index` selects the subset. All subsets create each process
+    `rank_groups` lists the ranks of each subset, and `index` selects the subset. All subsets create each process
     group together. Every subset must add the same number of extra ranks for server threads, and every rank must list
     its peers explicitly.
     """
 
-    def join(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
-        own, size = cells[index], sum(map(len, cells))
+    def join_process_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
+        own, size = rank_groups[index], sum(map(len, rank_groups))
         services = endpoints[0].size - len(own)
-        hosts = sorted(rank for ranks in cells for rank in ranks[:services])
+        hosts = sorted(rank for ranks in rank_groups for rank in ranks[:services])
         # Workers keep their global ranks, so that errors name the right worker. Services follow in host order.
         numbers = [*own, *(size + hosts.index(rank) for rank in own[:services])]
         renumbered = [
@@ -97,4 +97,4 @@ def _create_subgroup_factory(new_group: NewGroup, cells: Sequence[Sequence[int]]
         ]
         return [Subgroup(comm, numbers) for comm in new_group(name, renumbered)]
 
-    return join
+    return join_process_group

@@ -55,7 +55,7 @@ class Request(NamedTuple):
         kind: A `RequestKind`.
         sequence: Sequence number, used to ignore duplicate pushes.
         clock: Number of pushes that the worker has made.
-        need: Server progress that the reply must wait for.
+        need: Number of steps (updates, if fully asynchronous) that the server must complete before it replies.
         begins: Whether the worker starts a training step after this pull.
         stop_request: Whether the driver asked to stop.
         nbytes: Size of the compressed payload or of the row indices.
@@ -74,7 +74,7 @@ class Request(NamedTuple):
 
 
 class PullReply(NamedTuple):
-    """The header of a server's reply to a weight request: its progress, and whether the worker must stop."""
+    """The header of a server's reply to a weight request: its step or update count, and whether to stop training."""
 
     progress: int
     stop: bool
@@ -86,7 +86,7 @@ def uses_error_feedback(compressor: Compressor) -> bool:
 
 
 class ServerClient(ABC):
-    """A worker's connection to all servers, which are the `count` transport ranks starting at `first`."""
+    """A worker's connection to all parameter servers, which are the `count` consecutive ranks from `first`."""
 
     def __init__(self, transport: Transport, first: int, count: int) -> None:
         self.meter = Metered(transport)
@@ -104,9 +104,10 @@ class ServerClient(ABC):
         """
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
-        """Fetch the weights into `params`, and return the first server's reply header.
+        """Fetch the weights from the parameter servers into `params`, and return the first server's reply header.
 
-        The call blocks until every server's progress counter is at least `need`.
+        Block until every server has completed `need` steps (updates, if fully asynchronous). `clock` is this worker's
+        push count, and `begins` says whether the worker starts a training step next.
         """
         request = Request(RequestKind.PULL, clock=clock, need=need, begins=begins, stop_request=stop_request).array()
         pending = [self.meter.isend(rank, TAG, request) for rank in self._ranks]
@@ -114,13 +115,13 @@ class ServerClient(ABC):
         for k, rank in enumerate(self._ranks):
             self.meter.recv(rank, TAG, reply := np.empty(2, np.int64))
             answers.append(PullReply(int(reply[0]), bool(reply[1])))
-            self._receive(k, params)
+            self._receive_weight_shard(k, params)
         for each in pending:
             each.wait()
         return answers[0]
 
     @abstractmethod
-    def _receive(self, k: int, params: Array) -> None:
+    def _receive_weight_shard(self, k: int, params: Array) -> None:
         """Receive the shard of server k into `params`."""
 
     @abstractmethod
@@ -131,7 +132,7 @@ class ServerClient(ABC):
         """
 
     def wait_for_progress(self, clock: int, need: int, stop_request: bool) -> tuple[PullReply, Array]:
-        """Wait until the first server's progress counter reaches `need`, or training stops at step `clock`.
+        """Wait until the first parameter server has completed `need` steps, or training stops at step `clock`.
 
         Return the server's reply and the cumulative loss and sample weight, shape (2,).
         """
@@ -148,11 +149,12 @@ class ServerClient(ABC):
 
 
 class ContiguousShardClient(ServerClient):
-    """Client for servers that each hold a contiguous shard of the flat parameter vector.
+    """Client for parameter servers that each hold a contiguous shard of the flat parameter vector.
 
-    `bounds` delimits the shards, and the first server also holds the buffers. Pushes may be compressed, with one
-    residual per server, or sent as low-rank factors; pulls are not compressed. Residuals are on the scale of mean
-    gradients, so a synchronous push (`sums`) is first divided by the total sample weight of its clock.
+    `bounds` delimits the shards, and the first server also holds the non-trainable buffers. Gradients may be compressed
+    or sent as low-rank factors; weights are fetched uncompressed. Error feedback keeps one residual per server, on the
+    scale of a mean gradient. If gradients are sums over samples (`sums`), they are therefore first divided by the
+    step's total sample weight.
     """
 
     def __init__(
@@ -189,7 +191,7 @@ class ContiguousShardClient(ServerClient):
         for each in pending:
             each.wait()
 
-    def _receive(self, k: int, params: Array) -> None:
+    def _receive_weight_shard(self, k: int, params: Array) -> None:
         self.meter.recv(self._ranks[k], TAG, params[self._parts[k]])
         if k == 0 and params.size > self._n:
             self.meter.recv(self._ranks[k], TAG, params[self._n :])

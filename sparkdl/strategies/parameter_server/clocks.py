@@ -31,11 +31,11 @@ class _PendingUpdate:
 
 @dataclass
 class SynchronousShard(WeightShard):
-    """A parameter server shard that averages the first `quorum` gradients of each step (clock) into one update.
+    """A parameter server shard that averages the first `quorum` gradients of each step into one update.
 
-    Pushes are summed in worker order. Late pushes are dropped and early ones are queued. With `means`, pushes are
-    already normalized. Clipping by norm needs all `servers` shards: `squares` holds the local squared norm to send, and
-    `record_squared_norm` receives the others.
+    Gradients are summed in worker order. Those for a past step are dropped, and those for a future step are queued.
+    `means` says that workers have already divided them by the total sample weight. With clipping by norm, an update
+    waits until all `servers` shards have exchanged their squared gradient norms.
     """
 
     quorum: int = 0  # 0: all
@@ -45,10 +45,10 @@ class SynchronousShard(WeightShard):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._open: dict[int, list[WorkerPush]] = {}
+        self._pushes_by_step: dict[int, list[WorkerPush]] = {}
         self._expected: dict[int, dict[int, float]] = {}  # clock -> worker -> sample weight
         self._losses: deque[Array] = deque([self.losses.copy()], maxlen=REMEMBERED)  # cumulative, per clock
-        self._closing: _PendingUpdate | None = None
+        self._pending_update: _PendingUpdate | None = None
         self._squares: dict[int, dict[int, float]] = {}  # clock -> server -> squared gradient norm
         self.squares: tuple[int, float] | None = None  # (clock, squared norm) to send to the other servers
 
@@ -59,7 +59,7 @@ class SynchronousShard(WeightShard):
 
     @property
     def first_open_clock(self) -> int:
-        return self.version + (self._closing is not None)
+        return self.version + (self._pending_update is not None)
 
     def register_upcoming_push(self, worker: int, clock: int, weight: float) -> None:
         """Record the weighted sample count of a gradient that a worker is about to send.
@@ -85,7 +85,7 @@ class SynchronousShard(WeightShard):
         expected = self._expected.get(c.clock)
         if c.clock < self.first_open_clock or (expected and c.worker not in expected):
             return False
-        self._open.setdefault(c.clock, []).append(c)
+        self._pushes_by_step.setdefault(c.clock, []).append(c)
         self._apply_updates_with_quorum()
         return True
 
@@ -105,11 +105,13 @@ class SynchronousShard(WeightShard):
 
     def _apply_updates_with_quorum(self) -> None:
         while True:
-            if self._closing is None:
-                if len(self._open.get(self.version, ())) < self._required_push_count:
+            if self._pending_update is None:
+                if len(self._pushes_by_step.get(self.version, ())) < self._required_push_count:
                     return
-                self._closing = self._aggregate_pushes(self._open.pop(self.version)[: self._required_push_count])
-            if not self._apply_pending_update(self._closing):
+                self._pending_update = self._aggregate_pushes(
+                    self._pushes_by_step.pop(self.version)[: self._required_push_count]
+                )
+            if not self._apply_pending_update(self._pending_update):
                 return
 
     def _aggregate_pushes(self, contributions: list[WorkerPush]) -> _PendingUpdate:
@@ -130,16 +132,16 @@ class SynchronousShard(WeightShard):
         losses = self._losses[-1] + np.sum([(c.loss, c.weight) for c in contributions], axis=0)
         return _PendingUpdate(mean, numbers, buffers, rows, losses)
 
-    def _apply_pending_update(self, closing: _PendingUpdate) -> bool:
-        """Apply the pending update, or return False if the global norm is still incomplete."""
+    def _apply_pending_update(self, update: _PendingUpdate) -> bool:
+        """Clip and apply the averaged gradient. Return False if clipping still awaits other servers' norms."""
         if self.clip.norm is not None:
             known = self._squares[self.version]
             if len(known) < self.servers:
                 return False
-            clip_by_norm(closing.mean, self.clip.norm, math.sqrt(math.fsum(known.values())))
+            clip_by_norm(update.mean, self.clip.norm, math.sqrt(math.fsum(known.values())))
             del self._squares[self.version]
-        self._closing = None
+        self._pending_update = None
         self._expected.pop(self.version, None)
-        self._losses.append(closing.losses)
-        self._apply_update(closing.mean, closing.buffers, closing.rows, 1.0, self.version, closing.numbers)
+        self._losses.append(update.losses)
+        self._apply_update(update.mean, update.buffers, update.rows, 1.0, self.version, update.numbers)
         return True

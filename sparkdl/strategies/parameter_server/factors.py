@@ -43,7 +43,10 @@ class _TensorRange(NamedTuple):
 
 
 class _GradientFactorPair(NamedTuple):
-    """The factors x (R, D) and delta (R, units) of a weight gradient."""
+    """A dense layer's input x (samples, features) and output gradient delta (samples, units).
+
+    Their product x^T delta is the weight gradient.
+    """
 
     x: Array
     delta: Array
@@ -59,28 +62,28 @@ class _GradientFactorPair(NamedTuple):
 def align_bounds_to_rows(bounds: Sequence[int], layout: Layout) -> tuple[int, ...]:
     """Round shard boundaries to the nearest row of the weight matrix that contains them."""
 
-    def align(at: int) -> int:
+    def round_to_row_boundary(offset: int) -> int:
         for s in layout.trainable_segments:
-            if s.start < at < s.stop and len(s.shape) == 2:
-                return s.start + round((at - s.start) / s.shape[1]) * s.shape[1]
-        return at
+            if s.start < offset < s.stop and len(s.shape) == 2:
+                return s.start + round((offset - s.start) / s.shape[1]) * s.shape[1]
+        return offset
 
-    return tuple(map(align, bounds))
+    return tuple(map(round_to_row_boundary, bounds))
 
 
 @dataclass(frozen=True)
 class FactorCodec:
-    """Encodes gradients for one server, sending a weight gradient x^T delta as its two low-rank factors.
+    """Encodes gradients for one parameter server, sending dense layers' gradients as two low-rank factors.
 
-    A message has one int64 per tensor, followed by the values.
-
-    -1 announces a dense tensor. R >= 0 announces the factors x (R, rows) and delta (R, columns).
+    A weight gradient is x^T delta, for the layer's input x and output gradient delta. A message has one int64 per
+    tensor, followed by the values. -1 announces a full gradient. A sample count R >= 0 announces x (R, rows) and delta
+    (R, columns).
     """
 
     pieces: tuple[_TensorRange, ...]
 
     def encode(self, vec: Array, pairs: dict[int, _GradientFactorPair]) -> Array:
-        """Serialize a gradient shard (n,), replacing the tensors in `pairs` by their factors."""
+        """Serialize one server's part of the gradient, replacing the matrices in `pairs` by their low-rank factors."""
         table, chunks = np.full(len(self.pieces), DENSE), []
         for i, p in enumerate(self.pieces):
             pair = pairs.get(p.tensor)
@@ -92,14 +95,15 @@ class FactorCodec:
         return np.concatenate([a.view(np.uint8) for a in (table, *chunks)])
 
     def add_into(self, vec: Array, message: Array) -> None:
-        """Decode a message and add it to `vec` (n,) in place; raise ValueError if it is malformed."""
+        """Decode a gradient message and add it to `vec` in place. Raise ValueError if the message is malformed."""
         table = message[: 8 * len(self.pieces)].view(np.int64).tolist()
         values, at = message[8 * len(self.pieces) :].view(vec.dtype), 0
         known = tuple(zip(table, self.pieces, strict=True))
         wanted = sum(p.stop - p.start if r == DENSE else r * (p.rows + p.columns) for r, p in known)
         if values.size != wanted or any(r < DENSE or (r > DENSE and not p.columns) for r, p in known):
             raise InvalidValueError(
-                f"A factored push with header {table} must contain {wanted} values; got {values.size}."
+                f"Malformed low-rank gradient from a worker: a message with header {table} "
+                f"must contain {wanted} values; got {values.size}."
             )
         for r, p in known:
             target = vec[p.start : p.stop]
@@ -121,7 +125,7 @@ class GradientFactors:
     """
 
     def __init__(self, layout: Layout, bounds: Sequence[int]) -> None:
-        self.codecs = [_build_factor_codec(layout, slice(a, b)) for a, b in pairwise(bounds)]
+        self.codecs = [_build_low_rank_gradient_codec(layout, slice(a, b)) for a, b in pairwise(bounds)]
         pieces = [p for codec in self.codecs for p in codec.pieces if p.columns]
         self._shapes = {s.start: s.shape for s in layout.trainable_segments if len(s.shape) == 2}
         self._parts = {p.tensor: sum(q.tensor == p.tensor for q in pieces) for p in pieces}
@@ -130,18 +134,21 @@ class GradientFactors:
         self._vec: Array = np.empty(0)
 
     def begin(self, vec: Array) -> None:
-        """Discard the previous factors and start collecting for the gradient vector `vec`."""
+        """Start collecting a new minibatch's layer inputs and output gradients, for the flat gradient vector `vec`."""
         self._vec, self._pairs, self._formed = vec, {}, set()
 
     def zero_matrix_gradients(self) -> None:
-        """Set every matrix gradient to zero by giving it empty factors."""
+        """Set every weight matrix's gradient to zero, by representing it as a product of two empty matrices."""
         dtype = self._vec.dtype
         self._pairs = {
             at: _GradientFactorPair(*(np.empty((0, n), dtype) for n in self._shapes[at])) for at in self._parts
         }
 
     def take(self, into: Any, x: Array, dy: Array) -> bool:
-        """Store x and dy instead of their product; return False if the layer must form the product itself."""
+        """Store a layer's input x and output gradient dy instead of computing its weight gradient x^T dy.
+
+        Return False if the layer must add the product to `into` itself, for example because the product is smaller.
+        """
         g = into.array if isinstance(into, LazyAccumulator) else into
         tensor = (g.ctypes.data - self._vec.ctypes.data) // self._vec.itemsize
         if tensor not in self._parts or tensor in self._formed:
@@ -168,11 +175,11 @@ class GradientFactors:
             np.multiply(pair.delta, factor, out=pair.delta)
 
     def message(self, k: int, vec: Array) -> Array:
-        """Encode the push to server k, whose dense gradient shard is `vec` (n,)."""
+        """Serialize server k's part of the gradient, `vec`, using low-rank factors for the matrices that have them."""
         return self.codecs[k].encode(vec, self._pairs)
 
 
-def _build_factor_codec(layout: Layout, part: slice) -> FactorCodec:
+def _build_low_rank_gradient_codec(layout: Layout, part: slice) -> FactorCodec:
     pieces = []
     for s in layout.trainable_segments:
         start, stop = max(s.start, part.start), min(s.stop, part.stop)

@@ -41,11 +41,11 @@ PART = "part/"  # key prefix of server shards in the state that survivors report
 
 
 class ServerNode:
-    """Owns a rank's client connection and, if the rank hosts a shard, its server thread.
+    """Manages a rank's connection to the parameter servers, and its server thread if the rank hosts one.
 
-    P workers and m servers form a process group of P + m ranks, where rank P + k is a thread of worker k. A worker
-    group connects through its leader, and dedicated ranks only observe. The servers hold the optimizer state unless the
-    workers run the optimizer.
+    P workers and m servers form a process group of P + m ranks, where rank P + k is a thread of worker k. If several
+    ranks act as one worker, only the first connects. Server-only ranks connect just to follow the progress. The servers
+    hold the optimizer state unless the workers run the optimizer.
     """
 
     def __init__(self, settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
@@ -90,16 +90,18 @@ class ServerNode:
         clips = self._context.task.training.clip.norm is not None and not settings.local
         return clips and bool(settings.quorum) and settings.servers > 1
 
-    def _start_server(self, comm: Transport, first: int) -> ServiceThread:
+    def _start_server(self, comm: Transport, first_server_rank: int) -> ServiceThread:
         """Start this rank's server."""
         settings, rank, m = self._settings, self._context.comm.rank, self._settings.servers
         self.shard = self._create_shard(self._slices.take(rank))
         if settings.replicate:
-            before, after = (first + (rank + shift) % m for shift in (-1, 1))
+            before, after = (first_server_rank + (rank + shift) % m for shift in (-1, 1))
             self._neighbours = ReplicaNeighbours(before, after, Replica(self._slices.take((rank - 1) % m)))
-        others = [first + k for k in range(m) if k != rank] if self._exchanges_gradient_norms else []
+        others = [first_server_rank + k for k in range(m) if k != rank] if self._exchanges_gradient_norms else []
         return ServiceThread(
-            self._slices.create_server(rank, first, self.shard, self._neighbours, others).serve, comm, "server"
+            self._slices.create_server(rank, first_server_rank, self.shard, self._neighbours, others).serve,
+            comm,
+            "server",
         )
 
     @property
@@ -110,12 +112,15 @@ class ServerNode:
     def push(
         self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
     ) -> None:
-        """Push `vec` to the servers if this rank leads its worker group."""
+        """Send a gradient or weight change to the servers. If several ranks act as one worker, only the first sends."""
         if self._group.leads:
             self.client.push(vec, clock, weight, rows, loss, working)
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
-        """Pull the weights on the group leader and broadcast them to the worker group."""
+        """Fetch the weights from the servers into `params`, once the servers have completed `need` steps.
+
+        If several ranks act as one worker, the first fetches the weights and broadcasts them to the others.
+        """
         reply, pulled = np.empty(2, np.int64), self._slices.get_pull_buffer(params)
         if self._group.is_client:
             reply[:] = self.client.pull(pulled, clock, need, begins=begins, stop_request=stop_request)
@@ -128,9 +133,9 @@ class ServerNode:
         self._slices.copy_pulled_weights(self._slices.get_pull_buffer(params), into)
 
     def pull_all(self, clock: int, need: int, rows: Array | None) -> Array:
-        """Pull all weights once every server's progress counter reaches `need`. The whole group must call this.
+        """Fetch all weights, including embedding tables, once every parameter server has completed `need` steps.
 
-        `rows` limits the transfer to the embedding rows modified since the last call.
+        Ranks that act as one worker must call this together. `rows` limits the embedding rows to transfer.
         """
         params = self._context.run.params
         self.pull(params, clock, need, begins=False)
@@ -157,7 +162,7 @@ class ServerNode:
         return own
 
     def collect_push_metrics(self) -> dict[str, Any]:
-        """Gather the epoch's staleness, dropped pushes and traffic. Collective."""
+        """Gather the epoch's staleness, dropped pushes and traffic. All ranks must call this."""
         comm, sent = self._context.comm, self.client.meter.sent_bytes + self._group.sent_bytes
         stats = PushStatistics()
         if self.shard is not None:
@@ -179,7 +184,10 @@ class ServerNode:
         return metrics
 
     def survivor_state(self) -> dict[str, Array]:
-        """Stop the server after a failure and return its shard, its replica and the per-rank state."""
+        """Stop this rank's parameter server after another worker failed, and return the arrays needed to recover.
+
+        These are the server's weight shard, its backup of another server's shard, and the worker's local state.
+        """
         self.client.meter.abort("another worker is lost")
         if self._service is not None:
             self._service.close()  # from here on nothing changes
@@ -227,12 +235,13 @@ class ServerNode:
                 file.writelines(json.dumps(event) + "\n" for event in events)
         except OSError as e:
             raise TrainingError(
-                f"strategy.trace: {path} cannot be written: {e}. Use a folder that is writable on every worker."
+                f"The parameter server's request log {path} cannot be written: {e}. Set strategy.trace to a folder "
+                "that is writable on every worker."
             ) from e
 
 
-def _export_shard(k: int, part: WeightSlice, version: int) -> dict[str, Array]:
-    """Return server shard k's arrays by name, to send to the driver for failure recovery."""
-    exported = {f"{PART}{k}/version": np.array([version])}
-    exported |= {f"{PART}{k}/now/{name}": array for name, array in part.get_state_arrays().items()}
-    return exported | {f"{PART}{k}/before/{name}": array for name, array in (part.previous or {}).items()}
+def _export_shard(shard_index: int, shard: WeightSlice, version: int) -> dict[str, Array]:
+    """Return a server shard's arrays by name, to send to the driver for failure recovery."""
+    exported = {f"{PART}{shard_index}/version": np.array([version])}
+    exported |= {f"{PART}{shard_index}/now/{name}": array for name, array in shard.get_state_arrays().items()}
+    return exported | {f"{PART}{shard_index}/before/{name}": array for name, array in (shard.previous or {}).items()}

@@ -23,9 +23,10 @@ __all__ = ["GradientPusher"]
 
 
 class GradientPusher:
-    """Computes and pushes one worker's gradients, or its weight changes over a window of local steps.
+    """Computes a worker's gradients, or its weight change over several steps, and sends them to parameter servers.
 
-    Gradients are first summed within the worker group. With sparse embeddings, only the rows in use are transferred.
+    If several ranks act as one worker, their gradients are summed first. With sparse embedding updates, only the
+    embedding rows in use are transferred.
     """
 
     def __init__(
@@ -128,41 +129,41 @@ class GradientPusher:
         A non-finite gradient is sent as zeros.
         """
         task, run, sums = self.context.task, self.context.run, self._sums
-        lr, length = learning_rate(task, run), 0.0
+        lr, grad_norm = learning_rate(task, run), 0.0
         loss, weight, rows = sums.loss, sums.weight, sums.rows
         if weight > 0 and self.group.leads:
-            length = (
+            grad_norm = (
                 self._compute_gradient_norm(sums.gradient) / weight
                 if self.settings.quorum
                 else self._normalize_and_clip()
             )
-            if not check_finite_update(task, run, loss, length):
+            if not check_finite_update(task, run, loss, grad_norm):
                 sums.gradient_and_buffer_sums.fill(0)
                 weight, rows = 0.0, 0
         if self._factors is not None and not rows:
             self._factors.zero_matrix_gradients()
         self._push(sums.gradient_and_buffer_sums, weight, rows, loss)
         run.step += 1
-        return StepSums(loss, weight, rows, lr, length)
+        return StepSums(loss, weight, rows, lr, grad_norm)
 
     def _normalize_and_clip(self) -> float:
-        """Normalize and clip the gradient and its factors in place; return the norm before clipping."""
+        """Turn the summed gradient into a mean and clip it, in place. Return the norm before clipping."""
         clip, factors = self.context.task.training.clip, self._factors
         if factors is not None:
             factors.scale(1 / self._sums.weight)
-        length = clip.apply(self._sums.mean(), self._compute_gradient_norm)
-        if factors is not None and clip.norm is not None and clip.norm < length < math.inf:
-            factors.scale(clip.norm / length)
-        return length
+        grad_norm = clip.apply(self._sums.mean(), self._compute_gradient_norm)
+        if factors is not None and clip.norm is not None and clip.norm < grad_norm < math.inf:
+            factors.scale(clip.norm / grad_norm)
+        return grad_norm
 
     def _compute_gradient_norm(self, gradient: Array) -> float:
-        """Compute the gradient norm, including the factored matrices."""
-        length = norm(gradient)
+        """Compute the gradient norm, including the weight gradients that are stored as two low-rank factors."""
+        grad_norm = norm(gradient)
         if self._factors is not None:
-            length = math.sqrt(length**2 + self._factors.compute_squared_norm())
-            if length > np.finfo(gradient.dtype).max:
+            grad_norm = math.sqrt(grad_norm**2 + self._factors.compute_squared_norm())
+            if grad_norm > np.finfo(gradient.dtype).max:
                 return math.inf  # the product would not be finite
-        return length
+        return grad_norm
 
     def _push(self, vec: Array, weight: float, rows: int, loss: float) -> None:
         started = time.perf_counter()

@@ -39,7 +39,7 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
     Returns:
         True on success. False, with nothing changed, if a shard is missing or cannot roll back far enough.
     """
-    parts = [_find_newest_copy(survivors, k) for k in range(servers)]
+    parts = [_find_newest_shard_copy(survivors, k) for k in range(servers)]
     available = [part for part in parts if part is not None]
     if len(available) < servers:
         return False
@@ -50,9 +50,9 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
     epoch_start = run.step - run.step_in_epoch
     survivors.count(run)
     if whole_clocks:
-        run.step = _get_step_at_clock(survivors, clock, run.step)
+        run.step = _get_step_at_weight_version(survivors, clock, run.step)
         run.step_in_epoch = run.step - epoch_start
-        run.epoch_metrics = _get_metric_sums_at_clock(survivors, clock)
+        run.epoch_metrics = _get_metric_sums_at_weight_version(survivors, clock)
     run.params[...] = np.concatenate([a["params"] for a in arrays] + [arrays[0]["buffers"]])
     for name in run.opt_state:
         pieces = [a[f"slots/{name}"].reshape(-1) for a in arrays if f"slots/{name}" in a]
@@ -66,7 +66,7 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
     return True
 
 
-def _find_newest_copy(survivors: SurvivorStates, k: int) -> _ShardCopy | None:
+def _find_newest_shard_copy(survivors: SurvivorStates, k: int) -> _ShardCopy | None:
     """Find the newest surviving copy of shard k."""
     best: _ShardCopy | None = None
     for arrays in survivors.arrays.values():
@@ -80,22 +80,22 @@ def _find_newest_copy(survivors: SurvivorStates, k: int) -> _ShardCopy | None:
     return best
 
 
-def _get_step_at_clock(survivors: SurvivorStates, clock: int, default: int) -> int:
-    """Return the training step counter at the start of the synchronous round `clock`."""
+def _get_step_at_weight_version(survivors: SurvivorStates, version: int, default: int) -> int:
+    """Return the global training step at which the parameter servers had applied `version` synchronous updates."""
     for arrays in survivors.arrays.values():
         pulled, step, made, now = arrays[AT].tolist()
-        if pulled == clock:
+        if pulled == version:
             return int(step)
-        if made == clock:
+        if made == version:
             return int(now)
     return default
 
 
-def _get_metric_sums_at_clock(survivors: SurvivorStates, clock: int) -> Array:
-    """Return the epoch's metric sums at the start of the synchronous round `clock`."""
+def _get_metric_sums_at_weight_version(survivors: SurvivorStates, version: int) -> Array:
+    """Return the surviving workers' metric sums as of the time when the servers had applied `version` updates."""
     total = np.zeros_like(next(iter(survivors.arrays.values()))[METRIC_SUMS])
     for arrays in survivors.arrays.values():
         total += arrays[METRIC_SUMS]
-        if arrays[AT][0] == clock:
+        if arrays[AT][0] == version:
             total -= arrays[RECENT]
     return total

@@ -36,18 +36,18 @@ class _StopCoordinator:
     def __init__(self) -> None:
         self._begun, self._at = -1, -1
 
-    def stops(self, pull: Request, clock: int) -> bool:
+    def should_stop_worker(self, pull: Request, clock: int) -> bool:
         """Return whether a worker must stop instead of starting step number `clock`."""
         if not pull.begins:
             return False
         if pull.stop_request:
-            self.request()
+            self.request_stop()
         if self.is_stop_reached(clock):
             return True
         self._begun = max(self._begun, clock)
         return False
 
-    def request(self) -> None:
+    def request_stop(self) -> None:
         if self._at < 0:
             self._at = self._begun + 1
 
@@ -57,14 +57,14 @@ class _StopCoordinator:
 
 @dataclass
 class _PendingPull:
-    """A pending pull, which waits for the server's progress and then for the replica to catch up."""
+    """A worker's request for weights, held until the required updates have been applied and backed up."""
 
     request: Request
     until: int | None = None  # version
 
 
 class Server:
-    """Serves one shard to ranks 0..clients-1 until all of them have disconnected.
+    """A parameter server that serves one weight shard to ranks 0..clients-1 until all have disconnected.
 
     With replication, a pull is answered only after the replica has acknowledged the preceding updates, so all weights
     that a worker sees exist on two servers. `others` lists the servers that exchange partial gradient norms.
@@ -103,21 +103,21 @@ class Server:
             request = Request(*header.tolist())
             if request.kind != RequestKind.LEAVE:
                 present.append(rank)  # round-robin for fairness
-                self._receive(rank, request)
+                self._handle_request(rank, request)
                 self._send_squared_norms()
                 self._forward_updates_to_replica()
                 self._send_total_sample_weights()
                 self._answer_pulls()
         self._disconnect(present)
 
-    def _receive(self, rank: int, request: Request) -> None:
+    def _handle_request(self, rank: int, request: Request) -> None:
         shard, kind = self._shard, request.kind
         if kind == RequestKind.PUSH:
             shard.push(self._receive_push(rank, request))
         elif kind in (RequestKind.PULL, RequestKind.WATCH):
             self._waiting[rank] = _PendingPull(request)
             if kind == RequestKind.WATCH and request.stop_request:
-                self._stop.request()
+                self._stop.request_stop()
         elif kind in (RequestKind.WEIGHT, RequestKind.SQUARES):
             assert isinstance(shard, SynchronousShard)
             self._t.recv(rank, TAG, value := np.empty(1))
@@ -144,7 +144,7 @@ class Server:
                 self._t.isend(rank, TAG, each)
 
     def _forward_updates_to_replica(self) -> None:
-        """Forward the applied updates to the replica."""
+        """Send the newly applied weight updates to the server that keeps a backup of this shard."""
         if self._neighbours is None or self._shard.made is None:
             return
         made, self._shard.made = self._shard.made, []
@@ -162,7 +162,7 @@ class Server:
                 self._t.isend(worker, TAG, np.array([total]))
 
     def _answer_pulls(self) -> None:
-        """Reply to every pending pull whose conditions are met."""
+        """Answer each waiting request for weights whose required updates have been applied and backed up."""
         shard = self._shard
         for rank, pull in list(self._waiting.items()):
             wanted = pull.request
@@ -175,11 +175,11 @@ class Server:
 
     def _answer_pull(self, rank: int, request: Request) -> None:
         t, shard = self._t, self._shard
-        stops = self._stop.stops(request, max(request.clock, shard.first_open_clock))
+        stops = self._stop.should_stop_worker(request, max(request.clock, shard.first_open_clock))
         t.isend(rank, TAG, np.array([shard.progress, stops]))
-        self._send(rank, shard.read(rank, request.clock) if rank < shard.workers else shard.weights())
+        self._send_weights(rank, shard.read(rank, request.clock) if rank < shard.workers else shard.weights())
 
-    def _send(self, rank: int, weights: Array) -> None:
+    def _send_weights(self, rank: int, weights: Array) -> None:
         """Send the weights in reply to a pull."""
         n = self._shard.part.params.size
         self._t.isend(rank, TAG, weights[:n])
@@ -207,9 +207,9 @@ class Server:
         replica.replay_update(AppliedUpdate(request.sequence, request.clock, float(factor[0]), mean, buffers))
         t.isend(rank, TAG, Request(RequestKind.COPIED, request.sequence).array())
 
-    def _disconnect(self, present: list[int]) -> None:
+    def _disconnect(self, connected_ranks: list[int]) -> None:
         with suppress(CommError):  # another server may have left meanwhile
-            for rank in present:
+            for rank in connected_ranks:
                 self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # no wait: the peer may be leaving too
 
     def _receive_push(self, rank: int, request: Request) -> WorkerPush:
@@ -230,11 +230,13 @@ class Server:
             vec = np.zeros_like(params)
             if message.size:
                 codec.add_into(vec, message)
-        return self._receive_trailer(rank, request, vec)
+        return self._receive_push_metadata(rank, request, vec)
 
-    def _receive_trailer(self, rank: int, request: Request, vec: Array, numbers: Array | None = None) -> WorkerPush:
-        """Receive the trailer of a push: buffers, sample weight, row count and loss."""
+    def _receive_push_metadata(
+        self, rank: int, request: Request, vec: Array, row_indices: Array | None = None
+    ) -> WorkerPush:
+        """Receive the values that follow a worker's gradient: non-trainable buffers, sample weight and count, loss."""
         buffers = self._shard.part.buffers
         self._t.recv(rank, TAG, rest := np.empty(buffers.size + 3, buffers.dtype))
         weight, rows, loss = rest[-3:].tolist()
-        return WorkerPush(rank, request.sequence, request.clock, vec, rest[:-3], weight, rows, loss, numbers)
+        return WorkerPush(rank, request.sequence, request.clock, vec, rest[:-3], weight, rows, loss, row_indices)

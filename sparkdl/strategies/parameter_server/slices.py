@@ -1,4 +1,4 @@
-"""Resolved parameter server options and the sharding of the weights across servers."""
+"""Parameter server settings, and the division of the weights into one contiguous shard per server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class ServerSettings:
     Attributes:
         local: Whether the workers run the optimizer.
         quorum: Pushes per synchronous update, or 0 if pushes are applied on arrival.
-        lead: Staleness bound in clocks, or None for no bound.
+        lead: Number of pushes by which a worker may be ahead of the slowest, or None for no bound.
         layout: The parameters on the servers, or None for the whole model.
     """
 
@@ -59,7 +59,7 @@ class ContiguousSharding:
     """Splits the flat parameter vector into one contiguous shard per server; the first also holds the buffers.
 
     Attributes:
-        factors: The collector of factored gradients, if enabled.
+        factors: Collects dense layers' gradients as low-rank factors, if enabled.
         memories: The compressor state for each shard.
     """
 
@@ -74,7 +74,7 @@ class ContiguousSharding:
             self.factors = GradientFactors(layout, self._bounds)
         self._places = [slice(a, b) for a, b in pairwise(self._bounds)]
         self._segments = [restrict_segments_to_range(layout, place) for place in self._places]
-        self.memories = self._restore_residuals(group) if whole else []
+        self.memories = self._restore_compressor_states(group) if whole else []
 
     def create_client(self, comm: Transport, first: int) -> ServerClient:
         """Create a client for the servers whose ranks start at `first`."""
@@ -100,7 +100,7 @@ class ContiguousSharding:
         return Server(clients, shard, codec, neighbours, others)
 
     def take(self, k: int) -> WeightSlice:
-        """Copy shard k out of the training state."""
+        """Copy the weights and optimizer state that parameter server k will own out of the training state."""
         settings, run, part, n = self._settings, self._context.run, self._places[k], self._bounds[-1]
         params, buffers = run.params[part].copy(), run.params[n:].copy() if k == 0 else run.params[:0].copy()
         previous: Any = {} if settings.replicate and settings.quorum else None  # shards may differ by one clock
@@ -110,21 +110,23 @@ class ContiguousSharding:
             params, buffers, slots, self._build_update_function(params, slots, self._segments[k]), previous
         )
 
-    def _build_update_function(self, params: Array, slots: dict[str, Array], segments: Sequence[Segment]) -> Update:
+    def _build_update_function(
+        self, params: Array, optimizer_state: dict[str, Array], segments: Sequence[Segment]
+    ) -> Update:
         """Build a shard's update function: the optimizer, or plain addition if workers push weight changes."""
         task, run, base = self._context.task, self._context.run, self._base
         if self._settings.local:
             return _build_additive_update(params)
 
-        def update(grad: Array, factor: float, step: int) -> None:
+        def apply_optimizer_step(grad: Array, factor: float, step: int) -> None:
             lr = learning_rate_at(
                 task, base + step, run.schedule_state
             )  # the schedule state changes only between epochs
-            task.optimizer.step(params, grad, slots, lr * factor, segments)
+            task.optimizer.step(params, grad, optimizer_state, lr * factor, segments)
 
-        return update
+        return apply_optimizer_step
 
-    def _restore_residuals(self, group: WorkerGroup) -> list[CompressorState]:
+    def _restore_compressor_states(self, group: WorkerGroup) -> list[CompressorState]:
         """Create each shard's compressor state and restore it from a checkpoint if possible."""
         settings, context = self._settings, self._context
         memories = [
@@ -139,9 +141,9 @@ class ContiguousSharding:
 def _build_additive_update(params: Array) -> Update:
     """Build an update function that adds a weight change to `params`."""
 
-    def update(change: Array, factor: float, step: int) -> None:
+    def add_weight_change(change: Array, factor: float, step: int) -> None:
         if factor != 1:
             change *= factor
         np.add(params, change, out=params)
 
-    return update
+    return add_weight_change

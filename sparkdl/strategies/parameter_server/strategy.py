@@ -1,4 +1,4 @@
-"""The parameter server strategy. The `weights` module lists the references."""
+"""The parameter server strategy: workers send gradients to sharded servers and fetch the updated weights."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ class ParameterServer(PeerStrategy):
         update_on: Where the optimizer runs. With "workers", weight changes are pushed (Downpour SGD). With "servers"
             and stale gradients, use less momentum than usual.
         window: Local steps between two pushes. Requires `update_on="workers"`.
-        damping: Scale of a push that is applied on arrival: "staleness" is 1 / (1 + staleness), "workers" is 1 / P, and
-            "none" is 1.
+        damping: Scale of a push that is applied on arrival: "staleness" is 1 / (1 + staleness), "workers" is
+            1 / (number of workers), and "none" is 1.
         backup: With "bsp", the number of slowest pushes that each update drops.
         replicate: Keep a synchronous replica of each shard on the next server, so that a failure loses no update.
         compressor: Compressor for pushes, with error feedback on the worker.
@@ -124,7 +124,10 @@ class ParameterServer(PeerStrategy):
             raise ConfigError(f"strategy.servers must not exceed the {workers} workers; got {self.servers}.")
         if self.replicate and (self.servers or workers) < 2:
             raise ConfigError("strategy.replicate requires at least two servers; got 1. Raise strategy.servers.")
-        groups, unit = self._count_groups(workers), "workers" if self.group == 1 else f"groups of {self.group} workers"
+        groups, unit = (
+            self._count_worker_groups(workers),
+            "workers" if self.group == 1 else f"groups of {self.group} workers",
+        )
         if self.backup >= groups:
             raise ConfigError(
                 f"strategy.backup must be less than the {groups} {unit} that push gradients; got {self.backup}."
@@ -190,10 +193,10 @@ class ParameterServer(PeerStrategy):
             servers=self.servers or size,
             group=self.group,
             dedicated=self._num_dedicated_servers,
-            factors=self._sends_factored_gradients(context.task.training),
+            factors=self._sends_low_rank_gradients(context.task.training),
             local=self.update_on == "workers",
             window=self.window,
-            quorum=self._count_groups(size) - self.backup if self.is_bulk_synchronous else 0,
+            quorum=self._count_worker_groups(size) - self.backup if self.is_bulk_synchronous else 0,
             lead=None if self.consistency == "async" else 0 if self.is_bulk_synchronous else self.staleness,
             damping=self.damping,
             replicate=self.replicate,
@@ -201,10 +204,10 @@ class ParameterServer(PeerStrategy):
             trace=self.trace,
         )
 
-    def _sends_factored_gradients(self, training: Training) -> bool:
+    def _sends_low_rank_gradients(self, training: Training) -> bool:
         plain = self.compressor == Uncompressed() and self.update_on == "servers" and self.group == 1
         clipped_whole = training.clip.value is None or self.is_bulk_synchronous  # servers clip the full gradient
         return self.factors and plain and training.accumulate == 1 and clipped_whole
 
-    def _count_groups(self, workers: int) -> int:
+    def _count_worker_groups(self, workers: int) -> int:
         return -(-(workers - self._num_dedicated_servers) // self.group)

@@ -28,10 +28,10 @@ UpdateOf = Callable[[Array, dict[str, Array], Sequence[Segment]], Update]
 
 
 class RowWiseSharding(ContiguousSharding):
-    """Row-wise sharding over m servers: server k holds rows k, k + m, k + 2 m, ... of every parameter.
+    """Row-wise sharding over m parameter servers: server k holds rows k, k + m, k + 2 m, ... of every parameter.
 
-    A pull returns the dense parameters, and `fetch_embedding_rows` returns embedding rows.
-    `whole` is the working set of all rows, and `nothing` is the empty working set.
+    An ordinary weight request returns only the non-embedding parameters. `fetch_embedding_rows` gets embedding rows on
+    demand. The attributes `whole` and `nothing` select all embedding rows and none.
     """
 
     _client: EmbeddingClient
@@ -56,7 +56,10 @@ class RowWiseSharding(ContiguousSharding):
         return self._client
 
     def fetch_embedding_rows(self, rows: Array, *into: Array) -> None:
-        """Fetch embedding rows into full parameter vectors. Collective over the worker group."""
+        """Fetch embedding rows from the servers, and write them into each flat parameter vector in `into`.
+
+        Ranks that act as one worker must call this together.
+        """
         places, numbers = zip(*self._shards.split_rows_by_rank(rows), strict=True)
         held = [rows[at] for at in places]
         ends = np.cumsum([self.whole.count(of_server) for of_server in held])
@@ -115,7 +118,7 @@ class EmbeddingClient(ServerClient):
             each.wait()
 
     def fetch(self, numbers: Sequence[Array], into: Sequence[Array]) -> None:
-        """Fetch the rows `numbers[k]` from each server k into `into[k]`."""
+        """Fetch the embedding rows with indices `numbers[k]` from each parameter server k into `into[k]`."""
         for rank, wanted in zip(self._ranks, numbers, strict=True):
             self._request_rows(rank, wanted)
         for rank, values in zip(self._ranks, into, strict=True):
@@ -143,21 +146,21 @@ class EmbeddingClient(ServerClient):
                 self._whole.set_dense_entries(slot, common)
         return state
 
-    def _request_rows(self, rank: int, numbers: Array, slot: int = 0) -> None:
+    def _request_rows(self, rank: int, row_indices: Array, state_index: int = 0) -> None:
         """Request embedding rows, or their optimizer state, from one server."""
-        for each in (Request(RequestKind.ROWS, slot, nbytes=numbers.nbytes).array(), numbers):
+        for each in (Request(RequestKind.ROWS, state_index, nbytes=row_indices.nbytes).array(), row_indices):
             self.meter.isend(rank, TAG, each).wait()
 
-    def _receive(self, k: int, params: Array) -> None:
+    def _receive_weight_shard(self, k: int, params: Array) -> None:
         part = self._common[k]
         self.meter.recv(self._ranks[k], TAG, own := np.empty(part.own.size, params.dtype))
         part.put(own, params)
 
 
 class EmbeddingServerShard(WeightSlice):
-    """A server's row-wise shard, whose updates touch only the embedding rows that workers pushed.
+    """One parameter server's rows of each parameter. Updates touch only the embedding rows that have gradients.
 
-    `held` is the shard's empty working set, and `vec` holds its parameters and buffers.
+    `held` describes the shard's embedding tables, and `vec` holds its parameters and non-trainable buffers.
     """
 
     def __init__(self, held: WorkingSet, vec: Array, slots: dict[str, Array], update_of: UpdateOf) -> None:
@@ -210,34 +213,37 @@ class EmbeddingServerShard(WeightSlice):
 
 
 class EmbeddingServer(Server):
-    """A server that also handles sparse pushes and row requests."""
+    """A parameter server that also accepts gradients for individual embedding rows and serves such rows."""
 
-    def _receive(self, rank: int, request: Request) -> None:
+    def _handle_request(self, rank: int, request: Request) -> None:
         if request.kind == RequestKind.ROWS:
-            self._t.isend(rank, TAG, self._embedding_shard.rows(self._receive_indices(rank, request), request.sequence))
+            self._t.isend(
+                rank, TAG, self._embedding_shard.rows(self._receive_row_indices(rank, request), request.sequence)
+            )
         else:
-            super()._receive(rank, request)
+            super()._handle_request(rank, request)
 
-    def _send(self, rank: int, weights: Array) -> None:
+    def _send_weights(self, rank: int, weights: Array) -> None:
         self._t.isend(rank, TAG, weights)
 
     def _receive_push(self, rank: int, request: Request) -> WorkerPush:
-        part, numbers = self._embedding_shard, self._receive_indices(rank, request)
+        part, numbers = self._embedding_shard, self._receive_row_indices(rank, request)
         length = part.common + part.whole.count(numbers)
         self._t.recv(rank, TAG, vec := np.empty(length, part.params.dtype))
-        return self._receive_trailer(rank, request, vec, numbers)
+        return self._receive_push_metadata(rank, request, vec, numbers)
 
     @property
     def _embedding_shard(self) -> EmbeddingServerShard:
         assert isinstance(self._shard.part, EmbeddingServerShard)
         return self._shard.part
 
-    def _receive_indices(self, rank: int, request: Request) -> Array:
+    def _receive_row_indices(self, rank: int, request: Request) -> Array:
         """Receive and validate sorted row indices."""
         t, size = self._t, int(self._embedding_shard.whole.tables.table_row_boundaries[-1])
         if not 0 <= request.nbytes <= 8 * size:
             raise CommError(
-                f"rank {rank} announced an invalid row index size of {request.nbytes} bytes; expected 0 to {8 * size}",
+                f"malformed request for embedding rows: rank {rank} announced an invalid row index size of "
+                f"{request.nbytes} bytes; expected 0 to {8 * size}",
                 rank=t.rank,
                 peer=rank,
             )

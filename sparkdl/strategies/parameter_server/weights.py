@@ -35,14 +35,14 @@ Update = Callable[[Array, float, int], None]
 
 
 class WorkerPush(NamedTuple):
-    """One push from a worker to a server.
+    """A gradient or weight change that a worker sends (pushes) to a parameter server.
 
     Attributes:
         worker: The client's rank.
         sequence: The push's sequence number, starting at 1.
-        clock: Number of earlier clocks of this worker.
+        clock: Index of the worker's push round, counted from 0 and including rounds that it skipped.
         vec: The gradient or weight change for this shard: a weighted sum with BSP, and otherwise a mean.
-        buffers: The new buffer values times `rows`.
+        buffers: The new non-trainable values, such as batch normalization statistics, multiplied by `rows`.
         weight: Total sample weight.
         rows: Number of samples.
         loss: Summed loss.
@@ -61,7 +61,10 @@ class WorkerPush(NamedTuple):
 
 
 class AppliedUpdate(NamedTuple):
-    """An applied update, forwarded to the replica. `mean` is empty if the weights did not change."""
+    """A weight update that a parameter server has applied and forwards to its backup server.
+
+    `mean` is the mean gradient or weight change, and is empty if the weights did not change.
+    """
 
     version: int
     step: int
@@ -119,7 +122,7 @@ class WeightSlice:
 
 @dataclass
 class WeightShard(ABC):
-    """Base class of the consistency rules that apply pushes to a server's shard.
+    """Base class of parameter server shards. Subclasses decide when workers' gradients (pushes) are applied.
 
     Duplicate pushes are ignored. `version` counts the updates since launch. If not None, `trace` logs every push and
     pull, and `made` collects the applied updates for replication.
@@ -143,7 +146,7 @@ class WeightShard(ABC):
     @property
     @abstractmethod
     def progress(self) -> int:
-        """The server's progress counter. A weight request blocks until this reaches the requested value."""
+        """The number of completed steps or updates. Weight requests wait on this counter to limit their staleness."""
 
     @property
     def first_open_clock(self) -> int:
@@ -155,17 +158,17 @@ class WeightShard(ABC):
         """Apply or queue a worker's gradient or parameter change. Return False if it arrived too late to be used."""
 
     def push(self, c: WorkerPush) -> bool:
-        """Handle an incoming push and return whether it was accepted."""
+        """Handle a worker's gradient or weight change. Return False if it is a duplicate or arrived too late."""
         if c.sequence <= self._last[c.worker]:
             return False
         self._last[c.worker] = c.sequence
-        stale = self.version - self._seen[c.worker]
+        staleness = self.version - self._seen[c.worker]
         self.clocks[c.worker] = max(self.clocks[c.worker], c.clock + 1)
-        counts = self.take(c)
-        self.losses += counts * np.array([c.loss, c.weight])
-        self._record_staleness(stale, counts)
-        self._record_trace_event("push", c.worker, c.clock, counted=counts, staleness=stale)
-        return counts
+        accepted = self.take(c)
+        self.losses += accepted * np.array([c.loss, c.weight])
+        self._record_staleness(staleness, accepted)
+        self._record_trace_event("push", c.worker, c.clock, counted=accepted, staleness=staleness)
+        return accepted
 
     def read(self, worker: int, clock: int) -> Array:
         """Return the weights to a worker and record which version it saw."""
@@ -191,21 +194,24 @@ class WeightShard(ABC):
         self._copy = None
 
     def _apply_update(
-        self, mean: Array, buffers: Array, rows: float, factor: float, step: int, numbers: Array | None = None
+        self, mean: Array, buffers: Array, rows: float, factor: float, step: int, row_indices: Array | None = None
     ) -> None:
-        """Apply one update and increment the version. Buffers keep their values if `rows` is 0."""
+        """Update the weights with a mean gradient, and increment the shard's update counter.
+
+        `buffers` holds non-trainable values summed over `rows` samples, and is ignored if `rows` is 0.
+        """
         self._copy = None
-        following = np.divide(buffers, rows, out=buffers) if rows > 0 else self.part.buffers.copy()
+        new_buffers = np.divide(buffers, rows, out=buffers) if rows > 0 else self.part.buffers.copy()
         self.version += 1
         if self.made is not None:
-            self.made.append(AppliedUpdate(self.version, step, factor, mean.copy(), following))
-        self.part.step(mean, following, factor, step, numbers)
+            self.made.append(AppliedUpdate(self.version, step, factor, mean.copy(), new_buffers))
+        self.part.step(mean, new_buffers, factor, step, row_indices)
 
-    def _record_staleness(self, stale: int, counts: bool) -> None:
+    def _record_staleness(self, staleness: int, accepted: bool) -> None:
         stats = self.figures
-        stats.counted, stats.dropped = stats.counted + counts, stats.dropped + (not counts)
-        if counts:
-            stats.stale, stats.stalest = stats.stale + stale, max(stats.stalest, stale)
+        stats.counted, stats.dropped = stats.counted + accepted, stats.dropped + (not accepted)
+        if accepted:
+            stats.stale, stats.stalest = stats.stale + staleness, max(stats.stalest, staleness)
 
     def _record_trace_event(self, event: str, worker: int, clock: int, **more: Any) -> None:
         if self.trace is not None:
@@ -214,9 +220,10 @@ class WeightShard(ABC):
 
 @dataclass
 class AsynchronousShard(WeightShard):
-    """A server shard that applies each push immediately, scaled according to `damping`.
+    """A parameter server shard that applies each worker's gradient or weight change as soon as it arrives.
 
-    Buffers come from the latest push. With `bounded`, pulls wait for the slowest worker (stale synchronous parallel).
+    `damping` scales updates down by their staleness or by the worker count. Non-trainable buffers take the latest
+    values received. With `bounded`, weight requests wait for the slowest worker (stale synchronous parallel).
     """
 
     damping: Damping = "staleness"

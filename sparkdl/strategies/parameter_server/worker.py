@@ -27,18 +27,18 @@ __all__ = ["AsyncServerSteps", "BoundedStalenessSteps", "ServerSettings"]
 UNKNOWN = -1  # sentinel row index: any embedding row may have changed
 
 
-class _ServerSteps(WorkerSteps):
-    """Shared base of the bounded-staleness and asynchronous parameter server steps."""
+class _ParameterServerTrainer(WorkerSteps):
+    """Base class that runs a worker's training steps against parameter servers, with or without a staleness bound."""
 
     node: ServerNode
     _pusher: GradientPusher
     _settings: ServerSettings
-    _known: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
+    _loss_totals: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
 
-    def summarize_observed_step(self, losses: Array, rows: int) -> StepSums:
+    def build_step_stats_from_server_totals(self, losses: Array, rows: int) -> StepSums:
         """Build a step's statistics on a server-only rank, from the server's running loss and sample totals."""
-        loss, weight = (losses - self._known).tolist()
-        self._known = losses
+        loss, weight = (losses - self._loss_totals).tolist()
+        self._loss_totals = losses
         return StepSums(loss, weight, rows, learning_rate(self.context.task, self.context.run), 0.0)
 
     def allreduce(self, vec: Array) -> None:
@@ -67,23 +67,26 @@ class _ServerSteps(WorkerSteps):
     def collect_epoch_metrics(self) -> dict[str, Any]:
         return super().collect_epoch_metrics() | self.node.collect_push_metrics()
 
-    def _pull_all(self, need: int) -> Array:
-        """Pull the up-to-date weights, including the embedding rows that any rank modified. Collective."""
+    def _pull_all_weights(self, min_server_progress: int) -> Array:
+        """Pull the up-to-date weights, including the embedding rows that any rank modified.
+
+        All ranks must call this together.
+        """
         run, changed = self.context.run, self.changed_rows()
         if self.node.tables is not None:
             own = np.array([UNKNOWN]) if changed is None else changed.rows
             rows = reduce(np.union1d, allgatherv(self.context.comm, own))
             run.mark_rows_changed(None if UNKNOWN in rows[:1] else rows)
             changed = run.changed_rows()
-        return self.node.pull_all(self._pusher.clock, need, None if changed is None else changed.rows)
+        return self.node.pull_all(self._pusher.clock, min_server_progress, None if changed is None else changed.rows)
 
-    def _attach_changed_rows(self, step: Step) -> Step:
+    def _attach_changed_embedding_rows(self, step: Step) -> Step:
         """Attach the modified embedding rows to a step result."""
         return step if self.node.tables is None else step._replace(changed=self._pusher.rows)
 
 
-class BoundedStalenessSteps(_ServerSteps):
-    """Synchronous or bounded-staleness steps, in which a worker waits if it is too far ahead of the slowest.
+class BoundedStalenessSteps(_ParameterServerTrainer):
+    """Runs training steps against parameter servers. A worker waits if it is too far ahead of the slowest.
 
     Server-only ranks wait for each update, so that their step counters keep pace with the workers.
     """
@@ -96,12 +99,12 @@ class BoundedStalenessSteps(_ServerSteps):
         self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, group)
 
     def step(self, epoch: int, index: int) -> Step:
-        return self._attach_changed_rows(
+        return self._attach_changed_embedding_rows(
             self._train(epoch, index) if self.group.trains else self._wait_for_worker_progress(index)
         )
 
     def parameters(self) -> Array:
-        return self._pull_all(self._pusher.clock)
+        return self._pull_all_weights(self._pusher.clock)
 
     def close(self, error: BaseException | None = None) -> None:
         self.node.close(error)
@@ -110,14 +113,14 @@ class BoundedStalenessSteps(_ServerSteps):
         context, run, pusher, at = self.context, self.context.run, self._pusher, self.context.run.step
         if pusher.made == 0 or not self._settings.local:
             wait_started = time.perf_counter()
-            stop, behind = self._pull()
+            stop, behind = self._pull_weights()
             context.spent_s["exposed"] += time.perf_counter() - wait_started
             run.step += behind  # a straggler skips the clocks that closed without it
             left = context.task.steps_per_epoch - index
             if stop or behind >= left or (behind and self._is_checkpoint_due()):
                 if stop:
                     run.stop(context.stop_request or "the driver asked for it")
-                return self._make_idle_step(run.step - at, index)
+                return self._build_skipped_step_result(run.step - at, index)
             index += behind
             pusher.begin()
         part, sums = pusher.train_minibatch(epoch, index)
@@ -125,9 +128,14 @@ class BoundedStalenessSteps(_ServerSteps):
             pusher.push_weight_delta()
         count = run.step - at
         pusher.recent += part.metrics  # lets recovery roll back the epoch's metrics
-        return Step(sums._replace(rows=self._count_rows(index + 1 - count, count)), part.metrics, part.profile, count)
+        return Step(
+            sums._replace(rows=self._count_samples_in_steps(index + 1 - count, count)),
+            part.metrics,
+            part.profile,
+            count,
+        )
 
-    def _pull(self) -> tuple[bool, int]:
+    def _pull_weights(self) -> tuple[bool, int]:
         """Pull the weights. Return whether to stop, and how many updates the servers made without this worker."""
         pusher, stop_request = self._pusher, self.context.stop_request is not None
         need = max(0, pusher.clock - (self._settings.lead or 0))
@@ -151,14 +159,14 @@ class BoundedStalenessSteps(_ServerSteps):
             count = self._count_steps_until_push(index)
             run.step += count
         return Step(
-            self.summarize_observed_step(losses, self._count_rows(index, count)),
+            self.build_step_stats_from_server_totals(losses, self._count_samples_in_steps(index, count)),
             np.zeros_like(run.epoch_metrics),
             None,
             count,
         )
 
     def _count_steps_until_push(self, index: int) -> int:
-        """Count the steps until the next push."""
+        """Count the local training steps until workers next send an update to the parameter servers."""
         window, every = self._settings.window, self.context.every_steps
         window = min(window, self.context.task.steps_per_epoch - index)
         return window if every is None else min(window, every - self.context.run.step % every)
@@ -167,17 +175,17 @@ class BoundedStalenessSteps(_ServerSteps):
         every = self.context.every_steps
         return every is not None and self.context.run.step % every == 0
 
-    def _count_rows(self, index: int, count: int) -> int:
+    def _count_samples_in_steps(self, index: int, count: int) -> int:
         return sum(self.context.task.rows_in_update(index + i) for i in range(count))
 
-    def _make_idle_step(self, count: int, index: int) -> Step:
+    def _build_skipped_step_result(self, count: int, index: int) -> Step:
         lr = learning_rate(self.context.task, self.context.run)
-        empty = StepSums(0.0, 0.0, self._count_rows(index, count), lr, 0.0)
+        empty = StepSums(0.0, 0.0, self._count_samples_in_steps(index, count), lr, 0.0)
         return Step(empty, np.zeros_like(self.context.run.epoch_metrics), None, count)
 
 
-class AsyncServerSteps(_ServerSteps, AsyncSteps):
-    """Fully asynchronous steps, in which a work queue assigns minibatches to idle workers."""
+class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
+    """Runs fully asynchronous training against parameter servers. A work queue assigns minibatches to idle workers."""
 
     def __init__(self, settings: ServerSettings, context: WorkerContext) -> None:
         super().__init__(context, WorkerGroup(context.comm, context.new_group, settings.group, settings.dedicated))
@@ -186,7 +194,7 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
         self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, self.group)
 
     def step(self, epoch: int, index: int) -> Step:
-        return self._attach_changed_rows(super().step(epoch, index))
+        return self._attach_changed_embedding_rows(super().step(epoch, index))
 
     def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, pusher, wait_started = self.context, self._pusher, time.perf_counter()
@@ -199,13 +207,15 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
     def build_idle_step_stats(self) -> StepSums:
         if self.group.trains:
             return super().build_idle_step_stats()
-        return self.summarize_observed_step(self.node.client.wait_for_progress(0, 0, stop_request=False)[1], 0)
+        return self.build_step_stats_from_server_totals(
+            self.node.client.wait_for_progress(0, 0, stop_request=False)[1], 0
+        )
 
     def parameters(self) -> Array:
         self._pusher.push_weight_delta()
         pushed = np.array([self._pusher.clock if self.group.leads else 0])
         self.allreduce(pushed)
-        return self._pull_all(int(pushed[0]))
+        return self._pull_all_weights(int(pushed[0]))
 
     def close(self, error: BaseException | None = None) -> None:
         try:
@@ -215,6 +225,9 @@ class AsyncServerSteps(_ServerSteps, AsyncSteps):
 
 
 def _restore_optimizer_state(settings: ServerSettings, context: WorkerContext, group: WorkerGroup) -> None:
-    """Restore the local optimizer state from the group leader's, if workers run the optimizer."""
+    """Restore a worker's optimizer state after a restart, unless the parameter servers run the optimizer.
+
+    Ranks that act as one worker all take the state that the first of them saved.
+    """
     if settings.local:
         context.restore_rank_state({f"opt/{name}": slot for name, slot in context.run.opt_state.items()}, group.leader)

@@ -189,8 +189,8 @@ class TestMessages:
             time.sleep(0.3)
             add(self, handshake)
 
-        add = Coordinator._register
-        monkeypatch.setattr(Coordinator, "_register", slowly)
+        add = Coordinator._register_worker_connection
+        monkeypatch.setattr(Coordinator, "_register_worker_connection", slowly)
         with links(driver, 1)[0] as link:
             assert driver.send(0, "stop", {"stop": "so"})
             assert link.receive().data == {"stop": "so"}
