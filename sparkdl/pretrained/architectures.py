@@ -65,10 +65,12 @@ class Architecture(NamedTuple):
 
 
 def _require_supported_options(config: Config, **supported: Any) -> None:
-    """Raise ValueError if an option is present and differs from its only supported value."""
+    """Raise ValueError if a Hugging Face configuration sets an option to a value other than the one in `supported`."""
     for key, value in supported.items():
         if config.get(key) not in (None, value):
-            raise InvalidValueError(f"{key} must be {value!r}; got {config[key]!r}")
+            raise InvalidValueError(
+                f"{key} must be {value!r}; got {config[key]!r} in config.json. Choose another model"
+            )
 
 
 def _read_transformer_options(config: Config) -> dict[str, Any]:
@@ -88,7 +90,7 @@ def _read_transformer_options(config: Config) -> dict[str, Any]:
     }
 
 
-def _map_module_tensors(path: str, *modules: str) -> Iterator[TensorMapping]:
+def _map_weight_and_bias_names(path: str, *modules: str) -> Iterator[TensorMapping]:
     """Map the weight and bias of a dense or normalization layer to their Hugging Face tensor names."""
     weights, biases = (tuple(f"{module}.{name}" for module in modules) for name in ("weight", "bias"))
     if "norm" in path:
@@ -97,10 +99,10 @@ def _map_module_tensors(path: str, *modules: str) -> Iterator[TensorMapping]:
         yield from (TensorMapping(f"{path}/W", weights, (1, 0)), TensorMapping(f"{path}/b", biases))
 
 
-def _map_block_tensors(depth: int, stack: str, block: Mapping[str, str]) -> Iterator[TensorMapping]:
+def _map_transformer_block_weight_names(depth: int, stack: str, block: Mapping[str, str]) -> Iterator[TensorMapping]:
     for i in range(depth):
         for name, modules in block.items():
-            yield from _map_module_tensors(
+            yield from _map_weight_and_bias_names(
                 f"block_{i}/{name}", *(f"{stack}.layer.{i}.{module}" for module in modules.split())
             )
 
@@ -116,11 +118,11 @@ def _build_bert(
         **_read_transformer_options(config),
     )
     tables = {TOKEN_TABLE: "word", "positions": "position"} | ({"types": "token_type"} if net.token_types else {})
-    links = [TensorMapping(name, (f"embeddings.{table}_embeddings.weight",)) for name, table in tables.items()]
+    mappings = [TensorMapping(name, (f"embeddings.{table}_embeddings.weight",)) for name, table in tables.items()]
     return net, [
-        *links,
-        *_map_module_tensors("norm", "embeddings.LayerNorm"),
-        *_map_block_tensors(net.depth, stack, block),
+        *mappings,
+        *_map_weight_and_bias_names("norm", "embeddings.LayerNorm"),
+        *_map_transformer_block_weight_names(net.depth, stack, block),
     ]
 
 
@@ -144,8 +146,8 @@ def _build_vit(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
         TensorMapping("positions", ("embeddings.position_embeddings",), shape=(1, tokens, net.width)),
         TensorMapping("patches/W", (f"{patches}.weight",), CHANNELS_LAST, (net.patch, net.patch, 3, net.width)),
         TensorMapping("patches/b", (f"{patches}.bias",)),
-        *_map_module_tensors("norm", "layernorm"),
-        *_map_block_tensors(net.depth, "encoder", VIT_BLOCK),
+        *_map_weight_and_bias_names("norm", "layernorm"),
+        *_map_transformer_block_weight_names(net.depth, "encoder", VIT_BLOCK),
     ]
 
 
@@ -153,18 +155,22 @@ def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
     _require_supported_options(
         config, num_channels=3, hidden_act="relu", downsample_in_first_stage=False, downsample_in_bottleneck=False
     )
-    links = list[TensorMapping]()
+    mappings = list[TensorMapping]()
 
-    def conv_norm(path: str, at: int, module: str, filters: int, kernel: int, stride: int) -> list[nn.Layer]:
+    def build_conv_batch_norm(
+        path: str, layer_index: int, module: str, filters: int, kernel: int, stride: int
+    ) -> list[nn.Layer]:
         """Build a convolution with BatchNorm, and map their parameters to Hugging Face tensor names."""
-        norm, source = f"{path}batch_norm_{at + 1}", f"{module}.normalization"
-        links.append(TensorMapping(f"{path}conv2d_{at}/W", (f"{module}.convolution.weight",), CHANNELS_LAST))
-        links.extend(_map_module_tensors(norm, source))
-        links.extend(TensorMapping(f"{norm}/{name}", (f"{source}.running_{name}",)) for name in ("mean", "var"))
+        norm, source = f"{path}batch_norm_{layer_index + 1}", f"{module}.normalization"
+        mappings.append(
+            TensorMapping(f"{path}conv2d_{layer_index}/W", (f"{module}.convolution.weight",), CHANNELS_LAST)
+        )
+        mappings.extend(_map_weight_and_bias_names(norm, source))
+        mappings.extend(TensorMapping(f"{norm}/{name}", (f"{source}.running_{name}",)) for name in ("mean", "var"))
         return [nn.Conv2D(filters, kernel, stride, kernel // 2, bias=False), nn.BatchNorm()]
 
     channels = config["embedding_size"]
-    layers = [*conv_norm("", 0, "embedder.embedder", channels, 7, 2), nn.ReLU(), nn.MaxPool2D(3, 2, 1)]
+    layers = [*build_conv_batch_norm("", 0, "embedder.embedder", channels, 7, 2), nn.ReLU(), nn.MaxPool2D(3, 2, 1)]
     for stage, (width, depth) in enumerate(zip(config["hidden_sizes"], config["depths"], strict=True)):
         for i in range(depth):
             path, module = f"residual_{len(layers)}", f"encoder.stages.{stage}.layers.{i}"
@@ -173,12 +179,14 @@ def _build_resnet(config: Config) -> tuple[nn.Layer, list[TensorMapping]]:
             if config["layer_type"] == "bottleneck":
                 convs = [(width // 4, 1, 1), (width // 4, 3, stride), (width, 1, 1)]
             for j, conv in enumerate(convs):
-                body += [*conv_norm(f"{path}/body/", len(body), f"{module}.layer.{j}", *conv), nn.ReLU()]
+                body += [*build_conv_batch_norm(f"{path}/body/", len(body), f"{module}.layer.{j}", *conv), nn.ReLU()]
             if stride > 1 or channels != width:
-                shortcut = nn.Sequential(conv_norm(f"{path}/shortcut/", 0, f"{module}.shortcut", width, 1, stride))
+                shortcut = nn.Sequential(
+                    build_conv_batch_norm(f"{path}/shortcut/", 0, f"{module}.shortcut", width, 1, stride)
+                )
             layers += [nn.Residual(nn.Sequential(body[:-1]), shortcut), nn.ReLU()]
             channels = width
-    return nn.Sequential([*layers, nn.GlobalAvgPool()]), links
+    return nn.Sequential([*layers, nn.GlobalAvgPool()]), mappings
 
 
 ARCHITECTURES = {  # by the model_type in config.json

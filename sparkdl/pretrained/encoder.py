@@ -83,8 +83,8 @@ class Encoder:
     def tensor_mappings(self) -> list[TensorMapping]:
         """The mapping from the network's parameters to the tensors of a Hugging Face checkpoint."""
         config, prefix = self.configs[CONFIG], "" if self.modality == "text" else "body/"
-        _, links = ARCHITECTURES[config["model_type"]].build(config)
-        return [link._replace(parameter=prefix + link.parameter) for link in links]
+        _, mappings = ARCHITECTURES[config["model_type"]].build(config)
+        return [mapping._replace(parameter=prefix + mapping.parameter) for mapping in mappings]
 
     def encode(self, values: Iterable[str | bytes | Array | None]) -> Array:
         """Compute the embeddings of texts or images in this process. A warning counts the truncated texts.
@@ -118,7 +118,7 @@ class Encoder:
         """Run the network on inputs that are already preprocessed.
 
         Args:
-            x: The output of `processor`.
+            x: A batch of token IDs or resized images, as returned by the encoder's `processor`.
 
         Returns:
             A float32 array (N, dim).
@@ -146,7 +146,7 @@ class Encoder:
         Raises:
             ConfigError: If LoRA is requested for a ResNet.
         """
-        check_choice("Encoder.layer", "tune", tune, ("frozen", "lora", "full"))
+        check_choice("Encoder.to_finetuning_layer", "tune", tune, ("frozen", "lora", "full"))
         if tune != "lora":
             return self.net
         if isinstance(self.net, TextEncoder):
@@ -165,7 +165,7 @@ class Encoder:
         """Replace the weights with fine-tuned ones.
 
         Args:
-            weights: The parameters of `layer(tune)` by name. LoRA adapters are merged into their matrices.
+            weights: The fine-tuned parameters by name. LoRA adapters are merged into their matrices.
 
         Returns:
             A new encoder.

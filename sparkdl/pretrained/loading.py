@@ -70,7 +70,7 @@ def _load_encoder(source: ModelSource, max_length: int | None, image_size: int |
     if value is not None:
         raise InvalidValueError(f"{option} does not apply to {architecture.modality} models")
     if isinstance(body, TextEncoder):
-        net = replace(body, **_read_pooling(source, configs))
+        net = replace(body, **_read_pooling_options(source, configs))
         encoder = Encoder(source.name, "", net, _read_tokenizer(source, configs, net, max_length), configs)
     else:
         processor = _read_image_processor(source, configs, image_size)
@@ -111,7 +111,7 @@ def _read_config(source: ModelSource) -> dict[str, Any]:
     return {CONFIG: config}
 
 
-def _read_pooling(source: ModelSource, configs: dict[str, Any]) -> dict[str, Any]:
+def _read_pooling_options(source: ModelSource, configs: dict[str, Any]) -> dict[str, Any]:
     """Return the pooling arguments of a sentence-transformers model, and add its files to `configs`."""
     arguments = dict[str, Any]()
     if (modules := source.read_json(MODULES)) is None:
@@ -144,16 +144,16 @@ def _read_tokenizer(
     if not isinstance(max_length, int) or not MIN_LENGTH <= max_length <= limit:
         raise InvalidValueError(f"max_length must be an integer from {MIN_LENGTH} to {limit}; got {max_length!r}")
     configs[TOKENIZER_CONFIG], sentence["max_seq_length"] = options | {"model_max_length": max_length}, max_length
-    definition = source.read_json("tokenizer.json") or _convert_vocabulary(source, options)
+    definition = source.read_json("tokenizer.json") or _build_tokenizer_json_from_vocab(source, options)
     if (normalizer := definition.get("normalizer")) and normalizer["type"] == "BertNormalizer":
         normalizer["lowercase"] = options.get("do_lower_case", normalizer["lowercase"])  # as transformers does
     tokenizer = Tokenizer(json.dumps(definition), max_length, bool(sentence.get("do_lower_case")))
     if (size := tokenizer.vocabulary_size) > net.vocabulary:
-        raise InvalidValueError(f"its tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}")
+        raise InvalidValueError(f"the tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}")
     return tokenizer
 
 
-def _convert_vocabulary(source: ModelSource, options: dict[str, Any]) -> Any:
+def _build_tokenizer_json_from_vocab(source: ModelSource, options: dict[str, Any]) -> Any:
     """Build the content of tokenizer.json for an older BERT model that has only vocab.txt."""
     is_wordpiece = re.fullmatch(r"(Distil)?BertTokenizer(Fast)?", options.get("tokenizer_class") or "BertTokenizer")
     if not is_wordpiece or (data := source.read("vocab.txt")) is None:
@@ -176,7 +176,7 @@ def _read_image_processor(source: ModelSource, configs: dict[str, Any], image_si
             f"the model has no {PREPROCESSOR}. Write one with the image processor's save_pretrained method"
         )
     if options.get("do_center_crop"):
-        raise InvalidValueError(f"do_center_crop in {PREPROCESSOR} is not supported")
+        raise InvalidValueError(f"do_center_crop in {PREPROCESSOR} is not supported. Choose another model")
     configs[PREPROCESSOR] = options
     if config["model_type"] == "vit":
         if image_size not in (None, config["image_size"]):

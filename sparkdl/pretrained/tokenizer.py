@@ -19,7 +19,7 @@ MAX_CHARS_PER_TOKEN = 100  # longer text is cut before it is tokenized, which bo
 
 
 class Tokens(NamedTuple):
-    """The tokens of N texts.
+    """The token IDs of a batch of N texts, stored without padding.
 
     Attributes:
         ids: The concatenated token IDs plus one, so that 0 is free for padding.

@@ -26,7 +26,10 @@ def from_transformers(
     weights = {}
     for name, sources, axes, shape in links:
         if missing := [source for source in sources if source not in tensors]:
-            raise InvalidValueError(f"the weights have no floating-point tensor {missing[0]}")
+            raise InvalidValueError(
+                f"the weights have no floating-point tensor {missing[0]}, which the architecture in config.json "
+                "requires"
+            )
         parts = [tensors.pop(source) for source in sources]
         padding_row = [np.zeros_like(parts[0][:1])] if name == TOKEN_TABLE else []
         value = np.concatenate([*padding_row, *parts])

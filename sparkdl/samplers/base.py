@@ -35,7 +35,7 @@ class Trial(NamedTuple):
 
     Args:
         number: Trial id.
-        values: Values by configuration key. Empty for the baseline trial.
+        values: Hyperparameter values by configuration key. Empty if the trial runs the base configuration.
         share: Fraction of the total epochs to train up to.
         source: The `key` of the trial whose checkpoint this one continues from, if any.
     """
@@ -71,8 +71,9 @@ class SearchProblem:
         space: The search space.
         seed: Random seed.
         as_given: Whether the base configuration is complete, so that it can run as a baseline trial.
-        layers: The encoded layers of the initial network, for architecture search.
-        work: Returns the forward operations per sample for given values, or None if they give no valid network.
+        layers: The initial network's layers as configuration dicts, for architecture search.
+        work: Function from hyperparameter values to the operation count of one sample's forward pass, or to None
+            if the values give no valid network.
     """
 
     space: Space

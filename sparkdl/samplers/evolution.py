@@ -82,7 +82,7 @@ class Evolution:
         if number is None:
             return None
         if number < self.population:
-            return Trial(number, self._create_initial_member(problem, number))
+            return Trial(number, self._create_initial_architecture(problem, number))
         youngest = number - self.population // 2
         alive = [result for result in finished if number - self.population <= result.trial.number < youngest]
         if len(alive) < self.population - self.population // 2:
@@ -90,10 +90,10 @@ class Evolution:
         rng = problem.create_rng(MUTATION_STREAM, number)
         alive.sort(key=lambda result: result.trial.number)
         tournament = sort_by_cost([alive[i] for i in rng.permutation(len(alive))[: self.sample]])
-        parent = tournament[0].trial.values if tournament else self._create_initial_member(problem, 0)
+        parent = tournament[0].trial.values if tournament else self._create_initial_architecture(problem, 0)
         return Trial(number, self._mutate(problem, parent, rng))
 
-    def _create_initial_member(self, problem: SearchProblem, number: int) -> Values:
+    def _create_initial_architecture(self, problem: SearchProblem, number: int) -> Values:
         """Create a member of the initial population.
 
         Trial 0 is the base network. Later trials apply 1 to 3 mutations to the base network.
@@ -105,7 +105,10 @@ class Evolution:
         return values
 
     def _mutate(self, problem: SearchProblem, values: Values, rng: np.random.Generator) -> Values:
-        """Apply one valid mutation within the size limit. Return `values` unchanged if none is found."""
+        """Return a trial's hyperparameters with one layer or one searched value randomly changed.
+
+        If no attempt gives a valid network within the compute budget, return `values` unchanged.
+        """
         max_work = self.growth * (problem.work({LAYERS_KEY: problem.layers}) or math.inf)
         space = problem.space.distributions
         keys = [LAYERS_KEY, *space]

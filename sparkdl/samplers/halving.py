@@ -58,31 +58,31 @@ class SuccessiveHalving:
         """
 
         def next_trial(finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
-            promoted = self._find_trial_to_promote(finished, running, last=False)
+            promoted = self._find_trial_to_promote(finished, running, no_new_trials=False)
             if promoted is not None:
                 return promoted
             number = find_unused_trial_number(self.trials, finished, running)
             if number is not None:
                 return Trial(number, problem.values(number), self.rung_epoch_fractions[0])
-            return None if running else self._find_trial_to_promote(finished, running, last=True)
+            return None if running else self._find_trial_to_promote(finished, running, no_new_trials=True)
 
         return next_trial
 
     def _find_trial_to_promote(
-        self, finished: Sequence[FinishedTrial], running: Collection[Trial], last: bool
+        self, finished: Sequence[FinishedTrial], running: Collection[Trial], no_new_trials: bool
     ) -> Trial | None:
         """Find a trial that ranks well enough to continue to the next epoch budget (rung), or return None.
 
         The trials that have trained longest are considered first.
 
-        If `last` is set, no new trials remain, so each rung promotes at least its best trial.
+        If `no_new_trials` is set, each rung promotes at least its best trial.
         """
         started = {result.trial.key for result in finished} | {trial.key for trial in running}
         for share, next_share in reversed(
             [*zip(self.rung_epoch_fractions, self.rung_epoch_fractions[1:], strict=False)]
         ):
             rung = [result for result in finished if result.trial.share == share]
-            quota = max(len(rung) // self.reduction, int(last))
+            quota = max(len(rung) // self.reduction, int(no_new_trials))
             for result in sort_by_cost(rung)[:quota]:
                 number, values, *_ = result.trial
                 if (number, next_share) not in started:

@@ -1,4 +1,4 @@
-"""Random mutations of a network given as a list of encoded layers."""
+"""Random mutations for architecture search, applied to a list of layer configuration dicts."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def mutate_layers(layers: Sequence[Mapping[str, Any] | str], rng: np.random.Gene
 
 
 def _find_hidden_layers(layers: Sequence[Mapping[str, Any]]) -> list[int]:
-    """Return the indices of the layers that have a width, except the output layer."""
-    return [i for i, layer in enumerate(layers) if _find_width_key(layer)][:-1]
+    """Return the indices of the layers with a `units` or `filters` option, except the output layer."""
+    return [i for i, layer in enumerate(layers) if _find_layer_width_option(layer)][:-1]
 
 
-def _find_width_key(layer: Mapping[str, Any]) -> str | None:
+def _find_layer_width_option(layer: Mapping[str, Any]) -> str | None:
     return next((key for key in WIDTHS if key in layer), None)
 
 
@@ -51,20 +51,22 @@ def _resize_layer(layers: list[dict[str, Any]], rng: np.random.Generator) -> lis
     index = _pick_random_index(_find_hidden_layers(layers), rng)
     if index is None:
         return None
-    key = _find_width_key(layers[index]) or ""
+    key = _find_layer_width_option(layers[index]) or ""
     old = layers[index][key]
     layers[index][key] = max(1, round(old * float(rng.choice(FACTORS)))) if old > 1 else 2
     return layers
 
 
-def _build_field_mutation(kinds: Callable[[Mapping[str, Any]], bool], key: str, values: Sequence[Any]) -> Mutation:
+def _build_layer_option_mutation(
+    is_eligible: Callable[[Mapping[str, Any]], bool], key: str, values: Sequence[Any]
+) -> Mutation:
     """Build a mutation that changes one option of a random layer.
 
-    `kinds` selects the eligible layer types, `key` names the option, and `values` lists its choices.
+    `is_eligible` selects the eligible layer types, `key` names the option, and `values` lists its choices.
     """
 
-    def change(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
-        index = _pick_random_index([i for i, layer in enumerate(layers) if kinds(layer)], rng)
+    def mutate_random_layer(layers: list[dict[str, Any]], rng: np.random.Generator) -> list[dict[str, Any]] | None:
+        index = _pick_random_index([i for i, layer in enumerate(layers) if is_eligible(layer)], rng)
         if index is None:
             return None
         others = [value for value in values if value != layers[index].get(key)]
@@ -72,10 +74,10 @@ def _build_field_mutation(kinds: Callable[[Mapping[str, Any]], bool], key: str, 
         layers[index] = {"kind": value} if key == "kind" else layers[index] | {key: value}
         return layers
 
-    return change
+    return mutate_random_layer
 
 
-def _find_layer_block_slice(layers: Sequence[Mapping[str, Any]], start: int) -> slice:
+def _find_span_of_layer_and_activations(layers: Sequence[Mapping[str, Any]], start: int) -> slice:
     stop = start + 1
     while stop < len(layers) and layers[stop]["kind"] in FOLLOWERS:
         stop += 1
@@ -86,7 +88,7 @@ def _duplicate_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> 
     index = _pick_random_index(_find_hidden_layers(layers), rng)
     if index is None:
         return None
-    block = _find_layer_block_slice(layers, index)
+    block = _find_span_of_layer_and_activations(layers, index)
     return [*layers[: block.stop], *(dict(layer) for layer in layers[block]), *layers[block.stop :]]
 
 
@@ -94,7 +96,7 @@ def _remove_block(layers: list[dict[str, Any]], rng: np.random.Generator) -> lis
     hidden = _find_hidden_layers(layers)
     if len(hidden) < 2:
         return None
-    block = _find_layer_block_slice(layers, int(rng.choice(hidden)))
+    block = _find_span_of_layer_and_activations(layers, int(rng.choice(hidden)))
     return layers[: block.start] + layers[block.stop :]
 
 
@@ -112,7 +114,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     _duplicate_block,
     _remove_block,
     _toggle_batch_norm,
-    _build_field_mutation(lambda layer: isinstance(layer.get("kernel"), int), "kernel", KERNELS),
-    _build_field_mutation(lambda layer: layer["kind"] in ACTIVATIONS, "kind", ACTIVATIONS),
-    _build_field_mutation(lambda layer: layer["kind"] == "dropout", "rate", RATES),
+    _build_layer_option_mutation(lambda layer: isinstance(layer.get("kernel"), int), "kernel", KERNELS),
+    _build_layer_option_mutation(lambda layer: layer["kind"] in ACTIVATIONS, "kind", ACTIVATIONS),
+    _build_layer_option_mutation(lambda layer: layer["kind"] == "dropout", "rate", RATES),
 )

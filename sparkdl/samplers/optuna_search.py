@@ -71,7 +71,7 @@ class OptunaSearch:
         try:
             sampler = sampler_class(**{"seed": problem.seed, **self.options})
         except TypeError as e:
-            raise InvalidValueError(f"options must be arguments of {self.sampler}: {e}") from e
+            raise InvalidValueError(f"OptunaSearch options must be arguments of {self.sampler}: {e}") from e
         verbosity = optuna.logging.get_verbosity()
         optuna.logging.set_verbosity(optuna.logging.WARNING)  # silences the "study created" message
         try:
@@ -89,7 +89,7 @@ class _StudyAdapter:
     def __init__(self, study: Any, problem: SearchProblem, trials: int) -> None:
         self.study, self.trials = study, trials
         self.space = problem.space.distributions
-        self.distributions = {key: _convert_distribution(distribution) for key, distribution in self.space.items()}
+        self.distributions = {key: _to_optuna_distribution(distribution) for key, distribution in self.space.items()}
         self.optuna_numbers: dict[int, int] = {}  # sparkdl trial number -> Optuna trial
         self.reported: set[int] = set()
 
@@ -104,7 +104,7 @@ class _StudyAdapter:
         trial = self.study.ask(self.distributions)
         trial.set_user_attr(NUMBER, number)
         self.optuna_numbers[number] = trial.number
-        return Trial(number, {key: _decode_param(dist, trial.params[key]) for key, dist in self.space.items()})
+        return Trial(number, {key: _from_optuna_param(dist, trial.params[key]) for key, dist in self.space.items()})
 
     def _report_result(self, result: FinishedTrial) -> None:
         from optuna.trial import TrialState, create_trial
@@ -114,7 +114,7 @@ class _StudyAdapter:
         if number in self.optuna_numbers:
             self.study.tell(self.optuna_numbers[number], **outcome)
             return
-        params = self._encode_params(result.trial.values)  # after a resume, the storage may already hold this trial
+        params = self._to_optuna_params(result.trial.values)  # after a resume, the storage may already hold this trial
         stored = [t for t in self.study.trials if t.user_attrs.get(NUMBER) == number and t.params == params]
         if not stored:
             state = TrialState.FAIL if failed else TrialState.COMPLETE
@@ -127,31 +127,33 @@ class _StudyAdapter:
         elif not stored[-1].state.is_finished():
             self.study.tell(stored[-1].number, **outcome)
 
-    def _encode_params(self, values: Values) -> dict[str, Any]:
+    def _to_optuna_params(self, values: Values) -> dict[str, Any]:
         """Convert a trial's values to Optuna params."""
         return {
-            key: _encode_choices(distribution)[distribution.values.index(values[key])]
+            key: _to_optuna_choices(distribution)[distribution.values.index(values[key])]
             if isinstance(distribution, OneOf)
             else values[key]
             for key, distribution in self.space.items()
         }
 
 
-def _convert_distribution(distribution: Distribution) -> Any:
+def _to_optuna_distribution(distribution: Distribution) -> Any:
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
     if isinstance(distribution, OneOf):
-        return CategoricalDistribution(_encode_choices(distribution))
+        return CategoricalDistribution(_to_optuna_choices(distribution))
     assert isinstance(distribution, Uniform | LogUniform | Integers | LogIntegers)
     kind = IntDistribution if isinstance(distribution, Integers | LogIntegers) else FloatDistribution
     return kind(distribution.low, distribution.high, log=distribution.log)
 
 
-def _encode_choices(distribution: OneOf) -> list[Any]:
+def _to_optuna_choices(distribution: OneOf) -> list[Any]:
     """Convert choices to the scalars that Optuna accepts, encoding lists and dicts as JSON."""
     plain = (type(None), bool, int, float, str)
     return [value if isinstance(value, plain) else json.dumps(value) for value in distribution.values]
 
 
-def _decode_param(distribution: Distribution, param: Any) -> Any:
-    return distribution.values[_encode_choices(distribution).index(param)] if isinstance(distribution, OneOf) else param
+def _from_optuna_param(distribution: Distribution, param: Any) -> Any:
+    return (
+        distribution.values[_to_optuna_choices(distribution).index(param)] if isinstance(distribution, OneOf) else param
+    )

@@ -62,19 +62,19 @@ class PopulationBased:
             if missing and step == 1:
                 return Trial(missing[0], problem.draw(missing[0]), share)
             if missing:
-                before = [result for result in finished if result.trial.share == (step - 1) / self.steps]
+                previous_round = [result for result in finished if result.trial.share == (step - 1) / self.steps]
                 return (
-                    self._create_next_trial_for_member(problem, missing[0], step, before)
-                    if len(before) == self.members
+                    self._create_next_trial_for_member(problem, missing[0], step, previous_round)
+                    if len(previous_round) == self.members
                     else None
                 )
         return None
 
     def _create_next_trial_for_member(
-        self, problem: SearchProblem, number: int, step: int, before: Sequence[FinishedTrial]
+        self, problem: SearchProblem, number: int, step: int, previous_round: Sequence[FinishedTrial]
     ) -> Trial | None:
         """Create a population member's next trial, which resumes its own checkpoint or that of a better member."""
-        ranked = sort_by_cost(before)
+        ranked = sort_by_cost(previous_round)
         if not ranked:  # every trial has failed
             return None
         count = max(1, int(self.quantile * self.members))

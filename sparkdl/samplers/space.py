@@ -193,7 +193,8 @@ class Space:
         for key, distribution in values.items():
             if not isinstance(distribution, Distribution | list | tuple):
                 raise InvalidValueError(
-                    f"{key}: give a list of values, or a distribution such as LogUniform(0.001, 0.1)."
+                    f"Search space entry {key}: give a list of values, or a distribution such as LogUniform(0.001, "
+                    f"0.1); got {type(distribution).__name__}."
                 )
         return cls({key: v if isinstance(v, Distribution) else OneOf(tuple(v)) for key, v in values.items()})
 

@@ -96,7 +96,7 @@ def distill(
     encoding: dict[str, Any] = {"labels": info.labels, "preprocess": info.preprocess, "info": info}
     placement = build_shard_placement(strategy, training)
     options: dict[str, Any] = {"valid": valid, "workers": workers, "master": backend, "placement": placement}
-    with materialize_shards(data, _build_student_spec(info, valid is not None), **encoding, **options) as (
+    with materialize_shards(data, _build_student_data_spec(info, valid is not None), **encoding, **options) as (
         executor,
         shards,
     ):
@@ -109,11 +109,13 @@ def distill(
     return DistillationResult(model, metrics[0], metrics[1], sizes)
 
 
-def _build_student_spec(info: DataInfo, held_out: bool) -> DataSpec:
+def _build_student_data_spec(info: DataInfo, has_validation_data: bool) -> DataSpec:
     """Build a DataSpec that reproduces the teacher's preprocessing and validation split."""
     old = info.spec
     spec = replace(info.evaluation_spec, key=old.key, text=old.text, standardize_target=old.standardize_target)
-    return spec if held_out else replace(spec, valid_fraction=old.valid_fraction, valid_column=old.valid_column)
+    return (
+        spec if has_validation_data else replace(spec, valid_fraction=old.valid_fraction, valid_column=old.valid_column)
+    )
 
 
 def _evaluate_on_validation_set(task: FitSpec, model: TrainedModel, shards: Shards, backend: Backend) -> dict[str, Any]:

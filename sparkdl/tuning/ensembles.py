@@ -49,7 +49,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
     if not models:
         raise ConfigError("An ensemble needs at least one model; got none.")
     first = models[0]
-    losses = [_unwrap_member_loss(model.model.loss) for model in models]
+    losses = [_unwrap_ensemble_loss(model.model.loss) for model in models]
     plain = [unwrap_loss(loss) for loss in losses]
     for i, model in enumerate(models):
         if not have_same_encoding(model.data, first.data) or type(plain[i]) is not type(plain[0]):
@@ -86,8 +86,8 @@ def have_same_encoding(a: DataInfo, b: DataInfo) -> bool:
     return same and a.preprocess.to_json() == b.preprocess.to_json()
 
 
-def _unwrap_member_loss(loss: Loss) -> Loss:
-    """Unwrap `MemberMean`, in case the model is itself an ensemble."""
+def _unwrap_ensemble_loss(loss: Loss) -> Loss:
+    """Return the loss of a single member if `loss` averages over an ensemble, and otherwise `loss` itself."""
     return loss.loss if isinstance(loss, MemberMean) else loss
 
 
@@ -112,11 +112,17 @@ def _build_target_rescaling_layers(first: Loss, other: Loss) -> tuple[Layer, ...
 
 
 def _align_member_output_shapes(models: Sequence[Model], loss: Loss) -> tuple[list[Layer], Shape]:
-    """Return the networks and a common output shape, averaging nested ensembles if the shapes differ."""
+    """Return the networks of an ensemble's members and their common output shape.
+
+    If the shapes differ, each member that is itself an ensemble gets layers that average its predictions.
+    """
     if len({model.out_shape for model in models}) == 1:
         return [model.net for model in models], models[0].out_shape
     if loss.target == "values" and loss.from_logits:
-        raise ConfigError(f"Ensembles with different member counts cannot be combined under {type(loss).__name__}.")
+        raise ConfigError(
+            f"Ensembles with different member counts cannot be combined under {type(loss).__name__}. "
+            "Use models with equal member counts."
+        )
     # softmax(log p) = p: the logarithm of the mean probabilities can serve as logits.
     mean = (Softmax(), Reduce("mean", (0,)), Log()) if loss.from_logits else (Reduce("mean", (0,)),)
     nets = [Sequential((m.net, *mean)) if isinstance(m.loss, MemberMean) else m.net for m in models]

@@ -69,7 +69,7 @@ class TrialRecord:
 
 
 def read_search_settings(files: Files, folder: str) -> dict[str, Any]:
-    """Return the settings of the search in `folder`, or {} if there is none. `Journal` reports damaged files."""
+    """Return the saved settings of the hyperparameter search in `folder`, or {} if they are missing or unreadable."""
     try:
         return dict(read_checksummed_json(files, posixpath.join(folder, SEARCH))["about"])
     except (OSError, KeyError, TypeError, ValueError):
@@ -95,7 +95,7 @@ class Journal:
         self.records = self._read_records()
 
     def add(self, record: TrialRecord, state: StateFiles | None = None) -> None:
-        """Append a record, after first saving the trial's checkpoint `state` if there is one."""
+        """Save a trial's result to the search's journal file, after first saving its checkpoint `state`, if any."""
         if state is not None:
             self._write_trial_folder(STATES, record.trial, state)
         self.records.append(record)
@@ -108,24 +108,26 @@ class Journal:
 
         `source` identifies the checkpoint as (trial number, fraction of the total epochs).
         """
-        return None if source is None else self._read_folder(STATES, source)
+        return None if source is None else self._read_trial_files(STATES, source)
 
     def save_best(self, trial: Trial, contents: Mapping[str, bytes]) -> None:
-        """Save the weights and history of one of the best trials. Call this before adding its record."""
+        """Save the weights and metric history of a top-ranked trial. Call this before recording the trial's result."""
         self._write_trial_folder(BEST, trial, contents)
         self._best_files[trial.key] = contents
 
     def load_best(self, trial: Trial) -> Mapping[str, bytes] | None:
         """Return the saved weights and history of one of the best trials, or None."""
-        return self._best_files.get(trial.key) or self._read_folder(BEST, trial.key)
+        return self._best_files.get(trial.key) or self._read_trial_files(BEST, trial.key)
 
     def prune(self, best: Sequence[Trial], over: bool = False) -> None:
         """Delete the saved weights of all but the best trials.
 
         If `over` is true, the search has finished and all checkpoints are deleted too.
         """
-        folder, names = posixpath.join(self._folder, BEST), {_format_trial_key(trial.key) for trial in best}
-        self._best_files = {key: files for key, files in self._best_files.items() if _format_trial_key(key) in names}
+        folder, names = posixpath.join(self._folder, BEST), {_format_trial_folder_name(trial.key) for trial in best}
+        self._best_files = {
+            key: files for key, files in self._best_files.items() if _format_trial_folder_name(key) in names
+        }
         for name in list_folder(self._files, folder):
             if name not in names:
                 self._files.delete(posixpath.join(folder, name))
@@ -144,26 +146,30 @@ class Journal:
         except FileNotFoundError:
             return []
         except (OSError, KeyError, TypeError, ValueError) as e:
-            raise ModelFormatError(f"The search in {path} cannot be read: {e}. Choose another tune.folder.") from e
+            raise ModelFormatError(
+                f"The search in {path} cannot be read: {e}. Choose another folder (tune.folder in a configuration "
+                "file)."
+            ) from e
         if other := describe_differences(stored_settings, self._settings):
             raise ConfigError(
-                f"{self._folder} holds another search: {'; '.join(other)}. Choose another tune.folder, or delete it."
+                f"{self._folder} holds another search: {'; '.join(other)}. "
+                "Choose another folder (tune.folder in a configuration file), or delete it."
             )
         return records
 
     def _write_trial_folder(self, kind: str, trial: Trial, contents: Mapping[str, bytes]) -> None:
-        path = posixpath.join(self._folder, kind, _format_trial_key(trial.key))
+        path = posixpath.join(self._folder, kind, _format_trial_folder_name(trial.key))
         self._files.mkdirs(posixpath.dirname(path))
         publish_folder(self._files, path, contents, overwrite=True, alone=True)
 
-    def _read_folder(self, kind: str, key: tuple[int, float]) -> dict[str, bytes] | None:
-        path = posixpath.join(self._folder, kind, _format_trial_key(key))
+    def _read_trial_files(self, kind: str, key: tuple[int, float]) -> dict[str, bytes] | None:
+        path = posixpath.join(self._folder, kind, _format_trial_folder_name(key))
         if not self._files.exists(path):
             return None
         return {name: self._files.read_bytes(posixpath.join(path, name)) for name in self._files.listdir(path)}
 
 
-def _format_trial_key(key: tuple[int, float]) -> str:
+def _format_trial_folder_name(key: tuple[int, float]) -> str:
     number, share = key
     return f"{number:05d}-{share:.6f}"
 

@@ -47,12 +47,12 @@ class SearchResult:
         return self.records[0]
 
     @property
-    def _searched_keys(self) -> list[str]:
+    def _searched_hyperparameter_names(self) -> list[str]:
         """The configuration keys that were searched."""
         return list(dict.fromkeys([*self.given, *(key for record in self.records for key in record.trial.values)]))
 
     @property
-    def _other_metrics(self) -> list[str]:
+    def _secondary_metric_names(self) -> list[str]:
         """Names of the validation metrics other than the monitored one."""
         names = dict.fromkeys(name for record in self.records for name in record.figures)
         return [name for name in names if name.startswith("val_") and name != self.monitor]
@@ -64,11 +64,19 @@ class SearchResult:
 
         rows = [
             {"trial": r.trial.number, self.monitor: r.score, "epochs": r.epochs, "seconds": r.seconds, "error": r.error}
-            | {name: r.figures.get(name) for name in self._other_metrics}
+            | {name: r.figures.get(name) for name in self._secondary_metric_names}
             | {**self.given, **r.trial.values}
             for r in self.records
         ]
-        names = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._searched_keys, "error"]
+        names = [
+            "trial",
+            self.monitor,
+            *self._secondary_metric_names,
+            "epochs",
+            "seconds",
+            *self._searched_hyperparameter_names,
+            "error",
+        ]
         return pd.DataFrame(rows, columns=names)
 
     def to_toml(self) -> DisplayText:
@@ -76,7 +84,14 @@ class SearchResult:
         return DisplayText(to_toml(self.settings))
 
     def __repr__(self) -> str:
-        head = ["trial", self.monitor, *self._other_metrics, "epochs", "seconds", *self._searched_keys]
+        head = [
+            "trial",
+            self.monitor,
+            *self._secondary_metric_names,
+            "epochs",
+            "seconds",
+            *self._searched_hyperparameter_names,
+        ]
         rows = [self._format_row(record) for record in self.records[:MAX_SHOWN_TRIALS]]
         lines = [format_table([head, *rows], align=">")]
         failures = [r for r in self.records if r.error is not None]
@@ -88,16 +103,21 @@ class SearchResult:
 
     def _format_row(self, record: TrialRecord) -> list[str]:
         score = "failed" if record.score is None else f"{record.score:.4f}"
-        others = (f"{record.figures[name]:.4f}" if name in record.figures else "" for name in self._other_metrics)
+        others = (
+            f"{record.figures[name]:.4f}" if name in record.figures else "" for name in self._secondary_metric_names
+        )
         hyperparameters = {**self.given, **record.trial.values}
-        values = (_format_cell(hyperparameters[key]) if key in hyperparameters else "" for key in self._searched_keys)
+        values = (
+            _format_table_cell(hyperparameters[key]) if key in hyperparameters else ""
+            for key in self._searched_hyperparameter_names
+        )
         epochs = f"{record.epochs}/{record.total}"
         return [str(record.trial.number), score, *others, epochs, f"{record.seconds:.1f}", *values]
 
 
 def format_trial_line(record: TrialRecord) -> str:
     """Format a trial's score, epochs, duration and hyperparameters as one line of progress output."""
-    values = "  ".join(f"{key} {_format_cell(value)}" for key, value in record.trial.values.items()) or "baseline"
+    values = "  ".join(f"{key} {_format_table_cell(value)}" for key, value in record.trial.values.items()) or "baseline"
     if record.error is not None:
         return f"trial {record.trial.number}  failed: {record.error}  {values}"
     epochs = f"epoch {record.epochs}/{record.total}"
@@ -110,23 +130,27 @@ def to_toml(tables: Mapping[str, Any]) -> str:
     """Format a dict of sections as TOML."""
     parts = []
     for section, table in tables.items():
-        lines = [f"{_format_key(key)} = {_format_value(value)}" for key, value in table.items()]
+        lines = [f"{_format_toml_key(key)} = {_format_toml_value(value)}" for key, value in table.items()]
         parts.append("\n".join([f"[{section}]", *lines]))
     return "\n\n".join(parts)
 
 
-def _format_cell(value: Any) -> str:
-    text = _format_value(value)
+def _format_table_cell(value: Any) -> str:
+    text = _format_toml_value(value)
     return text if len(text) <= MAX_CELL_CHARS else f"{text[: MAX_CELL_CHARS - 3]}..."
 
 
-def _format_key(key: str) -> str:
+def _format_toml_key(key: str) -> str:
     return key if key.isidentifier() and key.isascii() else json.dumps(key, ensure_ascii=False)
 
 
-def _format_value(value: Any) -> str:
+def _format_toml_value(value: Any) -> str:
     if isinstance(value, Mapping):
-        return "{ " + ", ".join(f"{_format_key(key)} = {_format_value(item)}" for key, item in value.items()) + " }"
+        return (
+            "{ "
+            + ", ".join(f"{_format_toml_key(key)} = {_format_toml_value(item)}" for key, item in value.items())
+            + " }"
+        )
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_format_value, value)) + "]"
+        return "[" + ", ".join(map(_format_toml_value, value)) + "]"
     return str(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)

@@ -129,7 +129,7 @@ class TrialScheduler:
         with self._changed:
             if outcome.stop_reason == INTERRUPTED or (self.stop_reason is not None and outcome.error is not None):
                 return
-            record = _build_record(trial, outcome, self._monitor)
+            record = _build_trial_record(trial, outcome, self._monitor)
             best = [leader.trial for leader in self.rank_trials(record)[: self.best] if leader.score is not None]
             if outcome.error is None and trial in best:
                 self.journal.save_best(trial, self._files(trial, outcome))
@@ -150,7 +150,7 @@ class TrialScheduler:
         return FinishedTrial(record.trial, math.inf if value is None else -self._sign * value)
 
 
-def _build_record(trial: Trial, outcome: TrialOutcome, monitor: str) -> TrialRecord:
+def _build_trial_record(trial: Trial, outcome: TrialOutcome, monitor: str) -> TrialRecord:
     if outcome.error is not None:
         error = redact_text(outcome.error)
         log.info("trial %d failed: %s", trial.number, error)

@@ -206,7 +206,7 @@ def run_search(
         ConfigError: If a key or value is invalid, or there is no validation data.
         TrainingError: If all trials fail.
     """
-    settings = _resolve_settings(data, settings, tune)
+    settings = _validate_and_adapt_settings_to_data(data, settings, tune)
     backend = create_backend(data, tune.workers, master)
     start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
     with ExitStack() as stack:
@@ -214,7 +214,7 @@ def run_search(
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
         detect = settings.to_fit_settings().detects_text and not {"model", "model.name"} & {*tune.space.distributions}
-        settings = _reuse_stored_defaults_version(settings, start.known, read_search_settings(files, folder))
+        settings = _pin_default_hyperparameters_version(settings, start.known, read_search_settings(files, folder))
         shard_cache = stack.enter_context(
             ShardCache(
                 data,
@@ -228,7 +228,7 @@ def run_search(
         )
         trials = TrialFactory(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
         info = _prepare_data(trials)
-        journal = Journal(files, folder, _describe_search(trials, info))
+        journal = Journal(files, folder, _collect_settings_for_resume_check(trials, info))
         slots = _create_trial_executor(trials, backend, stack)
         run = TrialScheduler(
             journal,
@@ -243,7 +243,7 @@ def run_search(
             lambda: not isinstance(backend, BaseSparkBackend) or backend.is_running,
         )
         run.run_all(partial(InheritableThread, session=data.sparkSession) if isinstance(data, DataFrame) else Thread)
-        result = _build_result(trials, run)
+        result = _build_search_result(trials, run)
     if on_interrupt == "raise":
         propagate_signal(run.signal, f"the search was interrupted after {len(run.journal.records)} trials", result)
     if result is None:
@@ -251,7 +251,9 @@ def run_search(
     return result
 
 
-def _resolve_settings(data: TrainingData, settings: TrialSettings, tune: TuneConfig) -> TrialSettings:
+def _validate_and_adapt_settings_to_data(
+    data: TrainingData, settings: TrialSettings, tune: TuneConfig
+) -> TrialSettings:
     """Validate the search space, and adapt the label, loss and features to the columns of the data."""
     if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
         raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
@@ -263,16 +265,16 @@ def _resolve_settings(data: TrainingData, settings: TrialSettings, tune: TuneCon
     return settings
 
 
-def _reuse_stored_defaults_version(
-    settings: TrialSettings, known: DataInfo | None, stored: Mapping[str, Any]
+def _pin_default_hyperparameters_version(
+    settings: TrialSettings, pretrained_info: DataInfo | None, saved_settings: Mapping[str, Any]
 ) -> TrialSettings:
-    """Return the trial settings pinned to the version of the default hyperparameters that was used before.
+    """Return trial settings that keep an earlier run's default hyperparameters, which can change between releases.
 
-    A resumed search takes the version from its saved settings, `stored`. Otherwise the version comes from `known`, the
-    data description of the model being fine-tuned, if there is one.
+    A resumed search takes the version of the defaults from `saved_settings`. A search that fine-tunes a model takes
+    it from that model's dataset metadata, `pretrained_info`.
     """
-    spec = settings.data if known is None else known.spec
-    version = stored.get("data.defaults_version", 1) if stored else spec.defaults_version
+    spec = settings.data if pretrained_info is None else pretrained_info.spec
+    version = saved_settings.get("data.defaults_version", 1) if saved_settings else spec.defaults_version
     return replace(settings, data=replace(settings.data, defaults_version=version))
 
 
@@ -282,7 +284,10 @@ def _print_progress(lines: ThrottledWriter, record: TrialRecord) -> None:
 
 
 def _prepare_data(trials: TrialFactory) -> DataInfo:
-    """Prepare the data and return its description. Raise ConfigError if the monitored metric is unavailable."""
+    """Preprocess and cache a search's dataset, and return its metadata, such as shapes and row counts.
+
+    Raise ConfigError if the metric that ranks the trials cannot be computed.
+    """
     info = trials.info(trials.settings)
     if not info.valid_rows and trials.monitor.startswith("val_"):
         raise ConfigError(
@@ -291,12 +296,15 @@ def _prepare_data(trials: TrialFactory) -> DataInfo:
     metrics = () if trials.baseline_fit_spec is None else trials.baseline_fit_spec.metrics.names
     names = [*metrics, *(f"val_{name}" for name in metrics if info.valid_rows)]
     if names and trials.monitor not in names:
-        raise ConfigError(f"tune.monitor must name one of {', '.join(names)}; got {trials.monitor}.")
+        raise ConfigError(
+            f"{trials.settings.format_option_name('monitor')} must name one of {', '.join(names)}; "
+            f"got {trials.monitor}."
+        )
     return info
 
 
-def _describe_search(trials: TrialFactory, info: DataInfo) -> dict[str, Any]:
-    """Collect the settings that identify a search. The trial count is excluded, so a search can be extended."""
+def _collect_settings_for_resume_check(trials: TrialFactory, info: DataInfo) -> dict[str, Any]:
+    """Collect the settings that must be unchanged for a search to resume. The number of trials may change."""
     sampler = flatten_settings(**{"tune.sampler": trials.tune.sampler})
     sampler.pop("tune.sampler.trials", None)
     space = {f"tune.space.{key}": str(distribution) for key, distribution in trials.tune.space.distributions.items()}
@@ -327,22 +335,22 @@ def _serialize_trial(trials: TrialFactory, trial: Trial, outcome: TrialOutcome) 
     return {WEIGHTS: pack(layout.views(outcome.params)), HISTORY: History(outcome.history).to_json().encode()}
 
 
-def _build_result(trials: TrialFactory, run: TrialScheduler) -> SearchResult | None:
+def _build_search_result(trials: TrialFactory, scheduler: TrialScheduler) -> SearchResult | None:
     """Build the search result. Return None if the search stopped before any trial finished.
 
     Raise TrainingError if all trials failed.
     """
-    records = run.rank_trials()
-    best = [record.trial for record in records[: run.best] if record.score is not None]
+    records = scheduler.rank_trials()
+    best = [record.trial for record in records[: scheduler.best] if record.score is not None]
     if not best:
-        if run.stop_reason is not None:
+        if scheduler.stop_reason is not None:
             return None
         shown = "; ".join(f"trial {record.trial.number}: {record.error}" for record in records[:MAX_SHOWN_FAILURES])
         raise TrainingError(f"All {len(records)} trials have failed. {shown}")
-    models = [trials.model(trial.values, run.journal.load_best(trial) or {}) for trial in best]
-    run.journal.prune(best, over=run.stop_reason is None)
+    models = [trials.model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best]
+    scheduler.journal.prune(best, over=scheduler.stop_reason is None)
     model = (
         models[0] if len(models) == 1 else ensemble([m for m in models if have_same_encoding(m.data, models[0].data)])
     )
     settings = trials.tables(best[0].values)
-    return SearchResult(model, tuple(records), trials.monitor, settings, run.stop_reason, trials.given)
+    return SearchResult(model, tuple(records), trials.monitor, settings, scheduler.stop_reason, trials.given)

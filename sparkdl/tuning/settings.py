@@ -25,22 +25,21 @@ from sparkdl.train import Callback, Metric, Training
 
 __all__ = ["TrialSettings"]
 
-SOURCE = "tune.space"  # prefix of error messages
-
 
 @dataclass(frozen=True)
 class TrialSettings:
-    """The training configuration of one trial. None leaves a choice to the model's preset.
+    """The training configuration of one hyperparameter trial. Options left as None use the model's defaults.
 
     Args:
         data: The columns and their preprocessing.
         model: A ModelConfig, a layer, or a builder function `(in_shape, classes) -> Layer`.
         loss: Loss function to train with.
-        optimizer: An optimizer, or a dict of overrides for the preset's optimizer.
-        schedule: A learning rate schedule, or a dict of overrides for the preset's schedule.
+        optimizer: An optimizer, or a dict of overrides for the model's default optimizer.
+        schedule: A learning rate schedule, or a dict of overrides for the model's default schedule.
         training: Epochs, batch size, metrics and the other options of the [training] configuration section.
         strategy: The distributed strategy for trials with several workers.
         callbacks: Callbacks in addition to those configured in `training`.
+        python_errors: Whether error messages use Python's syntax and argument names instead of a TOML file's.
     """
 
     data: DataSpec
@@ -51,6 +50,7 @@ class TrialSettings:
     training: TrainingConfig = field(default_factory=TrainingConfig)
     strategy: Strategy = field(default_factory=Auto)
     callbacks: tuple[Callback, ...] = ()
+    python_errors: bool = field(default=True, kw_only=True, compare=False, repr=False)
 
     @classmethod
     def of(
@@ -108,7 +108,9 @@ class TrialSettings:
         """
         chosen = {name: config.chosen(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
-        return cls(config.data.spec, model, **chosen, training=config.training, strategy=config.strategy)
+        return cls(
+            config.data.spec, model, **chosen, training=config.training, strategy=config.strategy, python_errors=False
+        )
 
     def with_overrides(self, values: Values) -> TrialSettings:
         """Return a copy with the dotted keys in `values` overridden.
@@ -123,11 +125,11 @@ class TrialSettings:
         for key, value in values.items():
             section, _, rest = key.partition(".")
             if section not in SECTIONS:
-                raise ConfigLocation(SOURCE).build_unknown_key_error(key, SECTIONS)
+                raise self._error_location.build_unknown_key_error(key, SECTIONS)
             sections.setdefault(section, {})[rest] = value
         updated = self
         for section, keys in sections.items():
-            updated = updated._override_section(section, keys)
+            updated = updated._override_config_section(section, keys)
         return updated
 
     def check(self, space: Space) -> None:
@@ -145,14 +147,16 @@ class TrialSettings:
 
     @property
     def model_preset(self) -> TabularRecipe | None:
-        """The model's preset of training defaults, if it has one."""
+        """The default architecture and training settings of the built-in "tabular" model, or None for other models."""
         return find_preset(self.model) if isinstance(self.model, ModelConfig) else None
 
     def get_builder_arguments(self, info: DataInfo) -> dict[str, Any]:
-        """Return the network builder's arguments, including defaults. Empty for a built network.
+        """Return the arguments, including defaults, of the function that builds the network.
+
+        The dict is empty if the network was given as a layer instead of a function.
 
         Args:
-            info: Description of the training data, from which a preset derives its defaults.
+            info: Description of the training data, on which the tabular model's defaults depend.
         """
         if self.model_preset is not None:
             return self.model_preset.choose_network_arguments(info)
@@ -161,7 +165,7 @@ class TrialSettings:
         return {} if isinstance(self.model, Layer) else get_parameter_defaults(self.model)
 
     def to_fit_settings(self) -> FitSettings:
-        """Convert to FitSettings. Every epoch is validated, since a trial may stop after any epoch."""
+        """Return this trial's settings for `fit`, with validation after every epoch, since a trial may stop early."""
         net = self.model_preset or (self.model.net if isinstance(self.model, ModelConfig) else self.model)
         callbacks = (*self.training.callbacks, *self.callbacks)
         chosen = self.loss, self.optimizer, self.schedule, replace(self.training.settings, validate_every=1)
@@ -173,37 +177,58 @@ class TrialSettings:
         flat = flatten_settings(**{name: getattr(self, name) for name in names}, training=self.training.settings)
         return {**flat, "training.epochs": self.training.settings.epochs}
 
-    def _override_section(self, section: str, keys: Mapping[str, Any]) -> TrialSettings:
+    def format_option_name(self, name: str) -> str:
+        """Spell a search option for an error message, as the caller wrote it.
+
+        Args:
+            name: An argument of `search`, such as "monitor".
+
+        Returns:
+            The name itself for Python callers, or its key in a configuration file, such as "tune.monitor".
+        """
+        return name if self.python_errors else f"tune.{name}"
+
+    @property
+    def _error_location(self) -> ConfigLocation:
+        return ConfigLocation(self.format_option_name("space"), python=self.python_errors)
+
+    def _override_config_section(self, section: str, keys: Mapping[str, Any]) -> TrialSettings:
+        where = self._error_location
         if section == "model":
-            return replace(self, model=_override_model(self.model, keys))
+            return replace(self, model=_apply_model_overrides(self.model, keys, where))
         value = getattr(self, section)
         if section in UNNAMED and (value is None or isinstance(value, Mapping)) and not {"", "name"} & keys.keys():
-            apply_overrides(section, UNNAMED[section], keys, SOURCE)  # only validates the keys
+            apply_overrides(
+                section, UNNAMED[section], keys, where.source, python=where.python
+            )  # only validates the keys
             new: Any = {**(value or {}), **keys}
             return replace(self, **{section: new})
         default_classes = {"loss": SoftmaxCrossEntropy, "optimizer": Adam, "schedule": ConstantRate}
         old = default_classes[section]() if value is None or isinstance(value, Mapping) else value
-        return replace(self, **{section: apply_overrides(section, old, keys, SOURCE)})
+        return replace(self, **{section: apply_overrides(section, old, keys, where.source, python=where.python)})
 
 
-def _override_model(model: Any, keys: Mapping[str, Any]) -> Any:
+def _apply_model_overrides(model: Any, keys: Mapping[str, Any], where: ConfigLocation) -> Any:
     """Apply "model.*" overrides, which change the builder's arguments or select another network."""
     if isinstance(model, ModelConfig):
-        return apply_overrides("model", model, keys, SOURCE)
+        return apply_overrides("model", model, keys, where.source, python=where.python)
     if "" in keys or {"name", "layers"} & {*find_network_keys(keys)}:
-        return apply_overrides("model", ModelConfig("mlp"), keys, SOURCE)
+        return apply_overrides("model", ModelConfig("mlp"), keys, where.source, python=where.python)
     if isinstance(model, Layer) or not callable(model):
         raise ConfigError(
-            f"{SOURCE}: cannot search model.{next(iter(keys))}, because the network is already built. Pass a zoo name "
+            f"{where.source}: cannot search model.{next(iter(keys))}, because the network is already built. "
+            "Pass a zoo name "
             "or a builder function (in_shape, classes, ...) -> Layer instead."
         )
-    return _bind_arguments(model, keys)
+    return _bind_model_builder_arguments(model, keys, where)
 
 
-def _bind_arguments(build: Callable[..., Any], keys: Mapping[str, Any]) -> Callable[..., Any]:
+def _bind_model_builder_arguments(
+    build: Callable[..., Any], keys: Mapping[str, Any], where: ConfigLocation
+) -> Callable[..., Any]:
     parameters = inspect.signature(build).parameters
     if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         for key in keys:
             if key not in parameters:
-                raise ConfigLocation(SOURCE, "model").build_unknown_key_error(key, list(parameters)[2:])
+                raise where.at("model").build_unknown_key_error(key, list(parameters)[2:])
     return functools.partial(build, **keys)

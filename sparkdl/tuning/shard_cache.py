@@ -1,4 +1,4 @@
-"""A cache of materialized shards, shared by all trials with the same preprocessing."""
+"""Cache the preprocessed data files that hyperparameter trials share."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class ShardCache:
         data: Training data, in any form that `fit` accepts.
         valid: Separate validation data.
         classes: All labels in index order, if the data may lack some.
-        start: The initial weights, whose classes and feature scaling are reused.
+        start: The pretrained model to start from, whose classes and feature scaling are reused.
         workers: Number of workers per trial.
         master: The local backend, "threads" or "processes".
         detect_text: Whether new models detect free text and sparse vector columns.
@@ -57,7 +57,7 @@ class ShardCache:
         self._stack, self._lock = ExitStack(), threading.Lock()
 
     def get(self, spec: DataSpec, placement: Callable[[int], Placement], copy: int = 0) -> tuple[Backend, Shards]:
-        """Return the backend and the shards for a trial, materializing them on first use.
+        """Return a trial's execution backend and preprocessed data shards, writing the shard files on first use.
 
         Args:
             spec: The feature and label columns and their preprocessing.

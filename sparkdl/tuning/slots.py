@@ -27,7 +27,7 @@ GRACE_S = 60.0  # a trial counts as hung after twice its timeout plus this
 
 
 class TrialSlots(Protocol):
-    """An executor for up to `count` concurrent trials. `run` is called from that many threads."""
+    """Interface for running up to `count` hyperparameter trials at once, each submitted from its own thread."""
 
     @property
     def count(self) -> int: ...
@@ -65,7 +65,7 @@ class ThreadSlots:
 
 
 class _StopOnEvent(Callback):
-    """Interrupts a fit once the event is set."""
+    """Callback that interrupts training once a `threading.Event` is set."""
 
     def __init__(self, event: threading.Event) -> None:
         self.event = event
@@ -104,12 +104,14 @@ class ProcessSlots:
         with self._lock:
             self._stopped = True
             for worker in self._workers:
-                worker.end()
+                worker.kill()
 
     def _start_worker(self) -> _TrialProcess:
         with self._lock:
             if self._stopped:
-                raise TrainingError("the search was stopped")
+                raise TrainingError(
+                    "The trial was canceled before it began, because the hyperparameter search was stopped."
+                )
             self._workers.append(_TrialProcess(f"sparkdl-trials-{len(self._workers)}"))
             return self._workers[-1]
 
@@ -119,7 +121,7 @@ class _TrialProcess:
 
     def __init__(self, name: str) -> None:
         self._pipe, child_end = Pipe()
-        self._process = new_process(_serve_trials, (child_end,), name)
+        self._process = new_process(_run_trials_from_pipe, (child_end,), name)
         self._process.start()
         child_end.close()  # so that the connection closes when the process exits
 
@@ -135,15 +137,15 @@ class _TrialProcess:
         except (EOFError, OSError):
             self._process.join(GRACE_S)
             reason = f"the trial process ended with exit code {self._process.exitcode}"
-        self.end()
+        self.kill()
         raise TrainingError(reason)
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the process."""
         self._process.kill()
 
 
-def _serve_trials(pipe: Connection) -> None:
+def _run_trials_from_pipe(pipe: Connection) -> None:
     """Run the trials received on the pipe and send back their outcomes, until the pipe closes."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     while True:

@@ -30,7 +30,7 @@ __all__ = ["SparkSlots", "localize_shard"]
 
 PART_BYTES = 64 << 20  # size of one broadcast chunk
 
-Parts = tuple[Any, ...]  # the broadcast chunks of a shard's files, in order
+BroadcastChunks = tuple[Any, ...]  # the broadcast chunks of a shard's files, in order
 
 
 class SparkSlots:
@@ -43,7 +43,7 @@ class SparkSlots:
     def __init__(self, shard_cache: ShardCache, backend: BaseSparkBackend, count: int) -> None:
         self.count, self._shard_cache, self._backend = count, shard_cache, backend
         self._lock, self._sending, self._stack = threading.Lock(), threading.Lock(), ExitStack()
-        self._parts: dict[str, Parts] = {}
+        self._parts: dict[str, BroadcastChunks] = {}
         self._running, self._stopped = set[JobTracker](), False
 
     def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
@@ -53,20 +53,24 @@ class SparkSlots:
         parts = self._broadcast_shard(shards)
         jobs, limit, timed_out = self._backend.create_job_tracker(), 2 * job.timeout_s + GRACE_S, threading.Event()
 
-        def give_up() -> None:
+        def cancel_on_timeout() -> None:
             timed_out.set()
             jobs.cancel()
 
-        timer = threading.Timer(min(limit, threading.TIMEOUT_MAX), give_up)
+        timer = threading.Timer(min(limit, threading.TIMEOUT_MAX), cancel_on_timeout)
         timer.daemon = True
         with self._backend.share((job, shards.handles[0]._replace(stats=""))) as shared, jobs:
             with self._lock:
                 if self._stopped:
-                    raise TrainingError("the search was stopped")
+                    raise TrainingError(
+                        "The trial was canceled before it began, because the hyperparameter search was stopped."
+                    )
                 self._running.add(jobs)
             timer.start()
             try:
-                (outcome,) = self._backend.run_tasks(partial(_run_trial, shared, parts), 1, "sparkdl: a trial")
+                (outcome,) = self._backend.run_tasks(
+                    partial(_run_trial_in_spark_task, shared, parts), 1, "sparkdl: a trial"
+                )
                 return outcome
             except SPARK_ERRORS as e:
                 raise (
@@ -87,8 +91,11 @@ class SparkSlots:
                 for jobs in self._running:
                     jobs.cancel()
 
-    def _broadcast_shard(self, shards: SparkShards) -> Parts:
-        """Broadcast a shard's files in chunks, once. Return () if all executors share this host."""
+    def _broadcast_shard(self, shards: SparkShards) -> BroadcastChunks:
+        """Broadcast the dataset's files to the executors in chunks, and return the cached broadcast variables.
+
+        Return () if all executors run on this host and can read the files directly.
+        """
         if self._backend.slots().within != "cluster":
             return ()
         train, valid = shards.handles[0][1:3]
@@ -97,8 +104,8 @@ class SparkSlots:
                 offsets = [
                     (i, at) for i, piece in enumerate((train, valid)) for at in range(0, piece.bytes, PART_BYTES)
                 ]
-                reads = (partial(_read_chunk, i, at) for i, at in offsets)
-                data = (self._backend.tree_aggregate(shards, read, _fail_on_unexpected_merge, 1) for read in reads)
+                reads = (partial(_read_shard_file_chunk, i, at) for i, at in offsets)
+                data = (self._backend.tree_aggregate(shards, read, _fail_if_results_are_merged, 1) for read in reads)
                 self._parts[train.path] = tuple(self._stack.enter_context(self._backend.share(part)) for part in data)
                 folders = {os.path.basename(os.path.dirname(piece.path)) for piece in (train, valid) if piece.path}
                 self._stack.callback(self._delete_shard_copies, folders)
@@ -116,10 +123,10 @@ class SparkSlots:
         self._stack.close()
 
 
-def _run_trial(shared: Any, parts: Parts, _: int) -> TrialOutcome:
+def _run_trial_in_spark_task(broadcast_job: Any, shard_chunks: BroadcastChunks, _: int) -> TrialOutcome:
     """Run one trial inside a Spark task."""
-    job, handle = shared.value
-    outcome: TrialOutcome = job(LocalBackend(), LocalShards((localize_shard(handle, parts),), job.task.info, ""))
+    job, handle = broadcast_job.value
+    outcome: TrialOutcome = job(LocalBackend(), LocalShards((localize_shard(handle, shard_chunks),), job.task.info, ""))
     exclude_modules_from_gc()
     return outcome
 
@@ -142,24 +149,26 @@ def localize_shard(handle: ShardHandle, parts: Sequence[Any]) -> ShardHandle:
     return handle._replace(train=pieces[0], valid=pieces[1])
 
 
-def _write_chunks(path: str, parts: Iterable[Any]) -> None:
+def _write_chunks(path: str, chunks: Iterable[Any]) -> None:
     """Write chunks to a file atomically, since other tasks on the host may be writing it too."""
     os.makedirs(os.path.dirname(path), exist_ok=True)
     draft = make_temporary_path(path)
     with open(draft, "wb") as f:
-        for part in parts:
-            f.write(part.read_once())
+        for chunk in chunks:
+            f.write(chunk.read_once())
     os.replace(draft, path)
 
 
-def _read_chunk(which: int, start: int, handle: ShardHandle) -> Array:
-    """Read one chunk of a shard's training file (`which` = 0) or validation file (1)."""
-    piece = (handle.train, handle.valid)[which]
+def _read_shard_file_chunk(file_index: int, start: int, shard: ShardHandle) -> Array:
+    """Read a chunk at byte offset `start` from a data shard's training file (index 0) or validation file (index 1)."""
+    piece = (shard.train, shard.valid)[file_index]
     return np.fromfile(piece.path, np.uint8, PART_BYTES, offset=start)
 
 
-def _fail_on_unexpected_merge(a: Array, b: Array) -> Array:
-    raise AssertionError("A job over a single shard has no results to merge.")
+def _fail_if_results_are_merged(a: Array, b: Array) -> Array:
+    raise AssertionError(
+        "Internal error: the search's dataset must be a single shard, but Spark returned results for several."
+    )
 
 
 def _remove_folders(folders: set[str], _: int) -> None:

@@ -95,7 +95,7 @@ class TrialJob:
 
     @property
     def placement(self) -> Callable[[int], Placement]:
-        """The function that maps the number of workers to the assignment of rows to workers."""
+        """A function that takes the number of workers and returns which data partitions each worker reads."""
         return build_shard_placement(self.strategy, self.task.training)
 
     def __call__(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback] = ()) -> TrialOutcome:
@@ -118,7 +118,7 @@ class TrialJob:
             saved.restore(run, same=False)
         total = task.training.epochs
         until = min(total, max(run.epoch + 1, round(self.share * total)))
-        stoppers = (_Deadline(self.timeout_s), _StopAfterEpochs(until), *callbacks)
+        stoppers = (_TrialTimeoutCallback(self.timeout_s), _StopAfterEpochs(until), *callbacks)
         all_callbacks = [
             *copy.deepcopy([*self.callbacks, BestModel(self.monitor, self.mode)]),
             *stoppers,
@@ -146,7 +146,9 @@ class TrialJob:
         sign = improvement_sign(self.monitor, self.mode)
         candidates = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
         if not candidates:
-            raise TrainingError(f"{self.monitor} was NaN in every epoch")
+            raise TrainingError(
+                f"The trial's metric {self.monitor} was NaN in every epoch. Lower the learning rate, or check the data."
+            )
         best, epoch = max(candidates)
         return sign * best, -epoch
 
@@ -162,7 +164,7 @@ class _StopAfterEpochs(Callback):
             run.stop("")
 
 
-class _Deadline(Callback):
+class _TrialTimeoutCallback(Callback):
     """Callback that raises TrainingError once a time limit has passed."""
 
     def __init__(self, seconds: float) -> None:
@@ -170,7 +172,10 @@ class _Deadline(Callback):
 
     def step_end(self, run: TrainState, logs: Mapping[str, Any]) -> None:
         if time.monotonic() - self.started > self.seconds:
-            raise TrainingError(f"the trial took longer than {self.seconds:g} s (tune.timeout_s)")
+            raise TrainingError(
+                f"the trial took longer than {self.seconds:g} s. "
+                "Increase the search's timeout_s, or train for fewer epochs."
+            )
 
 
 def _write_checkpoint(state: StateFiles, folder: str) -> None:

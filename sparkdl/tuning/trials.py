@@ -38,14 +38,14 @@ HISTORY = "history.json"
 
 @dataclass(frozen=True)
 class TrialFactory:
-    """Factory for the jobs and models of one search.
+    """Builds the training job and the resulting model for each trial of a hyperparameter search.
 
     Args:
         settings: The base configuration.
         tune: The search options.
         shard_cache: The cache of materialized data.
         start: The initial weights.
-        free: The task slots available to the search.
+        free: The Spark task slots or local cores available to the search.
         frozen: Glob patterns of parameters that are not trained.
     """
 
@@ -58,7 +58,10 @@ class TrialFactory:
 
     @cached_property
     def monitor(self) -> str:
-        """The metric that ranks trials. Raises ConfigError if the loss is searched and no metric is set."""
+        """Name of the metric that ranks trials.
+
+        Raises ConfigError if the trials use different loss functions and no common metric is available.
+        """
         recipe = self.settings.model_preset
         if self.tune.monitor is not None:
             return self.tune.monitor
@@ -66,12 +69,18 @@ class TrialFactory:
         if recipe is not None:  # the metrics of version 1 do not depend on the loss, so they compare different ones
             return recipe.monitor(self.settings.loss, version=1 if varies_loss else self.settings.data.defaults_version)
         if varies_loss:
-            raise ConfigError("Different losses are not comparable: set tune.monitor to a metric such as val_accuracy.")
+            raise ConfigError(
+                f"Different losses are not comparable: set {self.settings.format_option_name('monitor')} to a metric "
+                "such as val_accuracy."
+            )
         return "val_loss"
 
     @cached_property
     def baseline_fit_spec(self) -> FitSpec | None:
-        """The training setup without any searched values, or None if the network cannot be built without them."""
+        """The model and training options of the base configuration, before any trial overrides them.
+
+        None if the network needs an argument that only the search space supplies.
+        """
         try:
             return self.task({})
         except TypeError:
@@ -89,14 +98,14 @@ class TrialFactory:
                 if section == "model":
                     baseline[key] = self.settings.get_builder_arguments(self.baseline_fit_spec.info)[name]
                 elif not name:
-                    baseline[key] = _dump_non_defaults(section, objects[section])
+                    baseline[key] = _serialize_non_default_options(section, objects[section])
                 else:
                     table = SCHEMA.dump(objects[section], SECTIONS[section])
                     baseline[key] = functools.reduce(operator.getitem, name.split("."), table)
         return baseline
 
     def job(self, trial: Trial, state: StateFiles | None) -> tuple[DataSpec, TrialJob]:
-        """Build the job for a trial, and return it with the DataSpec that it needs."""
+        """Return a trial's preprocessing settings and its training job, which resumes from the checkpoint `state`."""
         trial_settings, tune = self.settings.with_overrides(trial.values), self.tune
         settings, strategy = trial_settings.to_fit_settings(), self._choose_strategy(trial_settings)
         readers = len(self._choose_data_placement(trial_settings)(tune.workers).partition_ranks)
@@ -111,7 +120,7 @@ class TrialFactory:
         return trial_settings.to_fit_settings().task(self.info(trial_settings), 1)[0]
 
     def info(self, trial_settings: TrialSettings) -> DataInfo:
-        """Return the dataset's description under a trial's preprocessing, materializing the data if needed."""
+        """Return the dataset's metadata, such as shapes and classes, running the trial's preprocessing if needed."""
         return self.shard_cache.get(self._build_data_spec(trial_settings), self._choose_data_placement(trial_settings))[
             1
         ].info
@@ -140,14 +149,14 @@ class TrialFactory:
         return SearchProblem(self.tune.space, seed, layers=layers, work=self._count_forward_operations)
 
     def tables(self, values: Values) -> dict[str, Any]:
-        """Return a trial's searched hyperparameters, nested like a configuration."""
+        """Return a trial's hyperparameters grouped by configuration section, such as {"optimizer": {"lr": 0.1}}."""
         trial_settings, tables = self.settings.with_overrides(values), dict[str, dict[str, Any]]()
         for key, value in {**self.given, **values}.items():
             section, _, name = key.partition(".")
             tables.setdefault(section, {})[name] = value
         objects = _collect_config_sections(trial_settings, self.task(values))
         for section in tables.keys() & {"optimizer", "schedule", "loss", "strategy"}:
-            tables[section] = _dump_non_defaults(section, objects[section], tables[section])
+            tables[section] = _serialize_non_default_options(section, objects[section], tables[section])
         if isinstance(trial_settings.model, ModelConfig) and "model" in tables and not trial_settings.model.layers:
             dumped = SCHEMA.dump(trial_settings.model, ModelConfig)
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}
@@ -158,11 +167,11 @@ class TrialFactory:
         return {section: _expand_dotted_keys(tables[section]) for section in SECTIONS if section in tables}
 
     def _build_data_spec(self, trial_settings: TrialSettings) -> DataSpec:
-        """Return the DataSpec for a trial's settings."""
+        """Return the feature columns, preprocessing and validation split that a trial uses."""
         return trial_settings.to_fit_settings().spec(trial_settings.data, self.shard_cache.held_out)
 
     def _choose_strategy(self, trial_settings: TrialSettings) -> Strategy:
-        """Choose a trial's strategy. A single worker needs no communication, so it uses TreeAggregate."""
+        """Choose a trial's distributed training strategy. One worker uses TreeAggregate, which needs no peers."""
         workers = self.tune.workers
         return TreeAggregate() if workers == 1 else trial_settings.strategy.plan(workers, self.free)[0]
 
@@ -178,7 +187,7 @@ class TrialFactory:
 
 
 def _collect_config_sections(settings: TrialSettings, task: FitSpec) -> dict[str, Any]:
-    """Return the effective object of each configuration section except [model]."""
+    """Return a trial's data, loss, optimizer, schedule, training and strategy settings by section name."""
     return {
         "data": settings.data,
         "loss": settings.loss or SoftmaxCrossEntropy(),
@@ -189,16 +198,16 @@ def _collect_config_sections(settings: TrialSettings, task: FitSpec) -> dict[str
     }
 
 
-def _dump_non_defaults(section: str, value: Any, tried: Collection[str] = ()) -> dict[str, Any]:
+def _serialize_non_default_options(section: str, value: Any, searched_keys: Collection[str] = ()) -> dict[str, Any]:
     """Convert a configuration section to plain data, keeping only non-default values and searched keys."""
     defaults = ((f, f.default if f.default_factory is MISSING else f.default_factory()) for f in fields(value))
     at_default = {f.name for f, default in defaults if getattr(value, f.name) == default}
-    at_default -= {key.partition(".")[0] for key in tried}
+    at_default -= {key.partition(".")[0] for key in searched_keys}
     return {key: item for key, item in SCHEMA.dump(value, SECTIONS[section]).items() if key not in at_default}
 
 
 def _expand_dotted_keys(table: Mapping[str, Any]) -> dict[str, Any]:
-    """Expand dotted keys into nested dicts. The key "" holds a whole section."""
+    """Expand {"a.b": 1} to {"a": {"b": 1}}. A dict under the empty key supplies initial top-level entries."""
     nested: dict[str, Any] = dict(table.get("", {}))
     for key in (key for key in table if key):
         *outer, last = key.split(".")

@@ -42,7 +42,8 @@ class Loss(ABC):
         target: "classes" if targets are class indices, or "values" if they are real numbers. Subclasses must set it.
         from_logits: Whether the loss applies a softmax or sigmoid itself, so that the network must output logits.
         comparable: Whether predictions can be compared with the targets. If False, no metrics are available.
-        of_errors: Whether the loss depends only on `z - y` and predicts z, which allows standardizing the targets.
+        of_errors: Whether the loss depends only on `output - target` and uses the raw output as its
+            prediction. The targets of such a loss can be standardized.
         unit: Factor that converts the mean loss to the data's units for reporting. See `Standardized`.
     """
 
@@ -91,7 +92,7 @@ class Loss(ABC):
             out_shape: Shape of the network's output for one sample.
 
         Returns:
-            The shape of one row of `link(z)`. By default it equals `out_shape`.
+            The shape of the prediction for one sample. By default it equals `out_shape`.
         """
         return out_shape
 
@@ -128,7 +129,8 @@ class Loss(ABC):
 class SoftmaxCrossEntropy(Loss):
     """Cross-entropy for multi-class classification from logits, like PyTorch's CrossEntropyLoss.
 
-    With `p = softmax(z)`, sample weights w, class weights c and label smoothing e::
+    For sample n with label y, given K classes, `p = softmax(logits)`, sample weights w, class weights c and
+    label smoothing e::
 
         loss_n = w_n * ((1 - e) * c_y * -log(p_y) + e / K * sum_k c_k * -log(p_k))
         weight_n = w_n * c_y
@@ -222,7 +224,7 @@ class ElementwiseLoss(Loss):
 
     @abstractmethod
     def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
-        """Return the loss of each element and its derivative with respect to z."""
+        """Return the unreduced losses of the network outputs z against the targets y, and their gradients for z."""
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
@@ -248,7 +250,8 @@ class ElementwiseLoss(Loss):
 class BinaryCrossEntropy(ElementwiseLoss):
     """Binary or multi-label cross-entropy from logits, like PyTorch's BCEWithLogitsLoss.
 
-    With `p = sigmoid(z)`, the loss is `-y * log(p) - (1 - y) * log(1 - p)`. It is computed in the stable form `max(z,
+    For a logit z, a target y and `p = sigmoid(z)`, the loss is
+    `-y * log(p) - (1 - y) * log(1 - p)`. It is computed in the stable form `max(z,
     0) - z * y + log(1 + exp(-|z|))`.
 
     Shapes: logits (N, K); targets (N, K) with values in [0, 1], or (N,) if K = 1.
@@ -271,7 +274,7 @@ class BinaryCrossEntropy(ElementwiseLoss):
 
 @dataclass(frozen=True)
 class MSE(ElementwiseLoss):
-    """Mean squared error, `(z - y)^2` averaged over all elements.
+    """Mean squared error, `(output - target)^2` averaged over all elements.
 
     Shapes: outputs and targets (N, ...). Targets (N,) also match outputs (N, 1).
     """
@@ -288,7 +291,7 @@ class MSE(ElementwiseLoss):
 
 @dataclass(frozen=True)
 class MAE(ElementwiseLoss):
-    """Mean absolute error (L1 loss), `|z - y|` averaged over all elements. The gradient at 0 is 0.
+    """Mean absolute error (L1 loss), `|output - target|` averaged over all elements. The gradient at 0 is 0.
 
     Shapes: outputs and targets (N, ...). Targets (N,) also match outputs (N, 1).
     """
@@ -307,7 +310,7 @@ class MAE(ElementwiseLoss):
 class Huber(ElementwiseLoss):
     """Huber loss, which is less sensitive to outliers than MSE (Huber 1964).
 
-    For `r = z - y`, it is `r^2 / 2` if `|r| <= delta` and `delta * (|r| - delta / 2)` otherwise.
+    For `r = output - target`, it is `r^2 / 2` if `|r| <= delta` and `delta * (|r| - delta / 2)` otherwise.
 
     Shapes: outputs and targets (N, ...). Targets (N,) also match outputs (N, 1).
 
@@ -333,7 +336,10 @@ class Huber(ElementwiseLoss):
 
 
 def apply_sample_weights(loss: Array, dz: Array, w: Array | None) -> tuple[float, float, Array]:
-    """Apply sample weights to element-wise losses and gradients. Return (loss_sum, weight_sum, dz)."""
+    """Multiply element-wise losses and their gradients `dz` by the sample weights `w`.
+
+    Return the summed loss, the summed weight of all elements, and the weighted gradients.
+    """
     entries = math.prod(loss.shape[1:])
     if w is None:
         return float(loss.sum(dtype=np.float64)), float(loss.size), dz
@@ -364,7 +370,7 @@ def check_classification_shapes(
         )
     if target_shape:
         raise InvalidValueError(
-            f"{loss} takes one class index for each row, y (N,); got (N, "
+            f"{loss} takes one class index for each row, so targets must have shape (N,); got (N, "
             f"{', '.join(map(str, target_shape))}). Take the argmax of one-hot targets, or drop axes of length 1."
         )
 
@@ -372,13 +378,14 @@ def check_classification_shapes(
 def valid_label_mask(loss: str, y: Array, rows: int, classes: int, ignore_index: int | None = None) -> Array:
     """Return a mask of the rows not labeled `ignore_index`. Raise ValueError for an out-of-range label."""
     if y.shape != (rows,) or not np.issubdtype(y.dtype, np.integer):
-        raise InvalidValueError(f"{loss} needs integer labels y ({rows},); got {y.dtype} of shape {y.shape}.")
+        raise InvalidValueError(f"{loss} needs integer labels of shape ({rows},); got {y.dtype} of shape {y.shape}.")
     kept = np.ones(rows, bool) if ignore_index is None else y != ignore_index
     bad = np.flatnonzero(kept & ((y < 0) | (y >= classes)))
     if bad.size:
         ignored = "" if ignore_index is None else f" or ignore_index = {ignore_index}"
         raise InvalidValueError(
             f"Labels must be classes 0..{classes - 1}{ignored}; row {bad[0]} has {y[bad[0]]} "
-            f"({bad.size} of {rows} rows are out of range). Map the labels, or widen the net's output."
+            f"({bad.size} of {rows} rows are out of range). "
+            "Map the labels to this range, or give the network more outputs."
         )
     return kept

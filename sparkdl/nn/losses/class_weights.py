@@ -36,7 +36,8 @@ def validate_class_weights(loss: str, given: Any) -> Any:
         weights = ()
     if not weights or not all(0 <= (item[1] if isinstance(item, tuple) else item) < math.inf for item in weights):
         raise InvalidValueError(
-            f"{loss}(class_weights={given!r}): must be finite and at least 0, one for each class, or for each label "
+            f"{loss}(class_weights={given!r}): must be finite and at least 0. "
+            "Pass a list in class order, a dict by label "
             f'such as {{"spam": 5.0, "ham": 1.0}}, or "balanced".'
         )
     return weights

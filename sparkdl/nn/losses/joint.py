@@ -23,7 +23,7 @@ class Reconstruction(Loss):
 
     Use a `Graph` whose two outputs are the reconstruction and "input". Predictions contain both.
 
-    Shapes: outputs (N, 2 S). Targets (N,) are required but ignored.
+    Shapes: outputs (N, 2 * input size). Targets (N,) are required but ignored.
 
     Args:
         loss: An element-wise loss: MSE, or BinaryCrossEntropy on logits for inputs in [0, 1].
@@ -41,7 +41,9 @@ class Reconstruction(Loss):
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
-            raise InvalidValueError(f"Reconstruction needs a y of {len(z)} rows; got {len(y)}.")
+            raise InvalidValueError(
+                f"Reconstruction needs one placeholder target for each of the {len(z)} rows; got {len(y)}."
+            )
         half = z.shape[1] // 2
         # The second half of z serves as the target, so it gets no gradient.
         loss, weight, dz = self.loss(z[:, :half], z[:, half:], w)
@@ -54,7 +56,8 @@ class Reconstruction(Loss):
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) != 1 or out_shape[0] % 2:
             raise InvalidValueError(
-                f"Reconstruction needs outputs of shape (2 S,): the reconstruction and the input; the net gives "
+                "Reconstruction needs outputs of shape (2 * input size,): the reconstruction and the input; "
+                "the net gives "
                 f"{tuple(out_shape)}. Make it a Graph with both as outputs."
             )
         check_placeholder_target("Reconstruction", target_shape)
@@ -64,11 +67,11 @@ class Reconstruction(Loss):
 class Joint(Loss):
     """Multi-task loss: a weighted sum of one loss per output of a `Graph`.
 
-    `loss_n = sum_i weights_i * loss_i(z_i, y_i)_n / k_i`, where k_i is the output size for an element-wise loss and 1
-    otherwise. The sum is averaged over rows, regardless of any class weights or ignored labels in the parts.
+    An element-wise loss, such as MSE, is first divided by the size of its output. The weighted sum is averaged over
+    all rows, regardless of any class weights or ignored labels in the individual losses.
 
-    Shapes: outputs (N, S) and targets (N, S') are flattened and concatenated in order. A regression loss takes one
-    target column per output element; any other loss takes one column.
+    Shapes: outputs and targets are each flattened and concatenated in the order of `losses`, giving (N, total width).
+    A regression loss takes one target column per output element; any other loss takes one column.
 
     Args:
         losses: One loss per output.
@@ -102,7 +105,9 @@ class Joint(Loss):
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
-            raise InvalidValueError(f"Joint needs one row of targets for each row; got {len(y)} for {len(z)}.")
+            raise InvalidValueError(
+                f"Joint needs one row of targets for each row; got {len(y)} targets for {len(z)} outputs."
+            )
         total, dz = 0.0, np.empty_like(z)
         for (loss, shape, weight), columns, target_columns in zip(
             self._iter_loss_terms(), self._build_output_slices(), self._build_target_slices(), strict=True
@@ -129,7 +134,8 @@ class Joint(Loss):
         size, width = self._build_output_slices()[-1].stop, self._build_target_slices()[-1].stop
         if tuple(out_shape) != (size,):
             raise InvalidValueError(
-                f"Joint needs outputs of shape ({size},) to hold {self.shapes}; got {tuple(out_shape)}."
+                f"Joint needs outputs of shape ({size},) to hold the flattened outputs of its losses, with shapes "
+                f"{self.shapes}; got {tuple(out_shape)}."
             )
         if target_shape is not None and tuple(target_shape) != (width,):
             raise InvalidValueError(

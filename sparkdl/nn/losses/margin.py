@@ -28,7 +28,7 @@ class Rowwise(Loss):
 
     @abstractmethod
     def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
-        """Return the loss of each row (N,) and its derivative with respect to z."""
+        """Return one loss per sample for the network outputs z and targets y, and the gradient with respect to z."""
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
@@ -46,7 +46,8 @@ class Rowwise(Loss):
 class Hinge(Rowwise):
     """Multi-class hinge loss (Weston and Watkins 1999), like PyTorch's MultiMarginLoss.
 
-    `loss_n = 1/K * sum_{k != y} max(0, margin - z_y + z_k)`. Predictions are `softmax(z)`, which ranks the classes but
+    For a sample with K class scores z and the true class y,
+    `loss = 1/K * sum_{k != y} max(0, margin - z_y + z_k)`. Predictions are `softmax(z)`, which ranks the classes but
     is not calibrated.
 
     Shapes: scores (N, K); targets (N,), integers in [0, K).
@@ -86,7 +87,7 @@ class Hinge(Rowwise):
 
 @dataclass(frozen=True)
 class BinaryHinge(ElementwiseLoss):
-    """Binary or multi-label hinge loss: `max(0, margin - (2y - 1) * z)`.
+    """Binary or multi-label hinge loss: `max(0, margin - (2y - 1) * z)` for a score z and a target y.
 
     Predictions are `sigmoid(z)`. The decision threshold is 0.5, but the values are not calibrated.
 
@@ -158,7 +159,8 @@ class Triplet(Rowwise):
     def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if not out_shape or math.prod(out_shape) % 3 or (len(out_shape) > 1 and out_shape[0] != 3):
             raise InvalidValueError(
-                f"Triplet needs outputs of shape (3 D,) or (3, ...); the net gives {tuple(out_shape)}."
+                "Triplet needs outputs of shape (3 * D,) or (3, ...) that hold the anchor, positive and negative "
+                f"embeddings; the net gives {tuple(out_shape)}."
             )
         check_placeholder_target("Triplet", target_shape)
 

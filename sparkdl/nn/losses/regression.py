@@ -19,7 +19,7 @@ MAX_LOG_MEAN = 30.0  # outputs are clipped to this magnitude, so that squared gr
 
 
 class ScaledLoss(Loss):
-    """Base class for regression losses that scale the targets themselves, instead of through `Standardized`."""
+    """Base class for regression losses, such as Quantile and Poisson, that normalize their targets internally."""
 
     target = "values"
 
@@ -98,7 +98,7 @@ class Quantile(ScaledLoss):
 
 
 class LogLinkLoss(ElementwiseLoss, ScaledLoss):
-    """Base class for Tweedie deviances whose predicted mean is `scale * exp(z)`."""
+    """Base class for the Poisson and Tweedie losses, which predict the mean as `scale * exp(network output)`."""
 
     power: float
     scale: Sequence[float]
@@ -112,7 +112,7 @@ class LogLinkLoss(ElementwiseLoss, ScaledLoss):
         object.__setattr__(self, "unit", float(np.mean(np.power(self.scale, 2 - self.power))))
 
     def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
-        _check_targets(y, self.power)  # before scaling, so that the message shows the user's value
+        _check_tweedie_target_range(y, self.power)  # before scaling, so that the message shows the user's value
         y, mu = y / np.array(self.scale), np.exp(z.clip(-MAX_LOG_MEAN, MAX_LOG_MEAN), dtype=np.float64)
         return compute_deviance(y, mu, self.power), (2 * (mu - y) * mu ** (1 - self.power)).astype(z.dtype)
 
@@ -122,7 +122,9 @@ class LogLinkLoss(ElementwiseLoss, ScaledLoss):
 
 @dataclass(frozen=True)
 class Poisson(LogLinkLoss):
-    """Poisson deviance for counts and rates: `2 * (y * log(y / mu) - y + mu)`, with `mu = scale * exp(z)`.
+    """Poisson deviance loss for counts and rates.
+
+    For a target y and the predicted mean `mu = scale * exp(output)`, the loss is `2 * (y * log(y / mu) - y + mu)`.
 
     Shapes: outputs and non-negative targets (N, K). Targets (N,) also match outputs (N, 1).
 
@@ -140,7 +142,9 @@ class Poisson(LogLinkLoss):
 
 @dataclass(frozen=True)
 class Tweedie(LogLinkLoss):
-    """Tweedie deviance for skewed amounts with exact zeros, such as claims. It predicts `scale * exp(z)`.
+    """Tweedie deviance loss for skewed amounts with exact zeros, such as insurance claims.
+
+    The prediction is `scale * exp(output)`.
 
     Shapes: outputs and non-negative targets (N, K). Targets (N,) also match outputs (N, 1).
 
@@ -158,7 +162,7 @@ class Tweedie(LogLinkLoss):
 
 def compute_deviance(y: Array, mu: Array, power: float) -> Array:
     """Compute the element-wise Tweedie deviance of targets `y` from positive means `mu`, for 1 <= power <= 2."""
-    _check_targets(y, power)
+    _check_tweedie_target_range(y, power)
     if power == 1:
         half = y * np.log(np.where(y > 0, y, 1.0) / mu) - y + mu
     elif power == 2:
@@ -177,7 +181,7 @@ def parse_quantiles(quantiles: float | Sequence[float]) -> tuple[float, ...]:
     return levels
 
 
-def _check_targets(y: Array, power: float) -> None:
+def _check_tweedie_target_range(y: Array, power: float) -> None:
     if (invalid := y <= 0 if power == 2 else y < 0).any():
         name = "Poisson" if power == 1 else f"Tweedie(power={power:g})"
         raise InvalidValueError(

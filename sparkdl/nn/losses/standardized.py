@@ -35,16 +35,15 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Standardized(Loss):
-    """Wraps a regression loss for a network whose outputs z represent `mean + std * z`.
+    """Wraps a regression loss so that the network learns standardized targets but predicts in the original units.
 
-    `loss_n = sum_j loss(mean_j + std_j * z_nj, y_nj) / unit_j`, with `unit_j = loss(std_j, 0) / loss(1, 0)`.
-
-    Gradients have the scale they would have for standardized targets, and all targets count equally. The reported loss
-    is multiplied by the mean of unit_j to restore the data's units. Predictions are float64, to keep large values
-    precise. `fit` adds this wrapper when `standardize_target` is on.
+    The prediction is `mean + std * output`, in float64 to keep large values precise. Each target's loss is divided by
+    `loss(std, 0) / loss(1, 0)`, which is the variance for MSE, so that all targets count equally. The reported loss
+    is multiplied by the mean of these divisors to restore the data's units. `fit` adds this wrapper when
+    `standardize_target` is on.
 
     Args:
-        loss: A loss of the residual `z - y`: MSE, MAE or Huber.
+        loss: A loss of the residual `prediction - target`: MSE, MAE or Huber.
         mean: Mean of each target.
         std: Standard deviation of each target.
     """
@@ -59,14 +58,17 @@ class Standardized(Loss):
     def __post_init__(self) -> None:
         mean, std = tuple(map(float, self.mean)), tuple(map(float, self.std))
         if not (isinstance(self.loss, ElementwiseLoss) and self.loss.of_errors):
-            raise InvalidValueError(f"Standardized needs a regression loss of z - y, such as MSE; got {self.loss}.")
+            raise InvalidValueError(
+                "Standardized needs a regression loss that depends only on prediction - target, such as MSE; "
+                f"got {self.loss}."
+            )
         if len(mean) != len(std) or not mean or not all(map(math.isfinite, mean + std)) or min(std) <= 0:
             raise InvalidValueError(
                 f"Standardized needs one finite mean and one positive std per target; got {mean} and {std}."
             )
         object.__setattr__(self, "mean", mean)
         object.__setattr__(self, "std", std)
-        object.__setattr__(self, "unit", float(self._target_loss_scales.mean()))
+        object.__setattr__(self, "unit", float(self._factors_to_original_units.mean()))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
         self.check(z.shape[1:], target_shape=y.shape[1:])
@@ -75,7 +77,7 @@ class Standardized(Loss):
         mean, std = self._reshape_mean_and_std(z.shape[1:])
         errors = std * z + (mean - y.reshape(z.shape))  # in float64, to avoid cancellation for large targets
         loss, d = self._compute_residual_losses(errors)
-        units = self._target_loss_scales.reshape(z.shape[1:])
+        units = self._factors_to_original_units.reshape(z.shape[1:])
         return apply_sample_weights(loss / units, (d * (std / units)).astype(z.dtype), w)
 
     def link(self, z: Array) -> Array:
@@ -91,10 +93,10 @@ class Standardized(Loss):
         try:
             self.loss.check(out_shape, classes, target_shape)
         except ValueError as e:
-            raise InvalidValueError(f"Standardized: {e}") from e
+            raise InvalidValueError(f"The network does not suit the loss inside Standardized: {e}") from e
 
     @cached_property
-    def _target_loss_scales(self) -> Array:
+    def _factors_to_original_units(self) -> Array:
         """Per-target factors that convert the loss from standardized units to the original units.
 
         Each factor is the loss at an error of one standard deviation, divided by the loss at an error of 1.
@@ -103,7 +105,7 @@ class Standardized(Loss):
         return np.where((deviation > 0) & (one > 0), deviation / np.where(one > 0, one, 1.0), 1.0)
 
     def _compute_residual_losses(self, errors: Array) -> tuple[Array, Array]:
-        """Return the inner loss of each residual, and its derivative."""
+        """Return the wrapped loss and its derivative for each prediction error (prediction minus target)."""
         assert isinstance(self.loss, ElementwiseLoss)
         return self.loss.terms(errors, np.zeros_like(errors))
 
@@ -140,7 +142,7 @@ def count_outputs(loss: Loss, target_shape: Shape) -> int:
 
 
 def unwrap_loss(loss: Loss) -> Loss:
-    """Return the underlying loss, without any `MemberMean` or `Standardized` wrappers.
+    """Return a loss without its wrappers for ensembles (`MemberMean`) and target scaling (`Standardized`).
 
     Args:
         loss: Any loss, with or without wrappers.
@@ -168,14 +170,14 @@ def has_affine_output(net: Layer) -> bool:
         rest = [layer for layer in net.layers if not isinstance(layer, Flatten | Reshape | Permute | Dropout)]
         return bool(rest) and has_affine_output(rest[-1])
     if isinstance(net, Graph):
-        return len(net.outputs) == 1 and _node_is_affine(net, net.outputs[0])
+        return len(net.outputs) == 1 and _node_has_affine_output(net, net.outputs[0])
     return isinstance(net, MemberDense) or (isinstance(net, Dense | Conv1D | Conv2D) and net.bias)
 
 
-def _node_is_affine(graph: Graph, name: str) -> bool:
+def _node_has_affine_output(graph: Graph, name: str) -> bool:
     node = next((node for node in graph.nodes if node.name == name), None)
     if node is None or node.shares is not None:
         return False
     if node.layer is not None:
         return has_affine_output(node.layer)
-    return node.merge in ("add", "subtract") and any(_node_is_affine(graph, each) for each in node.inputs)
+    return node.merge in ("add", "subtract") and any(_node_has_affine_output(graph, each) for each in node.inputs)

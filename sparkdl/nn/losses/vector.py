@@ -17,7 +17,7 @@ __all__ = ["CosineDistance", "KLDivergence", "check_same_shape"]
 
 @dataclass(frozen=True)
 class CosineDistance(Rowwise):
-    """Cosine distance between output and target: `1 - <z, y> / (max(|z|, eps) * |y|)`, in [0, 2].
+    """Cosine distance between the output z and the target y: `1 - <z, y> / (max(|z|, eps) * |y|)`, in [0, 2].
 
     A zero output has distance 1 and is still pulled toward the target. A zero target always has distance 1.
 
@@ -58,7 +58,7 @@ class CosineDistance(Rowwise):
 class KLDivergence(Rowwise):
     """Kullback-Leibler divergence for soft targets, such as a teacher's predictions (Hinton et al. 2015).
 
-    `loss_n = sum_k y_k * (log(y_k) - log(p_k))`, where the prediction is `p = softmax(z)`.
+    A sample's loss is `sum_k y_k * (log(y_k) - log(p_k))`, for target probabilities y and `p = softmax(logits)`.
 
     Shapes: logits (N, K); targets (N, K), non-negative rows that sum to 1 within 1e-3.
     """
@@ -95,6 +95,7 @@ def check_same_shape(loss: str, out_shape: Shape, target_shape: Shape | None) ->
     """Raise ValueError unless outputs and targets have the same shape."""
     if target_shape is not None and tuple(target_shape) != tuple(out_shape):
         raise InvalidValueError(
-            f"{loss} needs equal shapes; the net gives {tuple(out_shape)} per row, the target has "
+            f"{loss} needs outputs and targets of equal shapes; "
+            f"the net gives {tuple(out_shape)} per row, the target has "
             f"{tuple(target_shape)}."
         )

@@ -1,4 +1,4 @@
-"""Axis orders and operator tables shared by ONNX import and export."""
+"""Axis orders and layer-to-operator mappings shared by ONNX import and export."""
 
 from __future__ import annotations
 
@@ -85,9 +85,10 @@ LAYOUTS: dict[type[Layer], GateLayout] = {
 
 
 class ExportedTensor(NamedTuple):
-    """A tensor in the exported graph. Its ONNX axis i is axis `order[i]` of the sparkdl array (N, *shape).
+    """A tensor in an exported ONNX graph: its name, per-sample shape and axis order.
 
-    Tracking the axis order lets the exporter emit a Transpose only when an operator requires another layout.
+    ONNX axis i is axis `order[i]` of sparkdl's batch-first, channels-last array. Tracking this order lets the
+    exporter add a Transpose only when an operator requires another one.
     """
 
     name: str
@@ -100,24 +101,24 @@ class ExportedTensor(NamedTuple):
 
     @property
     def has_native_order(self) -> bool:
-        """Whether the tensor has sparkdl's memory order, ignoring axes of length 1."""
+        """Whether the tensor's axes are in sparkdl's order (batch first, channels last), ignoring axes of length 1."""
         shape = (0, *self.shape)
         moving = [axis for axis in self.order if shape[axis] != 1]
         return moving == sorted(moving)
 
 
 def identity_axis_order(shape: Shape) -> Order:
-    """Return the axis order of an ONNX tensor that has sparkdl's layout."""
+    """Return the permutation (0, 1, ...) that leaves a batch of samples of this shape untransposed."""
     return tuple(range(len(shape) + 1))
 
 
 def channels_first_order(shape: Shape) -> Order:
-    """Return the axis order (N, C, ...), which ONNX convolution and pooling require, for samples (..., C)."""
+    """Return the permutation from (batch, ..., channels) to (batch, channels, ...), as ONNX convolutions require."""
     return (0, len(shape), *range(1, len(shape)))
 
 
 def time_major_order(shape: Shape) -> Order:
-    """Return the time-major axis order (T, N, ...), which ONNX recurrent operators require."""
+    """Return the permutation from (batch, time, ...) to (time, batch, ...), as ONNX recurrent operators require."""
     return (1, 0, *range(2, len(shape) + 1))
 
 

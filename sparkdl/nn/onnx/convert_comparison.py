@@ -33,19 +33,19 @@ def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> Te
     return r.tensors.merge("select", r.tensors.broadcast([r.tensors.as_tensor(x, lead) for x in (condition, a, b)]))
 
 
-def _make_comparison_converter(swapped: bool, negated: bool) -> Converter:
-    def convert(r: GraphReader, op: Operator) -> None:
+def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Converter:
+    def convert_node(r: GraphReader, op: Operator) -> None:
         a, b = r.get_operand(op, 0), r.get_operand(op, 1)
-        y = _add_greater_than(r, b, a) if swapped else _add_greater_than(r, a, b)
-        r.set_output(op, _add_logical_not(r, y) if negated else y)
+        y = _add_greater_than(r, b, a) if swap_operands else _add_greater_than(r, a, b)
+        r.set_output(op, _add_logical_not(r, y) if negate_result else y)
 
-    return convert
+    return convert_node
 
 
 def _make_min_max_converter(largest: bool) -> Converter:
-    """Create the converter for elementwise Max or Min."""
+    """Create a function that imports ONNX's elementwise Max operator if `largest` is true, or else Min."""
 
-    def either(r: GraphReader, a: Operand, b: Operand) -> Operand:
+    def add_pairwise_min_or_max(r: GraphReader, a: Operand, b: Operand) -> Operand:
         if isinstance(a, np.ndarray) and isinstance(b, np.ndarray):
             return np.asarray(np.maximum(a, b) if largest else np.minimum(a, b))
         for x, c in ((a, b), (b, a)):
@@ -54,12 +54,14 @@ def _make_min_max_converter(largest: bool) -> Converter:
                 return r.tensors.layer(Clip(low=limit) if largest else Clip(high=limit), x)
         return _add_where(r, _add_greater_than(r, a, b) if largest else _add_greater_than(r, b, a), a, b)
 
-    def convert(r: GraphReader, op: Operator) -> None:
-        y = functools.reduce(functools.partial(either, r), [r.get_operand(op, i) for i in range(len(op.inputs))])
+    def convert_node(r: GraphReader, op: Operator) -> None:
+        y = functools.reduce(
+            functools.partial(add_pairwise_min_or_max, r), [r.get_operand(op, i) for i in range(len(op.inputs))]
+        )
         assert isinstance(y, Tensor)
         r.set_output(op, y)
 
-    return convert
+    return convert_node
 
 
 def _convert_where(r: GraphReader, op: Operator) -> None:
@@ -67,10 +69,10 @@ def _convert_where(r: GraphReader, op: Operator) -> None:
 
 
 COMPARISON_CONVERTERS: dict[str, Converter] = {
-    "Greater": _make_comparison_converter(swapped=False, negated=False),
-    "GreaterOrEqual": _make_comparison_converter(swapped=True, negated=True),
-    "Less": _make_comparison_converter(swapped=True, negated=False),
-    "LessOrEqual": _make_comparison_converter(swapped=False, negated=True),
+    "Greater": _make_comparison_converter(swap_operands=False, negate_result=False),
+    "GreaterOrEqual": _make_comparison_converter(swap_operands=True, negate_result=True),
+    "Less": _make_comparison_converter(swap_operands=True, negate_result=False),
+    "LessOrEqual": _make_comparison_converter(swap_operands=False, negate_result=True),
     "Max": _make_min_max_converter(largest=True),
     "Min": _make_min_max_converter(largest=False),
     "Not": lambda r, op: r.set_output(op, _add_logical_not(r, r.value(op))),

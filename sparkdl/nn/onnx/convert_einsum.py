@@ -16,7 +16,7 @@ __all__ = ["EINSUM"]
 
 
 def _convert_einsum(r: GraphReader, op: Operator) -> None:
-    """Convert a two-operand equation such as "bhqd,bhkd->bhqk". Summed indices must occur in both operands."""
+    """Import a two-operand ONNX Einsum node, such as "bhqd,bhkd->bhqk", as a batched matrix multiplication."""
     text = op.get_attribute("equation").replace(" ", "")
     inputs, _, out = text.partition("->")
     names = inputs.split(",")
@@ -24,10 +24,10 @@ def _convert_einsum(r: GraphReader, op: Operator) -> None:
     supported = len(names) == 2 and "->" in text and text.replace("->", "").replace(",", "").isalpha()
     if not supported or any(len(set(part)) < len(part) for part in (*names, out)):
         raise InvalidValueError(
-            f"the equation must have two operands, '->', and no ellipsis or repeated index; got {text!r}"
+            f"the Einsum equation must have two operands, '->', and no ellipsis or repeated index; got {text!r}"
         )
     if (letters[0] ^ letters[1]) != (letters[0] ^ letters[1]) & letters[2]:
-        raise InvalidValueError(f"each summed index must occur in both operands; got {text!r}")
+        raise InvalidValueError(f"each summed index must occur in both operands of the Einsum equation; got {text!r}")
     a, b = r.get_operand(op, 0), r.get_operand(op, 1)
     sizes = dict(zip("".join(names), (*_get_operand_shape(r, a), *_get_operand_shape(r, b)), strict=True))
     rows = {name for x, part in ((a, names[0]), (b, names[1])) for name in part if _is_batch_axis(x, part.index(name))}
@@ -42,12 +42,12 @@ def _convert_einsum(r: GraphReader, op: Operator) -> None:
 
 
 def _reshape_for_batched_matmul(
-    r: GraphReader, x: Operand, names: str, parts: list[str], sizes: dict[str, int]
+    r: GraphReader, x: Operand, subscripts: str, subscript_groups: list[str], sizes: dict[str, int]
 ) -> Operand:
     """Transpose and reshape an operand to (*batch, rows, columns). Missing batch axes get length 1."""
-    batch, *matrix = parts
-    order = [names.index(name) for name in "".join(parts) if name in names]
-    shape = [sizes[name] if name in names else 1 for name in batch]
+    batch, *matrix = subscript_groups
+    order = [subscripts.index(name) for name in "".join(subscript_groups) if name in subscripts]
+    shape = [sizes[name] if name in subscripts else 1 for name in batch]
     shape += [math.prod(sizes[name] for name in part) for part in matrix]
     if isinstance(x, np.ndarray):
         return x.transpose(order).reshape(shape)

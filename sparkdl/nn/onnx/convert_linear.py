@@ -28,7 +28,7 @@ __all__ = ["LINEAR", "WindowGeometry", "add_matmul", "read_padding", "read_windo
 
 
 def to_channels_last(r: GraphReader, x: Tensor) -> Tensor:
-    """Store an ONNX tensor (N, C, ...) as channels-last samples (..., C)."""
+    """Rearrange the array behind an ONNX tensor (batch, channels, ...) so that its channels are stored last."""
     return r.tensors.move_axes_last(x, [*range(2, len(x.axes)), 1], alone=True)
 
 
@@ -41,9 +41,14 @@ class WindowGeometry(NamedTuple):
 
 
 def read_window(op: Operator, size: Shape, kernel: Shape | None = None) -> WindowGeometry:
-    """Read a node's window attributes for the spatial shape `size`. Missing attributes default to 1."""
+    """Read the kernel size, strides and dilations of an ONNX convolution or pooling node.
+
+    `size` is the input's spatial shape. Missing attributes default to 1.
+    """
     if len(size) not in (1, 2, 3):
-        raise InvalidValueError(f"the input must have 1 to 3 spatial axes; got {len(size)}")
+        raise InvalidValueError(
+            f"the input of a convolution or pooling node must have 1 to 3 spatial axes; got {len(size)}"
+        )
     names = ("kernel_shape", "strides", "dilations")
     window = WindowGeometry(*(tuple(op.get_attribute(name) or (1,) * len(size)) for name in names))
     return window if kernel is None else window._replace(kernel=kernel)
@@ -56,7 +61,7 @@ def to_pair(sizes: Shape) -> Pair:
 
 
 def read_padding(op: Operator, size: Shape, win: WindowGeometry) -> Any:
-    """Read a node's padding as "same" or ((before, after), ...) for the spatial shape `size`."""
+    """Return the padding of an ONNX convolution or pooling node: "same", or (before, after) per spatial axis."""
     auto, pads = op.get_attribute("auto_pad") or "NOTSET", op.get_attribute("pads")
     if auto == "SAME_UPPER":
         return "same"
@@ -97,9 +102,11 @@ def _convert_conv(r: GraphReader, op: Operator) -> None:
 def _convert_conv_transpose(r: GraphReader, op: Operator) -> None:
     x, W, groups = to_channels_last(r, r.value(op)), r.constant(op, 1), op.get_attribute("group")
     if W.ndim > 4:
-        raise InvalidValueError(f"the input must have 1 or 2 spatial axes; got {W.ndim - 2}")
+        raise InvalidValueError(
+            f"the input of a transposed convolution must have 1 or 2 spatial axes; got {W.ndim - 2}"
+        )
     win = read_window(op, x.shape[:-1], W.shape[2:])
-    sides, extra = _read_transpose_padding(op, x.shape[:-1], win)
+    sides, extra = _read_conv_transpose_padding(op, x.shape[:-1], win)
     if W.ndim == 3:  # a sequence is an image of one row
         x, W = r.tensors.rearrange(x, [(), (1,), (2,)]), W[:, :, None]
         win, sides, extra = WindowGeometry(*((1, *n) for n in win)), ((0, 0), *sides), (0, *extra)
@@ -112,7 +119,7 @@ def _convert_conv_transpose(r: GraphReader, op: Operator) -> None:
     )
 
 
-def _read_transpose_padding(op: Operator, size: Shape, win: WindowGeometry) -> tuple[Any, Shape]:
+def _read_conv_transpose_padding(op: Operator, size: Shape, win: WindowGeometry) -> tuple[Any, Shape]:
     """Return the padding and output padding of a transposed convolution."""
     extra, wanted = tuple(op.get_attribute("output_padding") or (0,) * len(size)), op.get_attribute("output_shape")
     auto = op.get_attribute("auto_pad") or "NOTSET"
@@ -137,7 +144,9 @@ def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> 
         return _add_dense(r, a, b)
     x = a if isinstance(a, Tensor) else b
     if not isinstance(x, Tensor):
-        raise InvalidValueError("both operands are constants; one must be computed from the model's input")
+        raise InvalidValueError(
+            "both operands of the matrix product are constants; one must be computed from the model's input"
+        )
     left, right = (r.tensors.constant(m, x, learned) if not isinstance(m, Tensor) else m for m in (a, b))
     added_axes = [-2] * (len(left.axes) == 1) + [-1] * (len(right.axes) == 1)
     left = left._replace(axes=((), *left.axes)) if len(left.axes) == 1 else left
@@ -148,7 +157,10 @@ def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> 
 
 
 def _add_dense(r: GraphReader, x: Tensor, W: Array, b: Array | None = None) -> Tensor:
-    """Compute x W + b over the last axis. Extra leading axes are merged, because Dense accepts at most one."""
+    """Add a Dense layer that computes `x @ W + b` to the imported network.
+
+    An input with more than three axes is reshaped to three and back, because Dense accepts no more.
+    """
     x = r.tensors.move_axes_last(x, [-1])
     last = len(x.shape)
     if last > 2:
@@ -202,12 +214,12 @@ def _convert_batch_norm(r: GraphReader, op: Operator) -> None:
     x = r.tensors.move_axes_last(r.value(op), [1])
     params = {name: r.constant(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
     if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
-        raise InvalidValueError("training mode is not supported. Export the model for inference")
+        raise InvalidValueError("batch normalization in training mode is not supported. Export the model for inference")
     r.set_output(op, r.tensors.layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params))
 
 
 def _convert_layer_norm(r: GraphReader, op: Operator) -> None:
-    """Convert LayerNormalization by flattening the axes from `axis` on."""
+    """Import an ONNX LayerNormalization node as a LayerNorm layer, flattening the normalized axes into one."""
     x, eps = r.value(op), op.get_attribute("epsilon")
     op.seen.add("stash_type")  # statistics use the parameters' dtype
     sizes, axis = r.tensors.sizes(x), op.get_attribute("axis") % len(x.axes)
@@ -218,23 +230,23 @@ def _convert_layer_norm(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(r.tensors.layer(LayerNorm(eps), x, params), sizes))
     if not r.is_output_used(op, 1) and not r.is_output_used(op, 2):
         return
-    mean = _compute_mean(r, x)
+    mean = _add_mean_over_last_axis(r, x)
     centred = add_arithmetic(r, "subtract", x, mean)
-    variance = _compute_mean(r, r.tensors.layer(Power(2), centred))
+    variance = _add_mean_over_last_axis(r, r.tensors.layer(Power(2), centred))
     inverse_std = r.tensors.layer(Power(-0.5), r.tensors.layer(Affine(1.0, eps), variance))
     for i, y in ((1, mean), (2, inverse_std)):
         if r.is_output_used(op, i):
             r.set_output(op, r.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
 
 
-def _compute_mean(r: GraphReader, x: Tensor) -> Tensor:
+def _add_mean_over_last_axis(r: GraphReader, x: Tensor) -> Tensor:
     """Compute the mean over the last axis, keeping that axis with length 1."""
     y = r.net.layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
     return Tensor(*y, (*x.axes[:-1], ()))
 
 
 def _convert_rms_norm(r: GraphReader, op: Operator) -> None:
-    """Convert RMSNormalization by flattening the axes from `axis` on."""
+    """Import an ONNX RMSNormalization node as an RMSNorm layer, flattening the normalized axes into one."""
     x, sizes = r.value(op), r.tensors.sizes(r.value(op))
     op.seen.add("stash_type")
     axis = op.get_attribute("axis") % len(sizes)

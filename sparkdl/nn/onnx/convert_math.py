@@ -31,7 +31,11 @@ LINEAR = (Conv1D, Conv2D, Conv2DTranspose, Dense)
 
 
 def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: bool = False) -> Tensor:
-    """Add, subtract, multiply or divide with NumPy broadcasting. One operand may be a constant."""
+    """Add layers to the imported network that add, subtract, multiply or divide a and b, as selected by `how`.
+
+    The operands broadcast as in NumPy. One may be a constant array, which becomes trainable if `learned` is true and
+    the array has several elements.
+    """
     if isinstance(a, Tensor) and isinstance(b, Tensor):
         return r.tensors.merge(how, r.tensors.broadcast([a, b]))
     x, c = (a, b) if isinstance(a, Tensor) else (b, a)
@@ -52,37 +56,37 @@ def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: 
     return r.tensors.merge(how, [x, y] if isinstance(a, Tensor) else [y, x])
 
 
-def _build_scalar_arithmetic_layers(how: Merge, c: float, first: bool) -> list[Layer]:
-    """Return layers that compute `x <op> c` if `first` is true, else `c <op> x`, for a scalar c."""
-    if how == "add":
-        return [Affine(1.0, c)]
-    if how == "subtract":
-        return [Affine(1.0, -c) if first else Affine(-1.0, c)]
-    if how == "multiply":
-        return [Affine(c)]
-    return [Affine(1 / c if c else math.inf)] if first else [Power(-1.0), Affine(c)]
+def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_first: bool) -> list[Layer]:
+    """Return layers that compute `tensor <operation> scalar`, with the operands swapped unless `tensor_first`."""
+    if operation == "add":
+        return [Affine(1.0, scalar)]
+    if operation == "subtract":
+        return [Affine(1.0, -scalar) if tensor_first else Affine(-1.0, scalar)]
+    if operation == "multiply":
+        return [Affine(scalar)]
+    return [Affine(1 / scalar if scalar else math.inf)] if tensor_first else [Power(-1.0), Affine(scalar)]
 
 
-def _make_arithmetic_converter(how: Merge) -> Converter:
-    def convert(r: GraphReader, op: Operator) -> None:
-        if how == "divide" and r.is_integer(op, 0 if r.is_input_dynamic(op, 0) else 1):
+def _make_arithmetic_converter(operation: Merge) -> Converter:
+    def convert_node(r: GraphReader, op: Operator) -> None:
+        if operation == "divide" and r.is_integer(op, 0 if r.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
-        y, *others = _align_legacy_broadcast(op, [r.get_operand(op, i) for i in range(len(op.inputs))])
+        y, *others = _align_inputs_for_old_opset_broadcast(op, [r.get_operand(op, i) for i in range(len(op.inputs))])
         for i, x in enumerate(others, 1):
             learned = any(op.inputs[k] in r.learned for k in range(i + 1) if not r.is_input_dynamic(op, k))
-            if how == "add" and i == 1 and (biased := _fold_bias(r, op)) is not None:
+            if operation == "add" and i == 1 and (biased := _fold_add_into_bias(r, op)) is not None:
                 y = biased
             elif isinstance(y, Tensor) or isinstance(x, Tensor):
-                y = add_arithmetic(r, how, y, x, learned)
+                y = add_arithmetic(r, operation, y, x, learned)
             else:
                 y = np.asarray(y + x)  # only Sum has more than two
         assert isinstance(y, Tensor)
         r.set_output(op, y)
 
-    return convert
+    return convert_node
 
 
-def _align_legacy_broadcast(op: Operator, inputs: list[Operand]) -> list[Operand]:
+def _align_inputs_for_old_opset_broadcast(op: Operator, inputs: list[Operand]) -> list[Operand]:
     """Align an operator's second input for broadcasting, as ONNX opsets before 7 define it.
 
     The second input's axes line up with the first input's axes, starting at the node's `axis` attribute.
@@ -94,7 +98,7 @@ def _align_legacy_broadcast(op: Operator, inputs: list[Operand]) -> list[Operand
     return [x, y._replace(axes=y.axes + ((),) * after) if isinstance(y, Tensor) else y.reshape(*y.shape, *(1,) * after)]
 
 
-def _fold_bias(r: GraphReader, op: Operator) -> Tensor | None:
+def _fold_add_into_bias(r: GraphReader, op: Operator) -> Tensor | None:
     """Fold an added constant into the preceding linear layer as its bias. Return None if that is not possible."""
     for i in (0, 1):
         if not r.is_input_dynamic(op, i) or r.is_input_dynamic(op, 1 - i) or not r.is_sole_consumer(op, i):
@@ -112,11 +116,11 @@ def _fold_bias(r: GraphReader, op: Operator) -> Tensor | None:
     return None
 
 
-def _make_layer_converter(layer: Callable[[GraphReader, Operator], Layer]) -> Converter:
-    def convert(r: GraphReader, op: Operator) -> None:
+def _make_converter_from_layer_factory(layer: Callable[[GraphReader, Operator], Layer]) -> Converter:
+    def convert_node(r: GraphReader, op: Operator) -> None:
         r.set_output(op, r.tensors.layer(layer(r, op), r.value(op)))
 
-    return convert
+    return convert_node
 
 
 def _convert_clip(r: GraphReader, op: Operator) -> Layer:
@@ -132,15 +136,15 @@ def _convert_power(r: GraphReader, op: Operator) -> None:
 
 
 def _make_layer_sequence_converter(*layers: Callable[[Operator], Layer]) -> Converter:
-    """Create a converter that applies several layers in sequence."""
+    """Create a function that imports one ONNX node as a chain of layers, each built by one of the given factories."""
 
-    def convert(r: GraphReader, op: Operator) -> None:
+    def convert_node(r: GraphReader, op: Operator) -> None:
         x = r.value(op)
         for layer in layers:
             x = r.tensors.layer(layer(op), x)
         r.set_output(op, x)
 
-    return convert
+    return convert_node
 
 
 def _convert_softsign(r: GraphReader, op: Operator) -> None:
@@ -171,7 +175,10 @@ def _convert_prelu(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_softmax(r: GraphReader, op: Operator) -> None:
-    """Convert Softmax or LogSoftmax. Before opset 13 they normalize over all axes from `axis` on."""
+    """Import an ONNX Softmax or LogSoftmax node.
+
+    Before opset 13, these operators normalize jointly over their `axis` attribute and all later axes.
+    """
     x, axis = r.value(op), op.get_attribute("axis")
     sizes, axis = r.tensors.sizes(x), axis % len(x.axes)
     if op.version < 13:
@@ -181,7 +188,7 @@ def _convert_softmax(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_cast(r: GraphReader, op: Operator) -> None:
-    """Convert Cast. All values are stored as floats, so only a cast that rounds needs a layer."""
+    """Import an ONNX Cast node. sparkdl computes in floats, so only a cast that changes values adds a layer."""
     x, names = r.value(op), import_onnx().TensorProto.DataType
     to, source = names.Name(op.get_attribute("to")), names.Name(r.types[op.inputs[0]].tensor_type.elem_type)
     if to in ("FLOAT", "DOUBLE") or _is_widening_cast(to, source):
@@ -215,7 +222,7 @@ def _convert_dropout(r: GraphReader, op: Operator) -> None:
     training = not op.get_attribute("is_test") if "is_test" in op.defaults else bool(r.number(op, "training_mode", 0))
     op.seen.add("seed")
     if training and ratio:
-        raise InvalidValueError("training mode is not supported. Export the model for inference")
+        raise InvalidValueError("dropout in training mode is not supported. Export the model for inference")
     r.set_output(op, r.value(op))
 
 
@@ -223,36 +230,36 @@ def _convert_identity(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.value(op))
 
 
-def _make_fixed_layer_converter(layer: Any) -> Converter:
-    return _make_layer_converter(lambda r, op: layer)
+def _make_converter_from_layer(layer: Any) -> Converter:
+    return _make_converter_from_layer_factory(lambda r, op: layer)
 
 
 MATH: dict[str, Converter] = {
-    **{name: _make_fixed_layer_converter(cls()) for cls, name in ELEMENTWISE.items()},
-    **{name: _make_fixed_layer_converter(Elementwise(function)) for function, name in FUNCTIONS.items()},
+    **{name: _make_converter_from_layer(cls()) for cls, name in ELEMENTWISE.items()},
+    **{name: _make_converter_from_layer(Elementwise(function)) for function, name in FUNCTIONS.items()},
     "Add": _make_arithmetic_converter("add"),
     "Cast": _convert_cast,
     "Celu": _make_layer_sequence_converter(
         lambda op: Affine(1 / op.get_attribute("alpha")), lambda op: ELU(), lambda op: Affine(op.get_attribute("alpha"))
     ),
-    "Clip": _make_layer_converter(_convert_clip),
+    "Clip": _make_converter_from_layer_factory(_convert_clip),
     "Div": _make_arithmetic_converter("divide"),
     "Dropout": _convert_dropout,
-    "Elu": _make_layer_converter(lambda r, op: ELU(op.get_attribute("alpha"))),
-    "Gelu": _make_layer_converter(lambda r, op: GELU(op.get_attribute("approximate") == "tanh")),
+    "Elu": _make_converter_from_layer_factory(lambda r, op: ELU(op.get_attribute("alpha"))),
+    "Gelu": _make_converter_from_layer_factory(lambda r, op: GELU(op.get_attribute("approximate") == "tanh")),
     "HardSigmoid": _make_layer_sequence_converter(
         lambda op: Affine(op.get_attribute("alpha"), op.get_attribute("beta")), lambda op: Clip(0.0, 1.0)
     ),
-    "HardSwish": _make_fixed_layer_converter(HardSwish()),
+    "HardSwish": _make_converter_from_layer(HardSwish()),
     "Identity": _convert_identity,
-    "LeakyRelu": _make_layer_converter(lambda r, op: LeakyReLU(op.get_attribute("alpha"))),
+    "LeakyRelu": _make_converter_from_layer_factory(lambda r, op: LeakyReLU(op.get_attribute("alpha"))),
     "LogSoftmax": _convert_softmax,
     "Mish": _convert_mish,
     "Mul": _make_arithmetic_converter("multiply"),
-    "Neg": _make_fixed_layer_converter(Affine(-1.0)),
+    "Neg": _make_converter_from_layer(Affine(-1.0)),
     "PRelu": _convert_prelu,
     "Pow": _convert_power,
-    "Reciprocal": _make_fixed_layer_converter(Power(-1.0)),
+    "Reciprocal": _make_converter_from_layer(Power(-1.0)),
     "Selu": _make_layer_sequence_converter(
         lambda op: ELU(op.get_attribute("alpha")), lambda op: Affine(op.get_attribute("gamma"))
     ),

@@ -43,7 +43,7 @@ def _convert_pool(r: GraphReader, op: Operator) -> None:
             raise InvalidValueError(f"average pooling requires dilations of 1; got {dilations}")
         options["dilation"] = dilations if len(size) > 1 else dilations[0]
     if sides != "same" and any(2 * lo > k for (lo, _), k in zip(sides, extent, strict=True)):
-        x, sides = _pad_explicitly(r, op, x, sides, include_pad), ((0, 0),) * len(size)
+        x, sides = _add_padding_before_pooling(r, op, x, sides, include_pad), ((0, 0),) * len(size)
     elif sides != "same" and not include_pad:
         # Exporters may express ceil_mode as trailing padding of more than half the window.
         inside = tuple((lo, min(hi, k // 2)) for (lo, hi), k in zip(sides, extent, strict=True))
@@ -58,18 +58,20 @@ def _convert_pool(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.layer(layer, x))
 
 
-def _pad_explicitly(r: GraphReader, op: Operator, x: Tensor, sides: Any, include_pad: bool) -> Tensor:
+def _add_padding_before_pooling(r: GraphReader, op: Operator, x: Tensor, sides: Any, include_pad: bool) -> Tensor:
     """Add explicit Pad layers, because pooling layers only pad up to half the window size."""
     if any(max(side) >= k for side, k in zip(sides, op.get_attribute("kernel_shape"), strict=True)):
         raise InvalidValueError(f"padding must be smaller than the pooling window; got {sides}")
     if op.kind == "AveragePool" and not include_pad:
-        raise InvalidValueError(f"padding of more than half the window requires count_include_pad=1; got {sides}")
+        raise InvalidValueError(
+            f"padding of more than half the pooling window requires count_include_pad=1; got {sides}"
+        )
     for place, (before, after) in enumerate(sides):
         x = r.tensors.layer(Pad(place, before, after, 0.0 if include_pad else -math.inf), x)
     return x
 
 
-def _reduce_axes(r: GraphReader, x: Tensor, how: str, axes: list[int], keep: bool) -> Tensor:
+def _reduce_axes(r: GraphReader, x: Tensor, reduction: str, axes: list[int], keep: bool) -> Tensor:
     """Reduce a tensor over `axes`, keeping them with length 1 if `keep` is true."""
     sample_axes = sorted(axis for i in axes for axis in x.axes[i])
     if 0 in sample_axes:
@@ -78,30 +80,32 @@ def _reduce_axes(r: GraphReader, x: Tensor, how: str, axes: list[int], keep: boo
         )
     y = x.node_output
     if sample_axes:
-        images = how == "mean" and len(x.shape) in (2, 3) and sample_axes == list(range(1, len(x.shape)))
-        y = r.net.layer(GlobalAvgPool() if images else Reduce(how, [axis - 1 for axis in sample_axes]), y)
+        images = reduction == "mean" and len(x.shape) in (2, 3) and sample_axes == list(range(1, len(x.shape)))
+        y = r.net.layer(GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes]), y)
     left = [axis for axis in range(len(x.shape) + 1) if axis not in sample_axes]
     groups = [tuple(left.index(axis) for axis in group if axis in left) for group in x.axes]
     return Tensor(*y, tuple(group for i, group in enumerate(groups) if keep or i not in axes))
 
 
-def _make_reduce_converter(how: str, before: Layer | None = None, after: Layer | None = None) -> Converter:
-    def convert(r: GraphReader, op: Operator) -> None:
+def _make_reduce_converter(
+    reduction: str, layer_before: Layer | None = None, layer_after: Layer | None = None
+) -> Converter:
+    def convert_node(r: GraphReader, op: Operator) -> None:
         x, axes = r.value(op), r.integers(op, "axes")
-        x = x if before is None else r.tensors.layer(before, x)
+        x = x if layer_before is None else r.tensors.layer(layer_before, x)
         if not axes and op.get_attribute("noop_with_empty_axes"):
             chosen: list[int] = []
         else:
             chosen = sorted({axis % len(x.axes) for axis in axes or range(len(x.axes))})
-        y = _reduce_axes(r, x, how, chosen, bool(op.get_attribute("keepdims")))
-        r.set_output(op, y if after is None else r.tensors.layer(after, y))
+        y = _reduce_axes(r, x, reduction, chosen, bool(op.get_attribute("keepdims")))
+        r.set_output(op, y if layer_after is None else r.tensors.layer(layer_after, y))
 
-    return convert
+    return convert_node
 
 
-def _make_global_pool_converter(how: str) -> Converter:
+def _make_global_pool_converter(reduction: str) -> Converter:
     return lambda r, op: r.set_output(
-        op, _reduce_axes(r, r.value(op), how, [*range(2, len(r.value(op).axes))], keep=True)
+        op, _reduce_axes(r, r.value(op), reduction, [*range(2, len(r.value(op).axes))], keep=True)
     )
 
 
@@ -110,11 +114,11 @@ POOLING_CONVERTERS: dict[str, Converter] = {
     "GlobalAveragePool": _make_global_pool_converter("mean"),
     "GlobalMaxPool": _make_global_pool_converter("max"),
     "MaxPool": _convert_pool,
-    "ReduceL1": _make_reduce_converter("sum", before=Elementwise("abs")),
-    "ReduceL2": _make_reduce_converter("sum", before=Power(2), after=Elementwise("sqrt")),
+    "ReduceL1": _make_reduce_converter("sum", layer_before=Elementwise("abs")),
+    "ReduceL2": _make_reduce_converter("sum", layer_before=Power(2), layer_after=Elementwise("sqrt")),
     "ReduceMax": _make_reduce_converter("max"),
     "ReduceMean": _make_reduce_converter("mean"),
     "ReduceMin": _make_reduce_converter("min"),
     "ReduceSum": _make_reduce_converter("sum"),
-    "ReduceSumSquare": _make_reduce_converter("sum", before=Power(2)),
+    "ReduceSumSquare": _make_reduce_converter("sum", layer_before=Power(2)),
 }

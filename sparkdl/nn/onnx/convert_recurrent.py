@@ -1,4 +1,4 @@
-"""Converters for ONNX recurrent operators and for the local functions that `to_onnx` emits."""
+"""Import ONNX's RNN, LSTM and GRU operators, and the attention and activation functions that sparkdl exports."""
 
 from __future__ import annotations
 
@@ -29,13 +29,15 @@ def _convert_recurrent(r: GraphReader, op: Operator) -> None:
     x = r.tensors.move_axes_last(x, [1 if batch_first else 0, 2], alone=True)
     _check_recurrent_options(r, op, layout, x.shape[0], directions)
     W, U = r.constant(op, 1), r.constant(op, 2)
-    h = U.shape[-1]
-    if op.get_attribute("hidden_size") not in (None, h):
-        raise InvalidValueError(f"hidden_size must match the weights ({h}); got {op.get_attribute('hidden_size')}")
+    hidden_size = U.shape[-1]
+    if op.get_attribute("hidden_size") not in (None, hidden_size):
+        raise InvalidValueError(
+            f"hidden_size must match the weights ({hidden_size}); got {op.get_attribute('hidden_size')}"
+        )
     B = r.constant(op, 3) if op.has_input(3) else None
     params: dict[str, Array] = {}
     for k in range(directions):
-        weights = _convert_weights(W[k], U[k], None if B is None else B[k], layout, h)
+        weights = _convert_rnn_weights(W[k], U[k], None if B is None else B[k], layout, hidden_size)
         params |= {f"{'l0_reverse' if k else 'l0'}/{key}": a for key, a in weights.items()}
     time_steps = range(x.shape[0])
     if direction == "reverse":
@@ -43,16 +45,16 @@ def _convert_recurrent(r: GraphReader, op: Operator) -> None:
     rows = x.axes[0 if batch_first else 1]
     options: dict[str, Any] = {"bidirectional": directions == 2, "bias": B is not None}
     if r.is_output_used(op, 0):
-        y = r.net.layer(cls(h, return_sequences=True, **options), x.node_output, params)
+        y = r.net.layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
         sequence = r.tensors.reshape(
-            Tensor(*y, ((1,), rows, (2,))), (len(time_steps), r.tensors.rows if rows else 1, directions, h)
+            Tensor(*y, ((1,), rows, (2,))), (len(time_steps), r.tensors.rows if rows else 1, directions, hidden_size)
         )
         if direction == "reverse":
             sequence = select_indices(r, sequence, 0, time_steps[::-1])
         r.set_output(op, _reorder_axes(sequence, (1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
     if r.is_output_used(op, 1):
-        y = r.net.layer(cls(h, **options), x.node_output, params)
-        last = r.tensors.reshape(Tensor(*y, (rows, (1,))), (r.tensors.rows if rows else 1, directions, h))
+        y = r.net.layer(cls(hidden_size, **options), x.node_output, params)
+        last = r.tensors.reshape(Tensor(*y, (rows, (1,))), (r.tensors.rows if rows else 1, directions, hidden_size))
         r.set_output(op, _reorder_axes(last, (0, 1, 2) if batch_first else (1, 0, 2)), 1)
 
 
@@ -68,31 +70,36 @@ def _check_recurrent_options(
         raise InvalidValueError(f"variable sequence lengths are not supported; all must be {time_steps}")
     for i in STATES:
         if op.has_input(i) and np.any(r.constant(op, i)):
-            raise InvalidValueError(f"the initial state (input {i}) must be zero")
+            raise InvalidValueError(
+                "a recurrent operator is supported only without a starting state: "
+                f"the initial state (input {i}) must be zero"
+            )
     supported = ACTIVATIONS[op.kind] * directions
     activations = [name.decode() for name in op.get_attribute("activations") or []]
     if activations and activations[: len(supported)] != supported:  # RNN's default lists two directions
-        raise InvalidValueError(f"activations must be {', '.join(supported)}; got {', '.join(activations)}")
+        raise InvalidValueError(
+            f"the recurrent operator's activations must be {', '.join(supported)}; got {', '.join(activations)}"
+        )
     for name, value in layout.options.items():
         if op.get_attribute(name) != value:
             raise InvalidValueError(f"attribute {name} must be {value}; got {op.get_attribute(name)}")
 
 
-def _convert_weights(W: Array, U: Array, B: Array | None, layout: GateLayout, h: int) -> dict[str, Array]:
-    """Convert one direction's ONNX weights to sparkdl parameters."""
+def _convert_rnn_weights(W: Array, U: Array, B: Array | None, layout: GateLayout, hidden_size: int) -> dict[str, Array]:
+    """Convert an ONNX RNN's input weights W, recurrent weights U and biases B, for one direction, to parameters."""
     places = [layout.gates.index(k) for k in range(len(layout.gates))]
 
     def reorder_gates(a: Array) -> Array:
-        """Transpose (K H, ...) to (..., K H), with the K gates in sparkdl's order."""
-        return np.concatenate([a[k * h : (k + 1) * h].T for k in places], axis=-1)
+        """Reorder the per-gate blocks of an RNN weight from ONNX's order to sparkdl's, and transpose the weight."""
+        return np.concatenate([a[k * hidden_size : (k + 1) * hidden_size].T for k in places], axis=-1)
 
     params = {"W": reorder_gates(W), "U": reorder_gates(U)}
     if B is None:
         return params
     b, recurrent_bias = reorder_gates(B[: len(B) // 2]), reorder_gates(B[len(B) // 2 :])
     if layout.op == "GRU":
-        params["bU"] = recurrent_bias[-h:].copy()
-        recurrent_bias[-h:] = 0
+        params["bU"] = recurrent_bias[-hidden_size:].copy()
+        recurrent_bias[-hidden_size:] = 0
     return params | {"b": b + recurrent_bias}
 
 
@@ -107,7 +114,7 @@ def _convert_attention(r: GraphReader, op: Operator) -> None:
 
 
 def find_function_converter(name: str) -> Converter | None:
-    """Return the converter for a local function emitted by `to_onnx`, or None if the name is unknown."""
+    """Return the importer for a custom ONNX function that sparkdl exports, such as "SiLU", or None if unknown."""
     if name.startswith("MultiHeadAttention"):
         return _convert_attention
     layer = {"SiLU": SiLU(), "LogSigmoid": LogSigmoid()}.get(name)

@@ -37,7 +37,10 @@ CENTRES = ("half_pixel", "pytorch_half_pixel")
 
 
 class _AxisResize(NamedTuple):
-    """Resizing of one axis from n to m pixels. `part` is the region of interest, as fractions of the axis."""
+    """How an ONNX Resize node changes one axis: from `n` to `m` pixels, with the scale `factor`.
+
+    `part` holds the start and end of the cropped region, as fractions of the axis length.
+    """
 
     n: int
     m: int
@@ -51,7 +54,9 @@ def _convert_resize(r: GraphReader, op: Operator) -> None:
     if op.version < 11:
         attributes = {"coordinate_transformation_mode": "asymmetric", "nearest_mode": "floor"}
     changes = _read_axis_resizes(r, op, r.tensors.sizes(x))
-    if layer := _match_upsample(mode, str(attributes["coordinate_transformation_mode"]), changes, len(x.axes)):
+    if layer := _find_equivalent_upsample_layer(
+        mode, str(attributes["coordinate_transformation_mode"]), changes, len(x.axes)
+    ):
         x = to_channels_last(r, x)
         if mode != "nearest" or _is_uniform_pixel_repetition(mode, attributes, changes):
             r.set_output(op, r.tensors.layer(layer, x))
@@ -93,7 +98,9 @@ def _read_axis_resizes(r: GraphReader, op: Operator, sizes: Sequence[int]) -> di
     return changes
 
 
-def _match_upsample(mode: str, coordinates: str, changes: dict[int, _AxisResize], rank: int) -> UpSample2D | None:
+def _find_equivalent_upsample_layer(
+    mode: str, coordinates: str, changes: dict[int, _AxisResize], rank: int
+) -> UpSample2D | None:
     """Return an UpSample2D layer if height and width grow by integer factors in a supported mode, else None."""
     integral = all(c.m == c.n * c.factor and c.factor >= 1 and c.m % c.n == 0 for c in changes.values())
     if rank != 4 or not changes or min(changes) < 2 or not integral:
@@ -113,7 +120,7 @@ def _is_uniform_pixel_repetition(mode: str, attributes: dict[str, Any], changes:
 
 
 def _compute_resize_matrix(mode: str, attributes: dict[str, Any], change: _AxisResize) -> tuple[Array, Array]:
-    """Compute M (n, m) and shift (m,) such that resizing maps pixels x (..., n) to x M + shift."""
+    """Compute the matrix and offset with which `pixels @ matrix + offset` resizes one image axis as ONNX does."""
     n, m, factor, part = change
     if attributes["coordinate_transformation_mode"] in CORNERS and m != n * factor:
         raise InvalidValueError(

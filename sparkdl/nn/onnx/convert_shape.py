@@ -23,8 +23,8 @@ __all__ = ["SHAPE_CONVERTERS", "select_indices"]
 PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
 
 
-def _store_as_single_array_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[Tensor, int]:
-    """Rearrange a tensor's storage so that the given ONNX axis is a single array axis.
+def _map_onnx_axis_to_array_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[Tensor, int]:
+    """Reshape the array behind an ONNX tensor, if needed, so that one array axis corresponds to the ONNX `axis`.
 
     Return the tensor and the index of that array axis, not counting the batch axis.
     """
@@ -43,7 +43,7 @@ def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -
         raise InvalidValueError(f"the selection along axis {axis} is empty; empty tensors are not supported")
     if 0 in x.axes[axis]:
         raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this node slices the batch axis {axis}.")
-    x, place = _store_as_single_array_axis(r, x, axis)
+    x, place = _map_onnx_axis_to_array_axis(r, x, axis)
     step = which[1] - which[0] if len(which) > 1 else 1
     if step and list(which) == list(range(which[0], which[-1] + (1 if step > 0 else -1), step)):
         stop = which[-1] + (1 if step > 0 else -1)
@@ -183,7 +183,9 @@ def _convert_slice(r: GraphReader, op: Operator) -> None:
     axes = [axis % len(x.axes) for axis in r.integers(op, "axes") or range(len(starts))]
     steps = (r.integers(op, "steps") if "steps" in op.places else None) or [1] * len(starts)
     sizes = r.tensors.sizes(x)
-    which = {axis: _resolve_slice(sizes[axis], *ends) for axis, *ends in zip(axes, starts, ends, steps, strict=True)}
+    which = {
+        axis: _compute_slice_indices(sizes[axis], *ends) for axis, *ends in zip(axes, starts, ends, steps, strict=True)
+    }
     sides = {x.axes[a]: (i.start, sizes[a] - i.stop) for a, i in which.items() if i.step == 1 and len(i) < sizes[a]}
     parts = [i for a, i in which.items() if len(i) < sizes[a] or i.step != 1]
     if len(x.shape) == 3 and len(sides) == len(parts) > 0 and set(sides) <= {(1,), (2,)}:
@@ -194,7 +196,7 @@ def _convert_slice(r: GraphReader, op: Operator) -> None:
     r.set_output(op, x)
 
 
-def _resolve_slice(n: int, start: int, end: int, step: int) -> range:
+def _compute_slice_indices(n: int, start: int, end: int, step: int) -> range:
     """Return the indices that Slice selects from an axis of length n, clamping out-of-range bounds."""
     return range(n)[slice(start, None if step < 0 and end < -n else end, step)]
 
@@ -226,7 +228,7 @@ def _convert_pad(r: GraphReader, op: Operator) -> None:
 
 def _add_constant_padding(r: GraphReader, x: Tensor, sides: dict[int, tuple[int, int]], value: float) -> Tensor:
     for axis in sides:
-        x, _ = _store_as_single_array_axis(r, x, axis)
+        x, _ = _map_onnx_axis_to_array_axis(r, x, axis)
     by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
     last = len(x.shape) - 1
     if value == 0 and last in by_sample_axis:
@@ -238,13 +240,13 @@ def _add_constant_padding(r: GraphReader, x: Tensor, sides: dict[int, tuple[int,
     return x
 
 
-def _convert_shape(r: GraphReader, op: Operator) -> None:
+def _convert_shape_operator(r: GraphReader, op: Operator) -> None:
     x, start, end = r.value(op), op.get_attribute("start") or 0, op.get_attribute("end")
     r.row_count_used |= any(0 in group for group in x.axes[start:end])
     r.constants[op.outputs[0]] = np.array(r.tensors.sizes(x)[start:end], np.int64)
 
 
-def _convert_size(r: GraphReader, op: Operator) -> None:
+def _convert_size_operator(r: GraphReader, op: Operator) -> None:
     r.row_count_used = True
     r.constants[op.outputs[0]] = np.array(math.prod(r.tensors.sizes(r.value(op))), np.int64)
 
@@ -257,8 +259,8 @@ SHAPE_CONVERTERS: dict[str, Converter] = {
     "Gather": _convert_gather,
     "Pad": _convert_pad,
     "Reshape": _convert_reshape,
-    "Shape": _convert_shape,
-    "Size": _convert_size,
+    "Shape": _convert_shape_operator,
+    "Size": _convert_size_operator,
     "Slice": _convert_slice,
     "SpaceToDepth": _convert_pixel_shuffle,
     "Split": _convert_split,

@@ -1,6 +1,7 @@
-"""ONNX emitters for dense, convolution, normalization, activation and image layers.
+"""Export dense, convolution, normalization, activation and image layers to ONNX.
 
-An emitter takes `(writer, layer, parameters, x, path)`, adds nodes to the writer and returns the layer's output.
+Each `_emit_*` function takes the graph writer, the layer, its parameters, its input tensor and its name path. The
+function adds the layer's ONNX nodes to the graph and returns the output tensor.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ PAD_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 def emit_padding(
     w: GraphWriter, x: ExportedTensor, sides: dict[int, tuple[int, int]], mode: str = "constant"
 ) -> ExportedTensor:
-    """Emit a Pad node. `sides` maps a sparkdl axis (1 is the first after the batch) to (before, after)."""
+    """Add an ONNX Pad node. `sides` gives the padding (before, after) by axis of the channels-last batch."""
     pads = [[sides.get(axis, (0, 0))[end] for axis in x.order] for end in (0, 1)]
     shape = tuple(n + sum(sides.get(axis, (0, 0))) for axis, n in enumerate(x.shape, 1))
     return w.node("Pad", [x.name, w.integers(*pads[0], *pads[1])], shape, x.order, mode=mode)
 
 
-def _flatten_pads(pads: Pads) -> list[int]:
+def _to_onnx_pads(pads: Pads) -> list[int]:
     return [side[end] for end in (0, 1) for side in pads]
 
 
@@ -58,7 +59,7 @@ def _emit_dense(w: GraphWriter, layer: Dense, p: Params, x: ExportedTensor, path
 
 def _emit_conv(w: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     win = build_image_window("Conv2D", x.shape, layer.kernel, layer.stride, layer.padding, layer.dilation)
-    y_shape, pads = layer.out_shape(x.shape), _flatten_pads(win.pads)
+    y_shape, pads = layer.out_shape(x.shape), _to_onnx_pads(win.pads)
     x = w.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(pads):
         x, pads = emit_padding(w, x, {1: win.pads[0], 2: win.pads[1]}, PAD_MODES[layer.padding_mode]), [0] * 4
@@ -98,7 +99,7 @@ def _emit_conv_transpose(
     x = w.transpose(x, channels_first_order(x.shape))
     inputs = [x.name, w.weight(f"{path}/W", W.reshape(c * layer.groups, f // layer.groups, kh, kw))]
     inputs += [w.weight(f"{path}/b", p["b"])] if layer.bias else []
-    options = {"strides": win.stride, "dilations": win.dilation, "pads": _flatten_pads(win.pads), "group": layer.groups}
+    options = {"strides": win.stride, "dilations": win.dilation, "pads": _to_onnx_pads(win.pads), "group": layer.groups}
     return w.node("ConvTranspose", inputs, y_shape, x.order, kernel_shape=win.kernel, output_padding=extra, **options)
 
 
@@ -112,14 +113,16 @@ def _emit_batch_norm(w: GraphWriter, layer: BatchNorm, p: Params, x: ExportedTen
     return w.node("BatchNormalization", [x.name, *names], x.shape, x.order, **options)
 
 
-def _add_affine_weights(w: GraphWriter, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str) -> list[str]:
+def _add_norm_scale_and_bias(
+    w: GraphWriter, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str
+) -> list[str]:
     values = (p["gamma"], p["beta"]) if layer.affine else (np.ones(width), np.zeros(width))
     return [w.weight(f"{path}/{name}", value) for name, value in zip(("gamma", "beta"), values, strict=True)]
 
 
 def _emit_layer_norm(w: GraphWriter, layer: LayerNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x = w.restore_order(x)
-    inputs = [x.name, *_add_affine_weights(w, layer, p, x.shape[-1], path)]
+    inputs = [x.name, *_add_norm_scale_and_bias(w, layer, p, x.shape[-1], path)]
     return w.node("LayerNormalization", inputs, x.shape, axis=-1, epsilon=layer.eps)
 
 
@@ -128,7 +131,7 @@ def _emit_group_norm(w: GraphWriter, layer: GroupNorm, p: Params, x: ExportedTen
     if len(shape) == 1:
         x = w.reshape(x, (1, *shape))  # GroupNormalization requires a spatial axis
     x = w.transpose(x, channels_first_order(x.shape))
-    inputs = [x.name, *_add_affine_weights(w, layer, p, shape[-1], path)]
+    inputs = [x.name, *_add_norm_scale_and_bias(w, layer, p, shape[-1], path)]
     y = w.node("GroupNormalization", inputs, x.shape, x.order, num_groups=layer.groups, epsilon=layer.eps)
     return w.reshape(y, shape) if len(shape) == 1 else y
 

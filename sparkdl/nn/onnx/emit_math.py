@@ -60,7 +60,7 @@ def _emit_prelu(w: GraphWriter, layer: PReLU, p: Params, x: ExportedTensor, path
 
 
 def _emit_parameter(w: GraphWriter, layer: Parameter, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    """Emit the parameter, broadcast to the batch size of x."""
+    """Export a Parameter layer as an ONNX constant that is repeated for every sample in the batch x."""
     at = x.order.index(0)
     rows = w.node("Shape", [x.name], (), start=at, end=at + 1)
     sizes = w.node("Concat", [rows.name, w.integers(*layer.shape)], (), axis=0) if layer.shape else rows

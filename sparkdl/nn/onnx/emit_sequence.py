@@ -113,11 +113,13 @@ def _emit_recurrent(
         direction_params = [p[name] for name in (f"l{i}", f"l{i}_reverse")[:directions]]
         inputs = [x.name]
         inputs += [
-            w.weight(f"{path}/l{i}/{k}", np.stack([_reorder_gates(q[k], layout, h) for q in direction_params]))
+            w.weight(f"{path}/l{i}/{k}", np.stack([_reorder_rnn_gates(q[k], layout, h) for q in direction_params]))
             for k in ("W", "U")
         ]
         if layer.bias:
-            inputs.append(w.weight(f"{path}/l{i}/b", np.stack([_stack_biases(q, layout, h) for q in direction_params])))
+            inputs.append(
+                w.weight(f"{path}/l{i}/b", np.stack([_concatenate_rnn_biases(q, layout, h) for q in direction_params]))
+            )
         last = i == layer.layers - 1 and not layer.return_sequences
         steps = x.shape[0]
         all_steps = ((steps, directions, h), (1, 2, 0, 3))
@@ -134,20 +136,20 @@ def _emit_recurrent(
     return x
 
 
-def _reorder_gates(a: Array, layout: GateLayout, h: int) -> Array:
-    """Transpose recurrent weights from (D, K H) to (K H, D), with the K gates in ONNX order."""
-    return np.concatenate([a[:, k * h : (k + 1) * h].T for k in layout.gates])
+def _reorder_rnn_gates(weight: Array, layout: GateLayout, hidden_size: int) -> Array:
+    """Transpose an RNN weight from (inputs, gates * hidden) to (gates * hidden, inputs), in ONNX's gate order."""
+    return np.concatenate([weight[:, k * hidden_size : (k + 1) * hidden_size].T for k in layout.gates])
 
 
-def _stack_biases(p: Params, layout: GateLayout, h: int) -> Array:
+def _concatenate_rnn_biases(p: Params, layout: GateLayout, hidden_size: int) -> Array:
     """Concatenate the input and recurrent biases in ONNX gate order.
 
     The recurrent bias is zero, except for the candidate gate of a GRU.
     """
-    input_bias = np.concatenate([p["b"][k * h : (k + 1) * h] for k in layout.gates])
+    input_bias = np.concatenate([p["b"][k * hidden_size : (k + 1) * hidden_size] for k in layout.gates])
     recurrent_bias = np.zeros_like(input_bias)
     if "bU" in p:
-        recurrent_bias[-h:] = p["bU"]
+        recurrent_bias[-hidden_size:] = p["bU"]
     return np.concatenate([input_bias, recurrent_bias])
 
 

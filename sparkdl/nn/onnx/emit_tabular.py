@@ -69,19 +69,21 @@ def _split_features(w: GraphWriter, layer: TableEmbedding, x: ExportedTensor) ->
 
 
 def _emit_piecewise_embeddings(
-    w: GraphWriter, names: list[str], p: Params, parts: dict[str, ExportedTensor], path: str
+    w: GraphWriter, names: list[str], p: Params, features: dict[str, ExportedTensor], path: str
 ) -> dict[str, ExportedTensor]:
-    """Emit the piecewise-linear embeddings of all binned numeric features, as in `ops.piecewise`.
+    """Add ONNX nodes that compute piecewise-linear embeddings of numeric features, and return them by feature name.
 
-    For each feature, row 0 of the lookup table is for missing values and row 1 + b for the start of bin b. With the
-    fraction f within the bin and the standardized value z: y = table[1 + b] + f slopes[1 + b] + v + z l.
+    Each embedding is `table[row] + fraction * slopes[row] + bias + standardized_value * weight`. `row` is the value's
+    bin number plus 1, or 0 for a missing value, and `fraction` is the value's position within its bin.
     """
     steps: Array = p["w"]
     numbers, rows, dim = steps.shape
     bin_starts = np.zeros((numbers, rows + 1, dim), steps.dtype)
     bin_starts[:, 0], bin_starts[:, 2:] = steps[:, -1], steps[:, :-1].cumsum(axis=1)
     slopes = np.concatenate([np.zeros_like(steps[:, :1]), steps], axis=1)
-    both = w.concatenate([w.reshape(parts[name], (1, 2)) for name in names]) if len(names) > 1 else parts[names[0]]
+    both = (
+        w.concatenate([w.reshape(features[name], (1, 2)) for name in names]) if len(names) > 1 else features[names[0]]
+    )
     both = w.reshape(both, (numbers, 2))
     column = (numbers, 1), identity_axis_order((numbers, 1))
     position, z = w.outputs("Split", [both.name], [column, column], axis=2, num_outputs=2)
@@ -102,12 +104,14 @@ def _emit_piecewise_embeddings(
     return {name: w.reshape(piece, (dim,)) for name, piece in zip(names, pieces, strict=True)}
 
 
-def _emit_ensemble_members(w: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_ensemble_input_scaling(
+    w: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     x = w.reshape(x, (1, *x.shape))
     return w.node("Mul", [x.name, w.weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
 
 
-def _emit_member_dense(w: GraphWriter, layer: MemberDense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_ensemble_dense(w: GraphWriter, layer: MemberDense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x = w.transpose(x, (1, 0, 2))
     y = w.node("MatMul", [x.name, w.weight(f"{path}/W", p["W"])], layer.out_shape(x.shape), x.order)
     return w.node("Add", [y.name, w.weight(f"{path}/b", p["b"][:, None])], y.shape, y.order)
@@ -115,6 +119,6 @@ def _emit_member_dense(w: GraphWriter, layer: MemberDense, p: Params, x: Exporte
 
 TABLE_EMITTERS: dict[type[Layer], Emitter] = {
     TableEmbedding: _emit_embedding,
-    Members: _emit_ensemble_members,
-    MemberDense: _emit_member_dense,
+    Members: _emit_ensemble_input_scaling,
+    MemberDense: _emit_ensemble_dense,
 }

@@ -10,19 +10,19 @@ from sparkdl.nn.onnx.common import DOMAIN, OPSET, import_onnx
 
 __all__ = ["build_attention_function", "build_log_sigmoid_function", "build_silu_function", "name_attention_function"]
 
-Step = tuple[str, list[str], str, dict[str, Any]]  # operator, inputs, output, options
+NodeSpec = tuple[str, list[str], str, dict[str, Any]]  # operator, inputs, output, options
 
 
 def build_silu_function() -> Any:
     """Build the ONNX function y = x sigmoid(x)."""
-    steps: list[Step] = [("Sigmoid", ["x"], "s", {}), ("Mul", ["x", "s"], "y", {})]
-    return _build_function("SiLU", ["x"], steps)
+    node_specs: list[NodeSpec] = [("Sigmoid", ["x"], "s", {}), ("Mul", ["x", "s"], "y", {})]
+    return _build_onnx_function("SiLU", ["x"], node_specs)
 
 
 def build_log_sigmoid_function() -> Any:
     """Build the ONNX function y = -softplus(-x)."""
-    steps: list[Step] = [("Neg", ["x"], "a", {}), ("Softplus", ["a"], "b", {}), ("Neg", ["b"], "y", {})]
-    return _build_function("LogSigmoid", ["x"], steps)
+    node_specs: list[NodeSpec] = [("Neg", ["x"], "a", {}), ("Softplus", ["a"], "b", {}), ("Neg", ["b"], "y", {})]
+    return _build_onnx_function("LogSigmoid", ["x"], node_specs)
 
 
 def name_attention_function(heads: int, width: int, causal: bool) -> str:
@@ -31,12 +31,13 @@ def name_attention_function(heads: int, width: int, causal: bool) -> str:
 
 
 def build_attention_function(heads: int, width: int, causal: bool) -> Any:
-    """Build the ONNX function for `MultiHeadAttention`.
+    """Build the ONNX function that computes multi-head self-attention.
 
-    Its inputs are x (N, T, D), W, b, Wo, bo and, if causal, an additive mask (T, T).
+    The function's inputs are x (batch, time, width), the query-key-value weight and bias, the output projection's
+    weight and bias and, if `causal`, an additive mask (time, time).
     """
     d = width // heads
-    steps: list[Step] = [
+    node_specs: list[NodeSpec] = [
         ("MatMul", ["x", "W"], "xW", {}),
         ("Add", ["xW", "b"], "projected", {}),
         ("Constant", [], "parts", {"value_ints": [0, 0, 3, heads, d]}),
@@ -44,17 +45,17 @@ def build_attention_function(heads: int, width: int, causal: bool) -> Any:
         ("Transpose", ["split"], "heads", {"perm": [2, 0, 3, 1, 4]}),
     ]
     for i, name in enumerate("qkv"):
-        steps.append(("Constant", [], f"i{name}", {"value_int": i}))
-        steps.append(("Gather", ["heads", f"i{name}"], name, {"axis": 0}))
-    steps += [
+        node_specs.append(("Constant", [], f"i{name}", {"value_int": i}))
+        node_specs.append(("Gather", ["heads", f"i{name}"], name, {"axis": 0}))
+    node_specs += [
         ("Transpose", ["k"], "kT", {"perm": [0, 1, 3, 2]}),
         ("MatMul", ["q", "kT"], "products", {}),
         ("Constant", [], "factor", {"value_float": 1 / math.sqrt(d)}),
         ("Mul", ["products", "factor"], "scores", {}),
     ]
     if causal:
-        steps.append(("Add", ["scores", "mask"], "seen", {}))
-    steps += [
+        node_specs.append(("Add", ["scores", "mask"], "seen", {}))
+    node_specs += [
         ("Softmax", ["seen" if causal else "scores"], "P", {"axis": -1}),
         ("MatMul", ["P", "v"], "Pv", {}),
         ("Transpose", ["Pv"], "rows", {"perm": [0, 2, 1, 3]}),
@@ -64,15 +65,19 @@ def build_attention_function(heads: int, width: int, causal: bool) -> Any:
         ("Add", ["yo", "bo"], "y", {}),
     ]
     inputs = ["x", "W", "b", "Wo", "bo", *(["mask"] if causal else [])]
-    return _build_function(name_attention_function(heads, width, causal), inputs, steps, ["heads", "causal", "bias"])
+    return _build_onnx_function(
+        name_attention_function(heads, width, causal), inputs, node_specs, ["heads", "causal", "bias"]
+    )
 
 
-def _build_function(name: str, inputs: Sequence[str], steps: Sequence[Step], attributes: Sequence[str] = ()) -> Any:
+def _build_onnx_function(
+    name: str, inputs: Sequence[str], node_specs: Sequence[NodeSpec], attributes: Sequence[str] = ()
+) -> Any:
     """Build an ONNX FunctionProto whose output is named "y".
 
     `attributes` do not affect the computation. `from_onnx` reads them to restore the original layer.
     """
     onnx = import_onnx()
-    nodes = [onnx.helper.make_node(op, ins, [out], name=out, **options) for op, ins, out, options in steps]
+    nodes = [onnx.helper.make_node(op, ins, [out], name=out, **options) for op, ins, out, options in node_specs]
     versions = [onnx.helper.make_opsetid("", OPSET)]
     return onnx.helper.make_function(DOMAIN, name, list(inputs), ["y"], nodes, versions, list(attributes))

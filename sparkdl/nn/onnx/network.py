@@ -28,7 +28,7 @@ class NodeOutput(NamedTuple):
 
 
 class NetworkBuilder:
-    """The sparkdl nodes and parameters imported so far, starting from the input `x`."""
+    """Collects the layers and weights of a sparkdl network while an ONNX model is imported."""
 
     def __init__(self, x: NodeOutput) -> None:
         self.input = x
@@ -63,7 +63,7 @@ class NetworkBuilder:
         return y
 
     def permute(self, x: NodeOutput, order: Sequence[int]) -> NodeOutput:
-        """Permute the sample axes of x, merging with a preceding Permute."""
+        """Add a layer that permutes the non-batch axes of x. Consecutive permutations are combined into one."""
         source, before = self._permuted.get(x.name, (x, tuple(range(len(x.shape)))))
         composed = tuple(before[i] for i in order)
         if composed == tuple(range(len(composed))):
@@ -74,7 +74,7 @@ class NetworkBuilder:
         return self._cache[source.name, composed]
 
     def reshape(self, x: NodeOutput, shape: Shape) -> NodeOutput:
-        """Reshape the samples of x, merging with a preceding Reshape."""
+        """Add a layer that reshapes each sample of x to `shape`. Consecutive reshapes are combined into one."""
         source = self._reshaped.get(x.name, x)
         if source.shape == shape:
             return source

@@ -57,7 +57,7 @@ class Operator:
         return i < len(self.inputs) and bool(self.inputs[i])
 
     def describe_unread(self) -> str:
-        """Describe the first input or non-default attribute that the converter ignored. Empty if there is none."""
+        """Name the first input or non-default attribute of this ONNX node that the import did not use, or return ""."""
         for name, value in self.attribute_values.items():
             if name not in self.seen and value != self.defaults.get(name):
                 return f"attribute {name} = {value!r}"

@@ -58,7 +58,7 @@ class ImportedNetwork(NamedTuple):
     Attributes:
         net: The imported network.
         in_shape: Shape of one input sample.
-        params: Flat float32 parameter vector in the network's layout.
+        params: All of the network's parameters, concatenated into one float32 vector.
     """
 
     net: Layer
@@ -94,9 +94,9 @@ def from_onnx(
         ImportError: If the `onnx` extra is not installed.
     """
     model = load_graph(source, in_shape, rows)
-    net, uses_batch_size = _trace_graph(model, model.rows or TRACE_BATCH_SIZES[0], rows, channels_last)
+    net, uses_batch_size = _convert_graph_for_batch_size(model, model.rows or TRACE_BATCH_SIZES[0], rows, channels_last)
     if uses_batch_size and not model.rows:  # check that the result is independent of the batch size
-        other, _ = _trace_graph(model, TRACE_BATCH_SIZES[1], rows, channels_last)
+        other, _ = _convert_graph_for_batch_size(model, TRACE_BATCH_SIZES[1], rows, channels_last)
         if other.net != net.net or not np.array_equal(other.params, net.params, equal_nan=True):
             raise InvalidValueError(
                 "from_onnx: the model's output depends on the batch size; each sample must be computed independently."
@@ -104,19 +104,19 @@ def from_onnx(
     return net
 
 
-def _trace_graph(
-    source: LoadedGraph, count: int, rows: int | None, channels_last: bool
+def _convert_graph_for_batch_size(
+    source: LoadedGraph, batch_size: int, batch_axis: int | None, channels_last: bool
 ) -> tuple[ImportedNetwork, bool]:
-    """Convert the ONNX graph to a network, assuming that a batch has `count` samples.
+    """Convert the ONNX graph to a network, assuming that a batch has `batch_size` samples.
 
     Return the network and whether any node read the batch size.
     """
-    tensors = _create_inputs(source, count, rows, channels_last)
+    tensors = _create_input_tensors(source, batch_size, batch_axis, channels_last)
     shapes = [x.shape for x in tensors.values()]
     shape = shapes[0] if len(shapes) == 1 else (sum(map(math.prod, shapes)),)
     uses = Counter(name for node in source.graph.node for name in node.input)
     uses += Counter(output.name for output in source.graph.output)
-    reader = GraphReader(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), count)
+    reader = GraphReader(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), batch_size)
     reader.values |= tensors
     reader.types |= {i.name: i.type for i in source.graph.input}
     if len(tensors) > 1:
@@ -128,53 +128,57 @@ def _trace_graph(
         except (ArithmeticError, LookupError, TypeError, ValueError) as e:  # a damaged model may cause any of these
             raise op.build_error(str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}") from e
     return _assemble_network(
-        reader, [_get_batch_first_output(reader, o.name, rows) for o in source.graph.output]
+        reader, [_get_batch_first_output(reader, o.name, batch_axis) for o in source.graph.output]
     ), reader.row_count_used
 
 
 def _find_converter(op: Operator) -> Converter:
     converter = find_function_converter(op.kind) if op.domain == DOMAIN else CONVERTERS.get(op.kind)
-    return converter or _reject_operator
+    return converter or _raise_unsupported_operator
 
 
-def _reject_operator(r: GraphReader, op: Operator) -> None:
+def _raise_unsupported_operator(r: GraphReader, op: Operator) -> None:
     raise InvalidValueError(f"the operator is not supported. Supported operators: {', '.join(sorted(CONVERTERS))}")
 
 
-def _create_inputs(source: LoadedGraph, count: int, rows: int | None, channels_last: bool) -> dict[str, Tensor]:
+def _create_input_tensors(
+    source: LoadedGraph, batch_size: int, batch_axis: int | None, channels_last: bool
+) -> dict[str, Tensor]:
     """Create a tensor for each graph input. A batch axis of size 1 is treated as an ordinary axis of length 1."""
     tensors = {}
     for i, (name, shape) in enumerate(source.inputs.items()):
         axes: list[tuple[int, ...]] = [(axis,) for axis in range(1, len(shape) + 1)]
         if channels_last and len(shape) > 1:
             shape, axes = (*shape[1:], shape[0]), [axes[-1], *axes[:-1]]
-        if rows is not None:
-            axes.insert(rows, (0,) if count > 1 else ())
+        if batch_axis is not None:
+            axes.insert(batch_axis, (0,) if batch_size > 1 else ())
         tensors[name] = Tensor(DEFAULT_INPUT if len(source.inputs) == 1 else f"part_{i}", shape, tuple(axes))
     return tensors
 
 
-def _get_batch_first_output(reader: GraphReader, name: str, rows: int | None) -> Tensor:
+def _get_batch_first_output(reader: GraphReader, name: str, input_batch_axis: int | None) -> Tensor:
     """Return a graph output, rearranged to batch-first with the other axes in ONNX order."""
     try:
         if name in reader.constants:
-            return _convert_constant_output(reader, name, rows)
+            return _convert_constant_output(reader, name, input_batch_axis)
         if name not in reader.values:
-            raise InvalidValueError("no node produces this output")
+            raise InvalidValueError("no node produces this output, so the ONNX graph is incomplete. Export it again")
         y = reader.values[name]
-        batch_axis = y.axes.index((0,)) if (0,) in y.axes else rows
+        batch_axis = y.axes.index((0,)) if (0,) in y.axes else input_batch_axis
         return reader.tensors.move_axes_last(y, [i for i in range(len(y.axes)) if i != batch_axis], alone=True)
     except ValueError as e:
         raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 
 
-def _convert_constant_output(reader: GraphReader, name: str, rows: int | None) -> Tensor:
+def _convert_constant_output(reader: GraphReader, name: str, batch_axis: int | None) -> Tensor:
     """Convert a constant graph output to a tensor that is the same for every sample."""
-    value, count = reader.constants[name], reader.tensors.rows
-    if rows is not None and value.shape[rows : rows + 1] != (count,):
-        raise InvalidValueError("a constant output must have a batch axis")
-    first = value if rows is None else value.take(0, axis=rows)
-    if rows is not None and (value != np.expand_dims(first, rows)).any():
+    value, batch_size = reader.constants[name], reader.tensors.rows
+    if batch_axis is not None and value.shape[batch_axis : batch_axis + 1] != (batch_size,):
+        raise InvalidValueError(
+            f"a constant output must have a batch axis at position {batch_axis}; got shape {value.shape}"
+        )
+    first = value if batch_axis is None else value.take(0, axis=batch_axis)
+    if batch_axis is not None and (value != np.expand_dims(first, batch_axis)).any():
         raise InvalidValueError("a constant output must be the same for every sample in the batch")
     axes = tuple((axis,) for axis in range(1, first.ndim + 1))
     return Tensor(*reader.net.add_parameter(first, name in reader.learned), axes)

@@ -1,4 +1,4 @@
-"""The state of an ONNX import: constants, traced tensors and their types."""
+"""Track an ONNX graph's constants, computed tensors and their types while the graph is imported."""
 
 from __future__ import annotations
 
@@ -79,23 +79,26 @@ class GraphReader:
         for shape in shapes.values():
             self._check_output_size(shape)
         converter(self, op)
-        if rest := op.describe_unread():
-            raise InvalidValueError(f"{rest} is not supported")
+        if ignored_argument := op.describe_unread():
+            raise InvalidValueError(f"the ONNX node's {ignored_argument} is not supported")
         for i, name in enumerate(op.outputs):
             sizes = self.tensors.sizes(self.values[name]) if name in self.values else None
             if sizes and shapes[name] not in (None, sizes):
                 raise InvalidValueError(f"the converted output has shape {sizes}, but ONNX infers {shapes[name]}")
             self._check_output_size(sizes)
             if name and self.uses.get(name) and name not in self.values and name not in self.constants:
-                raise InvalidValueError(f"the graph uses this node's output {i}, which is not supported")
+                raise InvalidValueError(
+                    f"the graph uses this node's output {i}, which is not supported. "
+                    "Export the model without that optional output"
+                )
 
     def value(self, op: Operator, i: int = 0) -> Tensor:
         """Return an ONNX node's i-th input, which must be computed from the model's input and not be a constant."""
         op.seen.add(i)
         name = op.inputs[i] if op.has_input(i) else ""
         if name not in self.values:
-            what = f"is a constant {self.constants[name].shape}" if name in self.constants else "is missing"
-            raise InvalidValueError(f"input {i} {what}; it must be computed from the model's input")
+            problem = f"is a constant {self.constants[name].shape}" if name in self.constants else "is missing"
+            raise InvalidValueError(f"the ONNX node's input {i} {problem}; it must be computed from the model's input")
         return self.values[name]
 
     def constant(self, op: Operator, i: int) -> Array:
@@ -103,16 +106,19 @@ class GraphReader:
         op.seen.add(i)
         name = op.inputs[i] if op.has_input(i) else ""
         if name not in self.constants:
-            what = "is computed from the model's input" if name else "is missing"
-            raise InvalidValueError(f"input {i} {what}; it must be a constant")
+            problem = "is computed from the model's input" if name else "is missing"
+            raise InvalidValueError(f"the ONNX node's input {i} {problem}; it must be a constant")
         return self.constants[name]
 
     def get_operand(self, op: Operator, i: int) -> Operand:
-        """Return the node's input i, as a traced tensor or a constant array."""
+        """Return an ONNX node's i-th input: a NumPy array if it is constant, and otherwise a symbolic tensor."""
         return self.value(op, i) if self.is_input_dynamic(op, i) else self.constant(op, i)
 
     def get_setting(self, op: Operator, name: str) -> Any:
-        """Return an option that is an attribute in early opsets and a constant input in later ones, or None."""
+        """Return an ONNX node's option by name, or None if absent.
+
+        Depending on the opset, the option is stored as an attribute or as a constant input.
+        """
         if name in op.places:
             i = op.places[name]
             op.seen.add(i)

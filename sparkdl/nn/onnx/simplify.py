@@ -20,8 +20,8 @@ __all__ = ["fuse_patterns"]
 Weights = dict[str, Array]
 
 
-class _FusionGraph:
-    """The graph being fused: nodes by name, their parameters and their consumer counts."""
+class _OperatorFusionGraph:
+    """An imported graph during operator fusion: its nodes by name, their weights and how many nodes read each."""
 
     def __init__(self, nodes: Sequence[Node], outputs: Collection[str], params: dict[str, Weights]) -> None:
         self.params = params
@@ -46,7 +46,7 @@ def fuse_patterns(nodes: Sequence[Node], outputs: Collection[str], params: dict[
 
     A fused layer takes the name of the last node in its pattern.
     """
-    graph = _FusionGraph(nodes, outputs, params)
+    graph = _OperatorFusionGraph(nodes, outputs, params)
     for node in nodes:
         _fuse_rnn_last_step(graph, node)
         _fuse_silu(graph, node)
@@ -54,9 +54,9 @@ def fuse_patterns(nodes: Sequence[Node], outputs: Collection[str], params: dict[
     return list(graph.by_name.values())
 
 
-def _fuse_rnn_last_step(graph: _FusionGraph, flat: Node) -> None:
+def _fuse_rnn_last_step(graph: _OperatorFusionGraph, flatten_node: Node) -> None:
     """Fuse a recurrent layer followed by `y[:, -1]` into one with `return_sequences=False`."""
-    cut = graph.find_producer(flat, Slice) if isinstance(flat.layer, Flatten) else None
+    cut = graph.find_producer(flatten_node, Slice) if isinstance(flatten_node.layer, Flatten) else None
     recurrent = graph.find_producer(cut, (GRU, LSTM, SimpleRNN))
     if cut is None or recurrent is None:
         return
@@ -64,24 +64,26 @@ def _fuse_rnn_last_step(graph: _FusionGraph, flat: Node) -> None:
     assert isinstance(layer, GRU | LSTM | SimpleRNN)
     assert isinstance(part, Slice)
     if not layer.bidirectional and part.axis == 0 and part.start and part.stop is None:
-        _replace_pattern(graph, flat, recurrent, replace(layer, return_sequences=False), [cut, recurrent])
+        _replace_nodes_with_fused_layer(
+            graph, flatten_node, recurrent, replace(layer, return_sequences=False), [cut, recurrent]
+        )
 
 
-def _fuse_silu(graph: _FusionGraph, product: Node) -> None:
+def _fuse_silu(graph: _OperatorFusionGraph, product: Node) -> None:
     """Fuse x sigmoid(x) into SiLU."""
     if product.merge != "multiply" or len(product.inputs) != 2:
         return
     for x, gate in (product.inputs, product.inputs[::-1]):
         node = graph.by_name.get(gate)
         if node and isinstance(node.layer, Sigmoid) and node.inputs == (x,) and graph.consumers[gate] == 1:
-            _replace_pattern(graph, product, node, SiLU(), [node])
+            _replace_nodes_with_fused_layer(graph, product, node, SiLU(), [node])
             return
 
 
-def _fuse_gelu(graph: _FusionGraph, half: Node) -> None:
+def _fuse_gelu(graph: _OperatorFusionGraph, final_node: Node) -> None:
     """Fuse x (1 + erf(x / sqrt(2))) / 2 into GELU."""
-    product = graph.by_name.get(half.inputs[0])
-    if half.layer != Affine(0.5) or product is None or product.merge != "multiply" or len(product.inputs) != 2:
+    product = graph.by_name.get(final_node.inputs[0])
+    if final_node.layer != Affine(0.5) or product is None or product.merge != "multiply" or len(product.inputs) != 2:
         return
     for x, gate in (product.inputs, product.inputs[::-1]):
         shifted = graph.by_name.get(gate)
@@ -92,11 +94,13 @@ def _fuse_gelu(graph: _FusionGraph, half: Node) -> None:
         assert isinstance(scaled.layer, Affine)
         matches = shifted.layer == Affine(1.0, 1.0) and erf.layer == Elementwise("erf") and scaled.layer.shift == 0
         if matches and math.isclose(scaled.layer.scale, math.sqrt(0.5), rel_tol=1e-6):
-            _replace_pattern(graph, half, scaled, GELU(), [product, shifted, erf, scaled])
+            _replace_nodes_with_fused_layer(graph, final_node, scaled, GELU(), [product, shifted, erf, scaled])
             return
 
 
-def _replace_pattern(graph: _FusionGraph, last: Node, first: Node, layer: Layer, removed: Sequence[Node]) -> None:
+def _replace_nodes_with_fused_layer(
+    graph: _OperatorFusionGraph, last: Node, first: Node, layer: Layer, removed: Sequence[Node]
+) -> None:
     """Replace the nodes from `first` to `last` by `layer`, unless an intermediate result has other consumers."""
     if any(graph.consumers[node.name] != 1 for node in removed):
         return

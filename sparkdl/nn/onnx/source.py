@@ -51,7 +51,10 @@ def load_graph(source: Any, in_shape: Shape | None, rows: int | None) -> LoadedG
     shapes = {name: tuple(in_shape or sizes) for name, sizes in dims.items()}
     for name, shape in shapes.items():
         if not all(n > 0 for n in shape):
-            raise InvalidValueError(f"from_onnx: input {name} has dynamic sizes (0 in {list(shape)}). Pass in_shape.")
+            raise InvalidValueError(
+                f"from_onnx: input {name} has dynamic sizes (0 in {list(shape)}). "
+                "Pass in_shape, the shape of one sample."
+            )
         if math.prod(shape) > MAX_SAMPLE_ELEMENTS:
             raise InvalidValueError(
                 f"from_onnx: input {name} has {math.prod(shape)} elements per sample; "
@@ -64,15 +67,16 @@ def load_graph(source: Any, in_shape: Shape | None, rows: int | None) -> LoadedG
     return LoadedGraph(model.graph, opset, weights, shapes, max(counts))
 
 
-def _pop_batch_size(name: str, sizes: list[int], rows: int | None) -> int:
+def _pop_batch_size(name: str, sizes: list[int], batch_axis: int | None) -> int:
     """Remove the batch axis from `sizes` in place and return its length."""
-    if rows is None:
+    if batch_axis is None:
         return 1
-    if not 0 <= rows < len(sizes):
+    if not 0 <= batch_axis < len(sizes):
         raise InvalidValueError(
-            f"from_onnx: input {name} {tuple(sizes)} has no batch axis {rows}. For unbatched input, pass rows=None."
+            f"from_onnx: input {name} {tuple(sizes)} has no batch axis {batch_axis}. "
+            "For unbatched input, pass rows=None."
         )
-    return sizes.pop(rows)
+    return sizes.pop(batch_axis)
 
 
 def _load_model_proto(source: Any) -> Any:

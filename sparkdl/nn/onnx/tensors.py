@@ -28,12 +28,11 @@ INDEPENDENCE_RULE = "samples must be computed independently"
 
 
 class Tensor(NamedTuple):
-    """An ONNX tensor, represented as a view of a batch-first sparkdl array (N, *shape).
+    """A symbolic ONNX tensor during import, represented as a view of a sparkdl layer's batch-first output array.
 
-    `axes[i]` is the group of array axes that together form ONNX axis i, outermost first.
-
-    Array axis 0 is the batch axis. It occurs in no group if the ONNX tensor is unbatched. An empty group is an axis of
-    length 1.
+    `axes[i]` lists the array axes that are flattened into ONNX axis i. For example, an NCHW tensor stored as NHWC has
+    `axes=((0,), (3,), (1,), (2,))`. An empty tuple is an axis of length 1. The batch axis 0 is not listed if the ONNX
+    tensor is unbatched.
     """
 
     name: str
@@ -42,7 +41,7 @@ class Tensor(NamedTuple):
 
     @property
     def node_output(self) -> NodeOutput:
-        """The underlying network node and its per-sample shape."""
+        """The name and per-sample output shape of the network node that computes this tensor."""
         return NodeOutput(self.name, self.shape)
 
 
@@ -56,7 +55,7 @@ class TensorOps:
         self.net, self.rows = net, rows
 
     def length(self, x: Tensor, axis: int) -> int:
-        """Return the length of an axis of the underlying array (N, ...)."""
+        """Return the length of one axis of the array that stores the tensor x. Axis 0 is the batch axis."""
         return x.shape[axis - 1] if axis else self.rows
 
     def sizes(self, x: Tensor) -> Shape:
@@ -64,17 +63,16 @@ class TensorOps:
         return tuple(math.prod(self.length(x, axis) for axis in group) for group in x.axes)
 
     def layer(self, layer: Layer, x: Tensor, params: Mapping[str, Array] | None = None) -> Tensor:
-        """Apply a layer that preserves the number and order of axes."""
+        """Add a layer with input x to the imported network; return its output. The layer must keep the axis order."""
         y = self.net.layer(layer, x.node_output, params)
         return Tensor(*y, x.axes)
 
     def rearrange(self, x: Tensor, parts: Sequence[tuple[int, ...]]) -> Tensor:
-        """Permute and reshape the array behind an ONNX tensor.
+        """Permute and merge the axes of the array that stores an ONNX tensor, without changing its ONNX shape.
 
-        `parts[j]` lists the current array axes that are merged into the new non-batch axis j.
-
-        The ONNX view stays the same. `parts` must include every axis longer than 1. An empty group adds an axis of
-        length 1.
+        `parts` lists, for each new non-batch axis, the current axes to merge into it. For example, `[(3,), (1, 2)]`
+        turns (N, H, W, C) into (N, C, H * W). Every non-batch axis longer than 1 must be listed. An empty tuple adds
+        an axis of length 1.
         """
         if list(parts) == [(axis,) for axis in range(1, len(x.shape) + 1)]:
             return x
@@ -105,7 +103,7 @@ class TensorOps:
         if alone:
             if any(x.shape[axis - 1] != 1 for axis in others):
                 raise InvalidValueError(
-                    f"the tensor must only have a batch axis and the axes {axes}; got shape {self.sizes(x)}."
+                    f"the operator's input must only have a batch axis and the axes {axes}; got shape {self.sizes(x)}."
                 )
             others = []
         y = self.rearrange(x, [*((axis,) for axis in others), *parts])
@@ -164,11 +162,11 @@ class TensorOps:
         whole = [x for x, s in zip(xs, sizes, strict=True) if all(i in own or s[i] == n for i, n in enumerate(wide))]
         if whole:
             most = Counter(x.axes for x in whole).most_common(1)[0][0]
-            lead = next(x for x in whole if x.axes == most)
+            reference = next(x for x in whole if x.axes == most)
         else:
-            lead = self.expand(xs[0], [sizes[0][i] if i in own else n for i, n in enumerate(wide)])
-        lead = self.move_axes_last(lead, own)
-        return [self._match_layout(x, lead, own) for x in xs]
+            reference = self.expand(xs[0], [sizes[0][i] if i in own else n for i, n in enumerate(wide)])
+        reference = self.move_axes_last(reference, own)
+        return [self._broadcast_like(x, reference, own) for x in xs]
 
     def as_tensor(self, x: Tensor | Array, other: Tensor) -> Tensor:
         """Convert a NumPy array to a non-trainable tensor that can be combined with the tensor `other`.
@@ -226,38 +224,43 @@ class TensorOps:
     def _broadcast_to_sample_shape(self, x: NodeOutput, shape: Shape) -> NodeOutput:
         return x if x.shape == shape else self.net.layer(Expand(shape), x)
 
-    def _split_axis(self, x: Tensor, axis: int, n: int, after: Sequence[int]) -> Tensor:
+    def _split_axis(self, x: Tensor, axis: int, n: int, following_axes: Sequence[int]) -> Tensor:
         """Split an array axis of length L into two axes of lengths n and L / n.
 
         If n does not divide L, merge the axis with the next axis.
         """
         size = self.length(x, axis)
-        if axis == 0 or (size % n and (not after or after[0] == 0)):
+        if axis == 0 or (size % n and (not following_axes or following_axes[0] == 0)):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this reshape moves values between samples.")
         if size % n:
-            parts = [(k,) if k != axis else (k, after[0]) for k in range(1, len(x.shape) + 1) if k != after[0]]
+            parts = [
+                (k,) if k != axis else (k, following_axes[0])
+                for k in range(1, len(x.shape) + 1)
+                if k != following_axes[0]
+            ]
             return self.rearrange(x, parts)
         shape = (*x.shape[: axis - 1], n, size // n, *x.shape[axis:])
         groups = [[(k, k + 1) if k == axis else (k + (k > axis),) for k in group] for group in x.axes]
         axes = tuple(tuple(k for part in group for k in part) for group in groups)
         return Tensor(*self.net.reshape(x.node_output, shape), axes)
 
-    def _match_layout(self, x: Tensor, lead: Tensor, own: Sequence[int]) -> Tensor:
-        """Broadcast x to the shape and memory layout of a reference tensor, `lead`.
-
-        `own` lists the axes to exclude from broadcasting.
-        """
-        x, k = self.move_axes_last(x, own), len(own)
-        if x.axes == lead.axes and x.shape[: len(x.shape) - k] == lead.shape[: len(lead.shape) - k]:
+    def _broadcast_like(self, x: Tensor, reference: Tensor, excluded_axes: Sequence[int]) -> Tensor:
+        """Broadcast x to the shape and stored axis order of `reference`. The `excluded_axes` keep their lengths."""
+        x, k = self.move_axes_last(x, excluded_axes), len(excluded_axes)
+        if x.axes == reference.axes and x.shape[: len(x.shape) - k] == reference.shape[: len(reference.shape) - k]:
             return x
         whole, sizes, targets = self.sizes(x), list[int](), list[int]()
-        for i, group in enumerate(lead.axes):
+        for i, group in enumerate(reference.axes):
             targets += group
-            sizes += [whole[i]] if i in own else [1 if whole[i] == 1 else self.length(lead, axis) for axis in group]
+            sizes += (
+                [whole[i]]
+                if i in excluded_axes
+                else [1 if whole[i] == 1 else self.length(reference, axis) for axis in group]
+            )
         fine = self.reshape(x, sizes)
         parts = {target: group for target, group in zip(targets, fine.axes, strict=True) if group}
         if parts.pop(0, (0,)) != (0,) or any(0 in part for part in parts.values()):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is broadcast against another axis.")
-        y = self.rearrange(fine, [parts.get(axis, ()) for axis in range(1, len(lead.shape) + 1)])
-        shape = (*lead.shape[: len(lead.shape) - k], *y.shape[len(y.shape) - k :])
-        return Tensor(*self._broadcast_to_sample_shape(y.node_output, shape), lead.axes)
+        y = self.rearrange(fine, [parts.get(axis, ()) for axis in range(1, len(reference.shape) + 1)])
+        shape = (*reference.shape[: len(reference.shape) - k], *y.shape[len(y.shape) - k :])
+        return Tensor(*self._broadcast_to_sample_shape(y.node_output, shape), reference.axes)

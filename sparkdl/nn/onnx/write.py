@@ -65,13 +65,13 @@ def to_onnx(model: Model, params: Array) -> ModelProto:
 
 
 def emit_network(writer: GraphWriter, model: Model, params: Array, x: ExportedTensor) -> ExportedTensor:
-    """Emit the whole network for the input x and return its output."""
+    """Add the ONNX nodes of a whole network to `writer`, starting from the tensor x. Return the output tensor."""
     writer.whole = x.name if writer.parts else ""
     return _emit_layer(writer, model.net, model.layout.tree(params), x, "")
 
 
 def _emit_layer(w: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    """Emit one layer or container and return its output."""
+    """Add the ONNX nodes of a layer and its sublayers to the exported graph. Return the output tensor."""
     walker = WALKERS.get(type(layer))
     if walker is None:
         raise build_export_error(
@@ -97,7 +97,9 @@ def _emit_concat(w: GraphWriter, layer: Concat, p: Params, x: ExportedTensor, pa
     return ys[0] if len(ys) == 1 else w.concatenate(ys)
 
 
-def _emit_checkpointed(w: GraphWriter, layer: Checkpointed, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_gradient_checkpointed_block(
+    w: GraphWriter, layer: Checkpointed, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
     return _emit_layer(w, layer.block, p.get("block", {}), x, f"{path}/block")
 
 
@@ -113,7 +115,7 @@ def _emit_graph(w: GraphWriter, layer: Graph, p: Params, x: ExportedTensor, path
         ys = [values[name] for name in node.inputs]
         y = ys[0]
         if len(ys) > 1:
-            y = _emit_merge(w, node.merge, ys)
+            y = _emit_branch_merge(w, node.merge, ys)
         owner = node.name if node.layer is not None else node.shares
         inner = layers.get(owner or "")
         if owner and inner is not None:
@@ -123,7 +125,7 @@ def _emit_graph(w: GraphWriter, layer: Graph, p: Params, x: ExportedTensor, path
     return outs[0] if len(outs) == 1 else w.concatenate([w.reshape(y, (math.prod(y.shape),)) for y in outs])
 
 
-def _emit_merge(w: GraphWriter, how: Merge, ys: list[ExportedTensor]) -> ExportedTensor:
+def _emit_branch_merge(w: GraphWriter, how: Merge, ys: list[ExportedTensor]) -> ExportedTensor:
     if how == "concat":
         return w.concatenate(ys)
     if how == "matmul":
@@ -144,15 +146,15 @@ def _emit_transformer(
         raise build_export_error(layer, MASKING_UNSUPPORTED)
     parts = {name: inner for name, inner, _ in layer.children(x.shape)}
 
-    def run(name: str, x: ExportedTensor) -> ExportedTensor:
+    def emit_sublayer(name: str, x: ExportedTensor) -> ExportedTensor:
         inner = parts.get(name, Dropout(0))
         return _emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}")
 
     for norm, body, _ in STAGES:
         if layer.pre_norm:
-            x = w.combine("Add", [x, run(body, run(norm, x))])
+            x = w.combine("Add", [x, emit_sublayer(body, emit_sublayer(norm, x))])
         else:
-            x = run(norm, w.combine("Add", [x, run(body, x)]))
+            x = emit_sublayer(norm, w.combine("Add", [x, emit_sublayer(body, x)]))
     return x
 
 
@@ -161,7 +163,7 @@ WALKERS: dict[type[Layer], Walker] = {
     **FORMULA_EMITTERS,
     **SEQUENCE_EMITTERS,
     **TABLE_EMITTERS,
-    Checkpointed: _emit_checkpointed,
+    Checkpointed: _emit_gradient_checkpointed_block,
     Concat: _emit_concat,
     Graph: _emit_graph,
     Residual: _emit_residual,

@@ -24,7 +24,7 @@ class GraphWriter:
     """Collects the inputs, nodes, weights and local functions of an ONNX graph.
 
     Attributes:
-        parts: The encoded features of a model with named inputs.
+        parts: For a tabular model, the ONNX tensor of each preprocessed feature, by feature name.
         whole: Name of the tensor that concatenates `parts`.
     """
 
@@ -98,7 +98,7 @@ class GraphWriter:
         return self.transpose(x, identity_axis_order(x.shape))
 
     def reshape(self, x: ExportedTensor, shape: Shape) -> ExportedTensor:
-        """Reshape each sample of x, reading its values in sparkdl's axis order."""
+        """Add ONNX nodes that reshape each sample of x to `shape`, taking the elements in channels-last order."""
         x = x if x.has_native_order else self.restore_order(x)
         if x.shape == shape and x.order == identity_axis_order(shape):
             return x
@@ -109,7 +109,7 @@ class GraphWriter:
         return self.node("Reshape", [x.name, self.integers(0, *shape)], shape)
 
     def combine(self, op: str, xs: Sequence[ExportedTensor]) -> ExportedTensor:
-        """Reduce tensors of equal shape with a binary operator, from left to right."""
+        """Add ONNX nodes that combine tensors of equal shape with an operator such as "Add", from left to right."""
         order = _find_common_axis_order(xs)
         y, *others = (self.transpose(x, order) for x in xs)
         for x in others:

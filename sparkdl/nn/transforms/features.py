@@ -40,7 +40,7 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
 
 
 def find_linear_head(net: Layer, prefix: str = "") -> str | None:
-    """Return the parameter prefix of the Dense layer that directly gives the network's output, if there is one."""
+    """Return the name prefix of the final Dense layer's parameters, or None if the network ends in another layer."""
     if isinstance(net, Sequential) and net.layers:
         return find_linear_head(
             net.layers[-1], f"{prefix}{config_name_of(type(net.layers[-1]))}_{len(net.layers) - 1}/"

@@ -32,11 +32,12 @@ Folded = tuple[Layer, Params]
 
 
 def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
-    """Fold layers into their neighbors, giving a faster model with the same predictions up to rounding.
+    """Fuse adjacent layers, giving a faster model with the same predictions up to rounding.
 
-    A BatchNorm after a dense or convolutional layer is folded into it: with `s = gamma / sqrt(var + eps)`, `W' = W s`
-    and `b' = (b - mean) s + beta`. A Members layer before a Dense becomes one wide dense layer with `W'_k = diag(r[k])
-    W`. The result does not train like the original. Quantized models are returned unchanged.
+    A BatchNorm is folded into the weight W and bias b of a preceding dense or convolutional layer: with `s = gamma /
+    sqrt(var + eps)`, they become `W * s` and `(b - mean) * s + beta`. The per-member input scaling of an ensemble
+    (`Members`) is folded into the following dense layer. The fused model does not train like the original. Quantized
+    models are returned unchanged.
 
     Args:
         model: The trained model to speed up.
@@ -48,7 +49,7 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     if model.constants is not None and any(isinstance(value, Int8Matrix) for value in model.constants.values()):
         return model, params
     model, params = thaw(model, params)
-    net, tree = _fold_layer(model.net, model.layout.tree(params))
+    net, tree = _fuse_sublayers(model.net, model.layout.tree(params))
     folded = replace(model, net=net)
     values, vec = dict(_flatten_params(tree)), np.empty(folded.layout.size, params.dtype)
     for name, view in folded.layout.views(vec).items():
@@ -56,40 +57,44 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     return folded, vec
 
 
-def _fold_layer(layer: Layer, p: Params) -> Folded:
+def _fuse_sublayers(layer: Layer, p: Params) -> Folded:
     """Recursively merge adjacent sublayers for inference. Return the new layer and its renamed parameters."""
     if isinstance(layer, Sequential):
-        parts = [_fold_layer(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.layers)]
-        parts = list(_merge_adjacent_layers(parts))
-        return Sequential([part for part, _ in parts]), _prefix_param_names(parts)
+        layers_with_params = [
+            _fuse_sublayers(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.layers)
+        ]
+        layers_with_params = list(_merge_adjacent_layers(layers_with_params))
+        return Sequential([part for part, _ in layers_with_params]), _group_params_by_layer_name(layers_with_params)
     if isinstance(layer, Concat):
-        parts = [_fold_layer(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.branches)]
-        return Concat([part for part, _ in parts]), _prefix_param_names(parts)
+        layers_with_params = [
+            _fuse_sublayers(part, p.get(_make_sublayer_name(part, i), {})) for i, part in enumerate(layer.branches)
+        ]
+        return Concat([part for part, _ in layers_with_params]), _group_params_by_layer_name(layers_with_params)
     if isinstance(layer, Residual):
-        body, body_p = _fold_layer(layer.body, p.get("body", {}))
+        body, body_p = _fuse_sublayers(layer.body, p.get("body", {}))
         if layer.shortcut is None:
             return Residual(body), {"body": body_p}
-        shortcut, shortcut_p = _fold_layer(layer.shortcut, p.get("shortcut", {}))
+        shortcut, shortcut_p = _fuse_sublayers(layer.shortcut, p.get("shortcut", {}))
         return Residual(body, shortcut), {"body": body_p, "shortcut": shortcut_p}
     if isinstance(layer, Graph):
-        inner = {n.name: _fold_layer(n.layer, p.get(n.name, {})) for n in layer.nodes if n.layer is not None}
+        inner = {n.name: _fuse_sublayers(n.layer, p.get(n.name, {})) for n in layer.nodes if n.layer is not None}
         nodes = [replace(n, layer=inner[n.name][0]) if n.name in inner else n for n in layer.nodes]
         return replace(layer, nodes=nodes), {name: own for name, (_, own) in inner.items()}
     if isinstance(layer, Checkpointed):
-        block, block_p = _fold_layer(layer.block, p.get("block", {}))
+        block, block_p = _fuse_sublayers(layer.block, p.get("block", {}))
         return Checkpointed(block), {"block": block_p}
     return layer, p
 
 
-def _merge_adjacent_layers(parts: list[Folded]) -> Iterator[Folded]:
+def _merge_adjacent_layers(layers_with_params: list[Folded]) -> Iterator[Folded]:
     """Yield the layers of a Sequential, merging adjacent pairs such as a convolution and its BatchNorm."""
     last: Folded | None = None
-    for layer, p in parts:
+    for layer, p in layers_with_params:
         if isinstance(layer, BatchNorm) and last and isinstance(last[0], LINEAR):
             last = replace(last[0], bias=True), _fold_batch_norm(last[1], layer, p)
             continue
         if isinstance(layer, Dense) and last and isinstance(last[0], Members):
-            yield replace(layer, units=last[0].count * layer.units), _fold_ensemble_scales(last[1]["r"], p)
+            yield replace(layer, units=last[0].count * layer.units), _fold_ensemble_scales_into_dense(last[1]["r"], p)
             last = Reshape((last[0].count, layer.units)), {}
             continue
         if last:
@@ -106,13 +111,14 @@ def _fold_batch_norm(linear: Params, norm: BatchNorm, p: Params) -> Params:
     return {"W": linear["W"] * s, "b": (linear.get("b", 0.0) - mean) * s + beta}
 
 
-def _fold_ensemble_scales(r: Array, p: Params) -> Params:
-    """Merge the input scales r (K, D) of K ensemble members into the dense layer that follows them.
+def _fold_ensemble_scales_into_dense(scales: Array, p: Params) -> Params:
+    """Multiply each ensemble member's input scales into a shared dense layer, and return the widened parameters.
 
-    W (D, H) and b (H,) become W (D, K * H) and b (K * H,).
+    With `scales` (members, inputs), the weight (inputs, units) becomes (inputs, members * units). The bias is
+    repeated for each member.
     """
-    members, inner = r.shape
-    wide = {"W": (r.T[:, :, None] * p["W"][:, None]).reshape(inner, -1)}
+    members, inner = scales.shape
+    wide = {"W": (scales.T[:, :, None] * p["W"][:, None]).reshape(inner, -1)}
     return wide | ({"b": np.tile(p["b"], members)} if "b" in p else {})
 
 
@@ -120,8 +126,8 @@ def _make_sublayer_name(layer: Layer, index: int) -> str:
     return f"{config_name_of(type(layer))}_{index}"
 
 
-def _prefix_param_names(parts: list[Folded]) -> Params:
-    return {_make_sublayer_name(layer, i): p for i, (layer, p) in enumerate(parts)}
+def _group_params_by_layer_name(layers_with_params: list[Folded]) -> Params:
+    return {_make_sublayer_name(layer, i): p for i, (layer, p) in enumerate(layers_with_params)}
 
 
 def _flatten_params(tree: Params, prefix: str = "") -> Iterator[tuple[str, Any]]:

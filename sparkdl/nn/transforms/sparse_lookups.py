@@ -23,7 +23,7 @@ def find_embedding_lookups(net: Layer, in_shape: Shape) -> Mapping[str, tuple[in
     Return a mapping from table name to column positions in a flattened sample. A table is included only if its index
     columns have no other use, so that the table's rows can be renumbered safely.
     """
-    tracer = _InputTracer()
+    tracer = _EmbeddingIndexTracer()
     tracer.mark_non_index_inputs(tracer.trace_layer(net, np.arange(math.prod(in_shape)).reshape(in_shape), ""))
     return {
         name: tuple(sorted(positions))
@@ -32,7 +32,7 @@ def find_embedding_lookups(net: Layer, in_shape: Shape) -> Mapping[str, tuple[in
     }
 
 
-class _InputTracer:
+class _EmbeddingIndexTracer:
     """Follows input columns through a network to find the columns that are used only as embedding indices.
 
     Attributes:
@@ -44,38 +44,38 @@ class _InputTracer:
         self.tables = dict[str, set[int]]()
         self.values = set[int]()
 
-    def trace_layer(self, layer: Layer, entries: Array | None, path: str) -> Array | None:
+    def trace_layer(self, layer: Layer, input_positions: Array | None, path: str) -> Array | None:
         """Record how a layer uses the network's input columns.
 
         Return the positions of the columns that the layer outputs unchanged, or None if it computes new values.
         """
-        if entries is None:
+        if input_positions is None:
             return None
         if isinstance(layer, Parameter):  # uses only the batch size
             return None
         if isinstance(layer, Sequential):
             for name, inner in assign_layer_names(layer.layers):
-                entries = self.trace_layer(inner, entries, f"{path}{name}/")
-            return entries
+                input_positions = self.trace_layer(inner, input_positions, f"{path}{name}/")
+            return input_positions
         if isinstance(layer, Graph):
-            return self._trace_graph(layer, entries, path)
+            return self._trace_graph(layer, input_positions, path)
         if isinstance(layer, Slice | Take):
-            chosen: Array = layer.forward({}, entries[None], Ctx())[0][0]
+            chosen: Array = layer.forward({}, input_positions[None], Ctx())[0][0]
             return chosen
-        flat = entries.reshape(-1)
-        layer_tables = {} if isinstance(layer, Container) else layer.lookups(entries.shape)
+        flat = input_positions.reshape(-1)
+        layer_tables = {} if isinstance(layer, Container) else layer.lookups(input_positions.shape)
         for name, positions in layer_tables.items():
             self.tables.setdefault(path + name, set()).update(flat[list(positions)].tolist())
         self.mark_non_index_inputs(np.delete(flat, [i for positions in layer_tables.values() for i in positions]))
         return None
 
-    def mark_non_index_inputs(self, *entries: Array | None) -> None:
+    def mark_non_index_inputs(self, *input_positions: Array | None) -> None:
         """Record that the given input columns are used as numbers, not only as embedding indices."""
-        for group in entries:
+        for group in input_positions:
             self.values.update(() if group is None else group.reshape(-1).tolist())
 
-    def _trace_graph(self, graph: Graph, entries: Array, path: str) -> Array | None:
-        known: dict[str, Array | None] = {name: x[0] for name, x in graph.split(entries[None]).items()}
+    def _trace_graph(self, graph: Graph, input_positions: Array, path: str) -> Array | None:
+        known: dict[str, Array | None] = {name: x[0] for name, x in graph.split(input_positions[None]).items()}
         layers = {node.name: node.layer for node in graph.nodes}
         for node in graph.nodes:
             x, *others = (known[name] for name in node.inputs)

@@ -57,7 +57,7 @@ def from_torchvision(
     channels-last input.
 
     Args:
-        layout: Layout of the zoo model of the same depth.
+        layout: Parameter names and shapes (`model.layout`) of the sparkdl model with the same architecture.
         state: The state dict, as NumPy arrays.
         head: Whether to include the last dense layer. Use False to fine-tune on different classes.
         strict: Whether all names and shapes must match.
@@ -79,22 +79,23 @@ def from_torchvision(
             f"The state dict {problem}. Check that the depth and the use of batch normalization match."
         )
     arrays: dict[str, Array] = {}
-    for ours, theirs in names.items():
-        layer = ours.rpartition("/")[0]
-        if theirs in state and (head or layer not in dense[-1:]):
-            arrays[ours] = _convert_weight(
-                state[theirs], _count_last_conv_channels(shapes) if layer in dense[:1] else 0
+    for sparkdl_name, torch_name in names.items():
+        layer = sparkdl_name.rpartition("/")[0]
+        if torch_name in state and (head or layer not in dense[-1:]):
+            arrays[sparkdl_name] = _transpose_torch_weight(
+                state[torch_name], _count_last_conv_channels(shapes) if layer in dense[:1] else 0
             )
-            if strict and arrays[ours].shape != shapes[ours]:
+            if strict and arrays[sparkdl_name].shape != shapes[sparkdl_name]:
                 raise InvalidValueError(
-                    f"{theirs} {state[theirs].shape} does not fit {ours} {shapes[ours]}. "
+                    f"The torchvision tensor {torch_name} {state[torch_name].shape} does not fit {sparkdl_name} "
+                    f"{shapes[sparkdl_name]}. "
                     "Use the image size and class count that the weights were trained with, or pass head=False."
                 )
     return arrays
 
 
 def _map_resnet_names(layers: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield (sparkdl, torchvision) ResNet layer names. A later block with a shortcut starts a new stage."""
+    """Yield pairs of a ResNet layer's name in sparkdl and its name in torchvision."""
     blocks = list(dict.fromkeys(layer.split("/")[0] for layer in layers if layer.startswith("residual_")))
     stage, index, prefix = 1, -1, dict[str, str]()
     for i, block in enumerate(blocks):
@@ -115,7 +116,7 @@ def _map_resnet_names(layers: list[str]) -> Iterator[tuple[str, str]]:
 
 
 def _map_vgg_names(layers: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield (sparkdl, torchvision) VGG layer names. Every third module of torchvision's classifier is linear."""
+    """Yield pairs of a VGG layer's name in sparkdl and its name in torchvision."""
     dense = 0
     for layer in layers:
         if _parse_layer_type(layer) in {"conv2d", "batch_norm"}:
@@ -140,7 +141,7 @@ def _count_last_conv_channels(shapes: Mapping[str, Shape]) -> int:
     return [shape[3] for name, shape in shapes.items() if name.endswith("/W") and len(shape) == 4][-1]
 
 
-def _convert_weight(a: Array, channels: int) -> Array:
+def _transpose_torch_weight(a: Array, channels: int) -> Array:
     """Transpose a PyTorch weight. Pass `channels` for a dense layer whose input is a flattened image."""
     if a.ndim == 4:
         return a.transpose(2, 3, 1, 0)

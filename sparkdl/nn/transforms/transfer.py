@@ -76,7 +76,9 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     chosen = match_parameters(views, patterns)
     frozen, rest = freeze_at_values(model, params, {name: views[name] for name in chosen})
     if not frozen.layout.num_trainable:
-        raise InvalidValueError(f"{list(patterns)} freezes all parameters, and nothing is left to train.")
+        raise InvalidValueError(
+            f"{list(patterns)} freezes all parameters, and nothing is left to train. Exclude a layer with '!name'."
+        )
     return frozen, rest
 
 
@@ -168,7 +170,7 @@ def copy_matching_weights(
     The head (the last trainable top-level layer) may differ, so the weights can come from a model for other classes.
 
     Args:
-        layout: Layout of the target model.
+        layout: Parameter names, shapes and offsets of the target model (`model.layout`).
         params: Its flat parameter vector.
         tensors: Arrays by parameter name, or the state dict of a torchvision ResNet or VGG.
         leave: Glob patterns of parameters to skip, as in `freeze`.
@@ -197,7 +199,10 @@ def copy_matching_weights(
     head = layout.trainable_segments[-1].name.split("/")[0] if layout.trainable_segments else ""
     lacking = [name for name in report.unloaded_names if name not in skipped and name.split("/")[0] != head]
     if not report.taken or (lacking and not partial):
-        raise InvalidValueError(f"The weights do not fit the net, not even without its head, {head}: {report}.")
+        raise InvalidValueError(
+            f"The weights do not fit the network, even when its output layer {head} is ignored: {report}. "
+            "Use weights from the same architecture."
+        )
     for name, view in layout.views(params).items():
         if name in report.taken:
             view[...] = tensors[name]
@@ -236,5 +241,5 @@ def _swap_graph_head(graph: Graph, head: Layer | int) -> Layer | None:
 
 
 def _has_parameters(layer: Layer) -> bool:
-    """Return whether the layer's class declares parameters, that is, overrides `Layer.specs`."""
+    """Return whether this type of layer can have weights."""
     return type(layer).specs is not Layer.specs

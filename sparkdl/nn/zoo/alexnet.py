@@ -25,7 +25,7 @@ def alexnet(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
         dropout: Dropout rate before each of the two 4096-unit dense layers.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     stem = Conv2D(64, 3, padding=1) if is_small_image(in_shape) else Conv2D(64, 11, 4, padding=2)
     layers = [

@@ -38,7 +38,7 @@ def cnn(
         dropout: Dropout rate before the output layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     layers: list[Layer] = []
     for f in filters:
@@ -64,7 +64,7 @@ def lenet5(in_shape: Shape, classes: int) -> Layer:
         classes: Number of output logits.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     padding = "valid" if min(in_shape[:2], default=0) >= 32 else "same"
     net = Sequential(

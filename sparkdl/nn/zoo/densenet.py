@@ -30,7 +30,7 @@ def densenet121(in_shape: Shape, classes: int) -> Layer:
         classes: Number of output logits.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_densenet(in_shape, classes, (6, 12, 24, 16))
 
@@ -43,7 +43,7 @@ def densenet169(in_shape: Shape, classes: int) -> Layer:
         classes: Number of output logits.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_densenet(in_shape, classes, (6, 12, 32, 32))
 
@@ -56,7 +56,7 @@ def densenet201(in_shape: Shape, classes: int) -> Layer:
         classes: Number of output logits.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_densenet(in_shape, classes, (6, 12, 48, 32))
 

@@ -38,7 +38,7 @@ def googlenet(in_shape: Shape, classes: int, dropout: float = 0.2) -> Layer:
         dropout: Dropout rate before the output layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     small = is_small_image(in_shape)
     downsample = [] if small else [MaxPool2D(3, 2, ceil_mode=True)]

@@ -26,7 +26,7 @@ def inception_v3(in_shape: Shape, classes: int, dropout: float = 0.5) -> Layer:
         dropout: Dropout rate before the output layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     layers = [*_build_small_image_stem()] if is_small_image(in_shape) else [*_build_stem()]
     layers += map(_build_inception_a, (32, 64, 64))
@@ -64,15 +64,15 @@ def _build_reduction_b() -> Layer:
 def _build_inception_c(width: int) -> Layer:
     double = [
         *_build_conv_block(width, 1),
-        *_build_column_conv(width),
-        *_build_row_conv(width),
-        *_build_column_conv(width),
-        *_build_row_conv(192),
+        *_build_nx1_conv(width),
+        *_build_1xn_conv(width),
+        *_build_nx1_conv(width),
+        *_build_1xn_conv(192),
     ]
     return Concat(
         [
             Sequential(_build_conv_block(192, 1)),
-            Sequential([*_build_conv_block(width, 1), *_build_row_conv(width), *_build_column_conv(192)]),
+            Sequential([*_build_conv_block(width, 1), *_build_1xn_conv(width), *_build_nx1_conv(192)]),
             Sequential(double),
             _build_pool_branch(192),
         ]
@@ -81,12 +81,12 @@ def _build_inception_c(width: int) -> Layer:
 
 def _build_reduction_d() -> Layer:
     three = [*_build_conv_block(192, 1), *_build_conv_block(320, 3, 2)]
-    seven = [*_build_conv_block(192, 1), *_build_row_conv(192), *_build_column_conv(192), *_build_conv_block(192, 3, 2)]
+    seven = [*_build_conv_block(192, 1), *_build_1xn_conv(192), *_build_nx1_conv(192), *_build_conv_block(192, 3, 2)]
     return Concat([Sequential(three), Sequential(seven), MaxPool2D(3, 2)])
 
 
 def _build_inception_e() -> Layer:
-    both = Concat([Sequential(_build_row_conv(384, 3)), Sequential(_build_column_conv(384, 3))])
+    both = Concat([Sequential(_build_1xn_conv(384, 3)), Sequential(_build_nx1_conv(384, 3))])
     return Concat(
         [
             Sequential(_build_conv_block(320, 1)),
@@ -101,11 +101,11 @@ def _build_pool_branch(filters: int) -> Layer:
     return Sequential([AvgPool2D(3, 1, 1, count_include_pad=True), *_build_conv_block(filters, 1)])
 
 
-def _build_row_conv(filters: int, kernel: int = 7) -> list[Layer]:
+def _build_1xn_conv(filters: int, kernel: int = 7) -> list[Layer]:
     return _build_conv_block(filters, (1, kernel), 1, (0, kernel // 2))
 
 
-def _build_column_conv(filters: int, kernel: int = 7) -> list[Layer]:
+def _build_nx1_conv(filters: int, kernel: int = 7) -> list[Layer]:
     return _build_conv_block(filters, (kernel, 1), 1, (kernel // 2, 0))
 
 

@@ -49,7 +49,7 @@ def list_gru(
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     body = [GRU(units, layers, mask_value=0.0)]
     return _build_model_with_list_columns("list_gru", in_shape, classes, dim, body, dim, hidden, dropout)
@@ -76,7 +76,7 @@ def list_lstm(
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     body = [LSTM(units, layers, mask_value=0.0)]
     return _build_model_with_list_columns("list_lstm", in_shape, classes, dim, body, dim, hidden, dropout)
@@ -105,7 +105,7 @@ def list_transformer(
         dropout: Dropout rate in the transformer blocks and the MLP.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     check_limit("blocks", blocks, MAX_BLOCKS)
     block = TransformerBlock(heads, dropout=dropout, mask_value=0.0)

@@ -26,7 +26,7 @@ def mlp(in_shape: Shape, classes: int, hidden: Sequence[int] = (128,), dropout: 
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     layers: list[Layer] = [Flatten()]
     for units in hidden:

@@ -27,7 +27,7 @@ def mobilenet_v1(in_shape: Shape, classes: int, width: float = 1.0, dropout: flo
         dropout: Dropout rate before the output layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     if not 0 < width < float("inf"):
         raise InvalidValueError(f"mobilenet_v1(width={width}): width must be finite and above 0.")

@@ -42,7 +42,7 @@ def resnet18(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
             shortcut (Goyal et al. 2017).
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_imagenet_resnet(in_shape, classes, _build_basic_block, 1, (2, 2, 2, 2), zero_init)
 
@@ -57,7 +57,7 @@ def resnet34(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
             shortcut (Goyal et al. 2017).
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_imagenet_resnet(in_shape, classes, _build_basic_block, 1, (3, 4, 6, 3), zero_init)
 
@@ -74,7 +74,7 @@ def resnet50(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
             shortcut (Goyal et al. 2017).
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 4, 6, 3), zero_init)
 
@@ -89,7 +89,7 @@ def resnet101(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
             shortcut (Goyal et al. 2017).
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 4, 23, 3), zero_init)
 
@@ -104,7 +104,7 @@ def resnet152(in_shape: Shape, classes: int, zero_init: bool = False) -> Layer:
             shortcut (Goyal et al. 2017).
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_imagenet_resnet(in_shape, classes, _build_bottleneck_block, 4, (3, 8, 36, 3), zero_init)
 
@@ -123,7 +123,7 @@ def resnet20(in_shape: Shape, classes: int, zero_init: bool = False, projection:
             second pixel and zero-pad the channels equally on both sides.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_cifar_resnet(in_shape, classes, 3, zero_init, projection)
 
@@ -140,7 +140,7 @@ def resnet32(in_shape: Shape, classes: int, zero_init: bool = False, projection:
             second pixel and zero-pad the channels equally on both sides.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_cifar_resnet(in_shape, classes, 5, zero_init, projection)
 
@@ -157,7 +157,7 @@ def resnet44(in_shape: Shape, classes: int, zero_init: bool = False, projection:
             second pixel and zero-pad the channels equally on both sides.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_cifar_resnet(in_shape, classes, 7, zero_init, projection)
 
@@ -174,7 +174,7 @@ def resnet56(in_shape: Shape, classes: int, zero_init: bool = False, projection:
             second pixel and zero-pad the channels equally on both sides.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_cifar_resnet(in_shape, classes, 9, zero_init, projection)
 
@@ -191,7 +191,7 @@ def resnet110(in_shape: Shape, classes: int, zero_init: bool = False, projection
             second pixel and zero-pad the channels equally on both sides.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_cifar_resnet(in_shape, classes, 18, zero_init, projection)
 

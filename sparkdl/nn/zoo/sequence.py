@@ -43,7 +43,7 @@ def lstm_classifier(
         padding: Whether to skip token 0, or all-zero vectors, as padding.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     embedding = _build_token_embedding("lstm_classifier", in_shape, vocabulary, dim, padding)
     lstm = LSTM(units, layers, bidirectional, mask_value=0.0 if padding else None)
@@ -73,7 +73,7 @@ def transformer_classifier(
         padding: Whether to mask token 0 as padding. Requires `vocabulary`.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     if padding and vocabulary is None:
         raise InvalidValueError(
@@ -88,7 +88,7 @@ def transformer_classifier(
 
 
 def _build_token_embedding(name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool) -> list[Layer]:
-    """Return an Embedding layer for token ids (T,), or no layers for vectors (T, D)."""
+    """Return a list with an Embedding layer if the inputs are token ids, or an empty list if they are vectors."""
     if len(in_shape) != (2 if vocabulary is None else 1):
         raise InvalidValueError(
             f"{name} takes sequences (T, D), or tokens (T,) with their vocabulary; got samples of shape "

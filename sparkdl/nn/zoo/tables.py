@@ -41,12 +41,12 @@ def wide_deep(
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
-    parts = _list_columns("wide_deep", in_shape)
+    parts = _get_feature_columns("wide_deep", in_shape)
     deep = Sequential([TableEmbedding(parts, dim), *_build_mlp(hidden, dropout), Dense(classes)])
     nodes = [
-        _build_linear_node(parts, classes),
+        _build_linear_model_branch(parts, classes),
         Node("deep", "row", deep),
         Node("logits", ("linear", "deep"), merge="add"),
     ]
@@ -70,11 +70,11 @@ def deepfm(
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
-    parts = _list_columns("deepfm", in_shape)
+    parts = _get_feature_columns("deepfm", in_shape)
     nodes = [
-        _build_linear_node(parts, classes),
+        _build_linear_model_branch(parts, classes),
         Node("vectors", "row", FeatureTokens(parts, dim)),
         Node("sum", "vectors", Reduce("sum", (0,))),
         Node("square_of_sum", ("sum", "sum"), merge="multiply"),
@@ -110,10 +110,10 @@ def dcn_v2(
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     check_limit("crosses", crosses, MAX_BLOCKS)
-    embedding = TableEmbedding(_list_columns("dcn_v2", in_shape), dim)
+    embedding = TableEmbedding(_get_feature_columns("dcn_v2", in_shape), dim)
     (width,) = embedding.out_shape(in_shape)
     nodes, x = [Node("x0", "row", embedding)], "x0"
     for i in range(1, crosses + 1):
@@ -145,9 +145,9 @@ def dlrm(
         dim: Embedding size.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
-    parts = _list_columns("dlrm", in_shape)
+    parts = _get_feature_columns("dlrm", in_shape)
     categories, numbers = ([part for part in parts if bool(part.size) == wanted] for wanted in (True, False))
     if not categories or not numbers:
         raise InvalidValueError(
@@ -186,7 +186,7 @@ def ft_transformer(
         dropout: Dropout rate in the transformer blocks.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     check_limit("blocks", blocks, MAX_BLOCKS)
     hidden = 4 * dim // 3
@@ -201,7 +201,7 @@ def ft_transformer(
     block = TransformerBlock(heads, 2 * hidden, dropout, activation=gate)
     head = [Slice(0, 0, 1), Flatten(), LayerNorm(), ReLU(), Dense(classes)]
     nodes = [
-        Node("columns", "row", FeatureTokens(_list_columns("ft_transformer", in_shape), dim)),
+        Node("columns", "row", FeatureTokens(_get_feature_columns("ft_transformer", in_shape), dim)),
         Node("whole", "row", Parameter((1, dim))),
         Node("logits", ("whole", "columns"), Sequential([*[block] * blocks, *head]), merge="append"),
     ]
@@ -215,7 +215,7 @@ def select_columns(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
     )
 
 
-def _list_columns(name: str, in_shape: Shape) -> tuple[Input, ...]:
+def _get_feature_columns(name: str, in_shape: Shape) -> tuple[Input, ...]:
     """Return the input columns, treating each entry of a plain vector as one numeric column."""
     if isinstance(in_shape, Inputs):
         return in_shape.parts
@@ -224,9 +224,9 @@ def _list_columns(name: str, in_shape: Shape) -> tuple[Input, ...]:
     return tuple(Input(f"x{i}", (1,)) for i in range(in_shape[0]))
 
 
-def _build_linear_node(parts: Sequence[Input], classes: int) -> Node:
+def _build_linear_model_branch(columns: Sequence[Input], classes: int) -> Node:
     """Build a zero-initialized linear model with one weight per class for each category and numeric feature."""
-    return Node("linear", "row", Sequential([FeatureTokens(parts, classes, Zeros()), Reduce("sum", (0,))]))
+    return Node("linear", "row", Sequential([FeatureTokens(columns, classes, Zeros()), Reduce("sum", (0,))]))
 
 
 def _build_mlp(hidden: Sequence[int], dropout: float) -> list[Layer]:

@@ -33,7 +33,7 @@ def tabular(
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     if not isinstance(in_shape, Inputs):
         raise InvalidValueError(

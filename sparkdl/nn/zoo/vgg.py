@@ -33,7 +33,7 @@ def vgg11(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: fl
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (1, 1, 2, 2, 2), False, hidden, dropout)
 
@@ -49,7 +49,7 @@ def vgg11_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout:
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (1, 1, 2, 2, 2), True, hidden, dropout)
 
@@ -65,7 +65,7 @@ def vgg13(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: fl
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (2, 2, 2, 2, 2), False, hidden, dropout)
 
@@ -81,7 +81,7 @@ def vgg13_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout:
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (2, 2, 2, 2, 2), True, hidden, dropout)
 
@@ -97,7 +97,7 @@ def vgg16(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: fl
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (2, 2, 3, 3, 3), False, hidden, dropout)
 
@@ -113,7 +113,7 @@ def vgg16_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout:
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (2, 2, 3, 3, 3), True, hidden, dropout)
 
@@ -129,7 +129,7 @@ def vgg19(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout: fl
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (2, 2, 4, 4, 4), False, hidden, dropout)
 
@@ -145,7 +145,7 @@ def vgg19_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout:
         dropout: Dropout rate after each hidden dense layer.
 
     Returns:
-        The network as a layer. It holds no weights.
+        The network architecture, as a `Layer`. Its weights are created separately, when training starts.
     """
     return _build_vgg(in_shape, classes, (2, 2, 4, 4, 4), True, hidden, dropout)
 

@@ -209,7 +209,7 @@ def test_folder_of_another_search_is_rejected(tmp_path: Path) -> None:
         ({"model.units": [8]}, {}, "unknown key model.units"),
         ({"model.units": [8]}, {"net": fragile}, "unknown key model.units; valid keys: how"),
         ({"model.units": [8]}, {"net": nn.Dense(3)}, "already built"),
-        ({"loss.label_smoothing": [0.1]}, {}, "set tune.monitor"),
+        ({"loss.label_smoothing": [0.1]}, {}, "set monitor"),
         ({}, {}, "search space is empty"),
         (SPACE, {"monitor": "val_acc", "mode": "max"}, "must name one of loss, accuracy, val_loss, val_accuracy"),
         (SPACE, {"spec": sparkdl.DataSpec(("features",), "label")}, "Set data.valid_fraction"),
@@ -306,3 +306,12 @@ def test_networks_evolve_from_the_given_one(digits_folder: Path) -> None:
 def test_several_workers_share_a_trial() -> None:
     one, two = (search_blobs(workers=workers, sampler=RandomSearch(2)) for workers in (1, 2))
     assert [r.score for r in two.records] == pytest.approx([r.score for r in one.records], rel=1e-4)
+
+
+@pytest.mark.parametrize("key", ["optimizer.lr", "training.epochs", "model.dropout"])
+def test_search_space_errors_use_the_syntax_of_the_caller(key: str) -> None:
+    with pytest.raises(ConfigError, match=rf"^space: {key} must be .*; got True"):
+        search_blobs({key: [True]})
+    config = from_dict({"data": {"train": "x", "features": ["x"], "label": "y"}, "model": {"name": "mlp"}})
+    with pytest.raises(ConfigError, match=rf"^tune\.space: {key} must be .*; got true"):
+        TrialSettings.from_config(config).with_overrides({key: True})

@@ -226,10 +226,10 @@ def test_hinge_losses_support_accuracy(loss: Loss) -> None:
             lambda: CosineDistance().check((3,), target_shape=(2,)),
             r"the net gives \(3,\) per row, the target has \(2,\)",
         ),
-        (lambda: Triplet().check((4,)), r"Triplet needs outputs of shape \(3 D,\)"),
-        (lambda: Triplet().check((2, 3)), r"Triplet needs outputs of shape \(3 D,\)"),
+        (lambda: Triplet().check((4,)), r"Triplet needs outputs of shape \(3 \* D,\)"),
+        (lambda: Triplet().check((2, 3)), r"Triplet needs outputs of shape \(3 \* D,\)"),
         (lambda: Triplet().check((6,), target_shape=(6,)), "Triplet ignores its targets"),
-        (lambda: Reconstruction().check((3,)), r"outputs of shape \(2 S,\)"),
+        (lambda: Reconstruction().check((3,)), r"outputs of shape \(2 \* input size,\)"),
         (lambda: Reconstruction(SoftmaxCrossEntropy()), "needs an element-wise loss"),  # type: ignore[arg-type]
         (lambda: Joint([], []), "a shape and a weight for each loss"),
         (lambda: Joint([MSE()], [(1,), (2,)]), "got 1 losses, 2 shapes, 1 weights"),

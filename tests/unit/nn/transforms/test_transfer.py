@@ -232,7 +232,7 @@ def test_matching_weights_are_loaded() -> None:
     tensors["dense_9/W"], tensors["old"] = np.zeros((6, 10)), np.zeros(2)
     del tensors["conv2d_0/b"]
     before = params.copy()
-    with pytest.raises(ValueError, match=r"not even without its head, dense_9: .*missing: conv2d_0/b"):
+    with pytest.raises(ValueError, match=r"its output layer dense_9 is ignored: .*missing: conv2d_0/b"):
         nn.copy_matching_weights(model.layout, params, tensors, leave=["dense_7/b"])
     assert np.array_equal(params, before)
     report = nn.copy_matching_weights(model.layout, params, tensors, leave=["dense_7/b"], partial=True)
@@ -260,7 +260,7 @@ def test_head_may_be_for_other_classes() -> None:
 @pytest.mark.parametrize("partial", [True, False])
 def test_unrelated_weights_are_rejected(partial: bool) -> None:
     model, params = model_of()
-    with pytest.raises(ValueError, match=r"do not fit the net, .*: 0 of .* parameters taken; missing: conv2d_0/W"):
+    with pytest.raises(ValueError, match=r"do not fit the network, .*: 0 of .* parameters taken; missing: conv2d_0/W"):
         nn.copy_matching_weights(model.layout, params, {"x": np.zeros(3)}, partial=partial)
 
 
