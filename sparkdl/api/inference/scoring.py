@@ -69,7 +69,7 @@ class OutputColumns:
         thresholds: One value per class. The class with the largest probability / threshold is predicted.
         indexed: Put the class index instead of the label into the prediction column.
         label: Column for the predicted label in its training type, regardless of `indexed`.
-        unseen: Column that lists the features whose value is outside the training vocabulary.
+        unseen: Column that lists the features whose value is outside the training vocabulary, instead of a warning.
         plain_types: Keep integer labels and arrays instead of converting them to Spark ML's doubles and vectors.
         index_by_label: Store the probability and logit of label k at position k. Labels must be integers >= 0.
         top_k: Length of the two top-k columns. 0 omits both.
@@ -324,7 +324,8 @@ class Scorer:
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
                 rows += len(valid)
                 yield x, valid, start + step >= batch.num_rows
-        log_unseen_categories(unseen, rows)
+        if not self.outputs.unseen:  # otherwise the caller receives them as a column
+            log_unseen_categories(unseen, rows)
 
     def _run_network(self, x: Array) -> Array:
         return _get_thread_pool().outputs(self.model, self.params, x)

@@ -30,6 +30,7 @@ from sparkdl.storage.filesystems import is_within
 
 log = logging.getLogger(__name__)
 
+UNSEEN_COLUMN = "__sparkdl_unseen"
 FILE_FORMATS = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json"}
 
 
@@ -114,11 +115,12 @@ def _score_files(args: argparse.Namespace) -> str:
         rows,
         args.prediction,
         args.probability,
+        unseen=UNSEEN_COLUMN,  # silences the warning of each task; the totals are logged once below
         top_k=args.top_k,
         attributions="attributions" if args.attributions else "",
         baseline=args.baseline,
         target=args.target,
-    )
+    ).drop(UNSEEN_COLUMN)
     for column, fraction in model.measure_unseen(rows).items():
         if fraction:
             log.warning(
