@@ -6,7 +6,7 @@ import json
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal
@@ -24,13 +24,13 @@ from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.text.encoders import pack_encoders, restore_encoders
-from sparkdl.errors import DataError, InvalidValueError, ModelFormatError
+from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, summary
 from sparkdl.nn.summary import DisplayText
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.train import History, Metric, Profile
-from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model, serialize_model_files
+from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
 
 # Methods import Spark, ONNX and the distributed backends on first use: loading and predicting need none of them.
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from sparkdl.api.inspection.report import ModelReport
     from sparkdl.pretrained import Encoder
 
-__all__ = ["TrainedModel", "load", "parse_data_info"]
+__all__ = ["TrainedModel", "holds_unrelated_files", "load", "parse_data_info", "write_model_folder"]
 
 log = logging.getLogger(__name__)
 
@@ -427,13 +427,17 @@ class TrainedModel:
 
         Args:
             path: Local path or URL, such as `s3://bucket/model`.
-            overwrite: Replace an existing model, once the new one is completely written.
+            overwrite: Replace an existing model's whole folder, once the new one is completely written.
 
         Raises:
-            ConfigError: If the path exists and `overwrite` is false.
+            ConfigError: If the path exists and `overwrite` is false, or if it holds other files and no model.
         """
         path = os.fspath(path)
-        save_model(resolve_filesystem(path), path, self._serializable_state, overwrite)
+        if overwrite and holds_unrelated_files(path):
+            raise ConfigError(
+                f"{path} exists and is not a model, so saving there would delete other files. Choose another path."
+            )
+        write_model_folder(self, path, overwrite)
 
     def files(self) -> dict[str, bytes]:
         """Serialize the model in memory, as a mapping from file name to the bytes that `save` would write."""
@@ -545,3 +549,22 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
     except Exception as e:  # corrupt JSON can cause any exception in the constructors
         raise ModelFormatError(f"The data description stored in {path} cannot be read: {type(e).__name__}: {e}") from e
     return info
+
+
+def holds_unrelated_files(path: str, expected: Collection[str] = ()) -> bool:
+    """Return whether `path` is a file, or a folder with no model but with entries other than the `expected` names."""
+    files = resolve_filesystem(path)
+    try:
+        names = set(files.listdir(path))
+    except OSError:
+        return files.exists(path)
+    if len(names.intersection(FILES)) > 1:  # a damaged model may lack a file, but a single match may be a coincidence
+        return False
+    known = {*FILES, *expected, ".DS_Store", ".gitkeep"}
+    hidden_prefixes = tuple(f".{name}." for name in known)  # checksums and temporary files
+    return any(not name.startswith(hidden_prefixes) for name in names - known)
+
+
+def write_model_folder(model: TrainedModel, path: str, overwrite: bool) -> None:
+    """Save a model. With `overwrite` this replaces anything at `path`, so check `holds_unrelated_files` first."""
+    save_model(resolve_filesystem(path), path, model._serializable_state, overwrite)

@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api._filesystem import resolve_filesystem
-from sparkdl.api.model import TrainedModel
+from sparkdl.api.model import TrainedModel, holds_unrelated_files, write_model_folder
 from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.codec import encode
 from sparkdl.train import FitSpec
-from sparkdl.train.checkpoint.model_io import FILES, model_exists
+from sparkdl.train.checkpoint.model_io import model_exists
 
 __all__ = ["check_model_can_be_saved", "check_output_paths", "find_legacy_metrics", "save", "save_report"]
 
@@ -49,14 +49,10 @@ def check_output_paths(output: OutputConfig, *, checkpoints: str | None = None) 
 
 
 def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str | None) -> bool:
-    try:
-        names = {name for name in resolve_filesystem(path).listdir(path) if not name.startswith(".")}
-    except OSError:
-        return resolve_filesystem(path).exists(path)
     own = {posixpath.basename(file) for file in (output.history, output.metrics, METRICS, REPORT) if file}
     if checkpoints:
         own.add(posixpath.relpath(checkpoints, path))
-    return names.isdisjoint(FILES) and not names <= own
+    return holds_unrelated_files(path, own)
 
 
 def check_model_can_be_saved(task: FitSpec, path: str) -> None:
@@ -81,7 +77,7 @@ def save(model: TrainedModel, path: str, overwrite: bool) -> None:
         TrainingError: If a fallback location was used. The message names it.
     """
     try:
-        model.save(path, overwrite)
+        write_model_folder(model, path, overwrite)  # checked before training; it may now hold this job's checkpoints
     except Exception as e:
         folder, name = posixpath.split(f"{path.rstrip('/')}-{secrets.token_hex(4)}")
         local = (tempfile.gettempdir(), os.path.expanduser("~"), os.getcwd())

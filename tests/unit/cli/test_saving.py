@@ -134,3 +134,27 @@ def test_interrupted_job_may_have_its_checkpoints_in_the_model_folder(tmp_path: 
     check_output_paths(output, checkpoints=str(tmp_path / "checkpoints"))
     with pytest.raises(ConfigError, match="is not a model"):
         check_output_paths(output)
+
+
+@pytest.mark.parametrize("names", [["notes.txt"], [".env"], ["model.json", "notes.txt"]])
+def test_save_with_overwrite_keeps_unrelated_files(rows: str, tmp_path: Path, names: list[str]) -> None:
+    model, folder = train(rows, {}).model, tmp_path / "documents"
+    folder.mkdir()
+    for name in names:
+        (folder / name).write_text("mine")
+    for path in (folder, folder / names[0]):
+        with pytest.raises(ConfigError, match="is not a model"):
+            model.save(path, overwrite=True)
+        with pytest.raises(ConfigError, match="is not a model"):
+            train(rows, {"model": path, "overwrite": True})
+    assert {path.name: path.read_text() for path in folder.iterdir()} == dict.fromkeys(names, "mine")
+
+
+def test_save_with_overwrite_replaces_models_job_outputs_and_empty_folders(rows: str, tmp_path: Path) -> None:
+    folder, empty = tmp_path / "model", tmp_path / "empty"
+    model = train(rows, {"model": folder, "overwrite": True}, checkpoint={"folder": str(folder / "checkpoints")}).model
+    (folder / "model.json").unlink()  # a damaged model can be replaced too
+    empty.mkdir()
+    for path in (folder, folder, empty, tmp_path / "new"):
+        model.save(path, overwrite=True)
+        assert sparkdl.load(path).classes == (0, 1)
