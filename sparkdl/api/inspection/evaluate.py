@@ -83,7 +83,8 @@ def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches
 
 def _report_unseen_labels(training_labels: LabelMap, all_labels: LabelMap, excluded_rows: int, rows: int) -> None:
     example = all_labels.classes[len(training_labels.classes)]
-    problem = f"{excluded_rows:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {training_labels.label_preview}."
+    known = training_labels.label_preview
+    problem = f"{excluded_rows:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {known}."
     if excluded_rows == rows:
         raise DataError(f"{problem} Labels must be spelled as in the training data.")
     log.warning("%s These rows are excluded from the metrics.", problem)

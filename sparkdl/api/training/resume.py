@@ -192,12 +192,8 @@ class StartingPoint:
         """
         net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
         if self.checkpoint is not None:
-            self.check_differences(
-                [
-                    *describe_differences(self.checkpoint.get_run_metadata("net"), net),
-                    *_describe_data_changes(self.known, info),
-                ]
-            )
+            net_changes = describe_differences(self.checkpoint.get_run_metadata("net"), net)
+            self.check_differences([*net_changes, *_describe_data_changes(self.known, info)])
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         if tuned := list_tuned_encoders(info):
             frozen = [*finetune.list_freeze_patterns(task.model.net, info.shape), *frozen]
