@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-__all__ = ["MASK", "is_masked", "redact", "redact_text"]
+__all__ = ["MASK", "SQL_MASK", "is_masked", "redact", "redact_text"]
 
 MASK = "***"
+SQL_MASK = "***masked***"  # a query may contain a plain *** as data
 MIN_SECRET_LENGTH = 6  # shorter values would also match ordinary words in messages
 
 _SECRET_NAME = re.compile(
@@ -18,13 +19,35 @@ _SECRET_NAME = re.compile(
 )
 # Settings about credentials that are not credentials, such as `aws_skip_signature` or `federated_token_file`.
 _PUBLIC_NAME = re.compile(r"skip.signature|kms.key.id|bucket.key|[._-](file|path|provider|type|enabled)$", re.I)
-_URL = re.compile(r"(?<=\w)://[^\s\"<>]+")
-_URL_PASSWORD = re.compile(r"^(://[^/:\[]*:)(?!\d+[/;?])([^?]+|[^/]+)(?=@)")
+_URL = re.compile(r"\b(\w+)(://[^\s\"<>]+)")
+_URL_PASSWORD = re.compile(r"^(://[^/:\[]*:)(?!\d+[;?])([^?]+|[^/]+|[^=]+)(?=@)")
+# `a:12/x@b` is either user:password@host or host:port/path. It counts as a password except in these forms.
+_HOST_AND_PORT = re.compile(
+    r"(\w*hdfs|viewfs|alluxio|ofs)://[\w.-]+:\d+/|https?://([\w.-]+:(80|443)|(localhost|[\w-]+\.[\w.-]+):\d{4,5})/"
+)
 _URL_PARAMETER = re.compile(r"([?&;]([\w.-]+)=)([^&;']+)")
 _CONNECTION_SECRET = re.compile(r"(; ?(?:pwd|password|accountkey)=)(\{[^}]*\}|[^;\s\"']+)", re.I)  # ODBC and Azure
 _LOGIN_SECRET = re.compile(r"(https?://|jdbc:oracle:\w+:\w+/)(?!\.+@)([^\s/:@?]+)(?=@)")  # token or password
 _ASSIGNMENT = re.compile(r"""(?<![\w.-])([\w.-]+)(["']?\s*=\s*|["']:\s*)("[^"]*"|'[^']*'|[^\s,{}]+)""")
 _OPTION_SCOPE = re.compile(r"options\b|\b(spark|fs)\.")
+
+# Narrower than _SECRET_NAME, because `token = 'the'` and `has_password = 'yes'` are ordinary column comparisons.
+_SQL_SECRET_NAME = (
+    r"(?<![\w.-])(?!(?:\w+\.)?(?:has|is)_)[\w.-]*(?:passw(?:or)?d|pwd|passphrase|secret|token(?!`?\s*=[^>])"
+    r"|(?:access|account|api|private|secret)[._-]?key|(?:access|api|auth|sas|session)[._-]?token)"
+)
+_SQL_STRING = r"""'(?:\\.|''|[^'\\])*'|"(?:\\.|[^"\\])*\""""
+_SQL_OPTION = re.compile(
+    rf"""(?P<option>(?P<quote>['"`]?){_SQL_SECRET_NAME}(?P=quote)(?:\s*=>?\s*|\s+)r?)(?P<value>{_SQL_STRING})""", re.I
+)
+_SQL_TOKEN = re.compile(
+    rf"{_SQL_OPTION.pattern}|(?P<quoted>{_SQL_STRING}|`[^`]*`)|(?P<comment>--[^\n]*|/\*.*?\*/)"
+    # An unquoted value, unless it is a Boolean, a qualified column or a function call.
+    rf"""|(?P<name>{_SQL_SECRET_NAME}=)(?!>|(?:true|false|[01])(?![^\s,;)])|[a-z_]\w*[.(])(?P<bare>[^\s,;)'"`]+)""",
+    re.I | re.S,
+)
+_SQL_CONNECTION_SECRET = re.compile(rf"""({_SQL_SECRET_NAME}=)(\{{[^}}]*\}}|\\'.*?\\'|[^\s;&'"]+)""", re.I)
+_SQL_NON_SECRET = re.compile(r"[%_.*+]*|\$\{[^}]*\}|\(.*\)|\(?\[\^.*")  # wildcards, variables and regex groups
 
 _known_secrets: set[str] = set()
 
@@ -34,6 +57,7 @@ def redact(value: Any, key: str = "") -> Any:
 
     Passwords and signatures are masked in every URL. Names such as `token` count as credentials only inside `options`
     and Spark settings, because elsewhere they may be column names. Masked values are remembered for `redact_text`.
+    Credentials in the `lake.sql` query become `***masked***`, so that scoring can tell that the query is incomplete.
 
     Args:
         value: Nested mappings, sequences and scalars.
@@ -51,15 +75,15 @@ def redact(value: Any, key: str = "") -> Any:
     if isinstance(value, list | tuple):
         items = [redact(item, key) for item in value]
         return items if isinstance(value, list) else tuple(items)
-    if value is None or isinstance(value, bool) or key.endswith("lake.sql"):  # the stored query is run for scoring
+    if value is None or isinstance(value, bool):
         return value
+    if isinstance(value, str) and key.endswith("lake.sql"):
+        return _SQL_TOKEN.sub(_mask_sql_token, value)
     if _OPTION_SCOPE.search(key) and _is_secret_name(key):
         return _mask_secret(str(value))
     if not isinstance(value, str):
         return value
-    text = _URL.sub(_mask_url, value)
-    text = _CONNECTION_SECRET.sub(lambda match: match[1] + _mask_secret(match[2]), text)
-    text = _LOGIN_SECRET.sub(lambda match: match[1] + _mask_secret(match[2]), text)
+    text = _mask_connection_strings(value, lambda prefix, secret: prefix + _mask_secret(secret))
     scope = _OPTION_SCOPE.search(text)
     return text if scope is None else text[: scope.start()] + _ASSIGNMENT.sub(_mask_assignment, text[scope.start() :])
 
@@ -86,11 +110,41 @@ def _mask_secret(secret: str) -> str:
     return MASK
 
 
-def _mask_url(match: re.Match[str]) -> str:
-    url = _URL_PASSWORD.sub(lambda part: part[1] + _mask_secret(part[2]), match[0])
-    return _URL_PARAMETER.sub(
-        lambda part: part[1] + _mask_secret(part[3]) if _is_secret_name(part[2]) else part[0], url
-    )
+def _mask_connection_strings(text: str, mask: Callable[[str, str], str]) -> str:
+    """Mask credentials in URLs and connection strings. `mask(prefix, secret)` returns the replacement for both."""
+
+    def mask_url(match: re.Match[str]) -> str:
+        scheme, rest = match.groups()
+        if not _HOST_AND_PORT.match(match[0]):
+            rest = _URL_PASSWORD.sub(lambda part: mask(part[1], part[2]), rest)
+        return scheme + _URL_PARAMETER.sub(
+            lambda part: mask(part[1], part[3]) if _is_secret_name(part[2]) else part[0], rest
+        )
+
+    text = _URL.sub(mask_url, text)
+    for pattern in (_CONNECTION_SECRET, _LOGIN_SECRET):
+        text = pattern.sub(lambda match: mask(match[1], match[2]), text)
+    return text
+
+
+def _mask_sql_token(match: re.Match[str]) -> str:
+    """Mask the credentials in one option, quoted string or comment of a SQL query."""
+    if match["option"]:
+        literal = match["value"]
+        return _mask_sql_secret(match["option"] + literal[0], literal[1:-1]) + literal[-1]
+    if match["name"]:
+        return _mask_sql_secret(match["name"], match["bare"])
+    quote, text = (match[0][0], match[0][1:-1]) if match["quoted"] else ("", match[0])
+    text = _mask_connection_strings(_SQL_OPTION.sub(_mask_sql_token, text), _mask_sql_secret)
+    return quote + _SQL_CONNECTION_SECRET.sub(lambda part: _mask_sql_secret(part[1], part[2]), text) + quote
+
+
+def _mask_sql_secret(prefix: str, secret: str) -> str:
+    if secret == SQL_MASK or _SQL_NON_SECRET.fullmatch(secret):
+        return prefix + secret
+    # Spark's errors quote the query. A short secret is recognized there by the text before it.
+    _known_secrets.add(secret if len(secret) >= MIN_SECRET_LENGTH else prefix + secret)
+    return prefix + SQL_MASK
 
 
 def _mask_assignment(match: re.Match[str]) -> str:

@@ -16,7 +16,7 @@ from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.config import LakeConfig
-from sparkdl.credentials import is_masked
+from sparkdl.credentials import SQL_MASK, is_masked, redact
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
@@ -94,6 +94,7 @@ def score_partition(
     form: OutputForm = "parquet",
     options: Mapping[str, str] | None = None,
     lake_options: Mapping[str, str] | None = None,
+    lake_sql: str | None = None,
     spark: SparkSession | None = None,
 ) -> tuple[str, int | None]:
     """Predict one partition of the input table, such as one day, with the production model and write the results.
@@ -109,6 +110,7 @@ def score_partition(
         options: Storage options for writing Delta output.
         lake_options: Additions to the version's stored `lake.options`. Credentials are never stored, so pass them here
             or in environment variables.
+        lake_sql: Query to run instead of the stored `lake.sql`. Required if credentials were masked in that query.
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:
@@ -116,10 +118,12 @@ def score_partition(
 
     Raises:
         DataError: If the partition is missing or empty, or its rows violate a constraint of the Delta table.
-        ConfigError: If no version is in production, `out` is the lake, or the Delta table cannot be written.
+        ConfigError: If no version is in production, `out` is the lake, a required `lake_sql` is missing, or the Delta
+            table cannot be written.
     """
     version, model = served.current()
-    config = _restore_lake_config(served.registry.version(version).about["config"]["lake"], lake, lake_options or {})
+    stored = served.registry.version(version).about["config"]["lake"]
+    config = _restore_lake_config(stored if lake_sql is None else {**stored, "sql": lake_sql}, lake, lake_options or {})
     if config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out)):
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
     spark, value = spark or SparkSession.builder.getOrCreate(), normalize_value(str(as_of), config.type, "as_of")
@@ -145,6 +149,12 @@ def score_partition(
 
 def _restore_lake_config(stored: Mapping[str, Any], path: str | None, overrides: Mapping[str, str]) -> LakeConfig:
     """Rebuild a model version's `[lake]` configuration. Redacted credentials must come from the environment."""
+    if SQL_MASK in (stored.get("sql") or ""):
+        raise ConfigError(
+            "The model's lake.sql query contained credentials, which the registry does not store. Pass the complete "
+            "query with --lake-sql (lake_sql= in Python)."
+        )
+    redact(stored.get("sql"), "lake.sql")  # registers the secrets, so that error messages mask them
     options = {**stored.get("options", {}), **overrides}
     if masked := [name for name, value in options.items() if is_masked(value)]:
         log.warning("The registry does not store %s; using credentials from the environment", ", ".join(masked))

@@ -13,6 +13,7 @@ from pyspark.sql import functions as F
 
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import LakeConfig
+from sparkdl.credentials import redact_text
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import summarize_error
@@ -142,7 +143,8 @@ class QuerySource:
                 }
                 df = self._spark.sql(escape_sql(self._spark, sql, bool(rows)), parameters or None, **rows)
         except PySparkException as e:
-            raise DataError(f"lake.{'table' if sql is None else 'sql'}: {summarize_error(e)}") from e
+            reason = redact_text(summarize_error(e))  # Spark quotes the query, so the cause is not chained either
+            raise DataError(f"lake.{'table' if sql is None else 'sql'}: {reason}") from None
         check_columns((lake.partition,), df.columns)
         return df.where(self._build_partition_range_filter(df, seen))
 

@@ -1,0 +1,41 @@
+"""Storing a `lake.sql` query that contains credentials, and scoring with it."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from sparkdl.config import from_dict
+from sparkdl.errors import ConfigError
+from sparkdl.lake import Registry, ServedModel, score_partition, serving
+from sparkdl.storage.files import LocalFiles
+from tests.support.lakes import TABLES, Tables, day, run_night
+
+SQL = "SELECT *, '***' AS stars FROM {lake} JOIN remote(password => 'made-up-pw') USING (x)"
+
+
+def train(folder):
+    config = from_dict(TABLES | {"lake": TABLES["lake"] | {"sql": SQL}}, folder=str(folder))
+    registry = Registry(LocalFiles(), config.registry.path, config.registry.name)
+    run_night(config, registry, Tables({n: day(n) for n in (1, 2, 3)}), 3, False, False)
+    return ServedModel(registry)
+
+
+def capture_scoring_query(served, monkeypatch, **options):
+    monkeypatch.setattr(serving, "open_source", open_source := Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        score_partition(served, "3", "out", spark=Mock(), **options)
+    return open_source.call_args.args[1].sql
+
+
+def test_sql_credentials_are_not_stored_and_must_be_passed_for_scoring(tmp_path, monkeypatch):
+    served = train(tmp_path)
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"made-up-pw" in path.read_bytes()]
+    with pytest.raises(ConfigError, match="lake_sql="):
+        capture_scoring_query(served, monkeypatch)
+    assert capture_scoring_query(served, monkeypatch, lake_sql=SQL) == SQL
+
+
+def test_sql_stored_unmasked_by_an_older_release_still_runs(tmp_path, monkeypatch):
+    for module in ("run.runner", "registry.store"):
+        monkeypatch.setattr(f"sparkdl.lake.{module}.redact", lambda value: value)
+    assert capture_scoring_query(train(tmp_path), monkeypatch) == SQL
