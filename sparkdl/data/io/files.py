@@ -32,6 +32,8 @@ from sparkdl.data.io.options import (
     ReaderChoices,
     build_delta_error,
     detect_format,
+    is_backup_file,
+    report_skipped_backups,
 )
 from sparkdl.data.io.text_table import FileSplit, ScanResult, TextReader
 from sparkdl.data.schema import check_columns
@@ -169,10 +171,15 @@ def open_files(
         file_format, source.options, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
     )
     _check_readable_without_spark(reader, source.options)
+    name = redact(os.fspath(source))
+    if file_format in TEXT_FORMATS:
+        backups = {file.name for file in files if file.name != name and is_backup_file(file.path)}
+        report_skipped_backups(name, backups, len(files))
+        files = [file for file in files if file.name not in backups]
     partitions = infer_partition_types([file.partitions for file in files], reader.text_columns)
     if file_format == "parquet":
         return _open_parquet(files, columns, partitions)
-    return _open_text_files(files, reader, partitions, redact(os.fspath(source)))
+    return _open_text_files(files, reader, partitions, name)
 
 
 def find_format(path: str | os.PathLike[str]) -> str:

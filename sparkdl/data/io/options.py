@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import codecs
+import logging
 import os
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -12,12 +14,19 @@ from sparkdl.credentials import redact
 from sparkdl.data.io.values import date_pattern_to_regex
 from sparkdl.errors import ConfigError, DataError
 
+log = logging.getLogger(__name__)
+
 TEXT_FORMATS = ("csv", "json")
 FORMAT_NAMES = {"csv": "csv", "tsv": "csv", "json": "json", "jsonl": "json", "ndjson": "json"}
 EXTENSIONS = {**FORMAT_NAMES, "tab": "csv", "psv": "csv", "parquet": "parquet", "orc": "orc", "avro": "avro"}
 COMPRESSIONS = {"gz": "gzip", "bz2": "bz2", "zst": "zstd"}
 # Names of files that accompany data.
 NEVER_DATA = r"(?i:(readme|licen[cs]e|notice)(\.(txt|rst|html))?|thumbs\.db|desktop\.ini|.*\.(md|crc))"
+# Names of files that editors, merge tools and unfinished copies leave behind.
+BACKUP_NAME = re.compile(
+    r"(?i)(.*~|#.*#|~\$.*|.*\.(bak|backup|bkp|old|orig|rej|save|sw[op]|te?mp)([._-]?\d[\d._-]*)?"
+    r"|.*\.(part|partial|crdownload|_copying_))(\.(gz|bz2|zst))?"
+)
 DELTA_LOG = "_delta_log"
 OPTION_HELP = "Set reader options in DataFiles(path, options={...}), data.options or --option."
 
@@ -174,12 +183,32 @@ def select_storable_options(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if not is_listing_option(name) and masked[name] == value}
 
 
+def is_backup_file(path: str) -> bool:
+    """Return whether a file is named like a backup or temporary file, such as `a.csv.bak` or `a.csv~`."""
+    return BACKUP_NAME.fullmatch(path.rpartition("/")[2]) is not None
+
+
+def report_skipped_backups(path: str, backups: Collection[str], total_files: int) -> None:
+    """Warn that a folder's backup and temporary files are skipped. Raise DataError if it has no other files."""
+    if not backups:
+        return
+    if len(backups) == total_files:
+        raise DataError(
+            f"{path} has only backup or temporary files, such as {min(backups)}. Rename them if they are data."
+        )
+    log.warning(
+        "skipping %d backup or temporary file(s), such as %s. Rename them if they are data", len(backups), min(backups)
+    )
+
+
 def detect_format(paths: Iterable[str], requested: str | None = None) -> str | None:
     """Return Spark's name for the requested format, or else for the file extensions. None if they are unknown."""
     if requested is not None:
         return FORMAT_NAMES.get(requested.lower(), requested)
     extensions = set()
     for path in paths:
+        if is_backup_file(path):
+            continue
         stem, _, extension = path.lower().rstrip("/").rpartition(".")
         extensions.add(stem.rpartition(".")[2] if extension in COMPRESSIONS else extension)
     formats = {EXTENSIONS.get(extension) for extension in extensions}

@@ -37,7 +37,9 @@ from sparkdl.data.io.options import (
     ReaderChoices,
     build_delta_error,
     detect_format,
+    is_backup_file,
     is_listing_option,
+    report_skipped_backups,
     select_storable_options,
 )
 from sparkdl.data.io.text_table import FileSplit, ScanResult, TextReader, TextTable, merge_profiles
@@ -96,7 +98,8 @@ def read_files(
     listing = {key: value for key, value in options.items() if is_listing_option(key)}
     file_format = detect_format(paths, format)
     try:
-        file_format = file_format or detect_format(_load_raw_lines(spark, paths, listing).inputFiles()) or "parquet"
+        if not file_format:
+            file_format = detect_format(map(unquote, _load_raw_lines(spark, paths, listing).inputFiles())) or "parquet"
         if format is None and file_format == "parquet" and _has_delta_log(spark, paths[0]):
             raise build_delta_error(name)
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
@@ -106,12 +109,21 @@ def read_files(
         )
         if file_format not in TEXT_FORMATS:
             return _read_binary_format(spark, paths, reader, options)
+        lines = _load_raw_lines(spark, paths, listing)
+        uris = lines.inputFiles()
+        backups = _find_backup_files(uris, paths)
         if unsupported := ", ".join(reader.options.unsupported):
+            if backups:
+                raise DataError(
+                    f"{_to_display_path(min(backups))} is a backup or temporary file, which Spark's own parser (needed "
+                    f"for {unsupported}) would read as data. Remove the file, or set the reader option pathGlobFilter."
+                )
             log.warning("%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported)
             rows = read_with_spark_parser(spark, paths, reader, listing)
             choices = ReaderChoices(select_storable_options(reader.all_options), {"format": file_format})
         else:
-            rows, choices = _parse_csv_or_json_lines(_load_raw_lines(spark, paths, listing), reader, name)
+            report_skipped_backups(name, [_to_display_path(uri) for uri in backups], len(uris))
+            rows, choices = _parse_csv_or_json_lines(lines, reader, name, uris, backups)
     except SPARK_ERRORS as error:
         raise DataError(f"{name} cannot be read as {file_format or 'parquet'}: {summarize_error(error)}") from error
     return (
@@ -163,7 +175,15 @@ def _load_raw_lines(spark: SparkSession, paths: list[str], options: Mapping[str,
     return spark.read.format("text").schema(f"{LINE} string").options(**options, lineSep="\n").load(paths)
 
 
-def _parse_csv_or_json_lines(source: DataFrame, reader: TextReader, name: str) -> tuple[DataFrame, ReaderChoices]:
+def _find_backup_files(uris: Sequence[str], requested_paths: Sequence[str]) -> list[str]:
+    """Return the URIs of backup and temporary files, except for those that the user requested by name."""
+    requested = {path.rpartition("/")[2] for path in requested_paths}
+    return [uri for uri in uris if is_backup_file(name := unquote(uri.rpartition("/")[2])) and name not in requested]
+
+
+def _parse_csv_or_json_lines(
+    source: DataFrame, reader: TextReader, name: str, file_uris: Sequence[str], backup_uris: Sequence[str]
+) -> tuple[DataFrame, ReaderChoices]:
     use_driver_python(source.sparkSession)
     start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
     lines = source.select(
@@ -171,9 +191,10 @@ def _parse_csv_or_json_lines(source: DataFrame, reader: TextReader, name: str) -
         (2 * start + (start + length >= size).cast("long")).alias("split"),  # the lowest bit marks the last split
         F.col(LINE).cast("binary").alias("line"),
     )
-    file_names = {uri.rpartition("/")[2] for uri in source.inputFiles()}
-    if accompanying := [file for file in file_names if len(file_names) > 1 and re.fullmatch(NEVER_DATA, file)]:
-        lines = lines.where(~F.substring_index("uri", "/", -1).isin(accompanying))
+    file_names = {uri.rpartition("/")[2] for uri in file_uris}
+    accompanying = [file for file in file_names if len(file_names) > 1 and re.fullmatch(NEVER_DATA, file)]
+    if skipped := accompanying + [uri.rpartition("/")[2] for uri in backup_uris]:
+        lines = lines.where(~F.substring_index("uri", "/", -1).isin(skipped))
     uris: dict[str, str] = {}
 
     def scan_column_formats(layouts: Mapping[str, TextFileLayout] | None) -> Iterator[ScanResult]:

@@ -34,3 +34,19 @@ def test_keys_keep_leading_zeros_when_scoring(tmp_path):
     (tmp_path / "a.csv").write_text("id,x,y\n007,1,a\n008,2,b\n")
     model = sparkdl.fit(tmp_path, "mlp", DataSpec("x", "y", key=("id",)), training={"epochs": 1}, workers=1)
     assert next(open_files(tmp_path, info=model.data).batches())["id"].to_pylist() == ["007", "008"]
+
+
+@pytest.mark.parametrize(("name", "text"), [("a.csv", "x\n1\n"), ("a.txt", "x\n1\n"), ("a.json", '{"x": 1}\n')])
+@pytest.mark.parametrize("backup", ["{}.bak", "{}~", "{}.ORIG", "a.tmp", "#{}#", "~${}", "{}.bak.1", "{}.old.gz"])
+def test_backup_files_are_skipped_with_a_warning(tmp_path, caplog, name, text, backup):
+    for file in (name, f"b.old.{name}", backup.format(name)):
+        (tmp_path / file).write_text(text)
+    assert sum(map(len, read_path(tmp_path))) == 2
+    assert backup.format(name) in caplog.text
+
+
+def test_backup_file_is_read_only_by_its_own_path(tmp_path):
+    (tmp_path / "a.csv.bak").write_text("x\n1\n")
+    assert sum(map(len, read_path(DataFiles(tmp_path / "a.csv.bak", "csv")))) == 1
+    with pytest.raises(DataError, match="only backup or temporary files"):
+        open_files(DataFiles(tmp_path, "csv"))
