@@ -159,15 +159,9 @@ def write_shards(
         packing = match_training_types(resolve_packing(df, spec), preprocess)
         tables = [(df, packing, None if valid_df is None else False)]
         if valid_df is not None:
-            tables.append(
-                (
-                    valid_df,
-                    align_packing(
-                        match_training_types(resolve_packing(valid_df, packing.validation_spec), preprocess), packing
-                    ),
-                    True,
-                )
-            )
+            valid_packing = resolve_packing(valid_df, packing.validation_spec)
+            valid_packing = align_packing(match_training_types(valid_packing, preprocess), packing)
+            tables.append((valid_df, valid_packing, True))
         try:
             kept = persist_handles(
                 _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=True)

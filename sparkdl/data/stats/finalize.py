@@ -63,18 +63,7 @@ def build_data_info(
     shape, target_shape = next(iter(stats.shapes))
     train, valid = (tuple(piece.rows for piece in pieces) for pieces in zip(*(h[1:3] for h in handles), strict=True))
     check_grouped_split(spec, stats.split_extent)
-    if not sum(train):
-        raise DataError(
-            f"all {sum(valid):,} rows are validation rows; none are left to train on. Check data.valid_fraction or "
-            "data.valid_column."
-        )
-    if not stats.weighed:
-        raise DataError(
-            f"all {sum(train):,} rows have weight 0 in column {spec.weight!r}. Correct the weights, or remove "
-            "data.weight."
-        )
-    if not sum(valid) and (spec.valid_fraction or spec.valid_column):
-        log.warning("none of the %s rows is a validation row", f"{sum(train):,}")
+    _check_split_sizes(sum(train), sum(valid), stats, spec)
     if preprocess is None:  # skew matters little for the single pass of an evaluation
         placement = placement or Placement.of(len(handles))
         _warn_of_uneven_shard_sizes(
@@ -102,6 +91,22 @@ def build_data_info(
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
     )
+
+
+def _check_split_sizes(train_rows: int, valid_rows: int, stats: DatasetStats, spec: DataSpec) -> None:
+    """Raise DataError if no training row has positive weight. Warn if a requested validation set is empty."""
+    if not train_rows:
+        raise DataError(
+            f"all {valid_rows:,} rows are validation rows; none are left to train on. Check data.valid_fraction or "
+            "data.valid_column."
+        )
+    if not stats.weighed:
+        raise DataError(
+            f"all {train_rows:,} rows have weight 0 in column {spec.weight!r}. Correct the weights, or remove "
+            "data.weight."
+        )
+    if not valid_rows and (spec.valid_fraction or spec.valid_column):
+        log.warning("none of the %s rows is a validation row", f"{train_rows:,}")
 
 
 def _compute_target_mean_and_std(spec: DataSpec, stats: DatasetStats) -> TargetScale | None:
