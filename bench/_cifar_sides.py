@@ -133,5 +133,5 @@ def _accuracy(net: Any, reader: ShardReader) -> float:
 
     net.eval()
     with torch.no_grad():
-        hits = [net(_images(x)).argmax(1).numpy() == y for x, y, _ in reader.train_chunks(500)]
+        hits = [net(_images(x)).argmax(1).numpy() == y for x, y, _ in reader.iter_training_batches(500)]
     return float(np.concatenate(hits).mean())

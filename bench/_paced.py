@@ -11,7 +11,7 @@ from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any
 
-from sparkdl.comm.transport.mesh import Mesh
+from sparkdl.comm.transport.mesh import FullMeshTransport
 from sparkdl.train.step.gradient import ShardWorker
 
 __all__ = ["Paced", "paced", "sent_bytes"]
@@ -75,12 +75,12 @@ def _slowed(gradient: Any, seconds: float, begin: Callable[[], None] | None = No
 
 def _count_into(path: Path) -> Callable[[], None]:
     """Record the bytes sent in a file. Return a function that resets the count."""
-    isend, sent = Mesh.isend, [0]
+    isend, sent = FullMeshTransport.isend, [0]
 
-    def counting(self: Mesh, peer: int, tag: int, buf: Any) -> Any:
+    def counting(self: FullMeshTransport, peer: int, tag: int, buf: Any) -> Any:
         sent[0] += buf.nbytes
         return isend(self, peer, tag, buf)
 
-    Mesh.isend = counting
+    FullMeshTransport.isend = counting
     Finalize(None, lambda: path.write_text(str(sent[0])), exitpriority=0)
     return partial(sent.__setitem__, 0, 0)

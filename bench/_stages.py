@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from sparkdl._typing import Array, Shape
-from sparkdl.comm.transport.mesh import Mesh
+from sparkdl.comm.transport.mesh import FullMeshTransport
 from sparkdl.nn import Ctx, Grads, Layer, Params
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import ParamSpec
@@ -60,13 +60,13 @@ class Observe:
     def __call__(self, rank: int) -> None:
         if self.enter is not None:
             self.enter(rank)
-        isend, sent = Mesh.isend, [0]
+        isend, sent = FullMeshTransport.isend, [0]
 
-        def counting(mesh: Mesh, peer: int, tag: int, buf: Any) -> Any:
+        def counting(mesh: FullMeshTransport, peer: int, tag: int, buf: Any) -> Any:
             sent[0] += buf.nbytes
             return isend(mesh, peer, tag, buf)
 
-        Mesh.isend = counting  # type: ignore[method-assign]
+        FullMeshTransport.isend = counting  # type: ignore[method-assign]
         path = Path(self.folder) / str(rank)
         Finalize(None, lambda: path.write_text(f"{high_water()} {sent[0]}"), exitpriority=0)
 

@@ -134,7 +134,7 @@ def _work(args: argparse.Namespace, place: Place) -> None:
             least = MIN_ROUNDS if place.channel in LOOPBACK else MIN_THROTTLED_ROUNDS
             laps = _alternate(t, contestants, nbytes, args.seconds, least)
             if place.rank == 0:
-                chosen = reducer.choice(nbytes).algorithm
+                chosen = reducer.select_algorithm(nbytes).algorithm
                 seconds = {name: median(of) for name, of in laps.items()}
                 print(json.dumps(Report(nbytes, chosen, tuned_s, seconds, *_best(laps, chosen))), flush=True)
 

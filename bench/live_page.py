@@ -46,7 +46,7 @@ class NullCollector(nullcontext[None], Callback):
     def describe(self, *_: Any) -> None:
         """Ignore the description of the fit."""
 
-    def kept(self) -> None:
+    def to_json_or_none(self) -> None:
         """Keep no record of the fit."""
 
 

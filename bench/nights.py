@@ -38,7 +38,7 @@ from _shop import Lake, Truth
 from pyspark.sql import SparkSession
 from report import DATA
 
-from sparkdl.api.training.from_config import fit_config
+from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import RetrainResult, retrain
@@ -177,7 +177,7 @@ class Replay:
     def from_scratch(self, truth: Truth, held: list[date]) -> float:
         """Train a new model on all days except the holdout, and return its holdout error."""
         days = [day for day in truth.rows if day not in held]
-        model = fit_config(load(CONF, ['training.metrics=["mae"]', "training.workers=1"]), truth.table(days))
+        model = fit_from_config(load(CONF, ['training.metrics=["mae"]', "training.workers=1"]), truth.table(days))
         return float(model.evaluate(truth.table(held))["mae"])
 
 

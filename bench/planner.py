@@ -22,12 +22,12 @@ os.environ["PYSPARK_PYTHON"] = sys.executable
 from pyspark.sql import SparkSession
 from report import Row, arguments, report
 
-from sparkdl.api.training.from_config import fit_config
+from sparkdl.api.training.from_config import fit_from_config
 from sparkdl.cli.job import open_splits
 from sparkdl.config import from_dict
 from sparkdl.planner.scaling import simulate_worker_counts
 from sparkdl.planner.spark import measure_cluster
-from sparkdl.planner.task import build_planning_task
+from sparkdl.planner.task import build_benchmark_fit_spec
 
 # name -> (network, sample shape, updates per epoch)
 NETS: dict[str, tuple[dict[str, Any], list[int], int]] = {
@@ -73,14 +73,14 @@ def compare_step_times(
 ) -> Iterator[tuple[Case, float, float]]:
     """Measure the real and predicted step time of each strategy."""
     config = from_dict(table(net, modes[0]))
-    data, task = open_splits(config.data, spark)[0].persist(), build_planning_task(config)
+    data, task = open_splits(config.data, spark)[0].persist(), build_benchmark_fit_spec(config)
     conditions = measure_cluster(spark, config, task)
     for mode in modes:
         if mode == PIPELINE and workers % 2:
             continue
         config = from_dict(table(net, mode))
         (row,) = simulate_worker_counts(conditions, mode, config, task, [workers])
-        history = fit_config(config, data).history
+        history = fit_from_config(config, data).history
         steps = config.training.settings.steps_per_epoch
         yield Case(net, mode, workers), min(history["seconds"][TRIED:]) / steps, 1 / row.steps_per_s
     data.unpersist()

@@ -37,8 +37,8 @@ from report import Row, arguments, report
 from sparkdl.api import fit
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import TransportOptions, connect
-from sparkdl.comm.measure import measure_link, save_link_costs
-from sparkdl.config import load_links
+from sparkdl.comm.measure import measure_latency_and_bandwidth, save_link_costs
+from sparkdl.config import load_network_speeds
 from sparkdl.data import DataSpec, synthetic
 from sparkdl.nn import Dense, Sequential
 from sparkdl.optim import SGD
@@ -124,7 +124,7 @@ def _measure(rank: int, hosts: tuple[str, ...], folder: Path, secret: bytes, pat
     Enter(hosts)(rank)
     options = TransportOptions(shared_memory=False, cidr=CIDR)
     with connect(rank, len(hosts), _by_files(folder, rank, len(hosts)), secret, job_id="links", options=options) as t:
-        link = measure_link(t, [range(len(hosts))])
+        link = measure_latency_and_bandwidth(t, [range(len(hosts))])
     if rank == 0:
         save_link_costs(path, link)
 
@@ -151,7 +151,7 @@ def compare_step_times(args: argparse.Namespace, processes: int, data: pa.Table,
     """Compare and print real and simulated times for each strategy and compute time distribution."""
     rows = []
     with throttled_hosts(processes, args.rate, QUEUE, args.tcp) as hosts:
-        link = load_links(measure(hosts, folder)).between.link
+        link = load_network_speeds(measure(hosts, folder)).between.link
         print(f"{processes} hosts: {1e6 * link.alpha:.0f} us, {8e-9 / link.beta:.3f} Gbit/s,", end=" ", flush=True)
         backend = ProcessBackend(processes, Enter(tuple(hosts)), DRIVER)
         alone_s, _ = measure_fit(ALONE, TIMES["constant"], backend, processes, data)

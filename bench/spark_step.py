@@ -63,7 +63,7 @@ def step_row(spark: SparkSession) -> Row:
                 with backend.share(run.params) as params:
                     fn = partial(_compute_gradient, shared, params, 0, run.step % task.steps_per_epoch)
                     part = backend.tree_aggregate(shards, fn, PartialResult.plus, 1)
-                apply_update(task, run, StepVector.over(task.model.layout, part.vec))
+                apply_update(task, run, StepVector.wrap_array(task.model.layout, part.vec))
 
             def rival() -> None:
                 vectors.treeAggregate(None, partial(_add_ones, size), _add)

@@ -25,7 +25,7 @@ from sparkdl import nn, optim
 from sparkdl.backends import ProcessBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.strategies import DistBelief, ModelParallel, MultiSite, Strategy
-from sparkdl.strategies.model_parallel.passes import UpdatePasses
+from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward
 
 TRAIN, TEST = (str(DATA / "mnist" / f"{split}.parquet") for split in ("train", "test"))
 STEP_S = 0.03  # emulated compute time of a fast replica, so that four workers do not compete for cores
@@ -57,14 +57,14 @@ def compare(name: str, ours: tuple[float, ...], rival: tuple[float, ...]) -> lis
 
 def slow_down(rank: int) -> None:
     """Make each step of the second replica (ranks 2 and 3) last three times as long as the first replica's."""
-    run = UpdatePasses.run
+    run = MinibatchForwardBackward.run
 
-    def paced(self: UpdatePasses) -> None:
+    def paced(self: MinibatchForwardBackward) -> None:
         deadline = time.perf_counter() + STEP_S * (3 if rank >= 2 else 1)
         run(self)
         time.sleep(max(0.0, deadline - time.perf_counter()))
 
-    UpdatePasses.run = paced
+    MinibatchForwardBackward.run = paced
 
 
 def bench_distbelief() -> list[Row]:

@@ -115,7 +115,7 @@ class Bags(NamedTuple):
         return len(column) > 0 and isinstance(column[0], bytes)
 
     @classmethod
-    def from_cells(cls, column: Array) -> Bags:
+    def deserialize_vectors(cls, column: Array) -> Bags:
         """Unpack a column (N,) of byte strings, as written by `serialize_vectors`, into sparse vectors.
 
         In a column of plain integers, each integer becomes a one-hot vector.
@@ -126,7 +126,7 @@ class Bags(NamedTuple):
         offsets = np.cumsum([0, *map(len, column)]) // BAG_ENTRY.itemsize
         return cls(offsets, entries["index"].astype(np.intp), entries["weight"])
 
-    def to_cells(self) -> Array:
+    def serialize_vectors(self) -> Array:
         """Serialize each sparse vector to one byte string, and return an object array (N,) of the byte strings.
 
         The result fits in a single column of a batch's feature matrix.

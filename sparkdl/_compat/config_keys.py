@@ -10,7 +10,7 @@ from sparkdl._compat.deprecation import warn_deprecated
 from sparkdl.errors import ConfigError
 
 
-def resolve_key(key: str, *, warn: bool = True) -> str:
+def translate_deprecated_key(key: str, *, warn: bool = True) -> str:
     """Translate a configuration key that may be deprecated to its current name.
 
     Args:

@@ -27,7 +27,7 @@ def warn_deprecated(old: str, new: str) -> None:
     warnings.warn(f"{old} is deprecated; use {new} instead.", DeprecationWarning, stacklevel=level)
 
 
-def adapt_calls(
+def accept_deprecated_arguments(
     function: Callable[..., Any],
     adapt: Callable[[list[Any], dict[str, Any]], None] | None,
     renames: Mapping[str, str | None],
@@ -92,7 +92,7 @@ def alias_arguments(owner: Any, name: str, renames: Mapping[str, str]) -> None:
             _accept_old_field_names_in_subclasses(target, renames)
         owner, name, target = target, "__init__", target.__init__
     function = getattr(target, "__func__", target)
-    wrapper = adapt_calls(function, None, renames)
+    wrapper = accept_deprecated_arguments(function, None, renames)
     setattr(owner, name, wrapper if function is target else type(target)(wrapper))
 
 
@@ -105,7 +105,7 @@ def _accept_old_field_names_in_subclasses(base: Any, renames: Mapping[str, str])
     def patch_init_and_create_instance(cls: Any, /, *args: Any, **kwargs: Any) -> Any:
         unhandled = renames.keys() & kwargs.keys() - getattr(cls.__init__, "renamed_arguments", {}).keys()
         if unhandled and not unhandled & inspect.signature(cls.__init__).parameters.keys():
-            cls.__init__ = adapt_calls(cls.__init__, None, renames)
+            cls.__init__ = accept_deprecated_arguments(cls.__init__, None, renames)
         return object.__new__(cls)
 
     base.__new__ = staticmethod(patch_init_and_create_instance)

@@ -22,7 +22,7 @@ from sparkdl._compat.deprecation import alias_arguments, alias_member, warn_depr
 T = TypeVar("T")
 
 
-def resolve_module(path: str) -> str:
+def resolve_moved_module(path: str) -> str:
     """Translate the import path of a module that may have been moved to its current import path.
 
     The path is unchanged if the module was replaced by a package of the same name.
@@ -36,7 +36,7 @@ def _group_by_module(aliases: Mapping[str, T]) -> dict[str, dict[str, T]]:
     groups: dict[str, dict[str, T]] = {}
     for key, value in aliases.items():
         module, _, name = key.partition(":")
-        groups.setdefault(resolve_module(module), {})[name] = value
+        groups.setdefault(resolve_moved_module(module), {})[name] = value
     return groups
 
 
@@ -70,7 +70,7 @@ def list_public_names(module: ModuleType) -> list[str]:
     return [name for name in getattr(module, "__all__", ()) if name not in _NAMES.get(module.__name__, ())]
 
 
-def forward_attributes(package: str) -> Callable[[str], Any]:
+def build_forwarding_getattr(package: str) -> Callable[[str], Any]:
     """Keep imports working for a module that was replaced by a package of the same name.
 
     Args:
@@ -82,7 +82,7 @@ def forward_attributes(package: str) -> Callable[[str], Any]:
 
     def get_from_moved_module(name: str) -> Any:
         if name == "__all__" or (name[:1] != "_" and importlib.util.find_spec(f"{package}.{name}") is None):
-            return getattr(importlib.import_module(resolve_module(MOVED_MODULES[package])), name)
+            return getattr(importlib.import_module(resolve_moved_module(MOVED_MODULES[package])), name)
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return get_from_moved_module
@@ -125,7 +125,7 @@ class _MovedModuleLoader:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        old, new = module.__name__, resolve_module(module.__name__)
+        old, new = module.__name__, resolve_moved_module(module.__name__)
         warn_deprecated(f"The module {old}", new)
         sys.modules[old] = importlib.import_module(new)
         parent, _, name = old.rpartition(".")
@@ -170,11 +170,11 @@ def _resolve_deprecated_attribute(module: str, fallback: Callable[[str], Any] | 
     path = f"{module}.{name}"
     if target := _NAMES.get(module, {}).get(name):
         home, _, new = target.rpartition(":")
-        home = resolve_module(home or module)
+        home = resolve_moved_module(home or module)
         if not _is_lookup_by_import_system(sys._getframe(1)):
             warn_deprecated(path, "your own implementation" if home == shims.__name__ else f"{home}.{new}")
         return functools.reduce(getattr, new.split("."), importlib.import_module(home))
-    if resolve_module(path) != path:
+    if resolve_moved_module(path) != path:
         return importlib.import_module(path)
     if fallback is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

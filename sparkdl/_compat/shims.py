@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from importlib import import_module
 from typing import Any
 
-from sparkdl._compat.deprecation import adapt_calls, warn_deprecated
+from sparkdl._compat.deprecation import accept_deprecated_arguments, warn_deprecated
 
 EXCHANGE_HOOKS = {"ready": "ready", "sync": "allreduce", "outer": "outer"}  # field of Ctx -> hook name
 
@@ -24,7 +24,7 @@ def digest(config: Any) -> str:
     return hashlib.sha256(json.dumps(relevant, sort_keys=True).encode()).hexdigest()[:16]
 
 
-def restore_exchange_hooks(cls: Any) -> Any:
+def restore_deprecated_communication_hooks(cls: Any) -> Any:
     """Add the deprecated arguments and attributes `ready`, `sync` and `outer` to the layer context class `Ctx`.
 
     They forward to the communication callbacks in `Ctx.exchange`.
@@ -36,13 +36,15 @@ def restore_exchange_hooks(cls: Any) -> Any:
             exchange = kwargs.get("exchange") or import_module("sparkdl.nn").CommunicationHooks()
             kwargs["exchange"] = dataclasses.replace(exchange, **{EXCHANGE_HOOKS[old]: kwargs.pop(old)})
 
-    cls.__init__ = adapt_calls(cls.__init__, convert_deprecated_hook_arguments, dict.fromkeys(EXCHANGE_HOOKS))
+    cls.__init__ = accept_deprecated_arguments(
+        cls.__init__, convert_deprecated_hook_arguments, dict.fromkeys(EXCHANGE_HOOKS)
+    )
     for old, new in EXCHANGE_HOOKS.items():
         _add_deprecated_property(cls, old, f"exchange.{new}", lambda ctx, new=new: getattr(ctx.exchange, new))
     return cls
 
 
-def restore_config_digest(cls: Any) -> Any:
+def restore_deprecated_config_hash_argument(cls: Any) -> Any:
     """Let a class accept the deprecated `config` argument, a hash of the configuration.
 
     The hash has no effect, because checkpoints now compare the hyperparameters themselves.
@@ -54,12 +56,12 @@ def restore_config_digest(cls: Any) -> Any:
             warn_deprecated(f"{cls.__name__}(config=...)", replacement)
             vars(args[0])["_config"] = kwargs.pop("config")
 
-    cls.__init__ = adapt_calls(cls.__init__, pop_deprecated_config_argument, {"config": None})
+    cls.__init__ = accept_deprecated_arguments(cls.__init__, pop_deprecated_config_argument, {"config": None})
     _add_deprecated_property(cls, "config", replacement, lambda self: getattr(self, "_config", ""))
     return cls
 
 
-def restore_flush(cls: Any) -> Any:
+def restore_deprecated_residual_flush(cls: Any) -> Any:
     """Add the deprecated `flush` method to `Memory`, the error-feedback class of gradient compression."""
 
     def flush(self: Any, vec: Any, state: dict[str, Any]) -> None:
@@ -73,7 +75,7 @@ def restore_flush(cls: Any) -> Any:
     return cls
 
 
-def restore_label_check(cls: Any) -> Any:
+def restore_deprecated_label_check(cls: Any) -> Any:
     """Add the deprecated method `LabelMap.check`, which raises an error for unknown class labels."""
 
     def check(self: Any, labels: Iterable[Any]) -> None:
@@ -85,7 +87,7 @@ def restore_label_check(cls: Any) -> Any:
     return cls
 
 
-def restore_spare(cls: Any) -> Any:
+def restore_deprecated_server_count(cls: Any) -> Any:
     """Add the deprecated property `spare`, the number of dedicated parameter servers, to a training strategy class."""
     _add_deprecated_property(
         cls, "spare", "placement()", lambda self: self.servers if getattr(self, "dedicated", False) else 0
@@ -93,7 +95,7 @@ def restore_spare(cls: Any) -> Any:
     return cls
 
 
-def restore_spare_shards(function: Callable[..., Any]) -> Any:
+def restore_deprecated_shard_count_arguments(function: Callable[..., Any]) -> Any:
     """Wrap `write_local_shards` to accept the deprecated arguments `parts` and `spare`.
 
     `parts` is the number of data shards, and `spare` is the number of empty shards.
@@ -101,14 +103,14 @@ def restore_spare_shards(function: Callable[..., Any]) -> Any:
 
     def convert_empty_shard_count(args: list[Any], kwargs: dict[str, Any]) -> None:
         if "spare" in kwargs:
-            warn_deprecated("spool_local(spare=...)", "Placement.of(shards, idle)")
+            warn_deprecated("spool_local(spare=...)", "Placement.from_rank_count(shards, idle)")
             values, key = _find_call_argument(args, kwargs, 2, "shards")
-            values[key] = import_module("sparkdl.data").Placement.of(values[key], kwargs.pop("spare"))
+            values[key] = import_module("sparkdl.data").Placement.from_rank_count(values[key], kwargs.pop("spare"))
 
-    return adapt_calls(function, convert_empty_shard_count, {"parts": "shards", "spare": None})
+    return accept_deprecated_arguments(function, convert_empty_shard_count, {"parts": "shards", "spare": None})
 
 
-def restore_handle_argument(cls: Any) -> Any:
+def restore_deprecated_shard_handle_argument(cls: Any) -> Any:
     """Let `ShardWorker` still accept a shard's file locations (`ShardHandle`) where it now takes a `ShardReader`."""
 
     def wrap_in_shard_reader(args: list[Any], kwargs: dict[str, Any]) -> None:
@@ -118,11 +120,11 @@ def restore_handle_argument(cls: Any) -> Any:
             warn_deprecated("Passing a Handle to ShardWorker", "a ShardReader")
             values[key] = data.ShardReader(values[key], (kwargs.get("task") or args[1]).info)
 
-    cls.__init__ = adapt_calls(cls.__init__, wrap_in_shard_reader, {"handle": "reader"})
+    cls.__init__ = accept_deprecated_arguments(cls.__init__, wrap_in_shard_reader, {"handle": "reader"})
     return cls
 
 
-def restore_array_argument(function: Callable[..., Any]) -> Any:
+def restore_deprecated_gradient_array_argument(function: Callable[..., Any]) -> Any:
     """Wrap `apply_update` to accept summed gradients as a plain array (deprecated) instead of a `StepVector`."""
 
     def wrap_gradient_array(args: list[Any], kwargs: dict[str, Any]) -> None:
@@ -130,9 +132,9 @@ def restore_array_argument(function: Callable[..., Any]) -> Any:
         if hasattr(values[key], "dtype"):
             warn_deprecated("Passing an array to apply_update", "a StepVector")
             layout = (kwargs.get("task") or args[0]).model.layout
-            values[key] = import_module("sparkdl.train").StepVector.over(layout, values[key])
+            values[key] = import_module("sparkdl.train").StepVector.wrap_array(layout, values[key])
 
-    return adapt_calls(function, wrap_gradient_array, {"vec": "sums"})
+    return accept_deprecated_arguments(function, wrap_gradient_array, {"vec": "sums"})
 
 
 def _find_call_argument(args: list[Any], kwargs: dict[str, Any], position: int, name: str) -> tuple[Any, int | str]:

@@ -23,7 +23,7 @@ from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Expl
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.data import DataInfo, Preprocess, TableEncoder
 from sparkdl.data.tabular.columns import build_record_dtype
-from sparkdl.data.text.encoders import pack_encoders, restore_encoders
+from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, summary
@@ -103,7 +103,7 @@ class TrainedModel:
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
             return self._scorer.predict_encoded(encoded)
-        return self._scorer.map_rows(self._scorer.predict_encoded, read_features(x, self.data))
+        return self._scorer.apply_to_preprocessed_rows(self._scorer.predict_encoded, read_features(x, self.data))
 
     def predict_labels(self, x: Features) -> Array:
         """Predict the most likely class of each row.
@@ -119,7 +119,7 @@ class TrainedModel:
             DataError: If the model is not a classifier, or the input is invalid.
         """
         if self._scorer.predicts_probabilities and self.targets:
-            return self._scorer.decode_tags(self.predict(x))
+            return self._scorer.decode_multilabel_predictions(self.predict(x))
         if not self._scorer.classes:
             raise DataError("predict_labels requires a classifier; this model predicts values. Call predict instead.")
         return self._scorer.decode_labels(self.predict(x))
@@ -167,14 +167,16 @@ class TrainedModel:
             DataError: If the input is invalid.
         """
         explainer = Explainer.create(self._scorer, baseline, target, permutations)
-        result = self._scorer.map_rows(partial(explainer.explain, self._scorer), read_features(x, self.data))
+        result = self._scorer.apply_to_preprocessed_rows(
+            partial(explainer.explain, self._scorer), read_features(x, self.data)
+        )
         return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
 
     def __repr__(self) -> str:
         last = {k: v for k, v in (self.history[-1] if len(self.history) else {}).items() if isinstance(v, float)}
         metrics = "".join(f", {name} {value:.4g}" for name, value in last.items() if name in REPR_METRICS)
         kind = f"{len(self.classes)} classes" if self.classes else "values"
-        return f"<TrainedModel of {kind}: {self.model.layout.count:,} parameters{metrics}>"
+        return f"<TrainedModel of {kind}: {self.model.layout.num_parameters:,} parameters{metrics}>"
 
     @property
     def classes(self) -> tuple[Label, ...]:
@@ -304,7 +306,7 @@ class TrainedModel:
             For each categorical feature that is not hashed, the fraction of rows with an unseen value.
         """
         scorer = replace(self.tolerant()._scorer, outputs=OutputColumns("", "", unseen="__sparkdl_unseen"))
-        if not (names := scorer.vocabulary_slices):
+        if not (names := scorer.categorical_input_slices):
             return {}
         if is_spark_frame(data):
             from sparkdl.api.inference.spark import count_unseen_categories
@@ -439,13 +441,13 @@ class TrainedModel:
             )
         write_model_folder(self, path, overwrite)
 
-    def files(self) -> dict[str, bytes]:
+    def serialize_to_files(self) -> dict[str, bytes]:
         """Serialize the model in memory, as a mapping from file name to the bytes that `save` would write."""
         return serialize_model_files(self._serializable_state)
 
     @property
     def _serializable_state(self) -> ModelState:
-        data, encoders = self.data.to_json(), pack_encoders(self.data)
+        data, encoders = self.data.to_json(), encoders_to_tensors(self.data)
         return ModelState(self.model, self.params, data, self.metrics, self.history, encoders=encoders)
 
     def save_onnx(

@@ -19,7 +19,7 @@ from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, P
 from sparkdl.data.io.files import FileTable, open_files
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
 from sparkdl.data.tabular.column_types import Kind, PretrainedKind
-from sparkdl.data.text.detection import SAMPLE_ROWS, detect_kind, needs_value_sample
+from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
 from sparkdl.data.text.encoders import load_encoders
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.resources import available_cpus
@@ -32,11 +32,11 @@ __all__ = [
     "Master",
     "Refine",
     "create_backend",
+    "expand_vector_features_in_spec",
     "is_spark_frame",
     "materialize_shards",
     "read_rows",
     "to_arrow_table",
-    "to_tabular_spec",
 ]
 
 Master = Literal["threads", "processes"]
@@ -70,7 +70,7 @@ def create_backend(data: object, workers: int = 0, master: Master | Backend = "t
     return (ProcessBackend if master == "processes" else LocalBackend)(workers or available_cpus())
 
 
-def to_tabular_spec(data: object, spec: DataSpec) -> DataSpec:
+def expand_vector_features_in_spec(data: object, spec: DataSpec) -> DataSpec:
     """Return a `DataSpec` in which each element of a Spark vector or array column is a separate tabular feature."""
     if not is_spark_frame(data):
         return spec
@@ -89,7 +89,7 @@ def materialize_shards(
     preprocess: Preparation | None = None,
     workers: int = 0,
     master: Master | Backend = "threads",
-    placement: Callable[[int], Placement] = Placement.of,
+    placement: Callable[[int], Placement] = Placement.from_rank_count,
     info: DataInfo | None = None,
     refine: Refine | None = None,
 ) -> Iterator[tuple[Backend, Shards]]:
@@ -170,7 +170,7 @@ def _write_temporary_local_shards(
             return shards
 
         with write_with_nonempty_splits(partial(write_shard_files, ranks=placement, **fitted), spec) as local:
-            local.over = partial(
+            local.reshard = partial(
                 write_shard_files, local.info.spec, labels=local.info.labels, preprocess=local.info.preprocess
             )
             yield local
@@ -181,12 +181,20 @@ def _detect_text_and_sparse_columns(
 ) -> dict[str, Kind]:
     """Find free text and wide sparse vectors among the named columns, from the first rows."""
     schema, batches, remaining = table.schema, [], SAMPLE_ROWS
-    names = [name for name in names if schema.names.count(name) == 1 and needs_value_sample(schema.field(name).type)]
+    names = [
+        name
+        for name in names
+        if schema.names.count(name) == 1 and may_be_text_or_sparse_vector(schema.field(name).type)
+    ]
     for batch in _iterate_batches(table) if names else ():
         batches.append(batch.select(names).slice(0, remaining))
         if not (remaining := remaining - batches[-1].num_rows):
             break
-    kinds = {name: detect_kind(pa.chunked_array([b[name] for b in batches]), missing) for name in names if batches}
+    kinds = {
+        name: detect_text_or_sparse_vector(pa.chunked_array([b[name] for b in batches]), missing)
+        for name in names
+        if batches
+    }
     return {name: kind for name, kind in kinds.items() if kind is not None}
 
 

@@ -21,7 +21,7 @@ __all__ = [
     "ScheduledLaunchHandle",
     "Shards",
     "Slots",
-    "StartProgress",
+    "WorkerStartupProgress",
 ]
 
 LEAST_S, FACTOR = 30.0, 5.0  # a task may take LEAST_S, or FACTOR times the slowest earlier task if that is more
@@ -86,7 +86,7 @@ class AdaptiveTimeout:
         self.timeout_s = timeout_s
         self._longest_s: float | None = None
 
-    def learn(self, seconds: float) -> None:
+    def record_task_duration(self, seconds: float) -> None:
         """Record how many seconds a job waited for a task to finish. The longest wait determines the timeout."""
         self._longest_s = max(seconds, self._longest_s or 0.0)
 
@@ -172,7 +172,7 @@ class LaunchHandle(Protocol):
         """Ask the backend to terminate the ranks, without waiting."""
 
 
-class StartProgress(NamedTuple):
+class WorkerStartupProgress(NamedTuple):
     """How far the workers of a training run have got in starting, when Spark does not start them all at once.
 
     Attributes:
@@ -192,13 +192,13 @@ class StartProgress(NamedTuple):
 class ScheduledLaunchHandle(LaunchHandle, Protocol):
     """A `LaunchHandle` for workers that may have to wait until the cluster scheduler starts their tasks."""
 
-    def start_progress(self) -> StartProgress | None:
+    def get_startup_progress(self) -> WorkerStartupProgress | None:
         """Return how many workers have started so far, or None if all of them start and connect together."""
 
     def mark_connected(self) -> None:
         """Record that all ranks have connected, which lets the next training run on this driver start."""
 
-    def another_fit_holds_slots(self) -> bool:
+    def another_run_holds_task_slots(self) -> bool:
         """Return whether another training run on this driver currently occupies task slots."""
 
 

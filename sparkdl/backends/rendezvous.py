@@ -7,7 +7,7 @@ from dataclasses import replace
 from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank
 from sparkdl.comm import AllGather, Transport, TransportOptions, connect
 
-__all__ = ["join_process_group", "route_to_driver"]
+__all__ = ["join_process_group", "select_interface_toward_driver"]
 
 
 def join_process_group(
@@ -27,12 +27,12 @@ def join_process_group(
         group.secret,
         job_id=group.job_id,
         attempt=group.attempt,
-        options=route_to_driver(options, driver_host),
+        options=select_interface_toward_driver(options, driver_host),
         peers=peers,
     )
 
 
-def route_to_driver(options: TransportOptions, driver_host: str) -> TransportOptions:
+def select_interface_toward_driver(options: TransportOptions, driver_host: str) -> TransportOptions:
     """Return network options that make a worker listen on the network interface that leads to the driver.
 
     Options that already specify an interface, subnet or route are returned unchanged.

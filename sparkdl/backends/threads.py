@@ -128,7 +128,7 @@ class LocalBackend:
             The new shards, which the caller must delete.
         """
         assert isinstance(shards, LocalShards)
-        return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
+        return shards.reshard(Placement.from_rank_count(placement) if isinstance(placement, int) else placement)
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         """Start one worker thread per data shard, without waiting for the threads to finish.

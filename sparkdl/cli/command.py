@@ -26,7 +26,7 @@ from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 __all__ = [
     "INTERRUPT_CODE",
     "add_config_options",
-    "add_mapping_option",
+    "add_key_value_option",
     "add_master_option",
     "add_model_options",
     "add_reader_options",
@@ -86,10 +86,10 @@ def add_model_options(parser: argparse.ArgumentParser) -> None:
 def add_reader_options(parser: argparse.ArgumentParser) -> None:
     """Add `--format` and `--option` for commands that read data files."""
     parser.add_argument("--format", help="input format, such as csv or parquet (default: from the file extension)")
-    add_mapping_option(parser, "--option", "reader option, such as sep=';'")
+    add_key_value_option(parser, "--option", "reader option, such as sep=';'")
 
 
-def add_mapping_option(parser: argparse.ArgumentParser, name: str, help: str) -> None:
+def add_key_value_option(parser: argparse.ArgumentParser, name: str, help: str) -> None:
     """Add a repeatable KEY=VALUE option whose values are collected in a dict."""
 
     class StoreKeyValueAction(argparse.Action):

@@ -14,7 +14,7 @@ from pyspark.sql.types import StructType
 
 from sparkdl.api._filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
-from sparkdl.api.training.from_config import build_checkpoint_config, fit_config
+from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.cli.saving import (
     METRICS,
@@ -30,7 +30,7 @@ from sparkdl.data import DataFiles, DataInfo, synthetic
 from sparkdl.data.io.files import require_local_path
 from sparkdl.data.io.options import detect_format
 from sparkdl.data.spark.files import read_files
-from sparkdl.data.spark.materialize import resolve_packing
+from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
 from sparkdl.nn import format_parameter_table, summary
@@ -118,7 +118,7 @@ def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpe
         [HistoryFile(output.history, resolve_filesystem(output.history))] if output.history else []
     )
     trackers = create_trackers(config.tracking)
-    model = fit_config(
+    model = fit_from_config(
         config,
         rows,
         valid=valid,
@@ -236,7 +236,7 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
     train = open_split(data.train)
     valid, test = open_split(data.valid, train), open_split(data.test, train)
     if isinstance(test, DataFrame):
-        resolve_packing(test, data.spec)  # report a missing test column before training
+        resolve_dataframe_storage(test, data.spec)  # report a missing test column before training
     return train, valid, test
 
 

@@ -25,7 +25,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, make_temporary_path
 from sparkdl.storage.folders import replace_folder
 
-__all__ = ["PredictionOutput", "read_for_model", "write_predictions"]
+__all__ = ["PredictionOutput", "read_with_training_schema", "write_predictions"]
 
 FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
@@ -65,7 +65,7 @@ class PredictionOutput:
             raise ConfigError(f"{self.path} exists. Choose another output path, or pass --overwrite.")
 
 
-def read_for_model(
+def read_with_training_schema(
     info: DataInfo, spark: SparkSession, path: str, form: str | None = None, options: Mapping[str, Any] | None = None
 ) -> DataFrame:
     """Read data files with the column types and parser options used in training. `form` is the file format."""

@@ -114,7 +114,8 @@ def describe_type(kind: Any, *, python: bool = False) -> str:
     if origin in LISTS:
         item, markers = split_annotated(args[0])
         plural = NOUNS.get(item, ("", "tables" if is_dataclass(item) and not python else "values"))[1]
-        return f"a list of {'' if is_variadic(plain) else f'{len(args)} '}{plural}{_describe_numeric_range(markers)}"
+        count = "" if is_variable_length_sequence(plain) else f"{len(args)} "
+        return f"a list of {count}{plural}{_describe_numeric_range(markers)}"
     if python and plain is bool:
         return "True or False"
     if python and plain not in NOUNS:
@@ -132,13 +133,15 @@ def matches_outer_type(plain: Any, value: Any) -> bool:
     if origin is Literal:
         return any(type(value) is type(arg) and value == arg for arg in get_args(plain))
     if origin in LISTS:
-        return isinstance(value, list | tuple) and (is_variadic(plain) or len(value) == len(get_args(plain)))
+        return isinstance(value, list | tuple) and (
+            is_variable_length_sequence(plain) or len(value) == len(get_args(plain))
+        )
     if isinstance(plain, type) and is_dataclass(plain):
         return isinstance(value, (Mapping, plain))
     return isinstance(value, Mapping) or origin not in MAPPINGS
 
 
-def is_variadic(plain: Any) -> bool:
+def is_variable_length_sequence(plain: Any) -> bool:
     """Return whether a sequence annotation allows any length, unlike `tuple[int, int]`."""
     return get_origin(plain) is not tuple or get_args(plain)[-1] is Ellipsis
 

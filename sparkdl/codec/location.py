@@ -53,7 +53,7 @@ class ConfigLocation(NamedTuple):
         """The term for a mapping in messages: "a dict" in Python, "a table" in TOML."""
         return "a dict" if self.python else "a table"
 
-    def at(self, name: str | int) -> ConfigLocation:
+    def locate_child(self, name: str | int) -> ConfigLocation:
         """Locate a value that is nested directly inside this one.
 
         Args:
@@ -115,8 +115,12 @@ class ConfigLocation(NamedTuple):
         """
         keys = list(known)
         closest = find_closest_choice(name, keys, cutoff=SUGGESTION_CUTOFF)
-        hint = f"did you mean {self.at(closest).key}?" if closest else f"valid keys: {', '.join(keys) or 'none'}."
-        return self._build_error_with_file_name(f"unknown key {self.at(name).key}; {hint}")
+        hint = (
+            f"did you mean {self.locate_child(closest).key}?"
+            if closest
+            else f"valid keys: {', '.join(keys) or 'none'}."
+        )
+        return self._build_error_with_file_name(f"unknown key {self.locate_child(name).key}; {hint}")
 
     def build_choice_error(self, options: Iterable[str], value: Any) -> ConfigError:
         """Build a ConfigError for a value that is not an allowed choice, suggesting the most similar choice.
@@ -146,7 +150,7 @@ class ConfigLocation(NamedTuple):
         """
         text = str(error).removeprefix(f"{self.key}.")
         if text.partition(" ")[0].partition(".")[0] in keys or not self.key:
-            return self._build_error_with_file_name(self.at(text).key)
+            return self._build_error_with_file_name(self.locate_child(text).key)
         return self._build_error_with_file_name(f"{self.key}: {error}" if self.python else f"[{self.key}] {error}")
 
     def check_nesting_depth(self, value: Any) -> None:
@@ -165,7 +169,7 @@ class ConfigLocation(NamedTuple):
                 raise where.build_nesting_error()
             if isinstance(item, Mapping | list | tuple):
                 children = item.items() if isinstance(item, Mapping) else enumerate(item)
-                stack += [(child, where.at(name), depth + 1) for name, child in children]
+                stack += [(child, where.locate_child(name), depth + 1) for name, child in children]
 
     def build_nesting_error(self) -> ConfigError:
         """Build the error for a value that exceeds the nesting limit."""
@@ -173,7 +177,7 @@ class ConfigLocation(NamedTuple):
             f"{_truncate_text(self.key)} is nested more than {MAX_CONFIG_DEPTH} levels deep. Flatten the configuration."
         )
 
-    def drop_stale_keys(
+    def drop_keys_of_replaced_class(
         self, table: Mapping[str, Any], tag: str, known: Collection[str], old: Collection[str] | None = None
     ) -> dict[str, Any]:
         """Drop the keys that no longer apply after a `--set` override selected another class, and log a warning.
@@ -195,7 +199,7 @@ class ConfigLocation(NamedTuple):
         unused = {*original.file} - original.keys - {*known, tag}
         dropped = [key for key in table if key in unused and (old is None or key in old)]
         if dropped:
-            keys = ", ".join(self.at(key).key for key in dropped)
+            keys = ", ".join(self.locate_child(key).key for key in dropped)
             log.warning("%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(tag)))
         return {key: value for key, value in table.items() if key not in dropped}
 

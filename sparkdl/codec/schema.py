@@ -22,7 +22,7 @@ from sparkdl.codec.annotations import (
     ConfigKey,
     describe_type,
     get_field_default,
-    is_variadic,
+    is_variable_length_sequence,
     list_config_keys,
     matches_outer_type,
     split_annotated,
@@ -55,7 +55,7 @@ class NamedVariants(NamedTuple):
     usual: str | None = None
     find_custom: Callable[[str, ConfigLocation], type] | None = None
 
-    def infer_name(self, table: Mapping[str, Any], where: ConfigLocation) -> str:
+    def infer_class_name(self, table: Mapping[str, Any], where: ConfigLocation) -> str:
         """Choose the class for a configuration section that does not name one.
 
         Args:
@@ -69,10 +69,12 @@ class NamedVariants(NamedTuple):
             ConfigError: If there is no default or the keys belong to other classes.
         """
         if self.usual is None:
-            raise where.at(self.tag).build_missing_key_error(format_choices(self.classes, python=where.python))
+            raise where.locate_child(self.tag).build_missing_key_error(
+                format_choices(self.classes, python=where.python)
+            )
         matching = [name for name, cls in self.classes.items() if table.keys() <= list_config_keys(cls).keys()]
         if matching and self.usual not in matching:
-            raise where.at(self.tag).build_missing_key_error(format_choices(matching, python=where.python))
+            raise where.locate_child(self.tag).build_missing_key_error(format_choices(matching, python=where.python))
         return self.usual
 
     def find_class(self, name: object, where: ConfigLocation) -> type[Any]:
@@ -92,7 +94,7 @@ class NamedVariants(NamedTuple):
             return self.classes[name]  # type: ignore[no-any-return]
         if isinstance(name, str) and self.find_custom is not None:
             return self.find_custom(name, where)
-        raise where.at(self.tag).build_choice_error(self.classes, name)
+        raise where.locate_child(self.tag).build_choice_error(self.classes, name)
 
     def find_name(self, cls: type) -> str:
         """Look up the name that identifies a class in configurations and saved models.
@@ -116,7 +118,9 @@ class NamedVariants(NamedTuple):
             return f"{cls.__module__}:{cls.__qualname__}"
         raise NotSerializableError(f"{cls.__module__}.{cls.__qualname__} cannot be serialized: {reason}.")
 
-    def drop_stale_keys(self, name: str, arguments: Mapping[str, Any], where: ConfigLocation) -> dict[str, Any]:
+    def drop_keys_of_replaced_class(
+        self, name: str, arguments: Mapping[str, Any], where: ConfigLocation
+    ) -> dict[str, Any]:
         """Drop the constructor arguments that no longer apply after a `--set` override selected another class.
 
         Args:
@@ -131,7 +135,7 @@ class NamedVariants(NamedTuple):
             return dict(arguments)
         old = self.classes.get(str(where.overridden[where.key].file.get(self.tag)))
         new_keys, old_keys = list_config_keys(self.classes[name]), list_config_keys(old) if old else {}
-        table = where.drop_stale_keys({self.tag: name, **arguments}, self.tag, new_keys, old_keys)
+        table = where.drop_keys_of_replaced_class({self.tag: name, **arguments}, self.tag, new_keys, old_keys)
         return {key: value for key, value in table.items() if key != self.tag}
 
 
@@ -201,9 +205,9 @@ class Schema:
         values: dict[tuple[str, ...], Any] = {}
         for name, key in keys.items():
             if name in table:
-                values[key.path] = self.convert(key.kind, table[name], where.at(name))
+                values[key.path] = self.convert(key.kind, table[name], where.locate_child(name))
             elif key.required:
-                raise where.at(name).build_missing_key_error(describe_type(key.kind, python=where.python))
+                raise where.locate_child(name).build_missing_key_error(describe_type(key.kind, python=where.python))
         return self._construct_dataclass(cls, values, (), where)
 
     def convert(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
@@ -229,7 +233,7 @@ class Schema:
         if self.tagged and isinstance(value, Mapping):
             return self._deserialize_with_codec(self.tagged, value, where)
         if self.tagged and isinstance(value, list | tuple):
-            return tuple(self.convert(Any, item, where.at(i)) for i, item in enumerate(value))
+            return tuple(self.convert(Any, item, where.locate_child(i)) for i, item in enumerate(value))
         if where.python and (origin is not None or plain in (bool, int, float, str)):
             value = _to_builtin(value)
         if origin in UNIONS:
@@ -241,11 +245,13 @@ class Schema:
         if is_dataclass(plain):
             return self.build(plain, value, where)  # type: ignore[arg-type]
         if origin in LISTS:
-            kinds = args[:1] * len(value) if is_variadic(plain) else args
-            items = (self.convert(k, v, where.at(i)) for i, (k, v) in enumerate(zip(kinds, value, strict=True)))
+            kinds = args[:1] * len(value) if is_variable_length_sequence(plain) else args
+            items = (
+                self.convert(k, v, where.locate_child(i)) for i, (k, v) in enumerate(zip(kinds, value, strict=True))
+            )
             return list(items) if origin is list else tuple(items)
         if origin in MAPPINGS:
-            return {key: self.convert(args[1], item, where.at(key)) for key, item in value.items()}
+            return {key: self.convert(args[1], item, where.locate_child(key)) for key, item in value.items()}
         return _deserialize_scalar(plain, markers, value, where)
 
     def dump(self, value: Any, kind: Any = Any) -> Any:
@@ -309,8 +315,10 @@ class Schema:
         if not isinstance(value, str | Mapping):
             raise location.build_value_error(f"a name or {location.mapping_type_name}", value)
         arguments = {codec.tag: value} if isinstance(value, str) else dict(value)
-        name = arguments.pop(codec.tag) if codec.tag in arguments else codec.infer_name(arguments, location)
-        return self.build(codec.find_class(name, location), codec.drop_stale_keys(name, arguments, location), location)
+        name = arguments.pop(codec.tag) if codec.tag in arguments else codec.infer_class_name(arguments, location)
+        return self.build(
+            codec.find_class(name, location), codec.drop_keys_of_replaced_class(name, arguments, location), location
+        )
 
     def _deserialize_union(self, annotation: Any, value: Any, location: ConfigLocation) -> Any:
         """Convert a value to the first matching type of a union annotation.

@@ -29,7 +29,7 @@ from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport import (
     CommError,
     MessageMismatch,
-    Metered,
+    MeteredTransport,
     Op,
     OperationTimeout,
     PeerAborted,
@@ -47,7 +47,7 @@ __all__ = [
     "CommError",
     "Hosts",
     "MessageMismatch",
-    "Metered",
+    "MeteredTransport",
     "Op",
     "OperationTimeout",
     "PeerAborted",

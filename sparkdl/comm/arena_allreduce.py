@@ -28,17 +28,31 @@ from sparkdl.comm.schedules import (
     RingAllgather,
     ScheduleStep,
     chunk_bounds,
-    group_schedule,
     rabenseifner_schedule,
+    restrict_schedule_to_ranks,
     split_range,
 )
 from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.arena import COPIED, REDUCED, SLOTS, TAKEN, Arena, arena_bytes, vector_mapping_bytes
+from sparkdl.comm.transport.arena import (
+    COPIED,
+    REDUCED,
+    SLOTS,
+    TAKEN,
+    SharedMemoryArena,
+    compute_shared_memory_bytes,
+    compute_shared_vectors_bytes,
+)
 from sparkdl.comm.transport.base import CommError, Op, Transport
 from sparkdl.comm.transport.memory_sharing import map_shared_memory
 from sparkdl.versions import add_note
 
-__all__ = ["SharedMemoryAllreduce", "group_ranks_by_arena", "is_small_vector", "matches_recursive_doubling", "zeros"]
+__all__ = [
+    "SharedMemoryAllreduce",
+    "allocate_allreduce_vector",
+    "group_ranks_by_shared_memory",
+    "is_small_vector",
+    "matches_recursive_doubling_sum_order",
+]
 
 SHORT_BYTES = 1 << 20  # below this, reducing everything on every rank is cheaper than a second synchronization
 REDUCE_BLOCK_BYTES = 1 << 17  # block size of the reduction, so that the partial sum stays in the cache
@@ -57,7 +71,7 @@ class SharedMemoryAllreduce:
 
     def reduce(self, t: Transport, vec: Array, op: Op, tag: int) -> None:
         """Allreduce the vector `vec` in place through shared memory, or with messages if no ranks share memory."""
-        layout = group_ranks_by_arena(t, tag)
+        layout = group_ranks_by_shared_memory(t, tag)
         if not vec.size or t.size == 1:
             return
         if t.arena is None or len(layout.ranks_by_host) == t.size:
@@ -85,7 +99,7 @@ def is_small_vector(size: int, nbytes: int) -> bool:
     return (size - 1) * nbytes <= SHORT_BYTES
 
 
-def group_ranks_by_arena(t: Transport, tag: int = 0) -> Hosts:
+def group_ranks_by_shared_memory(t: Transport, tag: int = 0) -> Hosts:
     """Group the ranks that share a memory region (arena).
 
     The first call creates the regions, so all ranks must make that call together.
@@ -101,29 +115,31 @@ def group_ranks_by_arena(t: Transport, tag: int = 0) -> Hosts:
         slot_bytes = _choose_shared_buffer_bytes(int(rows.sum(axis=1).max()))
         memory = None
         if agreed and len(arena.members) > 1:
-            memory = map_shared_memory(t, arena.members, arena_bytes(len(arena.members), slot_bytes), tag)
-        arena.join(memory, slot_bytes)
+            memory = map_shared_memory(
+                t, arena.members, compute_shared_memory_bytes(len(arena.members), slot_bytes), tag
+            )
+        arena.attach_memory(memory, slot_bytes)
         firsts = np.zeros((t.size, 1), np.int64)
         firsts[t.rank] = arena.members[0]
         _allgather_rows(t, firsts, tag)
-        arena.layout = Hosts.of(firsts[:, 0].tolist())
+        arena.layout = Hosts.from_host_names(firsts[:, 0].tolist())
     return arena.layout
 
 
-def zeros(t: Transport, count: int, dtype: np.dtype[Any], tag: int = 0) -> Array:
+def allocate_allreduce_vector(t: Transport, count: int, dtype: np.dtype[Any], tag: int = 0) -> Array:
     """Allocate a zero vector in shared memory if possible, so that allreduce need not copy it.
 
     All ranks must call this with the same arguments. The memory is freed when the transport is closed.
     """
-    group_ranks_by_arena(t, tag)
+    group_ranks_by_shared_memory(t, tag)
     arena, nbytes = t.arena, count * dtype.itemsize
     if arena is None or len(arena.members) == 1 or not count:
         return np.zeros(count, dtype)
-    memory = map_shared_memory(t, arena.members, vector_mapping_bytes(len(arena.members), nbytes), tag)
-    return np.zeros(count, dtype) if memory is None else arena.add_vectors(memory, nbytes).view(dtype)
+    memory = map_shared_memory(t, arena.members, compute_shared_vectors_bytes(len(arena.members), nbytes), tag)
+    return np.zeros(count, dtype) if memory is None else arena.register_shared_vectors(memory, nbytes).view(dtype)
 
 
-def matches_recursive_doubling(layout: Hosts) -> bool:
+def matches_recursive_doubling_sum_order(layout: Hosts) -> bool:
     """Return whether shared-memory allreduce gives bitwise the same result as recursive doubling.
 
     The answer depends on `layout`, the assignment of ranks to hosts.
@@ -148,26 +164,33 @@ def _choose_shared_buffer_bytes(members: int) -> int:
     return 1 << (limit.bit_length() - 1)
 
 
-def _allreduce_small_vector(arena: Arena, vec: Array, op: Op, tag: int) -> None:
+def _allreduce_small_vector(arena: SharedMemoryArena, vec: Array, op: Op, tag: int) -> None:
     """Allreduce a short vector in one round, with every rank reducing the whole vector."""
     round_index = arena.round
     arena.round += 1
-    arena.wait(TAKEN, round_index - SLOTS, tag, vec)
-    slots = [arena.get_round_buffer(index, round_index, vec.dtype)[: vec.size] for index in range(len(arena.members))]
+    arena.wait_for_stage(TAKEN, round_index - SLOTS, tag, vec)
+    slots = [arena.get_staging_buffer(index, round_index, vec.dtype)[: vec.size] for index in range(len(arena.members))]
     slots[arena.index][:] = vec
     arena.publish_header(round_index, tag, vec)
-    arena.post(COPIED, round_index)
-    arena.wait(COPIED, round_index, tag, vec)
+    arena.mark_stage_done(COPIED, round_index)
+    arena.wait_for_stage(COPIED, round_index, tag, vec)
     arena.verify_headers(round_index, tag, vec)
     _reduce_arrays(slots, vec, op)
-    arena.post(TAKEN, round_index)
+    arena.mark_stage_done(TAKEN, round_index)
 
 
 class _PipelinedAllreduce:
     """One shared-memory allreduce of a long vector, pipelined in copy, reduce and gather stages."""
 
     def __init__(
-        self, t: Transport, arena: Arena, layout: Hosts, between: CollectiveSchedule, vec: Array, op: Op, tag: int
+        self,
+        t: Transport,
+        arena: SharedMemoryArena,
+        layout: Hosts,
+        between: CollectiveSchedule,
+        vec: Array,
+        op: Op,
+        tag: int,
     ) -> None:
         self.t, self.arena, self.vec, self.op, self.tag = t, arena, vec, op, tag
         self.parts = split_range(0, vec.size, arena.slot_bytes // vec.itemsize)
@@ -194,7 +217,7 @@ class _PipelinedAllreduce:
                 if i > 1:
                     self._gather_reduced_slices(i - 2)
             if self.zero_copy:
-                self.arena.wait(TAKEN, self.first + rounds - 1, self.tag, self.vec)
+                self.arena.wait_for_stage(TAKEN, self.first + rounds - 1, self.tag, self.vec)
 
     def _iter_rank_slices(self, chunk: int) -> Iterator[tuple[slice, slice]]:
         """For one chunk of the vector, yield the elements that each rank reduces, as a pair of slices.
@@ -213,22 +236,22 @@ class _PipelinedAllreduce:
         """
         vec = self.vectors[index]
         return (
-            self.arena.get_round_buffer(index, self.first + chunk, self.vec.dtype)[buffer_slice]
+            self.arena.get_staging_buffer(index, self.first + chunk, self.vec.dtype)[buffer_slice]
             if vec is None
             else vec[vector_slice]
         )
 
     def _copy_to_shared_memory(self, chunk: int) -> None:
         arena, round_index = self.arena, self.first + chunk
-        arena.wait(TAKEN, round_index - SLOTS, self.tag, self.vec)
+        arena.wait_for_stage(TAKEN, round_index - SLOTS, self.tag, self.vec)
         if chunk == 0:
             self.zero_copy = arena.publish_header(round_index, self.tag, self.vec)
         if not self.zero_copy:
-            own = arena.get_round_buffer(arena.index, round_index, self.vec.dtype)
+            own = arena.get_staging_buffer(arena.index, round_index, self.vec.dtype)
             for index, (buffer_slice, vector_slice) in enumerate(self._iter_rank_slices(chunk)):
                 if index != arena.index:
                     own[buffer_slice] = self.vec[vector_slice]
-        arena.post(COPIED, round_index)
+        arena.mark_stage_done(COPIED, round_index)
 
     def _wait_for_copies(self, chunk: int) -> None:
         """Wait until all ranks have copied the given chunk of their vectors to shared memory.
@@ -236,7 +259,7 @@ class _PipelinedAllreduce:
         For the first chunk, also check that all ranks passed the same message tag, dtype and length.
         """
         round_index = self.first + chunk
-        self.arena.wait(COPIED, round_index, self.tag, self.vec)
+        self.arena.wait_for_stage(COPIED, round_index, self.tag, self.vec)
         if chunk == 0:
             self.vectors = self.arena.verify_headers(round_index, self.tag, self.vec)
 
@@ -252,15 +275,15 @@ class _PipelinedAllreduce:
         self._reduce_between_hosts(own)
         if not self.zero_copy:
             self._view_rank_data(arena.index, chunk, buffer_slice, vector_slice)[:] = own
-        arena.post(REDUCED, self.first + chunk)
+        arena.mark_stage_done(REDUCED, self.first + chunk)
 
     def _gather_reduced_slices(self, chunk: int) -> None:
         arena, round_index = self.arena, self.first + chunk
-        arena.wait(REDUCED, round_index, self.tag, self.vec)
+        arena.wait_for_stage(REDUCED, round_index, self.tag, self.vec)
         for index, (buffer_slice, vector_slice) in enumerate(self._iter_rank_slices(chunk)):
             if index != arena.index:
                 self.vec[vector_slice] = self._view_rank_data(index, chunk, buffer_slice, vector_slice)
-        arena.post(TAKEN, round_index)
+        arena.mark_stage_done(TAKEN, round_index)
 
     def _reduce_between_hosts(self, part: Array) -> None:
         if self.between is not None:
@@ -276,7 +299,7 @@ class _RankSubsetSchedule:
     schedule: CollectiveSchedule
 
     def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        return group_schedule(self.members, self.schedule, rank, count, segment)
+        return restrict_schedule_to_ranks(self.members, self.schedule, rank, count, segment)
 
 
 def _reduce_arrays(operands: list[Array], out: Array, op: Op) -> None:

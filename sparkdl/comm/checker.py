@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, chunk_bounds, materialize_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, chunk_bounds, list_schedule_steps
 from sparkdl.errors import SparkdlError
 
 __all__ = [
@@ -192,7 +192,7 @@ def run_symbolically(
     Raises:
         ScheduleError: If the schedule is malformed or deadlocks.
     """
-    plans = [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)]
+    plans = [list_schedule_steps(schedule, rank, size, count, segment) for rank in range(size)]
     edges = {0, count, *bounds}
     for rank, steps in enumerate(plans):
         for number, step in enumerate(steps):

@@ -19,10 +19,21 @@ from numpy.typing import DTypeLike
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Array
-from sparkdl.comm.arena_allreduce import group_ranks_by_arena, is_small_vector, matches_recursive_doubling, zeros
+from sparkdl.comm.arena_allreduce import (
+    allocate_allreduce_vector,
+    group_ranks_by_shared_memory,
+    is_small_vector,
+    matches_recursive_doubling_sum_order,
+)
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES, AllreduceName, Reduction, allreduce, broadcast
-from sparkdl.comm.cost import COSTS, LinkCost, choose_best_segment_bytes, hierarchical_cost, shared_cost
-from sparkdl.comm.measure import AlgorithmCandidate, measure_link, time_candidates
+from sparkdl.comm.cost import (
+    COSTS,
+    LinkCost,
+    choose_best_segment_bytes,
+    hierarchical_allreduce_cost,
+    shared_memory_allreduce_cost,
+)
+from sparkdl.comm.measure import AlgorithmCandidate, benchmark_allreduce_algorithms, measure_latency_and_bandwidth
 from sparkdl.comm.schedules import HierarchicalSchedule
 from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.base import Transport
@@ -31,9 +42,9 @@ from sparkdl.errors import InvalidValueError
 __all__ = [
     "AlgorithmChoice",
     "AllReducer",
-    "MeasuredLinks",
+    "NetworkMeasurements",
     "available_algorithms",
-    "build_choice_table",
+    "choose_algorithms_by_size",
     "select_benchmark_candidates",
     "sort_algorithms_by_cost",
 ]
@@ -60,7 +71,7 @@ class AlgorithmChoice(NamedTuple):
     segment_bytes: int
 
 
-class MeasuredLinks(NamedTuple):
+class NetworkMeasurements(NamedTuple):
     """The measured network latencies and bandwidths, and other inputs for choosing an allreduce algorithm.
 
     Attributes:
@@ -83,14 +94,14 @@ class MeasuredLinks(NamedTuple):
 def available_algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
     """Return the allreduce algorithms that can run with the given assignment of ranks to hosts, by name."""
     available = dict(ALLREDUCE_ALGORITHMS)
-    if hosts.nested:
+    if hosts.is_hierarchical:
         available["hierarchical"] = HierarchicalSchedule(hosts)
         if hosts.max_leaders_per_host > 1:
             available["hierarchical_sliced"] = HierarchicalSchedule(hosts, hosts.max_leaders_per_host)
     return available
 
 
-def sort_algorithms_by_cost(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[AlgorithmCandidate]:
+def sort_algorithms_by_cost(hosts: Hosts, links: NetworkMeasurements, nbytes: int) -> list[AlgorithmCandidate]:
     """Return the allowed allreduce algorithms and their predicted times for a vector of `nbytes`, fastest first."""
     p = len(hosts.groups)
     estimates = []
@@ -100,17 +111,17 @@ def sort_algorithms_by_cost(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> 
     if links.within and links.between:
         for name in available_algorithms(hosts).keys() - ALLREDUCE_ALGORITHMS:
             leaders = 1 if name == "hierarchical" else hosts.max_leaders_per_host
-            seconds = hierarchical_cost(hosts, nbytes, links.within, links.between, leaders)
+            seconds = hierarchical_allreduce_cost(hosts, nbytes, links.within, links.between, leaders)
             estimates.append(AlgorithmCandidate(name, SEGMENT_BYTES, seconds))
     if links.arenas:
         within, between = links.within or links.flat, links.between or links.flat
-        seconds = shared_cost(links.arenas, nbytes, within, between, is_small_vector(p, nbytes))
+        seconds = shared_memory_allreduce_cost(links.arenas, nbytes, within, between, is_small_vector(p, nbytes))
         estimates.append(AlgorithmCandidate("shared", SEGMENT_BYTES, seconds))
     allowed = [e for e in estimates if links.names is None or e.name in links.names]
     return sorted(allowed, key=lambda e: (e.predicted_s, e.name))
 
 
-def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int) -> list[AlgorithmCandidate]:
+def select_benchmark_candidates(hosts: Hosts, links: NetworkMeasurements, nbytes: int) -> list[AlgorithmCandidate]:
     """Select the allreduce algorithms to benchmark: those with the lowest predicted time.
 
     If there are more ranks than cores, the algorithms with the least total CPU work are included too.
@@ -122,7 +133,7 @@ def select_benchmark_candidates(hosts: Hosts, links: MeasuredLinks, nbytes: int)
     return [e for i, e in enumerate(ranked) if i < TIMED or e.name in cheap]
 
 
-def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tuple[AlgorithmChoice, ...]:
+def choose_algorithms_by_size(hosts: Hosts, links: NetworkMeasurements, times: Times) -> tuple[AlgorithmChoice, ...]:
     """Choose the fastest allreduce algorithm for each range of vector sizes.
 
     Predictions from the cost model are first corrected with the measured durations in `times`.
@@ -154,7 +165,7 @@ def build_choice_table(hosts: Hosts, links: MeasuredLinks, times: Times) -> tupl
 
 
 def _compute_cost_corrections(
-    hosts: Hosts, links: MeasuredLinks, times: Times, uncorrected_bytes: int
+    hosts: Hosts, links: NetworkMeasurements, times: Times, uncorrected_bytes: int
 ) -> dict[str, tuple[list[float], list[float]]]:
     """Compute factors that correct the predicted time of each allreduce algorithm with benchmark results.
 
@@ -218,7 +229,7 @@ class AllReducer:
         table: Sequence[AlgorithmChoice] | None = None,
     ) -> None:
         self.transport = t
-        self.hosts = Hosts.of(t.hosts if hosts is None else hosts)
+        self.hosts = Hosts.from_host_names(t.hosts if hosts is None else hosts)
         if len(self.hosts.groups) != t.size:
             raise InvalidValueError(
                 f"hosts must name one host for each of {t.size} ranks; got {len(self.hosts.groups)}"
@@ -227,7 +238,7 @@ class AllReducer:
         if algorithm is not None and algorithm not in self.schedules:
             hint = format_suggestion(algorithm, self.schedules)
             raise InvalidValueError(f"Allreduce algorithm {algorithm!r} is not available on these hosts. {hint}")
-        self.links: MeasuredLinks | None = None
+        self.links: NetworkMeasurements | None = None
         self._automatic = algorithm is None
         if algorithm is not None or t.size == 1:
             self.table: tuple[AlgorithmChoice, ...] = (AlgorithmChoice(1 << 62, algorithm or "ring", SEGMENT_BYTES),)
@@ -237,7 +248,7 @@ class AllReducer:
             self.table = self._benchmark_algorithms(budget_s, reproducible)
         self._limits = [choice.limit for choice in self.table]
 
-    def choice(self, nbytes: int) -> AlgorithmChoice:
+    def select_algorithm(self, nbytes: int) -> AlgorithmChoice:
         """Look up the allreduce algorithm that was selected for a vector size.
 
         Args:
@@ -252,14 +263,14 @@ class AllReducer:
         """Reduce a vector across all ranks, in place.
 
         Args:
-            vec: Contiguous vector (n,). A slice of a vector from `zeros` must be the same slice on all ranks.
+            vec: Contiguous vector (n,). A slice of a shared-memory vector must be the same slice on all ranks.
             op: "sum", "mean" or "max".
             tag: Message tag, which must match on all ranks.
 
         Raises:
             CommError: If communication fails.
         """
-        _, name, segment_bytes = self.choice(vec.nbytes)
+        _, name, segment_bytes = self.select_algorithm(vec.nbytes)
         if self._automatic and not is_small_vector(self.transport.size, vec.nbytes) and self._is_in_shared_memory(vec):
             name = "shared"
         allreduce(self.transport, vec, op, self.schedules[name], segment_bytes, tag)
@@ -276,32 +287,37 @@ class AllReducer:
         Returns:
             A zero vector in shared memory, or in private memory if no ranks share a host.
         """
-        return zeros(self.transport, count, np.dtype(dtype))
+        return allocate_allreduce_vector(self.transport, count, np.dtype(dtype))
 
     def _is_in_shared_memory(self, vec: Array) -> bool:
         """Return whether `vec` is in shared memory that every rank can read."""
         arena = self.transport.arena
-        return arena is not None and len(arena.members) == self.transport.size and arena.find(vec)[0] >= 0
+        return (
+            arena is not None and len(arena.members) == self.transport.size and arena.locate_shared_vector(vec)[0] >= 0
+        )
 
     def _benchmark_algorithms(self, budget_s: float, reproducible: bool) -> tuple[AlgorithmChoice, ...]:
         t, hosts = self.transport, self.hosts
-        flat = measure_link(t, [range(t.size)])
-        links = MeasuredLinks(flat, flat if t.size == 2 else measure_link(t, [range(2)]))
-        if hosts.nested:
+        flat = measure_latency_and_bandwidth(t, [range(t.size)])
+        links = NetworkMeasurements(flat, flat if t.size == 2 else measure_latency_and_bandwidth(t, [range(2)]))
+        if hosts.is_hierarchical:
             heads = [ranks[0] for ranks in hosts.ranks_by_host]
-            links = links._replace(within=measure_link(t, hosts.ranks_by_host), between=measure_link(t, [heads]))
-        layout = group_ranks_by_arena(t)
+            links = links._replace(
+                within=measure_latency_and_bandwidth(t, hosts.ranks_by_host),
+                between=measure_latency_and_bandwidth(t, [heads]),
+            )
+        layout = group_ranks_by_shared_memory(t)
         if len(layout.ranks_by_host) < t.size:
             links = links._replace(arenas=layout)
         if reproducible:
             links = links._replace(
-                names=frozenset(BUTTERFLIES if matches_recursive_doubling(layout) else BUTTERFLIES[:2])
+                names=frozenset(BUTTERFLIES if matches_recursive_doubling_sum_order(layout) else BUTTERFLIES[:2])
             )
         self.links = links
-        times = time_candidates(
+        times = benchmark_allreduce_algorithms(
             t, self.schedules, lambda nbytes: select_benchmark_candidates(hosts, links, nbytes), budget_s
         )
-        table = self._broadcast_algorithm_choices(build_choice_table(hosts, links, times))
+        table = self._broadcast_algorithm_choices(choose_algorithms_by_size(hosts, links, times))
         if t.rank == 0:
             _log_algorithm_choices(t.size, links, table)
         return table
@@ -315,7 +331,7 @@ class AllReducer:
         return tuple(AlgorithmChoice(limit, names[index], segment) for limit, index, segment in code.tolist() if limit)
 
 
-def _log_algorithm_choices(size: int, links: MeasuredLinks, table: tuple[AlgorithmChoice, ...]) -> None:
+def _log_algorithm_choices(size: int, links: NetworkMeasurements, table: tuple[AlgorithmChoice, ...]) -> None:
     for name, link in links._asdict().items():
         if isinstance(link, LinkCost):
             numbers = link.alpha * 1e6, 1e-9 / link.beta, 1e-9 / link.gamma

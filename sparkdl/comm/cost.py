@@ -12,24 +12,24 @@ from collections.abc import Callable
 from math import sqrt
 from typing import NamedTuple
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
 from sparkdl.comm.topology import Hosts
 
 __all__ = [
     "COSTS",
     "AllreduceCost",
     "LinkCost",
-    "chain_cost",
+    "chain_allreduce_cost",
     "choose_best_segment_bytes",
-    "hierarchical_cost",
+    "hierarchical_allreduce_cost",
     "rabenseifner_cost",
     "recursive_doubling_cost",
-    "ring_cost",
+    "ring_allreduce_cost",
     "segmented_ring_cost",
-    "shared_cost",
+    "shared_memory_allreduce_cost",
     "simulate_schedule_seconds",
-    "star_cost",
-    "tree_cost",
+    "star_allreduce_cost",
+    "tree_allreduce_cost",
 ]
 
 
@@ -47,7 +47,7 @@ AllreduceCost = Callable[[int, float, LinkCost, float], float]
 """(size, bytes of the vector, link, bytes of a segment) -> seconds; `COSTS` has one for each name in `ALLREDUCE`."""
 
 
-def star_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
+def star_allreduce_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
     """Predict the time of a star allreduce: 2 (p - 1)(alpha + n beta) + (p - 1) n gamma.
 
     p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
@@ -56,7 +56,7 @@ def star_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
     return (p - 1) * (2 * (link.alpha + n * link.beta) + n * link.gamma)
 
 
-def tree_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
+def tree_allreduce_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
     """Predict the time of a tree allreduce: 2 ceil(log2 p)(alpha + n beta) + ceil(log2 p) n gamma.
 
     p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
@@ -91,7 +91,7 @@ def rabenseifner_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> f
     return core + _estimate_non_power_of_two_cost(p, n, link)
 
 
-def ring_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
+def ring_allreduce_cost(p: int, n: float, link: LinkCost, segment: float = 0) -> float:
     """Predict the time of a ring allreduce: 2 (p - 1) alpha + (p - 1) / p n (2 beta + gamma).
 
     p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
@@ -106,10 +106,10 @@ def segmented_ring_cost(p: int, n: float, link: LinkCost, segment: float) -> flo
     Each message of up to `segment` bytes pays the network latency. Overlap between messages is ignored.
     """
     parts = max(2, -(-n // (p * segment)))
-    return ring_cost(p, n, link._replace(alpha=parts * link.alpha))
+    return ring_allreduce_cost(p, n, link._replace(alpha=parts * link.alpha))
 
 
-def chain_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
+def chain_allreduce_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
     """Predict the time of a chain allreduce sent in s pieces: (p - 2 + s)(2 alpha + n / s (2 beta + gamma)).
 
     p is the number of ranks, n the vector size in bytes and alpha the latency. beta and gamma are the seconds to
@@ -119,7 +119,7 @@ def chain_cost(p: int, n: float, link: LinkCost, segment: float) -> float:
     return (p - 2 + s) * (2 * link.alpha + n / s * (2 * link.beta + link.gamma)) if p > 1 else 0.0
 
 
-def hierarchical_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCost, leaders: int = 1) -> float:
+def hierarchical_allreduce_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCost, leaders: int = 1) -> float:
     """Predict the seconds that an allreduce takes when it runs first within hosts and then between them.
 
     `leaders` is the number of ranks per host that communicate with other hosts. Within a host, a tree is assumed for
@@ -127,12 +127,14 @@ def hierarchical_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCos
     algorithm runs over one link per host.
     """
     k = max(map(len, hosts.ranks_by_host))
-    inner = tree_cost(k, n, within) if leaders == 1 else ring_cost(k, n, within)
+    inner = tree_allreduce_cost(k, n, within) if leaders == 1 else ring_allreduce_cost(k, n, within)
     shared = between._replace(gamma=between.gamma / leaders)
     return inner + rabenseifner_cost(len(hosts.ranks_by_host), n, shared)
 
 
-def shared_cost(arenas: Hosts, n: float, within: LinkCost, between: LinkCost, short: bool = False) -> float:
+def shared_memory_allreduce_cost(
+    arenas: Hosts, n: float, within: LinkCost, between: LinkCost, short: bool = False
+) -> float:
     """Predict the seconds that a shared-memory allreduce of `n` bytes takes.
 
     Let k be the ranks per host, alpha the latency, gamma the time to reduce a byte, and c the time to copy a byte
@@ -148,12 +150,12 @@ def shared_cost(arenas: Hosts, n: float, within: LinkCost, between: LinkCost, sh
 
 
 COSTS: dict[str, AllreduceCost] = {
-    "star": star_cost,
-    "tree": tree_cost,
+    "star": star_allreduce_cost,
+    "tree": tree_allreduce_cost,
     "recursive_doubling": recursive_doubling_cost,
-    "ring": ring_cost,
+    "ring": ring_allreduce_cost,
     "segmented_ring": segmented_ring_cost,
-    "chain": chain_cost,
+    "chain": chain_allreduce_cost,
     "rabenseifner": rabenseifner_cost,
 }
 
@@ -181,7 +183,7 @@ def simulate_schedule_seconds(
     `link(a, b)` returns the latency and bandwidth between ranks a and b.
     """
     return _CollectiveDurationSimulator(
-        [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)], itemsize, link
+        [list_schedule_steps(schedule, rank, size, count, segment) for rank in range(size)], itemsize, link
     ).run()
 
 
@@ -194,12 +196,14 @@ class _SimulatedRank:
         self.out_free = self.in_free = 0.0
 
     @property
-    def current(self) -> ScheduleStep:
+    def current_step(self) -> ScheduleStep:
         return self.steps[self.step] if self.step < len(self.steps) else ScheduleStep()
 
     def advance(self) -> bool:
         """Move to the collective's next step if all current messages are delivered. Return whether the rank moved."""
-        if (self.sent, self.received) != (len(self.current.sends), len(self.current.recvs)) or not any(self.current):
+        if (self.sent, self.received) != (len(self.current_step.sends), len(self.current_step.recvs)) or not any(
+            self.current_step
+        ):
             return False
         self.step, self.sent, self.received = self.step + 1, 0, 0
         self.out_free = self.in_free = max(self.out_free, self.in_free)
@@ -226,18 +230,18 @@ class _CollectiveDurationSimulator:
                 self.ranks[moved].advance()
                 # These ranks may now be able to receive.
                 ready.append(moved)
-                ready.extend(send.peer for send in self.ranks[moved].current.sends)
+                ready.extend(send.peer for send in self.ranks[moved].current_step.sends)
         assert all(r.step == len(r.steps) for r in self.ranks), "the schedule blocks; see the checker"
         return max(r.in_free for r in self.ranks)
 
     def _deliver_next_message(self, rank: int) -> int | None:
         """Deliver the next message to `rank` and return its sender, or None if no message is ready."""
         own = self.ranks[rank]
-        if own.received == len(own.current.recvs):
+        if own.received == len(own.current_step.recvs):
             return None
-        recv = own.current.recvs[own.received]
+        recv = own.current_step.recvs[own.received]
         peer = self.ranks[recv.peer]
-        if peer.sent == len(peer.current.sends) or peer.current.sends[peer.sent].peer != rank:
+        if peer.sent == len(peer.current_step.sends) or peer.current_step.sends[peer.sent].peer != rank:
             return None
         link, nbytes = self.link(recv.peer, rank), (recv.stop - recv.start) * self.itemsize
         end = max(own.in_free, peer.out_free) + link.alpha + nbytes * link.beta

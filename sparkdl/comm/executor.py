@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, materialize_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, list_schedule_steps
 from sparkdl.comm.transport.base import CommError, Op, Pending, Transport
 from sparkdl.versions import add_note
 
@@ -61,7 +61,7 @@ def compile_schedule(schedule: CollectiveSchedule, rank: int, size: int, count: 
     A send is awaited only before its slice is overwritten, when too many sends are outstanding, or at the end. A slow
     peer therefore delays a rank only when the rank needs its data.
     """
-    code = tuple(_ScheduleCompiler().run(materialize_steps(schedule, rank, size, count, segment), rank))
+    code = tuple(_ScheduleCompiler().emit_instructions(list_schedule_steps(schedule, rank, size, count, segment), rank))
     return CompiledSchedule(code, max((i.extra + i.stop - i.start for i in code if i.act is OpCode.STAGE), default=0))
 
 
@@ -70,7 +70,7 @@ class _ScheduleCompiler:
         self.sends = 0
         self.in_flight: dict[int, Send] = {}
 
-    def run(self, steps: tuple[ScheduleStep, ...], rank: int) -> Iterator[Instruction]:
+    def emit_instructions(self, steps: tuple[ScheduleStep, ...], rank: int) -> Iterator[Instruction]:
         for step in steps:
             for send_index in list(self.in_flight)[: max(0, len(self.in_flight) - MAX_IN_FLIGHT)]:
                 yield self._emit_wait_for_send(send_index)
@@ -112,7 +112,7 @@ class _ScratchBuffer(threading.local):
     def __init__(self) -> None:
         self.block = np.empty(0, np.uint8)
 
-    def take(self, count: int, dtype: np.dtype[Any]) -> Array:
+    def get_array(self, count: int, dtype: np.dtype[Any]) -> Array:
         nbytes = count * dtype.itemsize
         if nbytes > SCRATCH_BYTES:
             return np.empty(count, dtype)
@@ -130,7 +130,7 @@ def execute(t: Transport, program: CompiledSchedule, vec: Array, op: Op = "sum",
     If communication fails, the CommError says which operation failed.
     """
     sends: list[Pending] = []
-    scratch = _scratch.take(program.scratch, vec.dtype)
+    scratch = _scratch.get_array(program.scratch, vec.dtype)
     try:
         for act, peer, a, b, extra in program.instructions:
             if act is OpCode.SEND:

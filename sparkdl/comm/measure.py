@@ -19,7 +19,7 @@ from sparkdl.comm.collectives import AllreduceName, allreduce, barrier
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.transport.base import Transport
 
-__all__ = ["AlgorithmCandidate", "measure_link", "save_link_costs", "time_candidates"]
+__all__ = ["AlgorithmCandidate", "benchmark_allreduce_algorithms", "measure_latency_and_bandwidth", "save_link_costs"]
 
 LINKS_FORMAT_VERSION = 1
 PROBE_BYTES = (8, 1 << 16, 1 << 20)
@@ -36,7 +36,7 @@ class AlgorithmCandidate(NamedTuple):
     predicted_s: float
 
 
-def measure_link(t: Transport, rings: Sequence[Sequence[int]]) -> LinkCost:
+def measure_latency_and_bandwidth(t: Transport, rings: Sequence[Sequence[int]]) -> LinkCost:
     """Measure network latency and bandwidth by passing messages around rings of ranks. All ranks must call this.
 
     Latency is measured both around the ring and by ping-pong between pairs, and the larger value is used. Ranks outside
@@ -71,7 +71,7 @@ def save_link_costs(path: str | Path, between: LinkCost, within: LinkCost | None
     Path(path).write_text(text, encoding="utf-8")
 
 
-def time_candidates(
+def benchmark_allreduce_algorithms(
     t: Transport,
     known: Mapping[str, AllreduceName],
     candidates: Callable[[int], Sequence[AlgorithmCandidate]],

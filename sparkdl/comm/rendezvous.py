@@ -17,7 +17,7 @@ from sparkdl.comm.transport.base import CommError, RendezvousError, Transport
 from sparkdl.comm.transport.channel import Channel
 from sparkdl.comm.transport.connector import Connector
 from sparkdl.comm.transport.memory_sharing import host_id, supports_shared_memory
-from sparkdl.comm.transport.mesh import Mesh
+from sparkdl.comm.transport.mesh import FullMeshTransport
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.comm.transport.tcp import TcpChannel
@@ -82,9 +82,9 @@ def connect(
         RendezvousError: On all ranks, if any of them cannot connect.
     """
     options = options or TransportOptions()
-    identity = Identity.of(rank, size, job_id, attempt, secret)
+    identity = Identity.from_job_credentials(rank, size, job_id, attempt, secret)
     if size == 1:
-        return Mesh(rank, (host_id(),), {}, {}, WakeEvent(), options, 0.0)
+        return FullMeshTransport(rank, (host_id(),), {}, {}, WakeEvent(), options, 0.0)
     listener, infos = _exchange_addresses(rank, size, allgather, options, peers)
     with listener, ExitStack() as cleanup:
         wake_event = WakeEvent()
@@ -93,12 +93,12 @@ def connect(
         cleanup.callback(connector.close)
         failure = None
         try:
-            connector.run()
+            connector.connect_to_peers()
         except Exception as error:  # of any kind: the others must know, or they would wait for ever
             failure = error
         _allgather_rank_info(allgather, _build_connection_status(rank, failure), size)
         hosts = tuple(info.host for info in infos)
-        mesh = Mesh(
+        mesh = FullMeshTransport(
             rank,
             hosts,
             _build_data_channels_by_peer(connector),

@@ -20,7 +20,7 @@ class Hosts:
     groups: tuple[Hashable, ...]
 
     @classmethod
-    def of(cls, groups: Sequence[Hashable]) -> Hosts:
+    def from_host_names(cls, groups: Sequence[Hashable]) -> Hosts:
         """Build the assignment of ranks to hosts from each rank's host name.
 
         Args:
@@ -49,7 +49,7 @@ class Hosts:
         return min(map(len, self.ranks_by_host), default=0)
 
     @property
-    def nested(self) -> bool:
+    def is_hierarchical(self) -> bool:
         """True if there are several hosts and at least one of them has several ranks."""
         return 1 < len(self.ranks_by_host) < len(self.groups)
 

@@ -3,7 +3,7 @@
 from sparkdl.codec import Codec, ConfigLocation, NamedVariants, Schema
 from sparkdl.config.changes import apply_overrides
 from sparkdl.config.choices import SCHEMA, ModelConfig
-from sparkdl.config.load import find_relative_paths, from_dict, from_python, load, load_links, to_dict
+from sparkdl.config.load import find_relative_paths, from_dict, from_python, load, load_network_speeds, to_dict
 from sparkdl.config.retraining import (
     ChecksConfig,
     EvaluationConfig,
@@ -53,6 +53,6 @@ __all__ = [
     "from_dict",
     "from_python",
     "load",
-    "load_links",
+    "load_network_speeds",
     "to_dict",
 ]

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import is_dataclass, replace
 from typing import Any
 
-from sparkdl._compat import resolve_key
+from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ConfigLocation, NotSerializableError
-from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_network_keys
+from sparkdl.config.choices import SCHEMA, WARM_UP, ModelConfig, find_keys_defining_network
 from sparkdl.config.sections import TrainingConfig
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
@@ -53,13 +53,13 @@ def apply_overrides(
     module = (value.function or "").partition(":")[0] if isinstance(value, ModelConfig) else ""
     kind, location = SECTIONS[section], ConfigLocation(source, section, allow_code=(module,), python=python)
     location.check_nesting_depth(keys)
-    overrides = {resolve_key(f"{section}.{key}").partition(".")[2]: item for key, item in keys.items()}
+    overrides = {translate_deprecated_key(f"{section}.{key}").partition(".")[2]: item for key, item in keys.items()}
     if "" in overrides:
         value = SCHEMA.convert(kind, overrides.pop(""), location)
     if not overrides:
         return value
     try:
-        table = {} if find_network_keys(overrides) else SCHEMA.dump(value, kind)
+        table = {} if find_keys_defining_network(overrides) else SCHEMA.dump(value, kind)
     except NotSerializableError:
         return _replace_fields(value, overrides, location)
     if overrides.keys() & {*WARM_UP}:  # warmup_steps and warmup_epochs replace each other
@@ -70,7 +70,7 @@ def apply_overrides(
         for name in outer:
             inner = inner.setdefault(name, {})
             if not isinstance(inner, dict):
-                raise location.at(key).error(f"cannot be set, because {name} has no nested keys.")
+                raise location.locate_child(key).error(f"cannot be set, because {name} has no nested keys.")
         inner[last] = new
     return SCHEMA.convert(kind, table, location)
 

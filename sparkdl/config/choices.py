@@ -143,7 +143,7 @@ def _accepts_keyword(builder: Callable[..., Any], key: str) -> bool:
     return key in parameters or any(p.kind is p.VAR_KEYWORD for p in parameters.values())
 
 
-def find_network_keys(table: Mapping[str, Any]) -> list[str]:
+def find_keys_defining_network(table: Mapping[str, Any]) -> list[str]:
     """Return which of the keys "name", "function" and "layers" define the network in a [model] section.
 
     An integer `layers` does not count, because it is an argument of builders such as `lstm_classifier`.
@@ -155,29 +155,29 @@ def _parse_model_section(value: Any, where: ConfigLocation) -> ModelConfig:
     if not isinstance(value, str | Mapping):
         raise where.build_value_error(f"a name or {where.mapping_type_name}", value)
     table = {"name": value} if isinstance(value, str) else value
-    forms = find_network_keys(table)
+    forms = find_keys_defining_network(table)
     if where.key in where.overridden and (new := where.overridden[where.key].keys & {*forms}):
         table = {key: value for key, value in table.items() if key not in forms or key in new}
     table = table if forms else {"name": DEFAULT, **table}
-    forms = find_network_keys(table)
+    forms = find_keys_defining_network(table)
     if len(forms) != 1:
         raise where.error(f"must have exactly one of {', '.join(FORMS)}; got {' and '.join(forms)}.")
     form, rest = forms[0], {key: value for key, value in table.items() if key not in (*forms, *TRANSFER_KEYS)}
     kinds = {"name": str, "function": str, "layers": tuple[Layer, ...], **TRANSFER_KEYS}
-    fields = {key: SCHEMA.convert(kinds[key], table[key], where.at(key)) for key in table if key not in rest}
+    fields = {key: SCHEMA.convert(kinds[key], table[key], where.locate_child(key)) for key in table if key not in rest}
     if form == "layers":
-        for name in where.drop_stale_keys({**rest, form: table[form]}, form, ()).keys() - {form}:
+        for name in where.drop_keys_of_replaced_class({**rest, form: table[form]}, form, ()).keys() - {form}:
             raise where.build_unknown_key_error(name, ("layers", *TRANSFER_KEYS))
         if not fields["layers"]:
-            raise where.at("layers").build_value_error("a list of at least one layer", table["layers"])
+            raise where.locate_child("layers").build_value_error("a list of at least one layer", table["layers"])
         return ModelConfig(**fields)
     if form == "name" and fields["name"] not in ZOO:
-        raise where.at("name").build_choice_error(ZOO, fields["name"])
+        raise where.locate_child("name").build_choice_error(ZOO, fields["name"])
     builder = _find_model_builder(ModelConfig(**fields), where)
     known = [key for key in rest if _accepts_keyword(builder, key)]
     rest = {
         key: value
-        for key, value in where.drop_stale_keys({**rest, form: table[form]}, form, known).items()
+        for key, value in where.drop_keys_of_replaced_class({**rest, form: table[form]}, form, known).items()
         if key != form
     }
     return ModelConfig(**fields, args=_convert_network_builder_arguments(builder, rest, where))
@@ -198,10 +198,12 @@ def _convert_network_builder_arguments(
             raise where.build_unknown_key_error(name, (*named, *TRANSFER_KEYS))
     for name, parameter in named.items():
         if parameter.default is parameter.empty and name not in table:
-            raise where.at(name).build_missing_key_error(
+            raise where.locate_child(name).build_missing_key_error(
                 describe_type(hints[name]) if name in hints else f"an argument of {where.key}"
             )
-    return {name: SCHEMA.convert(hints.get(name, Any), value, where.at(name)) for name, value in table.items()}
+    return {
+        name: SCHEMA.convert(hints.get(name, Any), value, where.locate_child(name)) for name, value in table.items()
+    }
 
 
 def _resolve_type_hints(builder: Callable[..., Any]) -> dict[str, Any]:
@@ -221,7 +223,9 @@ def _serialize_model_section(model: ModelConfig) -> dict[str, Any]:
 
 
 def _find_model_builder(model: ModelConfig, where: ConfigLocation) -> Callable[..., Any]:
-    return ZOO[model.name] if model.name else import_allowed_function(model.function or "", where.at("function"))
+    return (
+        ZOO[model.name] if model.name else import_allowed_function(model.function or "", where.locate_child("function"))
+    )
 
 
 def _allow_model_function_import(model: ModelConfig) -> ConfigLocation:
@@ -239,14 +243,18 @@ def _parse_lr_schedule(value: Any, where: ConfigLocation) -> Schedule:
     rest = {key: item for key, item in value.items() if key not in WARM_UP} or {"name": "constant"}
     name = rest.get("name")
     if isinstance(name, str) and name in SCHEDULES:
-        rest = {"name": name, **NamedVariants(SCHEDULES).drop_stale_keys(name, rest, where)}
+        rest = {"name": name, **NamedVariants(SCHEDULES).drop_keys_of_replaced_class(name, rest, where)}
         known = ("name", *list_config_keys(SCHEDULES[name]), *WARM_UP)
         for key in rest:
             if key not in known:
                 raise where.build_unknown_key_error(key, known)
     schedule: Schedule = _SCHEDULES.convert(Schedule, rest, where)
     kinds = {name: config_key.kind for name, config_key in list_config_keys(WarmUp).items()}
-    warm = {n: _SCHEDULES.convert(kinds[n], value[key], where.at(key)) for key, n in WARM_UP.items() if key in value}
+    warm = {
+        n: _SCHEDULES.convert(kinds[n], value[key], where.locate_child(key))
+        for key, n in WARM_UP.items()
+        if key in value
+    }
     try:
         return WarmUp(**warm, then=schedule) if warm else schedule
     except ValueError as e:

@@ -12,7 +12,7 @@ from datetime import date, time
 from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
-from sparkdl._compat import check_format_version, resolve_key, upgrade_keys
+from sparkdl._compat import check_format_version, translate_deprecated_key, upgrade_keys
 from sparkdl.codec import ConfigLocation, SectionOverride, format_value, list_config_keys, split_annotated, split_union
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config, LinksConfig
@@ -165,7 +165,7 @@ def to_dict(config: Config) -> dict[str, Any]:
     return SCHEMA.dump(config)  # type: ignore[no-any-return]
 
 
-def load_links(path: str | Path) -> LinksConfig:
+def load_network_speeds(path: str | Path) -> LinksConfig:
     """Read measured network latency and bandwidth for the cluster simulator.
 
     Args:
@@ -216,7 +216,9 @@ def _check_nesting_depth(text: str, where: ConfigLocation) -> None:
         dots = 0 if token in (",", "=", "\n") else dots + (token == ".")
         if max(depth, dots) > MAX_CONFIG_DEPTH:
             key = text[start : match.end()].partition("=")[0].strip()
-            raise (where.at(key[1:]) if key.startswith("[") else where.at(section).at(key)).build_nesting_error()
+            raise (
+                where.locate_child(key[1:]) if key.startswith("[") else where.locate_child(section).locate_child(key)
+            ).build_nesting_error()
         if token == "\n" and depth == 0:
             if (line := text[start : match.start()].strip()).startswith("["):
                 section = line.partition("]")[0].strip("[ ")
@@ -230,7 +232,7 @@ def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Sect
     """
     _check_nesting_depth(text, ConfigLocation("--set"))
     path, equals, value = text.partition("=")
-    *sections, key = resolve_key(".".join(part.strip() for part in path.split("."))).split(".")
+    *sections, key = translate_deprecated_key(".".join(part.strip() for part in path.split("."))).split(".")
     if not sections and key in NAMED:
         sections, key = [key], "name"
     if not equals or not sections or not all((*sections, key)):

@@ -45,7 +45,7 @@ class LakeConfig:
     partition: str
     path: Annotated[str, PATH] | None = None
     table: str | None = None
-    sql: str | None = None
+    sql: str | None = field(default=None, repr=False)  # may contain a password
     format: str = "parquet"
     options: Mapping[str, bool | int | float | str] = field(default_factory=dict, repr=False)
     type: PartitionType = "date"

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from sparkdl._compat import resolve_key
+from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ConfigLocation
 from sparkdl.samplers import DISTRIBUTIONS, Distribution, OneOf, Space
 
@@ -33,11 +33,11 @@ def write_space(space: Space) -> dict[str, Any]:
 
 def _flatten_space(table: Mapping[str, Any], prefix: str, where: ConfigLocation) -> Iterator[tuple[str, Distribution]]:
     for name, value in table.items():
-        key, here = f"{prefix}.{name}".removeprefix("."), where.at(name)
+        key, here = f"{prefix}.{name}".removeprefix("."), where.locate_child(name)
         if isinstance(value, Mapping) and value and not value.keys() & DISTRIBUTIONS.keys():
             yield from _flatten_space(value, key, here)
         else:
-            yield resolve_key(key), _parse_distribution(value, here)
+            yield translate_deprecated_key(key), _parse_distribution(value, here)
 
 
 def _parse_distribution(value: Any, where: ConfigLocation) -> Distribution:
@@ -50,7 +50,7 @@ def _parse_distribution(value: Any, where: ConfigLocation) -> Distribution:
         raise where.build_value_error(RULE, value)
     numbers = isinstance(bounds, list | tuple) and all(type(end) in (int, float) for end in bounds)
     if not numbers or len(bounds) != 2:
-        raise where.at(name).build_value_error("a list of 2 numbers", bounds)
+        raise where.locate_child(name).build_value_error("a list of 2 numbers", bounds)
     try:
         return DISTRIBUTIONS[name](*bounds)
     except (ValueError, OverflowError) as e:

@@ -306,7 +306,7 @@ class Config:
             raise InvalidValueError("data.train is required: a path. Alternatively, set data.synthetic or add [lake].")
         check_compatibility(self.strategy, self.training.settings, optimizer=self.optimizer)
 
-    def chosen(self, section: str) -> Any:
+    def get_user_specified_section(self, section: str) -> Any:
         """Return what the user configured for a section, as opposed to its defaults.
 
         Args:

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl._compat import resolve_key
+from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import NamedVariants, format_value, list_config_keys
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config.choices import SCHEMA
@@ -95,7 +95,9 @@ def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) 
     """
     if not old:
         return []
-    old, new = ({resolve_key(key, warn=False): value for key, value in side.items()} for side in (old, new))
+    old, new = (
+        {translate_deprecated_key(key, warn=False): value for key, value in side.items()} for side in (old, new)
+    )
     messages: dict[str, str] = {}
     overrides = [name for name in OVERRIDE_SECTIONS if f"{name}.name" not in old and f"{name}.name" not in new]
     for key in [*new, *(key for key in old if key not in new)]:

@@ -83,10 +83,10 @@ class DashboardRegistry:
             statuses = tuple(fit.status for fit in self.fits.values())
         key, now = (query.get("fit"), query.get("known"), statuses), time.monotonic()
         if self._cached is None or self._cached[0] != key or now > self._cached[1] + CACHE_S:
-            self._cached = key, now, json.dumps(self.data(query), allow_nan=False).encode()
+            self._cached = key, now, json.dumps(self.build_page_data(query), allow_nan=False).encode()
         return self._cached[2]
 
-    def data(self, query: Mapping[str, str]) -> dict[str, Any]:
+    def build_page_data(self, query: Mapping[str, str]) -> dict[str, Any]:
         """Return the dashboard data of the selected training run, followed by summaries of all other runs.
 
         Args:

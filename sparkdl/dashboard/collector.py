@@ -23,7 +23,7 @@ from sparkdl.dashboard.workers import WorkerTimeline
 from sparkdl.train import Callback, FitSpec, History, TrainState
 from sparkdl.train.callbacks.base import Logs
 
-__all__ = ["FORMAT_VERSION", "Collector", "Status", "record_from_history"]
+__all__ = ["FORMAT_VERSION", "Collector", "Status", "build_dashboard_data_from_history"]
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ F = TypeVar("F", bound=Callable[..., None])
 _numbers = itertools.count(1)
 
 
-def record_from_history(name: str, history: History, about: Mapping[str, Any]) -> dict[str, Any]:
+def build_dashboard_data_from_history(name: str, history: History, about: Mapping[str, Any]) -> dict[str, Any]:
     """Build a training run's dashboard data from its per-epoch metrics alone, as for a model loaded from disk."""
     collector, run = Collector(name), TrainState(np.zeros(0), history=history)
     last = history[-1] if len(history) else {}
@@ -86,11 +86,11 @@ class Collector(Callback):
         self._previous = (0, 0, 0.0)  # epoch, rows and seconds at the last update
 
     def __enter__(self) -> Self:
-        listener.add(self._messages.append)
+        listener.subscribe(self._messages.append)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: object) -> None:
-        listener.remove(self._messages.append)
+        listener.unsubscribe(self._messages.append)
         if error is not None and self._ended is None:
             self._record_final_status("failed", f"{type(error).__name__}: {error}")
 
@@ -128,7 +128,7 @@ class Collector(Callback):
         self._previous = (run.epoch, run.epoch_rows, run.epoch_seconds)
         now = self._get_elapsed_seconds()
         with self._lock:
-            self._workers.sample(run.workers, now + self._clock)
+            self._workers.record_usage_snapshot(run.workers, now + self._clock)
             self._updates.add(run.step, now, logs, run.epoch_rows - rows, run.epoch_seconds - seconds)
             self._record_progress(run)
 
@@ -146,7 +146,7 @@ class Collector(Callback):
     def failed(self, run: TrainState, error: BaseException) -> None:
         self._record_final_status("failed", f"{type(error).__name__}: {error}")
 
-    def kept(self) -> dict[str, Any] | None:
+    def to_json_or_none(self) -> dict[str, Any] | None:
         """Return the dashboard data to store with the trained model, or None if building the data fails."""
         try:
             return self.to_json()
@@ -207,7 +207,7 @@ class Collector(Callback):
         return {} if self._about is None else self._about["settings"]
 
     def _sample_worker_usage(self, run: TrainState) -> None:
-        self._workers.sample(run.workers, time.monotonic())
+        self._workers.record_usage_snapshot(run.workers, time.monotonic())
         if run.workers is not None:
             self._kernels = [status and status._asdict() for status in run.workers.kernels]
         if run.profile is not None:

@@ -27,12 +27,12 @@ class WarningHandler(logging.Handler):
         super().__init__(logging.WARNING)
         self._subscribers: dict[Callable[[LogEntry], None], int] = {}
 
-    def add(self, callback: Callable[[LogEntry], None]) -> None:
+    def subscribe(self, callback: Callable[[LogEntry], None]) -> None:
         """Subscribe a callback to the warnings of the current thread."""
         self._subscribers[callback] = threading.get_ident()
         logging.getLogger(PACKAGE).addHandler(self)
 
-    def remove(self, callback: Callable[[LogEntry], None]) -> None:
+    def unsubscribe(self, callback: Callable[[LogEntry], None]) -> None:
         """Unsubscribe a callback."""
         self._subscribers.pop(callback, None)
         if not self._subscribers:

@@ -42,7 +42,7 @@ class WorkerTimeline:
         self._timeline: list[_ResourceUsageSnapshot] = []
         self._recent: list[_ResourceUsageSnapshot] = []
 
-    def sample(self, table: WorkerUsage | None, now: float) -> None:
+    def record_usage_snapshot(self, table: WorkerUsage | None, now: float) -> None:
         """Record the workers' resource usage if a snapshot is due. The timeline resets when workers restart."""
         if table is None or (table is self._table and now < self._recent[-1].time + MIN_INTERVAL_S):
             return

@@ -5,7 +5,7 @@ from sparkdl.data.io.files import read_path
 from sparkdl.data.io.options import DataFiles
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import PackingSpec, resolve
+from sparkdl.data.schema import PackingSpec, resolve_column_storage
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import LocalShards, write_local_shards
 from sparkdl.data.shards.pack import pack_features
@@ -65,7 +65,7 @@ __all__ = [
     "augment",
     "pack_features",
     "read_path",
-    "resolve",
+    "resolve_column_storage",
     "synthetic",
     "write_local_shards",
 ]

@@ -105,7 +105,7 @@ class DataInfo:
             standardize_target=False,
         )
 
-    def match_columns(self, packing: PackingSpec) -> PackingSpec:
+    def match_training_column_types(self, packing: PackingSpec) -> PackingSpec:
         """Check the column types of new data against the training data.
 
         Args:

@@ -26,11 +26,18 @@ from sparkdl.data.io.arrow import (
 )
 from sparkdl.data.shards.records import format_column_dtypes, parse_record_layout
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype, resolve_column
+from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype, resolve_column_encoding
 from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.errors import DataError
 
-__all__ = ["PackingSpec", "Shape", "StorageField", "align_packing", "check_columns", "resolve"]
+__all__ = [
+    "PackingSpec",
+    "Shape",
+    "StorageField",
+    "check_columns",
+    "match_training_storage_types",
+    "resolve_column_storage",
+]
 
 TEXT_REMEDY = "Convert strings to numbers first, for example with StringIndexer and OneHotEncoder."
 TIME_REMEDY = "Convert times to numbers first, for example with unix_timestamp, hour or dayofweek."
@@ -81,7 +88,7 @@ class StorageField:
         return self.shape is not None and not self.learnt
 
     @property
-    def types(self) -> list[str]:
+    def column_dtypes(self) -> list[str]:
         """The NumPy dtype in which each input column's values are stored."""
         types = self.dtype.split(",")
         return types if len(types) > 1 else types * len(self.columns)
@@ -117,7 +124,7 @@ class PackingSpec:
         return replace(self.spec, columns={column.name: column.kind for column in self.features.table}, numbers=None)
 
 
-def resolve(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
+def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
     """Validate a spec against a schema and choose how features and label are stored.
 
     Args:
@@ -167,7 +174,7 @@ def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
             raise DataError(f"{counts[name]} columns are called {name!r}. Rename or drop all but one.")
 
 
-def align_packing(packing: PackingSpec, first: PackingSpec) -> PackingSpec:
+def match_training_storage_types(packing: PackingSpec, first: PackingSpec) -> PackingSpec:
     """Make the validation data use the training data's storage types. Raise DataError if they are incompatible.
 
     `packing` describes the validation data, and `first` the training data.
@@ -182,7 +189,7 @@ def _match_training_storage_dtype(valid: StorageField, train: StorageField) -> S
     if valid.table:
         return replace(valid, table=align_column_types(train.table, valid.table, "the training data has"))
     same_kind = valid.kind == train.kind or valid.kind not in SCALAR_LABELS
-    for name, a, b in zip(valid.columns, valid.types, train.types, strict=True):
+    for name, a, b in zip(valid.columns, valid.column_dtypes, train.column_dtypes, strict=True):
         if not same_kind or (valid.kind != "string" and not np.can_cast(a, b, "safe")):
             types = ["string" if t == "str" else t for t in (a, b)]
             raise DataError(
@@ -264,7 +271,7 @@ def _choose_tabular_storage(spec: DataSpec, arrow_types: list[pa.DataType]) -> S
             "tabular features with data.columns and data.numbers."
         )
     table = tuple(
-        resolve_column(name, kind, spec.columns.get(name), spec.numbers)
+        resolve_column_encoding(name, kind, spec.columns.get(name), spec.numbers)
         for name, kind in zip(spec.features, arrow_types, strict=True)
     )
     return StorageField(spec.features, "table", f"V{build_record_dtype(table).itemsize}", (), table=table)

@@ -135,7 +135,7 @@ class WorkerSteps(Steps):
 
         If `rows` is given, only those rows of the embedding tables are included.
         """
-        own = self.per_rank_state() if rows is None else rows.take(self.per_rank_state())
+        own = self.per_rank_state() if rows is None else rows.extract_selected_rows(self.per_rank_state())
         return self.context.run.strategy_state | gather_rank_state(self.context.comm, own)
 
     def get_recovery_state(self) -> Mapping[str, Array] | None:

@@ -65,7 +65,7 @@ class RankFailure:
     transient: bool = False
 
     @classmethod
-    def of(cls, error: BaseException, size: int) -> Self:
+    def from_exception(cls, error: BaseException, size: int) -> Self:
         """Describe an exception raised by one of `size` ranks."""
         culprit = error.culprit if isinstance(error, CommError) else None
         if culprit is not None:

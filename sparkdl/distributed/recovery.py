@@ -50,7 +50,7 @@ class SurvivorStates:
     arrays: Mapping[int, Mapping[str, Array]]
 
     @classmethod
-    def of(
+    def from_messages(
         cls, found: Mapping[int, Message], run: TrainState, size: int, steps_per_epoch: int
     ) -> SurvivorStates | None:
         """Parse the state messages of the ranks that survived a failure.
@@ -68,7 +68,7 @@ class SurvivorStates:
         """The surviving rank that has completed the most steps."""
         return max(self.counters, key=lambda rank: (self.counters[rank]["step"], -rank))
 
-    def count(self, run: TrainState) -> None:
+    def restore_training_progress(self, run: TrainState) -> None:
         """Restore the training progress in `run` from the ranks that survived a failure, in place.
 
         The step counters come from the rank with the most steps. The epoch metrics are summed over all survivors.
@@ -78,7 +78,7 @@ class SurvivorStates:
         run.step_in_epoch = run.step - epoch_start  # an interrupted step may have made its update
         run.epoch_metrics = np.sum([arrays[METRIC_SUMS] for arrays in self.arrays.values()], axis=0)
 
-    def rows(self, name: str, lost: float = 1.0) -> Array:
+    def stack_rank_arrays(self, name: str, lost: float = 1.0) -> Array:
         """Stack the named array of all ranks into shape (size, ...).
 
         A failed rank's entry is the mean of the surviving ranks, multiplied by the factor `lost`.
@@ -88,6 +88,6 @@ class SurvivorStates:
         mean = (lost * np.mean(list(known.values()), axis=0)).astype(sample.dtype)
         return np.stack([known.get(rank, mean) for rank in range(self.size)])
 
-    def names(self) -> list[str]:
+    def list_array_names(self) -> list[str]:
         """List the names of the state arrays sent by the ranks that survived a failure, excluding the metrics."""
         return sorted(set(next(iter(self.arrays.values()))) - {METRIC_SUMS})

@@ -43,7 +43,7 @@ class ParameterSlice(NamedTuple):
     at: tuple[Any, ...]
     shape: tuple[int, ...] | None = None
 
-    def of(self, whole: Array) -> Array:
+    def slice_tensor(self, whole: Array) -> Array:
         """Return this slice as a view of the full parameter."""
         view: Array = (whole if self.shape is None else whole.reshape(self.shape))[self.at]
         return view
@@ -66,14 +66,14 @@ class ModelPart:
     whole: Layout
     slices: Mapping[str, ParameterSlice] = field(default_factory=dict)
 
-    def take(self, whole: Array) -> Array:
+    def extract_from_full_vector(self, whole: Array) -> Array:
         """Return a copy of this rank's entries of the full model's parameter or optimizer state vector."""
         own = mapped_zeros((self._count_local_values(whole),), whole.dtype)
         for local, full in self._iter_local_and_full_views(own, whole):
             local[...] = full
         return own
 
-    def put(self, own: Array, whole: Array) -> None:
+    def write_into_full_vector(self, own: Array, whole: Array) -> None:
         """Write this rank's entries into the full model's parameter or optimizer state vector, in place."""
         if own.shape != (self._count_local_values(whole),) or own.dtype != whole.dtype:
             raise TrainingError(
@@ -94,7 +94,7 @@ class ModelPart:
         places = {s.name: s for s in self.whole.segments}
         for s in self.own.segments[: None if local_vector.size == self.own.size else len(self.own.trainable_segments)]:
             full = places[s.name]
-            view = self.slices.get(s.name, WHOLE).of(full_vector[full.start : full.stop].reshape(full.shape))
+            view = self.slices.get(s.name, WHOLE).slice_tensor(full_vector[full.start : full.stop].reshape(full.shape))
             yield local_vector[s.start : s.stop].reshape(view.shape), view
 
 
@@ -113,27 +113,27 @@ class StatePartitioning:
     of_rank: tuple[int, ...]
     rows: tuple[int, ...] = ()
 
-    def take(self, part: int, arrays: Mapping[str, Array]) -> Iterator[tuple[str, Array]]:
+    def iter_partition_arrays(self, part: int, arrays: Mapping[str, Array]) -> Iterator[tuple[str, Array]]:
         """Yield a training state's (name, array) pairs, keeping only the parameters in `self.parts[part]`."""
         partition = self.parts[part]
         for name, a in arrays.items():
             if is_partitioned(name):
-                yield name, partition.take(a)
+                yield name, partition.extract_from_full_vector(a)
             elif name.startswith(MEMORIES) and a.shape[1:] == (partition.whole.num_trainable,):
-                yield name, np.stack([partition.take(row) for row in a])
+                yield name, np.stack([partition.extract_from_full_vector(row) for row in a])
             else:
                 yield name, a
 
-    def put(self, rank: int, arrays: Mapping[str, Array], whole: dict[str, Array]) -> None:
+    def merge_into_full_state(self, rank: int, arrays: Mapping[str, Array], whole: dict[str, Array]) -> None:
         """Copy one rank's weights, optimizer state and compression errors into the full model's state, in place."""
         part = self.parts[self.of_rank[rank]]
         for name, a in arrays.items():
             if name.startswith(MEMORIES):
                 if name not in whole:
                     whole[name] = np.zeros((max(self.rows) + 1, part.whole.num_trainable), a.dtype)
-                part.put(a, whole[name][self.rows[rank]])
+                part.write_into_full_vector(a, whole[name][self.rows[rank]])
             elif is_partitioned(name):
-                part.put(a, whole[name])
+                part.write_into_full_vector(a, whole[name])
             else:
                 np.copyto(whole[name], a)
 
@@ -151,7 +151,7 @@ class StatePartitionCollector:
         self._received: dict[int, Mapping[str, Array]] = {}
         self._state: RankMessage | None = None
 
-    def take(self, report: RankMessage) -> RankMessage | None:
+    def collect_rank_report(self, report: RankMessage) -> RankMessage | None:
         """Collect one rank's part of the training state. Return the full report once complete, otherwise None.
 
         Reports that carry no training state are returned unchanged.
@@ -174,5 +174,5 @@ class StatePartitionCollector:
         run = self._run
         whole = {"params": run.params} | {f"opt/{name}": slot for name, slot in run.opt_state.items()}
         while self._received:  # free each partition before copying the next
-            self._parts.put(*self._received.popitem(), whole)
+            self._parts.merge_into_full_state(*self._received.popitem(), whole)
         return whole

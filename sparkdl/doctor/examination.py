@@ -9,7 +9,7 @@ import pyspark
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.rendezvous import route_to_driver
+from sparkdl.backends.rendezvous import select_interface_toward_driver
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.data.spark.session import is_connect_session
@@ -63,7 +63,7 @@ def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | N
         host_results = _run_host_checks(context, tasks)
         findings += host_results
         if all(finding.status != "error" or finding.check not in PREREQUISITES for finding in host_results):
-            options = route_to_driver(network or TransportOptions(), backend.driver_host)
+            options = select_interface_toward_driver(network or TransportOptions(), backend.driver_host)
             findings += _run_network_checks(context, tasks, options)
     return Diagnosis(tuple(findings))
 

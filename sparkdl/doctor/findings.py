@@ -37,7 +37,7 @@ class Diagnosis(NamedTuple):
     findings: tuple[CheckResult, ...]
 
     @property
-    def fit(self) -> bool:
+    def is_ready_for_training(self) -> bool:
         """Whether training can start, that is, no check reported an error."""
         return all(finding.status != "error" for finding in self.findings)
 
@@ -47,7 +47,7 @@ class Diagnosis(NamedTuple):
         Returns:
             A dict with the boolean "fit" (whether training can start) and "findings", one dict per `CheckResult`.
         """
-        return {"fit": self.fit, "findings": [finding._asdict() for finding in self.findings]}
+        return {"fit": self.is_ready_for_training, "findings": [finding._asdict() for finding in self.findings]}
 
     def __str__(self) -> str:
         rows = (

@@ -22,14 +22,14 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl.comm import TransportOptions, connect
-from sparkdl.comm.arena_allreduce import group_ranks_by_arena
+from sparkdl.comm.arena_allreduce import group_ranks_by_shared_memory
 from sparkdl.comm.cost import LinkCost
-from sparkdl.comm.measure import measure_link
+from sparkdl.comm.measure import measure_latency_and_bandwidth
 from sparkdl.comm.topology import Hosts
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.errors import SparkdlError
 
-__all__ = ["NetworkProbeConfig", "NetworkProbeResult", "probe_network", "serve_probes"]
+__all__ = ["NetworkProbeConfig", "NetworkProbeResult", "probe_network", "run_network_test_server"]
 
 DRIVER_TIMEOUT_S = 5.0
 CONNECT_S = 20.0  # timeout for connections between tasks
@@ -76,7 +76,9 @@ class NetworkProbeResult(NamedTuple):
 
 
 @contextmanager
-def serve_probes(options: TransportOptions, size: int, start_timeout_s: float) -> Iterator[NetworkProbeConfig]:
+def run_network_test_server(
+    options: TransportOptions, size: int, start_timeout_s: float
+) -> Iterator[NetworkProbeConfig]:
     """Run the driver's server for the cluster's network test, and yield the settings that tasks connect with.
 
     The server sends its clock time to each client, and relays allgather messages among the `size` tasks.
@@ -172,12 +174,12 @@ def _measure_latency_and_bandwidth(
     options = replace(setup.options, connect_timeout_s=CONNECT_S, timeout_s=CONNECT_S, operation_timeout_s=CONNECT_S)
     try:
         with connect(rank, size, allgather, setup.secret, job_id="doctor", options=options) as t:
-            hosts = Hosts.of(t.hosts)
+            hosts = Hosts.from_host_names(t.hosts)
             leaders = [ranks[0] for ranks in hosts.ranks_by_host]
             return result._replace(
-                between=measure_link(t, [leaders]) if len(leaders) > 1 else None,
-                within=measure_link(t, hosts.ranks_by_host) if len(leaders) < size else None,
-                shares_memory=len(group_ranks_by_arena(t).ranks_by_host) == len(leaders),
+                between=measure_latency_and_bandwidth(t, [leaders]) if len(leaders) > 1 else None,
+                within=measure_latency_and_bandwidth(t, hosts.ranks_by_host) if len(leaders) < size else None,
+                shares_memory=len(group_ranks_by_shared_memory(t).ranks_by_host) == len(leaders),
             )
     except (SparkdlError, OSError) as e:
         return result._replace(separated=str(e))

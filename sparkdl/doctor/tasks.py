@@ -22,7 +22,7 @@ from sparkdl.comm import TransportOptions
 from sparkdl.data.spark.errors import SPARK_ERRORS
 from sparkdl.doctor import host
 from sparkdl.doctor.checks import HostInfo
-from sparkdl.doctor.network import NetworkProbeResult, probe_network, serve_probes
+from sparkdl.doctor.network import NetworkProbeResult, probe_network, run_network_test_server
 from sparkdl.errors import TrainingError
 
 __all__ = [
@@ -71,8 +71,8 @@ def run_in_spark_tasks(
     except SPARK_ERRORS as e:
         if not timed_out.is_set():
             raise translate_spark_error(e) from e
-        where = ", ".join(map(str, jobs.running()[:3])) or "no task started"
-        jobs.clear()
+        where = ", ".join(map(str, jobs.list_running_tasks()[:3])) or "no task started"
+        jobs.replace_hung_executors()
         raise TrainingError(
             f"{count} probe tasks did not finish within {timeout_s:.0f} s: {where}. "
             "Check in the Spark UI that the executors are running and have free cores."
@@ -95,7 +95,7 @@ def inspect_executors(context: SparkContext, count: int) -> list[HostInfo]:
 def run_network_probe(context: SparkContext, count: int, options: TransportOptions) -> list[NetworkProbeResult]:
     """Measure connectivity and compute speed in `count` concurrent Spark tasks."""
     dynamic = is_dynamic(context.getConf().get)
-    with serve_probes(options, count, SCALE_UP_S if dynamic else START_TIMEOUT_S) as setup:
+    with run_network_test_server(options, count, SCALE_UP_S if dynamic else START_TIMEOUT_S) as setup:
         return run_in_spark_tasks(context, partial(probe_network, setup), count, barrier=not dynamic)
 
 

@@ -73,7 +73,7 @@ def retrain(
     registry = Registry.at(config.registry.path, config.registry.name)
     with LakeTable(config, spark) as lake:
         run = RetrainRun(config, registry, lake, partition, force, from_scratch)
-        return run.plan() if dry_run else run.run()
+        return run.dry_run() if dry_run else run.run()
 
 
 def retrain_range(
@@ -110,7 +110,7 @@ def retrain_range(
         _parse_partition_argument(last, config, "the last partition"),
     )
     with LakeTable(config, spark) as lake:
-        seen = lake.manifest(end)
+        seen = lake.list_partitions(end)
     partitions = [value for value in seen.values if parse_value(value, kind) >= start]  # type: ignore[operator]
     if not partitions:
         raise DataError(f"The lake has no partitions from {first} to {last}. Check the range and lake.path.")

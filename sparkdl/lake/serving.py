@@ -128,7 +128,7 @@ def score_partition(
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
     spark, value = spark or SparkSession.builder.getOrCreate(), normalize_value(str(as_of), config.type, "as_of")
     with closing(open_source(spark, config, info=model.data)) as source:
-        manifest = source.manifest(value)
+        manifest = source.list_partitions(value)
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)
         if digest is None:
             latest = f" The latest before it is {manifest.values[-1]}." if manifest.values else ""

@@ -29,7 +29,7 @@ from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import LBFGS
 
-__all__ = ["build_fit_arguments", "match_param_columns", "open_initial_model"]
+__all__ = ["build_fit_arguments", "match_column_case_to_params", "open_initial_model"]
 
 IMAGE_FIELDS = {"height", "width", "nChannels", "data"}
 COLUMN_PARAMS = {"label": "labelCol", "weight": "weightCol", "valid_column": "validationIndicatorCol"}
@@ -37,7 +37,7 @@ SEED_MODULUS = 2**63  # Spark allows negative seeds
 LBFGS_ITERATIONS = 100  # MLlib's default for maxIter
 
 
-def match_param_columns(params: Params, df: DataFrame) -> DataFrame:
+def match_column_case_to_params(params: Params, df: DataFrame) -> DataFrame:
     """Rename DataFrame columns to the letter case used in the params, unless Spark is case-sensitive."""
     values = get_param_values(params)
     wanted = list_feature_columns(params)

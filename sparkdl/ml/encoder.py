@@ -29,7 +29,7 @@ from sparkdl.data.schema import check_columns
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.ml.persistence import StageReader, StageWriter
-from sparkdl.storage.tensors import compute_checksum, pack, unpack, verify_checksum
+from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
 
 __all__ = ["PretrainedEncoder"]
@@ -147,7 +147,7 @@ def _encode_batches(
 
 class _EncoderWriter(StageWriter):
     def serialize_to_files(self) -> dict[str, bytes]:
-        data = pack(self._stage._load_encoder().to_tensors())
+        data = to_safetensors(self._stage._load_encoder().to_tensors())
         return {
             ENCODER_FILE: data,
             CHECKSUM_FILE: json.dumps(compute_checksum(data)).encode(),
@@ -163,5 +163,5 @@ class _EncoderReader(StageReader[PretrainedEncoder]):
             verify_checksum(data, json.loads(files.read_bytes(posixpath.join(path, CHECKSUM_FILE))))
         except (FileNotFoundError, ValueError, KeyError) as e:
             raise ModelFormatError(f"The encoder saved in {path} cannot be read: {e}") from e
-        stage._loaded = {stage._get_encoder_load_arguments(): pretrained.Encoder.from_tensors(unpack(data))}
+        stage._loaded = {stage._get_encoder_load_arguments(): pretrained.Encoder.from_tensors(from_safetensors(data))}
         return stage

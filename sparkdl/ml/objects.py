@@ -101,7 +101,7 @@ def _normalize_dict_param(value: Any, cls: type, excluded: tuple[str, ...], loca
     for key in value:
         if key not in kinds:
             raise location.build_unknown_key_error(key, kinds)
-    converted = {key: SCHEMA.convert(kinds[key], item, location.at(key)) for key, item in value.items()}
+    converted = {key: SCHEMA.convert(kinds[key], item, location.locate_child(key)) for key, item in value.items()}
     return {key: SCHEMA.dump(item, kinds[key]) for key, item in converted.items() if item is not None}
 
 

@@ -61,7 +61,7 @@ class StageWriter(MLWriter):
         values, initial = self._serialize_params(trained is not None)
         for folder, model in ((TRAINED, trained), (INITIAL, initial)):
             if model is not None:
-                contents |= {f"{folder}/{name}": data for name, data in model.files().items()}
+                contents |= {f"{folder}/{name}": data for name, data in model.serialize_to_files().items()}
         for folder in stage.nested:
             if (inner := getattr(stage, folder)) is not None:
                 writer = StageWriter(inner).session(self.sparkSession)

@@ -15,7 +15,7 @@ from typing_extensions import Self
 from sparkdl.config import SCHEMA, ConfigLocation
 from sparkdl.config.search_space import read_space, write_space
 from sparkdl.errors import ConfigError, InvalidTypeError
-from sparkdl.ml.arguments import match_param_columns
+from sparkdl.ml.arguments import match_column_case_to_params
 from sparkdl.ml.objects import SOURCE
 from sparkdl.ml.params import NameOrDict, add_param_getters, add_param_setters, declare_param
 from sparkdl.ml.stages import NetworkEstimator, PersistentStage
@@ -33,7 +33,7 @@ def _serialize_search_space(value: Any) -> dict[str, Any]:
         )
     dicts = {key: choices for key, choices in value.items() if isinstance(choices, Mapping)}
     parsed = read_space(dicts, ConfigLocation(SOURCE, "space")).distributions if dicts else {}
-    return write_space(Space.of({key: parsed.get(key, choices) for key, choices in value.items()}))
+    return write_space(Space.from_dict({key: parsed.get(key, choices) for key, choices in value.items()}))
 
 
 def _serialize_search_algorithm(value: Any) -> dict[str, Any]:
@@ -137,7 +137,7 @@ class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetwo
             options["sampler"] = SCHEMA.convert(Sampler, options["sampler"], ConfigLocation(SOURCE, "sampler"))
         if "parallelism" in options:
             options["slots"] = options.pop("parallelism")
-        dataset = match_param_columns(estimator, dataset)
+        dataset = match_column_case_to_params(estimator, dataset)
         with estimator.prepare_fit(dataset) as arguments:
             result = search(dataset, **{**arguments, "workers": arguments["workers"] or 1}, **options)
         best = estimator.wrap_model(result.model, {"searching": time.monotonic() - started})

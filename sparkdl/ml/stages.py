@@ -23,7 +23,7 @@ from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.ml.arguments import build_fit_arguments, match_param_columns, open_initial_model
+from sparkdl.ml.arguments import build_fit_arguments, match_column_case_to_params, open_initial_model
 from sparkdl.ml.params import FitParams, NetworkParams, get_param_values, list_feature_columns
 from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
@@ -55,7 +55,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
         """Return an empty Spark ML model of the matching class, and the default loss (None for classification)."""
 
     def _fit(self, dataset: DataFrame) -> Any:
-        stopwatch, dataset = Stopwatch(), match_param_columns(self, dataset)
+        stopwatch, dataset = Stopwatch(), match_column_case_to_params(self, dataset)
         with self.prepare_fit(dataset) as arguments:
             trained = fit(dataset, **arguments | {"callbacks": [stopwatch, *arguments["callbacks"]]})
         stopwatch.start_phase("")

@@ -24,9 +24,9 @@ __all__ = [
     "LazyAccumulator",
     "add_gradient",
     "add_product_to_gradient",
+    "create_lazily_zeroed_gradients",
     "get_accumulator",
     "needs_gradient",
-    "wrap_accumulators",
     "zero_untouched_gradients",
 ]
 
@@ -39,14 +39,14 @@ class LazyAccumulator:
     def __init__(self, array: Array) -> None:
         self.array, self.empty = array, True
 
-    def settled(self) -> Array:
+    def get_initialized_array(self) -> Array:
         """Return the gradient array, zeroing it first if no gradient has been added yet."""
         if self.empty:
             self.array[...] = 0
             self.empty = False
         return self.array
 
-    def filled(self) -> Array:
+    def get_array_to_overwrite(self) -> Array:
         """Return the gradient array without zeroing it. The caller must overwrite every element."""
         self.empty = False
         return self.array
@@ -60,7 +60,7 @@ class FrozenAccumulator:
     def __init__(self, like: Array) -> None:
         self.like = like
 
-    def settled(self) -> Array:
+    def get_initialized_array(self) -> Array:
         """Return a temporary array of zeros, so that a gradient added for this frozen parameter is discarded."""
         return np.zeros_like(self.like)
 
@@ -80,7 +80,11 @@ class Gradients(MutableMapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         accumulator = self.places[name]
-        return accumulator.settled() if isinstance(accumulator, LazyAccumulator | FrozenAccumulator) else accumulator
+        return (
+            accumulator.get_initialized_array()
+            if isinstance(accumulator, LazyAccumulator | FrozenAccumulator)
+            else accumulator
+        )
 
     def __setitem__(self, name: str, value: Any) -> None:
         """Allow `g[name] += value`. Raise ValueError if a different array is assigned."""
@@ -100,7 +104,7 @@ class Gradients(MutableMapping[str, Any]):
         return len(self.places)
 
 
-def wrap_accumulators(g: Mapping[str, Any]) -> Gradients:
+def create_lazily_zeroed_gradients(g: Mapping[str, Any]) -> Gradients:
     """Wrap a nested dict of uninitialized gradient arrays, so that each array is zeroed on first use."""
     return Gradients(g)
 
@@ -110,7 +114,7 @@ def zero_untouched_gradients(g: Grads) -> None:
     if isinstance(g, Gradients):
         for accumulator in g.places.values():
             if isinstance(accumulator, LazyAccumulator):
-                accumulator.settled()
+                accumulator.get_initialized_array()
             elif isinstance(accumulator, Gradients):
                 zero_untouched_gradients(accumulator)
 
@@ -140,7 +144,7 @@ def add_gradient(into: Any, value: Array) -> None:
     if isinstance(into, FrozenAccumulator):
         return
     if isinstance(into, LazyAccumulator) and into.empty:
-        np.copyto(into.filled(), value)
+        np.copyto(into.get_array_to_overwrite(), value)
     else:
         _get_gradient_array(into)[...] += value
 
@@ -150,13 +154,13 @@ def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
     if isinstance(into, FrozenAccumulator):
         return
     if isinstance(into, LazyAccumulator) and into.empty:
-        matmul(a, b, into.filled().reshape(len(a), b.shape[1]))
+        matmul(a, b, into.get_array_to_overwrite().reshape(len(a), b.shape[1]))
     else:
         add_matmul(a, b, _get_gradient_array(into).reshape(len(a), b.shape[1]))
 
 
 def _get_gradient_array(accumulator: Any) -> Array:
-    array: Array = accumulator.settled() if isinstance(accumulator, LazyAccumulator) else accumulator
+    array: Array = accumulator.get_initialized_array() if isinstance(accumulator, LazyAccumulator) else accumulator
     return array
 
 

@@ -16,6 +16,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import Initializer
 
 __all__ = [
+    "BlockwiseInitializer",
     "Constant",
     "GlorotNormal",
     "GlorotUniform",
@@ -26,8 +27,7 @@ __all__ = [
     "MemberUniform",
     "Ones",
     "Orthogonal",
-    "PerBlock",
-    "PerPosition",
+    "PerPositionInitializer",
     "RandomNormal",
     "Signs",
     "Zeros",
@@ -223,7 +223,7 @@ class MemberUniform:
 
 
 @dataclass(frozen=True)
-class PerBlock:
+class BlockwiseInitializer:
     """Initializer for a weight made of concatenated blocks, such as LSTM gates.
 
     `parts` is the number of blocks. Each block is drawn separately, with its own fan-out.
@@ -237,7 +237,7 @@ class PerBlock:
 
 
 @dataclass(frozen=True)
-class PerPosition:
+class PerPositionInitializer:
     """Initializer for shape (H, W, ...) that draws a separate weight for each spatial position."""
 
     init: Initializer

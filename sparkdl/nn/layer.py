@@ -75,19 +75,19 @@ class TensorParallelOps(Protocol):
     def gather(self, x: Array) -> Array:
         """All-gather: concatenate the samples `x` of all tensor-parallel workers along the batch axis."""
 
-    def sum_rows(self, terms: Array) -> Array:
+    def reduce_scatter_samples(self, terms: Array) -> Array:
         """Sum an array (N, ...) over all workers and return the rows of this worker's samples (reduce-scatter).
 
         The input array `terms` is overwritten.
         """
 
-    def to_rows(self, y: Array, width: int) -> Array:
+    def reshard_by_sample(self, y: Array, width: int) -> Array:
         """Exchange activations between workers, so that each gets all `width` features of its own samples.
 
         The input `y` holds this worker's shard of the features for the samples of all workers.
         """
 
-    def to_slices(self, y: Array) -> Array:
+    def reshard_by_feature(self, y: Array) -> Array:
         """Exchange activations between workers, so that each gets its shard of the features for all samples.
 
         The input `y` holds all features of this worker's own samples.

@@ -16,7 +16,7 @@ from sparkdl.nn.initializers import initialize_in_place
 from sparkdl.nn.layer import Params, ParamSpec
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["Constants", "Layout", "Segment", "has_frozen_parameter"]
+__all__ = ["FrozenParameters", "Layout", "Segment", "has_frozen_parameter"]
 
 
 class Segment(NamedTuple):
@@ -37,7 +37,7 @@ class Segment(NamedTuple):
     trainable: bool
 
 
-class Constants(Mapping[str, Any]):
+class FrozenParameters(Mapping[str, Any]):
     """Read-only mapping from the names of frozen parameters to their values: arrays or int8-quantized matrices."""
 
     def __init__(self, values: Mapping[str, Array | Int8Matrix]) -> None:
@@ -59,7 +59,7 @@ class Constants(Mapping[str, Any]):
         return len(self._values)
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Constants) or self._values.keys() != other._values.keys():
+        if not isinstance(other, FrozenParameters) or self._values.keys() != other._values.keys():
             return False
         return all(np.array_equal(value, other._values[name]) for name, value in self._values.items())
 
@@ -81,8 +81,8 @@ class Layout:
         num_trainable: Length of its trainable prefix.
     """
 
-    def __init__(self, specs: Mapping[str, ParamSpec], constants: Constants | None = None) -> None:
-        self.constants = Constants({}) if constants is None else constants
+    def __init__(self, specs: Mapping[str, ParamSpec], constants: FrozenParameters | None = None) -> None:
+        self.constants = FrozenParameters({}) if constants is None else constants
         unfrozen = ((name, spec) for name, spec in specs.items() if name not in self.constants)
         ordered = sorted(unfrozen, key=lambda item: not item[1].trainable)  # stable: keeps the layers' order
         segments, offset = [], 0
@@ -118,11 +118,11 @@ class Layout:
         return Layout(specs, self.constants)
 
     @property
-    def count(self) -> int:
+    def num_parameters(self) -> int:
         """Total number of parameter values, including frozen ones."""
         return self.size + sum(int(value.size) for value in self.constants.values())
 
-    def views(self, vec: Array) -> dict[str, Array]:
+    def view_by_name(self, vec: Array) -> dict[str, Array]:
         """Split a flat vector into one array per parameter, without copying.
 
         Args:
@@ -133,7 +133,7 @@ class Layout:
         """
         return {s.name: vec[s.start : s.stop].reshape(s.shape) for s in self.segments}
 
-    def tree(self, vec: Array) -> dict[str, Any]:
+    def view_by_layer(self, vec: Array) -> dict[str, Any]:
         """Arrange a flat vector as nested dicts of parameter arrays, without copying.
 
         Args:
@@ -160,7 +160,7 @@ class Layout:
             A new parameter vector of shape (size,).
         """
         vec = np.empty(self.size, dtype)
-        for name, view in self.views(vec).items():
+        for name, view in self.view_by_name(vec).items():
             initialize_in_place(view, self._specs[name].init, rng)
         return vec
 

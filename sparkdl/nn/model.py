@@ -21,7 +21,7 @@ from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forwa
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.activation import Sigmoid, Softmax
-from sparkdl.nn.layout import Constants, Layout
+from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.losses.basic import Loss
 
 __all__ = ["BatchTotals", "Model", "Objective"]
@@ -77,7 +77,7 @@ class Model:
     net: Layer
     loss: Loss
     in_shape: Shape
-    constants: Constants | None = None
+    constants: FrozenParameters | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.in_shape, Inputs):
@@ -161,7 +161,7 @@ class Model:
             ValueError: If x does not have the shape (N, *in_shape).
         """
         self._check_input(x)
-        p, ctx = self.layout.tree(params), Ctx(keep=False)
+        p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
         z = np.empty((len(x), *self.out_shape), params.dtype)
         step = self.inference_chunk_rows(params.dtype)
         for start in range(0, len(x), step):
@@ -250,7 +250,7 @@ class Model:
             ValueError: If x does not have the shape (N, *in_shape).
         """
         self._check_input(x)
-        return run_forward(self.net, self.layout.tree(params), self.cast_input(x, params.dtype), ctx)
+        return run_forward(self.net, self.layout.view_by_layer(params), self.cast_input(x, params.dtype), ctx)
 
     def backward(self, params: Array, cache: Any, dz: Array, grad: Array, ctx: Ctx, first: bool = False) -> Array:
         """Backpropagate `dz`, adding the parameter gradients to `grad` in place.
@@ -266,9 +266,9 @@ class Model:
         Returns:
             The input gradient of shape (N, *in_shape). It is undefined if `ctx.dx` is False.
         """
-        g = Gradients(self.layout.tree(grad), fresh=first)
+        g = Gradients(self.layout.view_by_layer(grad), fresh=first)
         dz = dz.astype(params.dtype, copy=False)  # a custom loss may compute in the targets' float64
-        dx = run_backward(self.net, self.layout.tree(params), cache, dz, g, ctx)
+        dx = run_backward(self.net, self.layout.view_by_layer(params), cache, dz, g, ctx)
         zero_untouched_gradients(g)
         return dx
 

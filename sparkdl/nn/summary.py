@@ -55,7 +55,7 @@ def summary(model: Model, cost: bool = False) -> DisplayText:
     if layout.size > layout.num_trainable:
         note += f", {layout.size - layout.num_trainable:,} statistics"
     int8_count = sum(value.size for value in layout.constants.values() if isinstance(value, Int8Matrix))
-    if frozen := layout.count - layout.size - int8_count:
+    if frozen := layout.num_parameters - layout.size - int8_count:
         note += f", {frozen:,} frozen"
     if int8_count:
         note += f", {int8_count:,} in int8"
@@ -80,7 +80,7 @@ def format_parameter_table(model: Model) -> DisplayText:
         (name, _format_shape(value.shape), f"{value.size:,}", "int8" if isinstance(value, Int8Matrix) else "frozen")
         for name, value in layout.constants.items()
     ]
-    total = ("total", "", f"{layout.count:,}", "")
+    total = ("total", "", f"{layout.num_parameters:,}", "")
     return DisplayText(_format_table_with_totals(("parameter", "shape", "size", "trainable"), rows, total, "<<><"))
 
 

@@ -43,13 +43,13 @@ def check_layer(layer: Layer, in_shape: Shape, seed: int = 0) -> None:
     x: Any = rng.standard_normal((ROWS, *in_shape))
 
     def forward(vec: Any, x: Any) -> tuple[Array, Any]:
-        return layer.forward(layout.tree(vec), x, Ctx(train=True, rng=np.random.default_rng(seed)))
+        return layer.forward(layout.view_by_layer(vec), x, Ctx(train=True, rng=np.random.default_rng(seed)))
 
     y, cache = forward(vec, x.copy())
     _check_shape("forward returns outputs", (ROWS, *layer.out_shape(in_shape)), y)
     g = np.zeros_like(vec)
     dy: Any = rng.standard_normal(y.shape)
-    dx = layer.backward(layout.tree(vec), cache, dy.copy(), layout.tree(g), Ctx(train=True))
+    dx = layer.backward(layout.view_by_layer(vec), cache, dy.copy(), layout.view_by_layer(g), Ctx(train=True))
     _check_shape("backward returns a dx", x.shape, dx)
 
     v = rng.standard_normal(x.shape)

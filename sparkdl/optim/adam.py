@@ -14,7 +14,7 @@ from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
 from sparkdl.optim.base import State
 from sparkdl.optim.rule import ElementwiseRule
 
-__all__ = ["Adam", "AdamW", "Nadam", "adam_direction", "update_moments"]
+__all__ = ["Adam", "AdamW", "Nadam", "compute_adam_direction", "update_moments"]
 
 
 @dispatch_to("sparkdl.optim.fast")
@@ -33,7 +33,7 @@ def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: 
 
 
 @dispatch_to("sparkdl.optim.fast")
-def adam_direction(
+def compute_adam_direction(
     m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float
 ) -> None:
     """Write Adam's update direction, `scale * mhat / (sqrt(vhat) + eps)`, to `out`.
@@ -64,7 +64,7 @@ class _Adam(ElementwiseRule):
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
         m, v = slots["m"], slots["v"]
         update_moments(m, v, g, s, self.beta1, self.beta2)
-        adam_direction(m, v, s, t, self.beta1, self.beta2, self.eps, lr)
+        compute_adam_direction(m, v, s, t, self.beta1, self.beta2, self.eps, lr)
         w -= s
 
 

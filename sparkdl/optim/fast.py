@@ -14,10 +14,10 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, exact_kernel, supports_dtypes
 
-__all__ = ["adam_direction", "momentum", "update_moments"]
+__all__ = ["apply_momentum_step", "compute_adam_direction", "update_moments"]
 
 
-def momentum(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> Any:
+def apply_momentum_step(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> Any:
     """Apply one step of SGD with momentum to the weights `w` and their `velocity` in place, using numba."""
     if not supports_dtypes(w, g, velocity):
         return NotImplemented
@@ -33,7 +33,9 @@ def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: 
     return _update_adam_moments_kernel(m, v, g, cast(beta1), cast(1.0 - beta1), cast(beta2), cast(1.0 - beta2))
 
 
-def adam_direction(m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float) -> Any:
+def compute_adam_direction(
+    m: Array, v: Array, out: Array, t: int, beta1: float, beta2: float, eps: float, scale: float
+) -> Any:
     """Write Adam's bias-corrected update direction at step `t`, multiplied by `scale`, to `out`, using numba."""
     if not supports_dtypes(m, v, out):
         return NotImplemented

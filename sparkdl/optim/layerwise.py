@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
-from sparkdl.optim.adam import adam_direction, update_moments
+from sparkdl.optim.adam import compute_adam_direction, update_moments
 from sparkdl.optim.base import Segment, State
 from sparkdl.optim.blocks import allocate_scratch, iter_block_slices, iter_tensor_spans, norm
 from sparkdl.optim.rule import Rule, increment_step
@@ -102,7 +102,7 @@ class LAMB(Rule):
             for at in iter_block_slices(span.start, span.stop):
                 m, v, w, r, s = state["m"][at], state["v"][at], params[at], grad[at], scratch[: at.stop - at.start]
                 update_moments(m, v, r, s, self.beta1, self.beta2)
-                adam_direction(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # overwrites the gradient
+                compute_adam_direction(m, v, r, t, self.beta1, self.beta2, self.eps, 1.0)  # overwrites the gradient
                 _add_scaled(r, w, decay, s)
             ratio = (
                 1.0

@@ -64,7 +64,7 @@ class CurvatureHistory(NamedTuple):
         return direction
 
 
-class LinePoint(NamedTuple):
+class LineSearchTrial(NamedTuple):
     """One trial of a line search: a step size, and the objective's value and slope at that step size."""
 
     step: float
@@ -72,7 +72,9 @@ class LinePoint(NamedTuple):
     slope: float
 
 
-def search_strong_wolfe(probe: Callable[[float], LinePoint], start: LinePoint, max_evaluations: int) -> LinePoint:
+def search_strong_wolfe(
+    probe: Callable[[float], LineSearchTrial], start: LineSearchTrial, max_evaluations: int
+) -> LineSearchTrial:
     """Find a step size that satisfies the strong Wolfe conditions, trying 1 first.
 
     Args:
@@ -84,7 +86,7 @@ def search_strong_wolfe(probe: Callable[[float], LinePoint], start: LinePoint, m
         A strong Wolfe point. If the evaluations run out, the best point with sufficient decrease, or else `start`.
     """
     best, step = start, 1.0
-    other: LinePoint | None = None  # with `best`, brackets an acceptable step
+    other: LineSearchTrial | None = None  # with `best`, brackets an acceptable step
     for _ in range(max_evaluations):
         point = probe(step)
         decreases = point.value <= start.value + SUFFICIENT_DECREASE * step * start.slope and point.value < best.value
@@ -100,7 +102,7 @@ def search_strong_wolfe(probe: Callable[[float], LinePoint], start: LinePoint, m
     return best
 
 
-def _interpolate_step_size(a: LinePoint, b: LinePoint) -> float:
+def _interpolate_step_size(a: LineSearchTrial, b: LineSearchTrial) -> float:
     """Choose the next step size of a line search by cubic interpolation between two earlier trials.
 
     Return the cubic's minimizer, kept away from both ends of the interval, or the midpoint if there is no minimizer.

@@ -13,7 +13,7 @@ from sparkdl.fields import FRACTION
 from sparkdl.optim.base import State
 from sparkdl.optim.rule import ElementwiseRule
 
-__all__ = ["SGD", "momentum"]
+__all__ = ["SGD", "apply_momentum_step"]
 
 
 @dataclass(frozen=True)
@@ -50,14 +50,14 @@ class SGD(ElementwiseRule):
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
         if self.momentum:
-            momentum(w, g, slots["velocity"], s, self.momentum, self.nesterov, lr)
+            apply_momentum_step(w, g, slots["velocity"], s, self.momentum, self.nesterov, lr)
         else:
             np.multiply(g, lr, out=s)
             w -= s
 
 
 @dispatch_to("sparkdl.optim.fast")
-def momentum(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> None:
+def apply_momentum_step(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> None:
     """Apply one step of SGD with momentum, updating the weights `w` and their `velocity` in place.
 
     `mu` is the momentum factor. The gradient `g` and the temporary buffer `s` may be overwritten.

@@ -11,7 +11,7 @@ from sparkdl.planner.conditions import ClusterConditions
 from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.train import FitSpec
 
-__all__ = ["SLOWDOWN_TOLERANCE", "BatchSizeEstimate", "pick_fewest_workers", "simulate_batch_sizes"]
+__all__ = ["SLOWDOWN_TOLERANCE", "BatchSizeEstimate", "pick_fewest_workers_near_best_speed", "simulate_batch_sizes"]
 
 BATCH_MULTIPLES = (1, 2, 4, 8)
 SLOWDOWN_TOLERANCE = 1.1  # prefer fewer workers if they are at most this factor slower than the best
@@ -35,11 +35,13 @@ def simulate_batch_sizes(
     base = task.training.batch_size
     for size in (times * base for times in BATCH_MULTIPLES if times == 1 or 2 * times * base <= samples):
         larger = replace(task, training=replace(task.training, batch_size=size, steps_per_epoch=None))
-        row = pick_fewest_workers(list(simulate_worker_counts(conditions, mode, config, larger, workers)))
+        row = pick_fewest_workers_near_best_speed(
+            list(simulate_worker_counts(conditions, mode, config, larger, workers))
+        )
         yield BatchSizeEstimate(size, row.workers, samples / row.samples_per_s)
 
 
-def pick_fewest_workers(rows: Sequence[ScalingEstimate]) -> ScalingEstimate:
+def pick_fewest_workers_near_best_speed(rows: Sequence[ScalingEstimate]) -> ScalingEstimate:
     """Return the simulation result with the fewest workers whose throughput is within 10% of the best."""
     best = max(row.samples_per_s for row in rows)
     return next(row for row in rows if row.samples_per_s * SLOWDOWN_TOLERANCE >= best)

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import NamedTuple
 
-from sparkdl.config import Config, LinksConfig, load_links
-from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_batch_sizes
+from sparkdl.config import Config, LinksConfig, load_network_speeds
+from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_step_time_by_batch_size
 from sparkdl.train import FitSpec
 
 __all__ = ["ClusterConditions", "build_conditions_from_config"]
@@ -46,8 +46,8 @@ def build_conditions_from_config(config: Config, task: FitSpec) -> ClusterCondit
     """
     settings = config.simulate
     given = settings.compute_s
-    links = LinksConfig(settings.link) if settings.link_file is None else load_links(settings.link_file)
-    measured = cache(lambda: interpolate_step_times(measure_batch_sizes(task)))
+    links = LinksConfig(settings.link) if settings.link_file is None else load_network_speeds(settings.link_file)
+    measured = cache(lambda: interpolate_step_times(measure_step_time_by_batch_size(task)))
     steps = "configured compute time" if given else "compute time measured on this machine"
     return ClusterConditions(
         lambda rows: StepTime(given) if given else measured()(rows),

@@ -25,9 +25,9 @@ __all__ = [
     "StepTime",
     "estimate_worker_bytes",
     "interpolate_step_times",
-    "measure_batch_sizes",
-    "measure_layers",
     "measure_step",
+    "measure_step_time_by_batch_size",
+    "measure_step_time_by_layer",
     "select_median_step_time",
 ]
 
@@ -83,7 +83,7 @@ def measure_step(task: FitSpec, rows: int) -> StepTime:
     start, worker = time.perf_counter(), ShardWorker(task, _SyntheticShardReader(task, rng))
     try:
         while _needs_more_timing_samples(len(laps), time.perf_counter() - start):
-            worker.rows.of(len(laps), 0)  # keep the per-epoch shuffle out of the timing
+            worker.rows.get_minibatch_indices(len(laps), 0)  # keep the per-epoch shuffle out of the timing
             began = time.perf_counter()
             part = worker.gradient(run.params, len(laps), 0, sums)
             computed = time.perf_counter()
@@ -105,7 +105,7 @@ def measure_step(task: FitSpec, rows: int) -> StepTime:
     return StepTime(gradient_s, update_s, _split_time_by_layer(profile, gradient_s))
 
 
-def measure_layers(task: FitSpec, rows: int) -> StepTime:
+def measure_step_time_by_layer(task: FitSpec, rows: int) -> StepTime:
     """Time a training step one layer at a time, for a `Sequential` model that does not fit in memory."""
     model, rng, dtype = task.model, np.random.default_rng(0), np.dtype(task.training.dtype)
     ctx, seconds, update_s = Ctx(train=True, rng=rng), dict[str, float](), 0.0
@@ -117,10 +117,10 @@ def measure_layers(task: FitSpec, rows: int) -> StepTime:
         x = rng.integers(0, 2, (rows, *in_shape)).astype(dtype)
         for _ in range(2):  # the first pass is a warm-up
             began = time.perf_counter()
-            y, cache = layer.forward(layout.tree(params), x.copy(), ctx)
+            y, cache = layer.forward(layout.view_by_layer(params), x.copy(), ctx)
             grad = np.empty_like(params)
-            gradients = Gradients(layout.tree(grad))
-            layer.backward(layout.tree(params), cache, y, gradients, ctx)
+            gradients = Gradients(layout.view_by_layer(grad))
+            layer.backward(layout.view_by_layer(params), cache, y, gradients, ctx)
             zero_untouched_gradients(gradients)
             computed = time.perf_counter()
             task.optimizer.step(trainable, grad[: trainable.size], state, task.optimizer.lr, layout.trainable_segments)
@@ -130,7 +130,7 @@ def measure_layers(task: FitSpec, rows: int) -> StepTime:
     return StepTime(sum(seconds.values()), update_s, seconds)
 
 
-def measure_batch_sizes(
+def measure_step_time_by_batch_size(
     task: FitSpec, measure: Callable[[FitSpec, int], StepTime] = measure_step
 ) -> dict[int, StepTime]:
     """Measure the local step time for batch sizes 1, 2, 4, ... up to the global batch size.

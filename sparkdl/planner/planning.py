@@ -15,7 +15,12 @@ from sparkdl._text import format_table
 from sparkdl.config import Config, load
 from sparkdl.data import read_path
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.planner.batches import SLOWDOWN_TOLERANCE, BatchSizeEstimate, pick_fewest_workers, simulate_batch_sizes
+from sparkdl.planner.batches import (
+    SLOWDOWN_TOLERANCE,
+    BatchSizeEstimate,
+    pick_fewest_workers_near_best_speed,
+    simulate_batch_sizes,
+)
 from sparkdl.planner.conditions import ClusterConditions, build_conditions_from_config
 from sparkdl.planner.limits import Bottleneck, find_bottlenecks
 from sparkdl.planner.local_step import estimate_worker_bytes
@@ -23,7 +28,7 @@ from sparkdl.planner.plot import plot
 from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.planner.spark import get_session, measure_cluster
 from sparkdl.planner.stages import MODE, PipelineSplitEstimate, simulate_pipeline_splits
-from sparkdl.planner.task import build_planning_task
+from sparkdl.planner.task import build_benchmark_fit_spec
 from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import STRATEGIES, ModelParallel, Strategy
 from sparkdl.strategies.compatibility import check_compatibility
@@ -213,7 +218,7 @@ def plan(
     spark = get_session(data)
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
-    task = build_planning_task(config, data)
+    task = build_benchmark_fit_spec(config, data)
     conditions = build_conditions_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
     sizes = _choose_worker_counts(task, workers, conditions.slots or 1)
     memory_bytes, rows = _get_worker_memory_limit(conditions, config.strategy), dict[str, list[ScalingEstimate]]()
@@ -306,7 +311,7 @@ def _recommend_strategy_and_workers(
     usable = {mode: each for mode, each in feasible.items() if each and (mode != MODE or len(rows) == 1)}
     fastest = {mode: max(row.samples_per_s for row in each) for mode, each in usable.items()}
     mode = max(fastest, key=lambda m: fastest[m] * (MIN_SPEEDUP if m in EXACT else 1.0))
-    return mode, pick_fewest_workers(usable[mode]).workers
+    return mode, pick_fewest_workers_near_best_speed(usable[mode]).workers
 
 
 def _count_samples(config: Config, data: Any) -> int:

@@ -14,7 +14,7 @@ from sparkdl.config import Config, SimulateConfig
 from sparkdl.errors import ConfigError
 from sparkdl.planner.conditions import ClusterConditions, build_conditions_from_config
 from sparkdl.planner.local_step import StepTime
-from sparkdl.planner.task import build_planning_task
+from sparkdl.planner.task import build_benchmark_fit_spec
 from sparkdl.simulate import (
     Cluster,
     ComputePerUpdate,
@@ -26,7 +26,7 @@ from sparkdl.simulate import (
 from sparkdl.strategies import ModelParallel, Strategy
 from sparkdl.train import FitSpec
 
-__all__ = ["ScalingEstimate", "format_scaling_table", "scaling_rows", "simulate_worker_counts"]
+__all__ = ["ScalingEstimate", "format_scaling_table", "simulate_scaling", "simulate_worker_counts"]
 
 SAMPLED_WORKERS = 256  # smaller clusters run more steps, to draw as many random times as this many workers
 log = logging.getLogger(__name__)
@@ -64,14 +64,14 @@ class ScalingEstimate(NamedTuple):
     waiting: float
 
 
-def scaling_rows(name: str, config: Config, workers: Sequence[int]) -> Iterable[ScalingEstimate]:
+def simulate_scaling(name: str, config: Config, workers: Sequence[int]) -> Iterable[ScalingEstimate]:
     """Simulate a configuration at each worker count, skipping infeasible counts with a warning.
 
     Raises:
         ConfigError: If the configuration is invalid or no count is feasible.
         DataError: If the data cannot be read.
     """
-    task = build_planning_task(config)
+    task = build_benchmark_fit_spec(config)
     conditions, rows, errors = (
         build_conditions_from_config(config, task),
         list[ScalingEstimate](),

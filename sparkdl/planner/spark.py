@@ -10,7 +10,7 @@ from typing import Any
 from pyspark import SparkContext
 from pyspark.sql import DataFrame, SparkSession
 
-from sparkdl.backends.rendezvous import route_to_driver
+from sparkdl.backends.rendezvous import select_interface_toward_driver
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
@@ -34,9 +34,9 @@ from sparkdl.planner.local_step import (
     StepTime,
     estimate_worker_bytes,
     interpolate_step_times,
-    measure_batch_sizes,
-    measure_layers,
     measure_step,
+    measure_step_time_by_batch_size,
+    measure_step_time_by_layer,
     select_median_step_time,
 )
 from sparkdl.train import FitSpec
@@ -73,7 +73,7 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
     trials = (
         []
         if slots.dynamic and tasks == 1
-        else run_network_probe(context, tasks, route_to_driver(network, backend.driver_host))
+        else run_network_probe(context, tasks, select_interface_toward_driver(network, backend.driver_host))
     )
     if trials and trials[0].separated:
         raise TrainingError(f"Cannot benchmark the network between Spark tasks: {trials[0].separated}. {DOCTOR}.")
@@ -109,7 +109,7 @@ def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[
     layers = [child.layer.cost(child.in_shape).parameters for child in children]
     needed = estimate_worker_bytes(task, max(layers, default=size))
     if needed <= memory_bytes:
-        return measure_layers
+        return measure_step_time_by_layer
     subject = "The largest layer" if layers else "This network is not a Sequential, so it cannot be split. It"
     raise ConfigError(
         f"{subject} needs {needed / 1e9:.1f} GB for weights, gradients and optimizer state; a task has "
@@ -123,7 +123,7 @@ def _measure_step_times_in_task(
 ) -> Iterator[dict[int, StepTime]]:
     """Measure the step time by batch size inside one Spark task."""
     list(partition)  # Spark does not reuse a Python worker that leaves its input unread
-    yield measure_batch_sizes(task, measure)
+    yield measure_step_time_by_batch_size(task, measure)
 
 
 def _derive_network_speeds(config: Config, trials: Sequence[NetworkProbeResult]) -> LinksConfig:

@@ -16,10 +16,10 @@ from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import FitSpec
 
-__all__ = ["build_planning_task"]
+__all__ = ["build_benchmark_fit_spec"]
 
 
-def build_planning_task(config: Config, data: Any = None) -> FitSpec:
+def build_benchmark_fit_spec(config: Config, data: Any = None) -> FitSpec:
     """Build the model, optimizer and training settings that the planner benchmarks on one worker.
 
     The training data is read only if the settings `data.shape` and `data.classes` do not determine the model. If it is
@@ -30,15 +30,17 @@ def build_planning_task(config: Config, data: Any = None) -> FitSpec:
         DataError: If the data cannot be read.
     """
     settings = config.training
-    loss, optimizer, schedule = map(config.chosen, ("loss", "optimizer", "schedule"))
+    loss, optimizer, schedule = map(config.get_user_specified_section, ("loss", "optimizer", "schedule"))
     spec, rows = config.data.spec, config.data.train if data is None else data
     if rows is not None and config.data.classes is None and config.data.synthetic is None:
         with suppress(DataError):  # unreadable data is reported below, with advice for planning
             spec, loss = resolve_targets(rows, spec, loss)
     fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
-    spec = fit_settings.spec(spec, config.data.valid is not None)
+    spec = fit_settings.adapt_data_spec(spec, config.data.valid is not None)
     info = None if fit_settings.hyperparameter_preset else _describe_dataset_from_config(config, spec)
-    return fit_settings.task(info or _describe_dataset_from_rows(config, spec, data, fit_settings.detects_text), 1)[0]
+    return fit_settings.build_fit_spec(
+        info or _describe_dataset_from_rows(config, spec, data, fit_settings.detects_text), 1
+    )[0]
 
 
 def _describe_dataset_from_config(config: Config, spec: DataSpec) -> DataInfo | None:

@@ -134,7 +134,7 @@ class Encoder:
             y[start : start + step] = self.net.forward(tree, x[start : start + step], nn.Ctx(keep=False))[0]
         return y
 
-    def layer(self, tune: str) -> TextEncoder | ImageEncoder:
+    def to_finetuning_layer(self, tune: str) -> TextEncoder | ImageEncoder:
         """Return the encoder's network as a layer for fine-tuning.
 
         Args:

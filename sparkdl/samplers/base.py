@@ -82,7 +82,7 @@ class SearchProblem:
     layers: tuple[Mapping[str, Any], ...] = ()
     work: Callable[[Values], float | None] = field(default=lambda values: 0.0)
 
-    def draw(self, number: int) -> Values:
+    def sample_hyperparameters(self, number: int) -> Values:
         """Sample a trial's hyperparameters. The result depends only on the trial number and the seed.
 
         Args:
@@ -91,9 +91,11 @@ class SearchProblem:
         Returns:
             Hyperparameter values by key.
         """
-        return self.space.values(number, self.create_rng(DRAW).random(len(self.space.distributions)).tolist())
+        return self.space.sample_hyperparameters(
+            number, self.create_rng(DRAW).random(len(self.space.distributions)).tolist()
+        )
 
-    def values(self, number: int) -> Values:
+    def choose_trial_hyperparameters(self, number: int) -> Values:
         """Return a trial's sampled hyperparameters.
 
         If the user's configuration is complete, trial 0 runs it unchanged and gets an empty dict.
@@ -104,7 +106,7 @@ class SearchProblem:
         Returns:
             Hyperparameter values by key.
         """
-        return {} if self.as_given and number == 0 else self.draw(number)
+        return {} if self.as_given and number == 0 else self.sample_hyperparameters(number)
 
     def create_rng(self, *purpose: int) -> np.random.Generator:
         """Create a NumPy random generator from the search seed.

@@ -63,7 +63,7 @@ class SuccessiveHalving:
                 return promoted
             number = find_unused_trial_number(self.trials, finished, running)
             if number is not None:
-                return Trial(number, problem.values(number), self.rung_epoch_fractions[0])
+                return Trial(number, problem.choose_trial_hyperparameters(number), self.rung_epoch_fractions[0])
             return None if running else self._find_trial_to_promote(finished, running, no_new_trials=True)
 
         return next_trial

@@ -39,7 +39,7 @@ class RandomSearch:
 
         def next_trial(finished: Sequence[FinishedTrial], running: Collection[Trial]) -> Trial | None:
             number = find_unused_trial_number(self.trials, finished, running)
-            return None if number is None else Trial(number, problem.values(number))
+            return None if number is None else Trial(number, problem.choose_trial_hyperparameters(number))
 
         return next_trial
 

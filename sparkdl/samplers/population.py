@@ -60,7 +60,7 @@ class PopulationBased:
             share = step / self.steps
             missing = [number for number in range(self.members) if (number, share) not in started]
             if missing and step == 1:
-                return Trial(missing[0], problem.draw(missing[0]), share)
+                return Trial(missing[0], problem.sample_hyperparameters(missing[0]), share)
             if missing:
                 previous_round = [result for result in finished if result.trial.share == (step - 1) / self.steps]
                 return (

@@ -181,7 +181,7 @@ class Space:
     distributions: Mapping[str, Distribution] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, values: Mapping[str, Distribution | Sequence[Any]]) -> Space:
+    def from_dict(cls, values: Mapping[str, Distribution | Sequence[Any]]) -> Space:
         """Build a space from distributions and lists of choices.
 
         Args:
@@ -198,7 +198,7 @@ class Space:
                 )
         return cls({key: v if isinstance(v, Distribution) else OneOf(tuple(v)) for key, v in values.items()})
 
-    def values(self, number: int, shift: Sequence[float]) -> dict[str, Any]:
+    def sample_hyperparameters(self, number: int, shift: Sequence[float]) -> dict[str, Any]:
         """Return a trial's hyperparameter values by key, drawn from a low-discrepancy sequence.
 
         The points are multiples of the square roots of primes modulo 1 (Richtmyer 1951), which cover the space more

@@ -33,7 +33,7 @@ class SimulationInputs(NamedTuple):
         """The number of trainable parameters. Only these are compressed."""
         return self.segments[-1].stop if self.segments else round(self.nbytes / self.itemsize)
 
-    def draw(self, steps: int) -> Array:
+    def sample_compute_times(self, steps: int) -> Array:
         """Sample compute times in seconds, shape (steps, workers)."""
         return self.compute.draw(self.rng, self.cluster.workers, steps)
 

@@ -16,7 +16,7 @@ from sparkdl.simulate.base import SimulatedMode, SimulationInputs
 from sparkdl.simulate.collective import Collective, CollectiveStep
 from sparkdl.simulate.exchange import build_reduction_collectives
 
-__all__ = ["BACKWARD_FRACTION", "BucketedSum", "tune_bucket_size"]
+__all__ = ["BACKWARD_FRACTION", "SimulatedBucketedAllreduce", "tune_bucket_size"]
 
 BUCKET_SIZES = (0, 1 << 20, 4 << 20, 16 << 20)  # the bucket sizes that the strategies' auto-tuning tries
 TRIAL_STEPS = 3
@@ -24,7 +24,7 @@ BACKWARD_FRACTION = 2 / 3  # the backward pass computes two gradients per forwar
 
 
 @dataclass(frozen=True)
-class BucketedSum:
+class SimulatedBucketedAllreduce:
     """A simulated allreduce that splits the gradient into equal buckets and reduces them one after another.
 
     `steps` lists the collective operations that reduce one bucket.
@@ -35,7 +35,7 @@ class BucketedSum:
     buckets: int = 1
 
     @classmethod
-    def of(
+    def from_simulation_inputs(
         cls,
         setting: SimulationInputs,
         algorithm: str,
@@ -54,7 +54,7 @@ class BucketedSum:
         buckets = min(buckets, tensors or buckets)  # buckets contain whole tensors
         return cls(setting.cluster.workers, [Collective(algorithm, setting.cluster, nbytes / buckets)], buckets)
 
-    def finish(self, ends: Array, backward_s: Array) -> Array:
+    def simulate_finish_times(self, ends: Array, backward_s: Array) -> Array:
         """Return the time at which each rank finishes an allreduce that overlaps the backward pass.
 
         `ends` holds the time at which each rank's backward pass ends, and `backward_s` holds its duration.
@@ -76,7 +76,7 @@ class BucketedSum:
 
     def _simulate_bucket_allreduce(self, starts: Array) -> Array:
         for step in self.steps:
-            starts = step.finish(starts)
+            starts = step.simulate_finish_times(starts)
         return starts
 
 

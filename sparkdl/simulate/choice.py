@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from functools import lru_cache
 
-from sparkdl.comm.arena_allreduce import is_small_vector, matches_recursive_doubling
-from sparkdl.comm.chooser import BUTTERFLIES, AlgorithmChoice, MeasuredLinks, build_choice_table
+from sparkdl.comm.arena_allreduce import is_small_vector, matches_recursive_doubling_sum_order
+from sparkdl.comm.chooser import BUTTERFLIES, AlgorithmChoice, NetworkMeasurements, choose_algorithms_by_size
 from sparkdl.comm.topology import Hosts
 from sparkdl.simulate.cluster import Cluster
 
@@ -28,13 +28,13 @@ def resolve_algorithm(name: str, cluster: Cluster, nbytes: float) -> str:
 
 @lru_cache(maxsize=64)
 def _build_algorithm_table(name: str, cluster: Cluster) -> tuple[AlgorithmChoice, ...]:
-    hosts, within = Hosts.of(cluster.hosts), cluster.within or cluster.link
-    links = MeasuredLinks(within if len(hosts.ranks_by_host) == 1 else cluster.link)
-    if hosts.nested:
+    hosts, within = Hosts.from_host_names(cluster.hosts), cluster.within or cluster.link
+    links = NetworkMeasurements(within if len(hosts.ranks_by_host) == 1 else cluster.link)
+    if hosts.is_hierarchical:
         links = links._replace(within=within, between=cluster.link)
     if cluster.per_host > 1:
         links = links._replace(arenas=hosts)
     if name == "auto":
-        ordered = BUTTERFLIES if matches_recursive_doubling(hosts) else BUTTERFLIES[:2]
+        ordered = BUTTERFLIES if matches_recursive_doubling_sum_order(hosts) else BUTTERFLIES[:2]
         links = links._replace(names=frozenset(ordered))
-    return build_choice_table(hosts, links, {})
+    return choose_algorithms_by_size(hosts, links, {})

@@ -14,9 +14,9 @@ from sparkdl._text import format_suggestion
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import is_small_vector
 from sparkdl.comm.collectives import SEGMENT_BYTES
-from sparkdl.comm.cost import COSTS, choose_best_segment_bytes, shared_cost
+from sparkdl.comm.cost import COSTS, choose_best_segment_bytes, shared_memory_allreduce_cost
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
 from sparkdl.comm.topology import Hosts
 from sparkdl.errors import InvalidValueError
 from sparkdl.simulate.choice import AUTOMATIC_NAMES, resolve_algorithm
@@ -28,26 +28,26 @@ from sparkdl.simulate.lockstep import (
     vectorize_schedule,
     vectorize_symmetric_schedule,
 )
-from sparkdl.simulate.ports import finish_times
+from sparkdl.simulate.ports import simulate_collective_finish_times
 
-__all__ = ["Collective", "CollectiveStep", "TimedSchedule", "TimedSharedMemory"]
+__all__ = ["Collective", "CollectiveScheduleSimulator", "CollectiveStep", "SharedMemoryAllreduceSimulator"]
 
 ITEM_BYTES = 4  # bytes per float32 element
-MAX_EXACT_MESSAGES, MAX_SIMULATED_MESSAGES = 20_000, 400_000  # message counts; see TimedSchedule
+MAX_EXACT_MESSAGES, MAX_SIMULATED_MESSAGES = 20_000, 400_000  # message counts
 SAMPLE_RUNS = 3
 
 
 class CollectiveStep(Protocol):
     """A simulated collective operation. `sent_bytes` is the mean traffic per rank."""
 
-    def finish(self, starts: Array) -> Array:
+    def simulate_finish_times(self, starts: Array) -> Array:
         """Return the time at which each rank finishes the collective, given an array of the ranks' start times."""
 
     @property
     def sent_bytes(self) -> float: ...
 
 
-class TimedSchedule:
+class CollectiveScheduleSimulator:
     """Simulates the duration of a collective operation on `count` elements of `itemsize` bytes.
 
     Simulation is slow unless all ranks send and receive in lockstep, so there are two shortcuts. With more than
@@ -73,13 +73,17 @@ class TimedSchedule:
         self.formula, self.rotational = formula, rotational
         self._durations: list[float] = []
 
-    def finish(self, starts: Array) -> Array:
+    def simulate_finish_times(self, starts: Array) -> Array:
         if self._vectorized_communication_rounds is not None:
             return compute_finish_times(self._vectorized_communication_rounds, starts)
         if self._message_count > MAX_SIMULATED_MESSAGES and self.formula is not None:
             duration = self.formula()
         elif self._message_count <= MAX_EXACT_MESSAGES or len(self._durations) < SAMPLE_RUNS:
-            ends = np.array(finish_times(self._communication_rounds_by_rank, self.itemsize, self.cluster, starts))
+            ends = np.array(
+                simulate_collective_finish_times(
+                    self._communication_rounds_by_rank, self.itemsize, self.cluster, starts
+                )
+            )
             self._durations.append(float(ends.max() - starts.max()))
             return ends
         else:
@@ -99,7 +103,7 @@ class TimedSchedule:
         return elements * self.itemsize / len(plans)
 
     def _list_rank_communication_rounds(self, rank: int) -> tuple[ScheduleStep, ...]:
-        return materialize_steps(self.schedule, rank, self.cluster.workers, self.count, self.segment)
+        return list_schedule_steps(self.schedule, rank, self.cluster.workers, self.count, self.segment)
 
     @cached_property
     def _message_count(self) -> int:
@@ -122,17 +126,17 @@ class TimedSchedule:
         )
 
 
-class TimedSharedMemory:
+class SharedMemoryAllreduceSimulator:
     """A simulated shared-memory allreduce, which takes its predicted time after the last rank arrives."""
 
     def __init__(self, cluster: Cluster, nbytes: float) -> None:
-        self.hosts = Hosts.of(cluster.hosts)
+        self.hosts = Hosts.from_host_names(cluster.hosts)
         within, short = cluster.within or cluster.link, is_small_vector(cluster.workers, int(nbytes))
-        self.duration = shared_cost(self.hosts, nbytes, within, cluster.link, short)
+        self.duration = shared_memory_allreduce_cost(self.hosts, nbytes, within, cluster.link, short)
         count = len(self.hosts.ranks_by_host)
         self.sent_bytes = 2 * (count - 1) / count * nbytes / self.hosts.max_leaders_per_host
 
-    def finish(self, starts: Array) -> Array:
+    def simulate_finish_times(self, starts: Array) -> Array:
         return np.full_like(starts, starts.max() + self.duration)
 
 
@@ -152,7 +156,7 @@ class Collective:
         self.algorithm, self.cluster = resolve_algorithm(algorithm, cluster, nbytes), cluster
         self._step = self._build_allreduce_simulator(nbytes)
 
-    def finish(self, starts: Array) -> Array:
+    def simulate_finish_times(self, starts: Array) -> Array:
         """Simulate one allreduce.
 
         Args:
@@ -161,7 +165,7 @@ class Collective:
         Returns:
             Each rank's finish time.
         """
-        return starts if self.cluster.workers == 1 else self._step.finish(starts)
+        return starts if self.cluster.workers == 1 else self._step.simulate_finish_times(starts)
 
     @property
     def sent_bytes(self) -> float:
@@ -169,9 +173,9 @@ class Collective:
         return self._step.sent_bytes if self.cluster.workers > 1 else 0.0
 
     def _build_allreduce_simulator(self, nbytes: float) -> CollectiveStep:
-        cluster, size, hosts = self.cluster, self.cluster.workers, Hosts.of(self.cluster.hosts)
+        cluster, size, hosts = self.cluster, self.cluster.workers, Hosts.from_host_names(self.cluster.hosts)
         if self.algorithm == "shared":
-            return TimedSharedMemory(cluster, nbytes)
+            return SharedMemoryAllreduceSimulator(cluster, nbytes)
         schedules = ALLREDUCE | {
             "hierarchical": HierarchicalSchedule(hosts),
             "hierarchical_sliced": _build_hierarchical_schedule(hosts),
@@ -188,7 +192,9 @@ class Collective:
         segment = max(1, int(segment_bytes / ITEM_BYTES))
         cost = COSTS.get(self.algorithm)
         formula = cost and partial(cost, size, count * ITEM_BYTES, cluster.link, segment * ITEM_BYTES)
-        return TimedSchedule(schedule, cluster, count, segment, ITEM_BYTES, formula, schedule in ROTATIONAL)
+        return CollectiveScheduleSimulator(
+            schedule, cluster, count, segment, ITEM_BYTES, formula, schedule in ROTATIONAL
+        )
 
 
 def _build_hierarchical_schedule(hosts: Hosts) -> CollectiveSchedule:

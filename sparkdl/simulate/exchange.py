@@ -11,7 +11,7 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.schedules import RingAllgather, chunk_bounds
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.base import SimulatedOutcome, SimulationInputs
-from sparkdl.simulate.collective import Collective, CollectiveStep, TimedSchedule
+from sparkdl.simulate.collective import Collective, CollectiveScheduleSimulator, CollectiveStep
 
 __all__ = ["build_reduction_collectives", "direct_reduce_scatter", "message_bytes", "simulate_synchronous_training"]
 
@@ -54,13 +54,15 @@ def build_reduction_collectives(
         return [lengths, messages, rest_sum]
     chunk = compressor.nbytes(math.ceil(setting.trainable_parameter_count * share / size), setting.itemsize)
     # One element stands for a chunk: all have the same length.
-    scatter = TimedSchedule(direct_reduce_scatter, cluster, size, 1, chunk, rotational=True)
+    scatter = CollectiveScheduleSimulator(direct_reduce_scatter, cluster, size, 1, chunk, rotational=True)
     return [scatter, _build_allgather(setting, chunk), rest_sum]
 
 
-def _build_allgather(setting: SimulationInputs, nbytes: float) -> TimedSchedule:
+def _build_allgather(setting: SimulationInputs, nbytes: float) -> CollectiveScheduleSimulator:
     """Build a simulated ring allgather of `nbytes` per rank."""
-    return TimedSchedule(RingAllgather(), setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True)
+    return CollectiveScheduleSimulator(
+        RingAllgather(), setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True
+    )
 
 
 def simulate_synchronous_training(
@@ -70,10 +72,10 @@ def simulate_synchronous_training(
     size, count = setting.cluster.workers, -(-setting.steps // period)
     clocks, waited = np.zeros(size), 0.0
     for _ in range(count):
-        clocks = clocks + setting.draw(period).sum(axis=0)
+        clocks = clocks + setting.sample_compute_times(period).sum(axis=0)
         waited += float(clocks.max() - clocks.mean())
         for part in parts:
-            clocks = part.finish(clocks)
+            clocks = part.simulate_finish_times(clocks)
     sent = sum(part.sent_bytes for part in parts) / period if size > 1 else 0.0
     staleness = np.arange(period if size > 1 else 1)  # a single worker is never stale
     return SimulatedOutcome(size * count * period, float(clocks.max()), sent, staleness, waited / (count * period))

@@ -13,10 +13,10 @@ from sparkdl.comm.gossip import Bipartite, Ring, Topology
 from sparkdl.comm.schedules import tree_broadcast
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
-from sparkdl.simulate.collective import TimedSchedule
+from sparkdl.simulate.collective import CollectiveScheduleSimulator
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
 from sparkdl.simulate.exchange import SCALARS_BYTES, message_bytes
-from sparkdl.simulate.lockstep import build_shift_step, compute_finish_times
+from sparkdl.simulate.lockstep import build_ring_shift_round, compute_finish_times
 from sparkdl.simulate.ports import PortAvailability
 
 __all__ = ["SimulatedAsyncGossip", "SimulatedGossip"]
@@ -43,16 +43,16 @@ class SimulatedGossip(SimulatedMode):
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         size, decision = setting.cluster.workers, None
         if self.listen and size > 1:
-            decision = TimedSchedule(tree_broadcast, setting.cluster, 1, 1, 1)
+            decision = CollectiveScheduleSimulator(tree_broadcast, setting.cluster, 1, 1, 1)
         clocks, messages, waited = np.zeros(size), 0, 0.0
         nbytes = message_bytes(setting, self.compressor)[0]
-        for step, seconds in enumerate(setting.draw(setting.steps), 1):
+        for step, seconds in enumerate(setting.sample_compute_times(setting.steps), 1):
             clocks = starts = clocks + seconds
             if step % self.period == 0:
                 clocks, count = self._simulate_round(setting, clocks, step // self.period, nbytes)
                 messages += count
             if decision is not None and step % self.listen == 0:
-                clocks = decision.finish(clocks)
+                clocks = decision.simulate_finish_times(clocks)
             exposed = clocks - starts
             waited += float(exposed.mean() - exposed.min())
         sent = messages * nbytes / (size * setting.steps)
@@ -66,7 +66,7 @@ class SimulatedGossip(SimulatedMode):
         cluster, size = setting.cluster, setting.cluster.workers
         first = self.topology(round_, 0, size).targets
         if self.topology.rotational and size * len(first) > MAX_MESSAGES:
-            rows = [build_shift_step(shift, nbytes, cluster) for shift in first]
+            rows = [build_ring_shift_round(shift, nbytes, cluster) for shift in first]
             return compute_finish_times(rows, clocks), size * len(first)
         lengths = (nbytes,) if isinstance(self.compressor, Uncompressed) else (SCALARS_BYTES / 2, nbytes)
         sends = [
@@ -94,9 +94,9 @@ class SimulatedAsyncGossip(SimulatedMode):
 
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         size, period, steps = setting.cluster.workers, self.period, -(-setting.steps // self.period)
-        seconds = setting.draw(steps * period).reshape(steps, period, size).sum(axis=1)
+        seconds = setting.sample_compute_times(steps * period).reshape(steps, period, size).sum(axis=1)
         ports = PortAvailability(setting.cluster, np.zeros(size))
-        active = [rank for rank in range(size) if self.pairs.active(rank) and size > 1]
+        active = [rank for rank in range(size) if self.pairs.initiates_exchanges(rank) and size > 1]
         ends = seconds.sum(axis=0)  # final for passive and unpaired workers
         # (earliest start, sender, receiver, the active worker's round)
         heap = [(float(seconds[0, a]), a, self._choose_peer(0, a, size), 0) for a in active]
@@ -108,7 +108,7 @@ class SimulatedAsyncGossip(SimulatedMode):
                 continue
             ports.reserve_for_message(sender, receiver, start, setting.nbytes, reduced=True)
             now = ports.into[receiver]
-            if self.pairs.active(sender):
+            if self.pairs.initiates_exchanges(sender):
                 heapq.heappush(heap, (now, receiver, sender, step))
             elif step + 1 < steps:
                 peer = self._choose_peer(step + 1, receiver, size)
@@ -120,6 +120,6 @@ class SimulatedAsyncGossip(SimulatedMode):
         return SimulatedOutcome(float(rates.sum()), 1.0, sent, np.zeros(1), 0.0)
 
     def _choose_peer(self, step: int, rank: int, size: int) -> int:
-        peer = self.pairs.peer(step, rank, size)
+        peer = self.pairs.draw_partner(step, rank, size)
         assert peer is not None
         return peer

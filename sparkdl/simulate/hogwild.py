@@ -19,7 +19,7 @@ class SimulatedSharedMemory(SimulatedMode):
     """
 
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
-        ends = setting.draw(setting.steps).cumsum(axis=0)
+        ends = setting.sample_compute_times(setting.steps).cumsum(axis=0)
         starts = np.vstack([np.zeros(setting.cluster.workers), ends[:-1]])
         written = np.sort(ends, axis=None)
         behind = np.searchsorted(written, ends) - np.searchsorted(written, starts, side="right")

@@ -14,13 +14,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.schedules import ring_schedule, segmented_ring_schedule
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, materialize_steps
+from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
 from sparkdl.simulate.cluster import Cluster
 
 __all__ = [
     "ROTATIONAL",
     "VectorizedScheduleStep",
-    "build_shift_step",
+    "build_ring_shift_round",
     "compute_finish_times",
     "vectorize_schedule",
     "vectorize_symmetric_schedule",
@@ -71,14 +71,14 @@ def vectorize_symmetric_schedule(
         )
 
     rounds = []
-    for (send,), (recv,) in materialize_steps(schedule, 0, cluster.workers, count, segment):
+    for (send,), (recv,) in list_schedule_steps(schedule, 0, cluster.workers, count, segment):
         rounds.append(
             build_communication_round(send.peer, recv.peer, (send.stop - send.start) * itemsize, recv.how != "copy")
         )
     return rounds
 
 
-def build_shift_step(shift: int, nbytes: float, cluster: Cluster) -> VectorizedScheduleStep:
+def build_ring_shift_round(shift: int, nbytes: float, cluster: Cluster) -> VectorizedScheduleStep:
     """Build a simulated round in which each rank r sends `nbytes` to rank r + shift, which adds them to its own."""
     ranks = np.arange(cluster.workers)
     to, source = (ranks + shift) % cluster.workers, (ranks - shift) % cluster.workers

@@ -10,7 +10,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.simulate.base import ComputePerUpdate, SimulatedMode, SimulatedOutcome, SimulationInputs
-from sparkdl.simulate.buckets import BACKWARD_FRACTION, BucketedSum, tune_bucket_size
+from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
 from sparkdl.simulate.collective import Collective
 from sparkdl.simulate.exchange import SCALARS_BYTES
 
@@ -115,21 +115,27 @@ class SimulatedPipeline(SimulatedMode):
         message_s = link.alpha + self.message_bytes * link.beta if self.message_bytes and stages > 1 else 0.0
         replica_group = replace(cluster, workers=replicas, per_host=max(1, cluster.per_host // parts))
         group_setting = setting._replace(cluster=replica_group)
-        reduction = BucketedSum.of(group_setting, "rabenseifner", self.bucket_bytes, self.compressor, 1 / parts)
+        reduction = SimulatedBucketedAllreduce.from_simulation_inputs(
+            group_setting, "rabenseifner", self.bucket_bytes, self.compressor, 1 / parts
+        )
         used = replace(cluster, workers=replicas * parts)
         scalar_sums = [
             Collective("recursive_doubling", replica_group if self.asynchronous else used, SCALARS_BYTES)
         ] * 2
         clocks, waited = np.zeros(used.workers), 0.0
-        for seconds in setting.draw(setting.steps):
+        for seconds in setting.sample_compute_times(setting.steps):
             own = seconds[: used.workers]
             slowest = own.reshape(replicas, parts).max(axis=1)
             ends = clocks + np.repeat(self._minibatch_seconds(slowest, stages, count, message_s), parts)
             waited += float(ends.max() - (clocks + own).mean())
             last_s = slowest * BACKWARD_FRACTION / count  # backward time of one microbatch
-            ends = np.repeat(reduction.finish(ends[::parts], last_s), parts)
+            ends = np.repeat(reduction.simulate_finish_times(ends[::parts], last_s), parts)
             for part in scalar_sums:
-                ends = np.repeat(part.finish(ends[::parts]), parts) if self.asynchronous else part.finish(ends)
+                ends = (
+                    np.repeat(part.simulate_finish_times(ends[::parts]), parts)
+                    if self.asynchronous
+                    else part.simulate_finish_times(ends)
+                )
             clocks = ends
         sent = reduction.sent_bytes + sum(part.sent_bytes for part in scalar_sums)
         sent += 2 * count * self.message_bytes * (stages - 1) / stages

@@ -14,7 +14,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.cluster import Cluster
 
-__all__ = ["PortAvailability", "finish_times"]
+__all__ = ["PortAvailability", "simulate_collective_finish_times"]
 
 
 class PortAvailability:
@@ -44,7 +44,7 @@ class PortAvailability:
             self.host_out[self.hosts[a]] = self.host_in[self.hosts[b]] = end
 
 
-def finish_times(
+def simulate_collective_finish_times(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
 ) -> list[float]:
     """Simulate each rank's sends and receives in a collective, and return the time at which each rank finishes."""

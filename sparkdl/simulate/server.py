@@ -269,6 +269,6 @@ class _ParameterServerSimulator:
     def _schedule_worker_compute(self, now: float, rank: int) -> None:
         push_count, self.push_count[rank] = self.push_count[rank], self.push_count[rank] + 1
         if push_count == len(self.seconds):
-            drawn = self.setting.draw(self.pushes * self.window)
+            drawn = self.setting.sample_compute_times(self.pushes * self.window)
             self.seconds.extend(drawn.reshape(self.pushes, self.window, self.size).sum(axis=1))
         heapq.heappush(self.events, (now + float(self.seconds[push_count][rank]), rank, COMPUTED))

@@ -11,7 +11,7 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
 from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
-from sparkdl.simulate.buckets import BACKWARD_FRACTION, BucketedSum, tune_bucket_size
+from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
 from sparkdl.simulate.collective import Collective
 from sparkdl.simulate.exchange import SCALARS_BYTES, build_reduction_collectives, simulate_synchronous_training
 
@@ -49,7 +49,9 @@ class SimulatedAllReduce(SimulatedMode):
             )
         if self.bucket_bytes is None:
             return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
-        return _simulate_allreduce_during_backward(setting, BucketedSum.of(setting, self.algorithm, self.bucket_bytes))
+        return _simulate_allreduce_during_backward(
+            setting, SimulatedBucketedAllreduce.from_simulation_inputs(setting, self.algorithm, self.bucket_bytes)
+        )
 
 
 @dataclass(frozen=True)
@@ -113,7 +115,7 @@ class SimulatedThroughDriver(SimulatedMode):
         levels = setting.cluster.hosts[-1].bit_length() + 1
         block = min(n, BROADCAST_BLOCK_BYTES)
         out_s = levels * (link.alpha + block * link.beta) + (n - block) * link.beta
-        seconds = setting.draw(rounds * period).reshape(rounds, period, size).sum(axis=1)
+        seconds = setting.sample_compute_times(rounds * period).reshape(rounds, period, size).sum(axis=1)
         slowest = seconds.max(axis=1)
         total = float(slowest.sum()) + rounds * (out_s + self._estimate_reduction_seconds(depth, setting))
         # Up the tree from every node but the driver, and out to every host.
@@ -129,14 +131,16 @@ class SimulatedThroughDriver(SimulatedMode):
         return depth * (self.stage_s + fan_in * vector_s)
 
 
-def _simulate_allreduce_during_backward(setting: SimulationInputs, reduction: BucketedSum) -> SimulatedOutcome:
+def _simulate_allreduce_during_backward(
+    setting: SimulationInputs, reduction: SimulatedBucketedAllreduce
+) -> SimulatedOutcome:
     """Simulate training in which gradient buckets are reduced during the backward pass."""
     size = setting.cluster.workers
     clocks, waited = np.zeros(size), 0.0
-    for seconds in setting.draw(setting.steps):
+    for seconds in setting.sample_compute_times(setting.steps):
         ends = clocks + seconds
         waited += float(ends.max() - ends.mean())
-        clocks = reduction.finish(ends, seconds * BACKWARD_FRACTION)
+        clocks = reduction.simulate_finish_times(ends, seconds * BACKWARD_FRACTION)
     return SimulatedOutcome(
         size * setting.steps, float(clocks.max()), reduction.sent_bytes, np.zeros(1), waited / setting.steps
     )

@@ -14,16 +14,23 @@ from safetensors.numpy import load, save
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["compute_checksum", "pack", "read_metadata", "select_by_prefix", "unpack", "verify_checksum"]
+__all__ = [
+    "compute_checksum",
+    "from_safetensors",
+    "read_metadata",
+    "select_by_prefix",
+    "to_safetensors",
+    "verify_checksum",
+]
 
 
-def pack(tensors: Mapping[str, Array], *, metadata: dict[str, str] | None = None) -> bytes:
+def to_safetensors(tensors: Mapping[str, Array], *, metadata: dict[str, str] | None = None) -> bytes:
     """Serialize named arrays and optional string metadata in the safetensors format."""
     data: bytes = save({name: np.ascontiguousarray(t) for name, t in tensors.items()}, metadata)
     return data
 
 
-def unpack(data: bytes) -> dict[str, Array]:
+def from_safetensors(data: bytes) -> dict[str, Array]:
     """Deserialize safetensors bytes into new arrays, in arbitrary order. Raise ValueError if they are invalid."""
     try:
         tensors: dict[str, Array] = load(data)

@@ -37,7 +37,7 @@ class Auto:
         Returns:
             The data shard that each rank reads, if any.
         """
-        return Placement.of(workers)
+        return Placement.from_rank_count(workers)
 
     def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
         """Choose the strategy and the worker count for a cluster.

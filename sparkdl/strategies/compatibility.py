@@ -298,7 +298,7 @@ def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:
         return
     sparse = replace(task.training, embedding_updates="sparse")
     violated = next(find_conflicts(TrainingSetup(strategy, sparse)), None)
-    if violated is None or replace(task, training=replace(sparse, virtual_workers=None)).tables is None:
+    if violated is None or replace(task, training=replace(sparse, virtual_workers=None)).sparse_embeddings is None:
         return
     cause = violated[1] if violated[1] is not SPARSE else violated[0].option
     log.warning(

@@ -18,7 +18,7 @@ from sparkdl.fields import NATURAL
 from sparkdl.strategies.model_parallel import ModelParallel
 from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Partitioning
-from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
+from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, PipelineStageRunner
 from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
 from sparkdl.strategies.parameter_server.weights import Damping
@@ -78,9 +78,11 @@ class _ModelReplicaTrainer(WorkerSteps):
         stage = partitioning.build_stage(*grid.get_coordinates(rank)[1:])
         self._replica = Subgroup(context.comm, range(rank - rank % width, rank - rank % width + width))
         self._tensor_group = Subgroup(context.comm, grid.get_tensor_parallel_ranks(rank))
-        self._replicated = [slice(s.start, s.stop) for s in stage.parts[0]] if grid.tensor > 1 else []
+        self._replicated = (
+            [slice(s.start, s.stop) for s in stage.replicated_and_sharded_tensors[0]] if grid.tensor > 1 else []
+        )
         channels = StageChannels.connect(grid, rank, context.new_group, ring=partitioning.chunks > 1)
-        self._passes = StagePasses(partitioning, stage, context, channels, lambda path: None)
+        self._passes = PipelineStageRunner(partitioning, stage, context, channels, lambda path: None)
         rank_groups = [grid.get_data_parallel_ranks(first) for first in range(width)]
         self._server_group = ParameterServerGroup(servers, context, rank_groups, stage.layout, self._compute_gradient)
 
@@ -88,7 +90,7 @@ class _ModelReplicaTrainer(WorkerSteps):
         allreduce(self.context.comm, vec, algorithm="tree")
 
     def parameters(self) -> Array:
-        return self._sync_replicated_parameters(self._server_group.pull_all())
+        return self._sync_replicated_parameters(self._server_group.pull_all_weights())
 
     def optimizer_state(self) -> Mapping[str, Array]:
         return self._server_group.node.optimizer_state()
@@ -104,7 +106,7 @@ class _ModelReplicaTrainer(WorkerSteps):
 
     def close(self, error: BaseException | None = None) -> None:
         try:
-            for channel in self._passes.links.all():
+            for channel in self._passes.links.list_channels():
                 channel.close(error)
             self._server_group.node.close(error)
         finally:
@@ -123,7 +125,9 @@ class _ModelReplicaTrainer(WorkerSteps):
         """Run the replica's pipeline on one minibatch and write this rank's gradient sums into `out`."""
         self._sync_replicated_parameters(params)
         self._passes.data_s = 0.0
-        update = UpdatePasses(self._passes, out.gradient_and_buffer_sums, epoch, index, self._passes.division.recompute)
+        update = MinibatchForwardBackward(
+            self._passes, out.gradient_and_buffer_sums, epoch, index, self._passes.division.recompute
+        )
         update.run()
         totals = np.array([update.loss, update.weight, update.rows], np.float64)
         allreduce(self._replica, totals, algorithm="tree")
@@ -144,4 +148,4 @@ class _AsyncReplicaTrainer(_ModelReplicaTrainer, AsyncSteps):
     """Runs asynchronous training steps, in which a work queue assigns minibatches to idle model replicas."""
 
     def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
-        return self._server_group.update(epoch, index)
+        return self._server_group.train_minibatch(epoch, index)

@@ -61,10 +61,10 @@ class Hogwild(PeerStrategy):
         Returns:
             Whether the training state was restored.
         """
-        survivors.count(run)
+        survivors.restore_training_progress(run)
         run.params[...] = survivors.arrays[survivors.most_advanced_rank]["params"]
-        for name in set(survivors.names()) - {"params"}:
-            run.strategy_state[f"{BY_RANK}{name}"] = survivors.rows(name)
+        for name in set(survivors.list_array_names()) - {"params"}:
+            run.strategy_state[f"{BY_RANK}{name}"] = survivors.stack_rank_arrays(name)
         return True
 
     def steps(self, context: WorkerContext) -> WorkerSteps:

@@ -144,7 +144,7 @@ class PeerStrategy(ABC):
         Returns:
             The data shard that each rank reads, if any.
         """
-        return Placement.of(workers)
+        return Placement.from_rank_count(workers)
 
     def create_fallback(self) -> Any:
         """Return the strategy that trains through the driver when the workers cannot run together."""
@@ -209,7 +209,7 @@ class PeerStrategy(ABC):
         self.check(loop.task, wanted)
         if self.get_state_partitioning(loop.task, wanted) is not None:
             loop.run.move_to_disk()
-        with loop.fit_context(), ExitStack() as stack:
+        with loop.manage_fit_lifecycle(), ExitStack() as stack:
             while not _is_finished(loop):
                 failure = self._launch_workers(loop, shards, backend, restart, wanted)
                 if failure is None:
@@ -247,11 +247,11 @@ class PeerStrategy(ABC):
         run, size = loop.run, len(shards.handles)
         group = GroupId(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
         if run.step_in_epoch == 0:
-            run.epoch_metrics = loop.task.metrics.zeros()
+            run.epoch_metrics = loop.task.metrics.create_accumulator()
         arrays, values = run.state()
         # Every rank may have state of its own.
         limit = (size + 2) * sum(a.nbytes for a in arrays.values()) + size * OWN_VECTORS * run.params.nbytes
-        identity = Identity.of(size, size + 1, group.job_id, attempt, group.secret)
+        identity = Identity.from_job_credentials(size, size + 1, group.job_id, attempt, group.secret)
         network = attach_certificate(self.network)
         driver_options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         with ExitStack() as stack:
@@ -268,7 +268,11 @@ class PeerStrategy(ABC):
                 () if parts is None else parts.of_rank,
             )
             shared = stack.enter_context(backend.share(job))
-            partitions = [arrays.items()] if parts is None else [parts.take(k, arrays) for k in range(len(parts.parts))]
+            partitions = (
+                [arrays.items()]
+                if parts is None
+                else [parts.iter_partition_arrays(k, arrays) for k in range(len(parts.parts))]
+            )
             states = [{name: stack.enter_context(backend.share(a)) for name, a in part} for part in partitions]
             driver = DriverAddress(group, (backend.driver_host, coordinator.port), network)
             peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
@@ -280,7 +284,7 @@ class PeerStrategy(ABC):
 
     def _restore_state_for_restart(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
         """Set the training state to resume from, and log the restart."""
-        survivors = SurvivorStates.of(failure.survivors, loop.run, workers, loop.task.steps_per_epoch)
+        survivors = SurvivorStates.from_messages(failure.survivors, loop.run, workers, loop.task.steps_per_epoch)
         recovered = survivors is not None and self.recover(loop.run, survivors)
         loop.run.mark_rows_changed(None)  # survivors may have changed any row
         log.warning(

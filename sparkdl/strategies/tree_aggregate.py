@@ -75,7 +75,7 @@ class TreeAggregate:
         Returns:
             The data shard that each rank reads, if any.
         """
-        return Placement.of(workers)
+        return Placement.from_rank_count(workers)
 
     def plan(self, workers: int, slots: Slots) -> tuple[TreeAggregate, int]:
         """Return this strategy and the worker count unchanged, because the tasks need not run concurrently.
@@ -108,7 +108,7 @@ class TreeAggregate:
             shards: The training data, one shard per worker.
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
-        with loop.fit_context():
+        with loop.manage_fit_lifecycle():
             self.continue_training(loop, shards, backend)
 
     def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
@@ -120,13 +120,13 @@ class TreeAggregate:
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
         task, run = loop.task, loop.run
-        parts, nbytes = len(shards.handles), StepVector.length(task.model.layout) * run.params.itemsize
+        parts, nbytes = len(shards.handles), StepVector.compute_buffer_length(task.model.layout) * run.params.itemsize
         if task.training.virtual_workers is not None:
             nbytes *= max(map(len, list_subtrees_by_rank(task.training.virtual_workers, parts)))
         depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
         with backend.share(task) as shared:
             paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
-            loop.train(_TreeAggregateSteps(loop, shards, backend, shared, depth, *paces))
+            loop.run_remaining_epochs(_TreeAggregateSteps(loop, shards, backend, shared, depth, *paces))
 
 
 class JobOverheadMonitor:
@@ -166,21 +166,25 @@ class _TreeAggregateSteps(Steps):
 
     def step(self, epoch: int, index: int) -> Step:
         loop, started = self.loop, time.perf_counter()
-        with loop.span("job"), ExitStack() as stack:
-            with loop.span("broadcast"):
+        with loop.time_phase("job"), ExitStack() as stack:
+            with loop.time_phase("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
             plus = (
-                PartialResult.plus if loop.task.tables is None else functools.partial(_add_sparse_gradients, self.task)
+                PartialResult.plus
+                if loop.task.sparse_embeddings is None
+                else functools.partial(_add_sparse_gradients, self.task)
             )
             part = self.backend.tree_aggregate(self.shards, fn, plus, self.depth, self.pace).finalize_sums()
         loop.run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
-        with loop.span("update"):
+        with loop.time_phase("update"):
             working = _select_embedding_rows_of_gradient(loop.task, part)
             if working is None:
-                sums = apply_update(loop.task, loop.run, StepVector.over(loop.task.model.layout, part.vec))
+                sums = apply_update(loop.task, loop.run, StepVector.wrap_array(loop.task.model.layout, part.vec))
             else:
-                sums = working.update(loop.task, loop.run, StepVector.over(working.layout, part.vec))
+                sums = working.apply_optimizer_step(
+                    loop.task, loop.run, StepVector.wrap_array(working.layout, part.vec)
+                )
         self.fixed_cost.record_step_time(
             time.perf_counter() - started, part.work_s, loop.task.total_steps - loop.run.step
         )
@@ -218,7 +222,7 @@ def _compute_gradient(
 ) -> PartialResult:
     worker = get_cached_shard_worker(task.value, shard)
     return PartialResult.compute_with_usage(
-        shard.part, lambda: wrap_virtual_workers(worker).sums(params.value, epoch, step)
+        shard.part, lambda: wrap_virtual_workers(worker).compute_gradient_sums(params.value, epoch, step)
     )
 
 
@@ -227,13 +231,13 @@ def _add_sparse_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: Part
     working = _select_embedding_rows_of_gradient(task.value, a)
     assert working is not None
     assert b.rows is not None
-    return working.union_with_rows([b.rows]).sum(a, b)
+    return working.union_with_rows([b.rows]).add_sparse_gradients(a, b)
 
 
 def _select_embedding_rows_of_gradient(task: FitSpec, part: PartialResult) -> WorkingSet | None:
-    if task.tables is None or part.rows is None:
+    if task.sparse_embeddings is None or part.rows is None:
         return None
-    return WorkingSet(task.model, task.tables, part.rows)
+    return WorkingSet(task.model, task.sparse_embeddings, part.rows)
 
 
 def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle) -> PartialResult:

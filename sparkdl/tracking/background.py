@@ -26,11 +26,11 @@ class BackgroundQueue:
         self._calls: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
         threading.Thread(target=self._run_queued_calls, name=f"sparkdl-{name}", daemon=True).start()
 
-    def call(self, function: Callable[[], object]) -> None:
+    def submit(self, function: Callable[[], object]) -> None:
         """Queue a function without waiting for it. An exception is logged as a warning."""
         self._calls.put(function)
 
-    def ask(self, function: Callable[[], T], timeout_s: float) -> T:
+    def submit_and_wait(self, function: Callable[[], T], timeout_s: float) -> T:
         """Queue a function and wait for its result. Raise `concurrent.futures.TimeoutError` after `timeout_s`."""
         future: Future[T] = Future()
 

@@ -154,7 +154,7 @@ def package_model(model: TrainedModel, folder: Path, run_id: str | None = None, 
     files.mkdir(parents=True)
     modules = _list_custom_modules(model)
     manifest = json.dumps({"format_version": FORMAT_VERSION, "modules": modules}).encode()
-    for name, content in (model.files() | {MANIFEST: manifest}).items():
+    for name, content in (model.serialize_to_files() | {MANIFEST: manifest}).items():
         (files / name).write_bytes(content)
     code.mkdir()
     for package in {"sparkdl", *(name.partition(".")[0] for name in modules)}:

@@ -13,7 +13,11 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, Scorer
-from sparkdl.api.inference.session_zone import find_task_time_zone, list_zoned_columns, restore_session_time_zone
+from sparkdl.api.inference.session_zone import (
+    find_task_time_zone,
+    list_columns_with_time_zone,
+    restore_session_time_zone,
+)
 from sparkdl.api.sources import read_rows
 from sparkdl.errors import DataError
 
@@ -49,7 +53,7 @@ class MlflowModel:
             DataError: If a column is missing or a row is invalid.
         """
         model, zone = self.model, find_task_time_zone()
-        if zone is not None and len(rows) and (zoned := list_zoned_columns(model.data)):
+        if zone is not None and len(rows) and (zoned := list_columns_with_time_zone(model.data)):
             rows = pa.Table.from_batches(restore_session_time_zone(b, zoned, zone) for b in read_rows(rows, model.data))
         if not model.classes or (params or {}).get(PROBABILITY):
             return model.predict(rows)

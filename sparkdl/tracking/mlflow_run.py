@@ -181,7 +181,7 @@ class MlflowRun(Tracker):
         """Start the background thread and open a run, with a timeout because MLflow retries for many minutes."""
         self._background = BackgroundQueue("MLflow")
         try:
-            self.run_id = self._background.ask(
+            self.run_id = self._background.submit_and_wait(
                 partial(self._resume_or_create_run, run.settings, self.run_id), START_TIMEOUT_S
             )
         except Exception as e:
@@ -211,7 +211,7 @@ class MlflowRun(Tracker):
     def _queue_metrics(self, metrics: Mapping[str, Any], step: int) -> None:
         self._last_logged = time.monotonic()
         if self._background is not None:
-            self._background.call(partial(self._send_pending_metrics, _to_mlflow_metrics(metrics, step)))
+            self._background.submit(partial(self._send_pending_metrics, _to_mlflow_metrics(metrics, step)))
 
     def _send_pending_metrics(self, metrics: list[Any]) -> None:
         self._pending += metrics
@@ -224,10 +224,10 @@ class MlflowRun(Tracker):
         background, self._background = self._background, None
         if background is None:
             return
-        background.call(partial(self._send_pending_metrics, []))
+        background.submit(partial(self._send_pending_metrics, []))
         if reason:
-            background.call(partial(self._client.set_tag, self.run_id, tag, redact_text(reason)[:MAX_VALUE_LENGTH]))
-        background.call(partial(self._client.set_terminated, self.run_id, status))
+            background.submit(partial(self._client.set_tag, self.run_id, tag, redact_text(reason)[:MAX_VALUE_LENGTH]))
+        background.submit(partial(self._client.set_terminated, self.run_id, status))
         if not background.close(CLOSE_TIMEOUT_S):
             log.warning(
                 "MLflow did not respond within %g s; run %s may lack its last metrics", CLOSE_TIMEOUT_S, self.run_id

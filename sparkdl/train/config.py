@@ -139,7 +139,7 @@ class FitSpec:
             )
 
     @cached_property
-    def tables(self) -> SparseEmbeddings | None:
+    def sparse_embeddings(self) -> SparseEmbeddings | None:
         """The embedding tables that are updated sparsely, or None if all updates are dense."""
         t = self.training
         if (
@@ -148,7 +148,7 @@ class FitSpec:
             or not isinstance(self.optimizer, ElementwiseRule)
         ):
             return None
-        return SparseEmbeddings.of(self.model, t.batch_size * t.accumulate)
+        return SparseEmbeddings.find_in_model(self.model, t.batch_size * t.accumulate)
 
     @property
     def _num_minibatches(self) -> int:
@@ -156,7 +156,7 @@ class FitSpec:
         return -(-self.info.train_rows // self.training.batch_size)
 
     @property
-    def plan(self) -> BatchPlan:
+    def batch_plan(self) -> BatchPlan:
         """The assignment of rows to minibatches, which is identical on every worker."""
         t = self.training
         minibatches = (
@@ -167,7 +167,7 @@ class FitSpec:
     @property
     def steps_per_epoch(self) -> int:
         """Number of optimizer steps per epoch. With gradient accumulation, the last step may have fewer minibatches."""
-        return -(-self.plan.steps // self.training.accumulate)
+        return -(-self.batch_plan.steps // self.training.accumulate)
 
     def rows_in_update(self, index: int) -> int:
         """Return the number of rows that one optimizer step processes, summed over all workers.
@@ -175,7 +175,7 @@ class FitSpec:
         Args:
             index: Position of the step in the epoch, counted from 0.
         """
-        plan, k = self.plan, self.training.accumulate
+        plan, k = self.batch_plan, self.training.accumulate
         ends = (min(i * k, plan.steps) * plan.batch_size for i in (index, index + 1))
         start, stop = (min(end, plan.rows) for end in ends)
         return stop - start

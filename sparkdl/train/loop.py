@@ -56,7 +56,9 @@ class Loop:
         self._last_step_updates = 1
         run.epochs, run.steps_per_epoch = task.training.epochs, task.steps_per_epoch
         run.figures = self._list_history_columns()
-        run.marks = None if task.tables is None else DirtyRowTracker(task.model.layout, task.tables)
+        run.marks = (
+            None if task.sparse_embeddings is None else DirtyRowTracker(task.model.layout, task.sparse_embeddings)
+        )
         watched, metrics = (
             task.schedule.monitored_metric,
             self._list_metric_names(),
@@ -64,7 +66,7 @@ class Loop:
         if watched is not None and watched not in metrics:
             raise ConfigError(f"schedule.monitor must name a metric; got {watched!r}. Available: {', '.join(metrics)}.")
 
-    def span(self, name: str) -> AbstractContextManager[None]:
+    def time_phase(self, name: str) -> AbstractContextManager[None]:
         """Return a context manager that times the phase `name` if profiling is enabled.
 
         Args:
@@ -73,7 +75,7 @@ class Loop:
         return nullcontext() if self.profile is None else self.profile.span(name)
 
     @contextmanager
-    def fit_context(self) -> Iterator[None]:
+    def manage_fit_lifecycle(self) -> Iterator[None]:
         """Handle interrupts, call the callbacks' start and end hooks, and write the final checkpoint on exit."""
         with stop_on_interrupt(self.run):
             self.callbacks.begin(self.run)
@@ -85,8 +87,8 @@ class Loop:
             finally:
                 allocator.release_freed_memory()
             if self.checkpoints is not None:
-                self.callbacks.collect(self.run)
-                self.checkpoints.finish(self.run)
+                self.callbacks.store_callback_states(self.run)
+                self.checkpoints.save_final(self.run)
             self.callbacks.end(self.run)
 
     def fit(self, steps: Steps) -> None:
@@ -95,10 +97,10 @@ class Loop:
         Args:
             steps: The strategy's implementation of training steps and validation.
         """
-        with self.fit_context():
-            self.train(steps)
+        with self.manage_fit_lifecycle():
+            self.run_remaining_epochs(steps)
 
-    def train(self, steps: Steps) -> None:
+    def run_remaining_epochs(self, steps: Steps) -> None:
         """Run the remaining epochs without handling interrupts or calling the callbacks' start and end hooks.
 
         Args:
@@ -108,7 +110,7 @@ class Loop:
         while run.epoch < self.task.training.epochs and run.stop_reason is None:
             self._run_epoch(steps)
 
-    def step_end(self, logs: Mapping[str, float]) -> None:
+    def notify_step_end(self, logs: Mapping[str, float]) -> None:
         """Pass the logs of a completed update to the callbacks.
 
         Args:
@@ -116,7 +118,7 @@ class Loop:
         """
         self.callbacks.step_end(self.run, logs)
 
-    def epoch_end(self, record: Mapping[str, Any]) -> None:
+    def record_finished_epoch(self, record: Mapping[str, Any]) -> None:
         """Append a finished epoch's metrics to the training history and pass them to the callbacks.
 
         Args:
@@ -125,13 +127,15 @@ class Loop:
         self.run.history.append(record)
         self.callbacks.epoch_end(self.run, record)
 
-    def save(self) -> None:
+    def save_checkpoint_if_due(self) -> None:
         """Write a checkpoint if one is due after the last update or epoch."""
         if self.checkpoints is not None:
-            self.callbacks.collect(self.run)
-            (self.checkpoints.step_end if self.run.step_in_epoch else self.checkpoints.epoch_end)(
-                self.run, self._last_step_updates
-            )
+            self.callbacks.store_callback_states(self.run)
+            (
+                self.checkpoints.save_after_step_if_due
+                if self.run.step_in_epoch
+                else self.checkpoints.save_after_epoch_if_due
+            )(self.run, self._last_step_updates)
 
     def _list_metric_names(self) -> tuple[str, ...]:
         names = self.task.metrics.names
@@ -143,7 +147,7 @@ class Loop:
     def _run_epoch(self, steps: Steps) -> None:
         run = self.run
         if run.step_in_epoch == 0:
-            run.epoch_metrics, run.epoch_rows, run.epoch_seconds = self.task.metrics.zeros(), 0, 0.0
+            run.epoch_metrics, run.epoch_rows, run.epoch_seconds = self.task.metrics.create_accumulator(), 0, 0.0
         while run.step_in_epoch < self.task.steps_per_epoch:
             if not self._run_step(steps) or run.stop_reason is not None:
                 break
@@ -172,9 +176,9 @@ class Loop:
         run.step_in_epoch += step.updates
         self._last_step_updates = step.updates
         run.epoch_seconds += time.perf_counter() - started
-        self.step_end(self._build_step_logs(step.sums))
+        self.notify_step_end(self._build_step_logs(step.sums))
         if run.step_in_epoch < self.task.steps_per_epoch:
-            self.save()
+            self.save_checkpoint_if_due()
         return True
 
     def _build_step_logs(self, sums: StepSums) -> dict[str, float]:
@@ -192,7 +196,7 @@ class Loop:
         record |= task.metrics.results(steps.reduce_metric_sums(run.epoch_metrics))
         last = run.epoch + 1 == task.training.epochs
         if task.info.valid_rows and (last or (run.epoch + 1) % task.training.validate_every == 0):
-            with self.span("evaluate"):
+            with self.time_phase("evaluate"):
                 sums = steps.evaluate(run.params)
             record |= {f"val_{name}": value for name, value in task.metrics.results(sums).items()}
         record["lr"] = learning_rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
@@ -201,6 +205,6 @@ class Loop:
         record |= steps.collect_epoch_metrics()
         run.epoch, run.step_in_epoch = run.epoch + 1, 0
         task.schedule.observe(run.schedule_state, record)
-        self.epoch_end(record)
-        self.save()
+        self.record_finished_epoch(record)
+        self.save_checkpoint_if_due()
         steps.sync_stop_decision()

@@ -136,7 +136,7 @@ class TrainState:
         rows = arrays.get(ROWS)
         if rows is not None:
             assert self.marks is not None
-            arrays = self.marks.of(rows).put(arrays, self.state().arrays)
+            arrays = self.marks.build_row_selection(rows).merge_into_full_state(arrays, self.state().arrays)
         self.mark_rows_changed(rows)
         _copy_array_in_place(self.params, arrays["params"])
         for name, slot in select_by_prefix("opt/", arrays).items():
@@ -157,7 +157,7 @@ class TrainState:
 
     def changed_rows(self) -> EmbeddingRowSelection | None:
         """Return the embedding rows modified since the last snapshot, or None if they are unknown."""
-        return None if self.marks is None else self.marks.changed()
+        return None if self.marks is None else self.marks.get_changed_rows()
 
     def record_job_usage(
         self, shares: Mapping[int, tuple[str, Usage]], seconds: float, *, kernels: Mapping[int, KernelStatus] = {}

@@ -93,7 +93,7 @@ def apply_update(
     lr, grad_norm = learning_rate(task, run), 0.0
     own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
     if sums.weight > 0:
-        mean = sums.mean() if mean is None else mean
+        mean = sums.average_gradient_in_place() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm)
         if check_finite_update(task, run, sums.loss, grad_norm):
             if own.step is None:

@@ -91,7 +91,9 @@ def distill(
     settings = {"loss": unwrap_loss(loss)} | settings
     fit_settings = FitSettings(net, training=training, **settings)
     requested = resolve_component("strategy", strategy) or Auto()
-    check_compatibility(requested, training, optimizer=fit_settings.chosen.optimizer, net=net, distillation=True)
+    check_compatibility(
+        requested, training, optimizer=fit_settings.resolved_components.optimizer, net=net, distillation=True
+    )
     strategy, workers = requested.plan(workers, create_backend(data, workers, backend).slots())
     encoding: dict[str, Any] = {"labels": info.labels, "preprocess": info.preprocess, "info": info}
     placement = build_shard_placement(strategy, training)
@@ -100,9 +102,9 @@ def distill(
         executor,
         shards,
     ):
-        task, callbacks = fit_settings.task(shards.info, len(placement(len(shards.handles)).partition_ranks))
+        task, callbacks = fit_settings.build_fit_spec(shards.info, len(placement(len(shards.handles)).partition_ranks))
         task = replace(task, teacher=Teacher(teacher.model, teacher.params, temperature, soft))
-        task, run, _ = StartingPoint({}).begin(task, executor, None)
+        task, run, _ = StartingPoint({}).initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, strategy, shards, executor, callbacks)
         metrics = [_evaluate_on_validation_set(task, trained, shards, executor) for trained in (teacher, model)]
     sizes = teacher.model.layout.size, model.model.layout.size

@@ -31,7 +31,7 @@ from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.losses.regression import ScaledLoss
 from sparkdl.train import History
 
-__all__ = ["ensemble", "have_same_encoding"]
+__all__ = ["ensemble", "have_same_data_encoding"]
 
 
 def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
@@ -52,7 +52,7 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
     losses = [_unwrap_ensemble_loss(model.model.loss) for model in models]
     plain = [unwrap_loss(loss) for loss in losses]
     for i, model in enumerate(models):
-        if not have_same_encoding(model.data, first.data) or type(plain[i]) is not type(plain[0]):
+        if not have_same_data_encoding(model.data, first.data) or type(plain[i]) is not type(plain[0]):
             raise ConfigError(
                 f"Ensemble members must have the same features, preprocessing, classes and loss type; model {i} "
                 "differs from the first. Train them together, by fit_ensemble or in one search."
@@ -70,15 +70,15 @@ def ensemble(models: Sequence[TrainedModel]) -> TrainedModel:
         first.model.in_shape,
     )
     params = np.empty(combined.layout.size, first.params.dtype)
-    views = combined.layout.views(params)
+    views = combined.layout.view_by_name(params)
     for i, (member, model) in enumerate(zip(nets, models, strict=True)):
         inner = "" if member is model.model.net else f"{config_name_of(type(model.model.net))}_0/"
-        for name, values in model.model.layout.views(model.params).items():
+        for name, values in model.model.layout.view_by_name(model.params).items():
             views[f"concat_0/sequential_{i}/{config_name_of(type(member))}_0/{inner}{name}"][...] = values
     return TrainedModel(combined, params, first.data, first.metrics, History(), updates=sum(m.updates for m in models))
 
 
-def have_same_encoding(a: DataInfo, b: DataInfo) -> bool:
+def have_same_data_encoding(a: DataInfo, b: DataInfo) -> bool:
     """Return whether two datasets have the same features, preprocessing, target shape and classes."""
     same = (a.shape, a.target_shape, a.labels, a.spec.features) == (b.shape, b.target_shape, b.labels, b.spec.features)
     if a.spec.tags != b.spec.tags or (len(a.spec.label_columns) > 1 and a.spec.label != b.spec.label):

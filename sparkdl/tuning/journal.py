@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from sparkdl._compat import check_format_version, resolve_key
+from sparkdl._compat import check_format_version, translate_deprecated_key
 from sparkdl.config.settings import describe_differences
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
@@ -94,7 +94,7 @@ class Journal:
         self._best_files: dict[tuple[int, float], Mapping[str, bytes]] = {}
         self.records = self._read_records()
 
-    def add(self, record: TrialRecord, state: StateFiles | None = None) -> None:
+    def add_trial_record(self, record: TrialRecord, state: StateFiles | None = None) -> None:
         """Save a trial's result to the search's journal file, after first saving its checkpoint `state`, if any."""
         if state is not None:
             self._write_trial_folder(STATES, record.trial, state)
@@ -103,7 +103,7 @@ class Journal:
         text = {"format_version": FORMAT_VERSION, "about": dict(self._settings), "records": records}
         self._files.write_bytes(posixpath.join(self._folder, SEARCH), encode_checksummed_json(text, nan=True))
 
-    def state(self, source: tuple[int, float] | None) -> StateFiles | None:
+    def load_trial_checkpoint(self, source: tuple[int, float] | None) -> StateFiles | None:
         """Read a trial's checkpoint as a dict from file name to bytes, or return None if there is none.
 
         `source` identifies the checkpoint as (trial number, fraction of the total epochs).
@@ -119,7 +119,7 @@ class Journal:
         """Return the saved weights and history of one of the best trials, or None."""
         return self._best_files.get(trial.key) or self._read_trial_files(BEST, trial.key)
 
-    def prune(self, best: Sequence[Trial], over: bool = False) -> None:
+    def delete_unneeded_weights(self, best: Sequence[Trial], over: bool = False) -> None:
         """Delete the saved weights of all but the best trials.
 
         If `over` is true, the search has finished and all checkpoints are deleted too.
@@ -140,7 +140,7 @@ class Journal:
             stored = read_checksummed_json(self._files, path)
             check_format_version(stored, FORMAT_VERSION, f"The search journal {path}")
             stored_settings = {
-                resolve_key(key, warn=False): value for key, value in redact(dict(stored["about"])).items()
+                translate_deprecated_key(key, warn=False): value for key, value in redact(dict(stored["about"])).items()
             }
             records = [TrialRecord.from_json(record) for record in stored["records"]]
         except FileNotFoundError:

@@ -15,7 +15,7 @@ from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.tuning.journal import Journal, TrialRecord, rank_records
-from sparkdl.tuning.slots import TrialSlots
+from sparkdl.tuning.slots import TrialExecutor
 from sparkdl.tuning.trial_job import TrialOutcome
 
 __all__ = ["TrialScheduler"]
@@ -47,7 +47,7 @@ class TrialScheduler:
         self,
         journal: Journal,
         next_trial: NextTrial,
-        slots: TrialSlots,
+        slots: TrialExecutor,
         run: Callable[[Trial], TrialOutcome],
         files: Callable[[Trial, TrialOutcome], Mapping[str, bytes]],
         monitor: str,
@@ -71,7 +71,7 @@ class TrialScheduler:
         """Stop the search. Running trials are canceled, and run again if the search is resumed."""
         if self.stop_reason is None:
             self.stop_reason = reason  # set first, so that canceled trials are not recorded as failures
-            self.slots.stop()
+            self.slots.cancel_trials()
 
     def run_all(self, new_thread: Callable[..., threading.Thread]) -> None:
         """Run all trials. A first Ctrl-C stops the search cleanly, and a second one aborts it."""
@@ -120,7 +120,7 @@ class TrialScheduler:
         try:
             outcome = self._run(trial)
         except Exception as e:
-            outcome = TrialOutcome.failed(e)
+            outcome = TrialOutcome.from_error(e)
         if outcome.error is not None and self.stop_reason is None and not self._alive():
             raise TrainingError(f"The search cannot continue because Spark has stopped: {outcome.error}")
         return outcome
@@ -133,8 +133,8 @@ class TrialScheduler:
             best = [leader.trial for leader in self.rank_trials(record)[: self.best] if leader.score is not None]
             if outcome.error is None and trial in best:
                 self.journal.save_best(trial, self._files(trial, outcome))
-            self.journal.add(record, outcome.state)
-            self.journal.prune(best)
+            self.journal.add_trial_record(record, outcome.state)
+            self.journal.delete_unneeded_weights(best)
             self._running.remove(trial)
             self._finished.append(self._to_sampler_result(record))
             self._changed.notify_all()

@@ -17,7 +17,7 @@ from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, create_backend, to_tabular_spec
+from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
@@ -35,19 +35,19 @@ from sparkdl.resources import available_cpus
 from sparkdl.samplers import Distribution, Evolution, GridSearch, Sampler, Space, Trial
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
-from sparkdl.storage.tensors import pack
+from sparkdl.storage.tensors import to_safetensors
 from sparkdl.train import History, OnInterrupt, Training, propagate_signal
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
-from sparkdl.tuning.ensembles import ensemble, have_same_encoding
+from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
 from sparkdl.tuning.journal import Journal, TrialRecord, read_search_settings
 from sparkdl.tuning.results import SearchResult, format_trial_line
 from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.tuning.shard_cache import ShardCache, TrainingData
-from sparkdl.tuning.slots import ProcessSlots, ThreadSlots, TrialSlots
-from sparkdl.tuning.spark_slots import SparkSlots
+from sparkdl.tuning.slots import ProcessTrialExecutor, ThreadTrialExecutor, TrialExecutor
+from sparkdl.tuning.spark_slots import SparkTrialExecutor
 from sparkdl.tuning.trial_job import TrialOutcome
 from sparkdl.tuning.trials import HISTORY, TrialFactory
 
@@ -125,11 +125,19 @@ def search(
         >>> len(result.records)
         2
     """
-    trial_settings = TrialSettings.of(from_python(DataSpec, spec, "spec"), net, **settings)
+    trial_settings = TrialSettings.from_fit_arguments(from_python(DataSpec, spec, "spec"), net, **settings)
     algorithm = from_python(Sampler, sampler, "sampler") if isinstance(sampler, str | Mapping) else sampler
     path = None if folder is None else os.fspath(folder)
     tune = TuneConfig(
-        Space.of(space), algorithm or TuneConfig().sampler, monitor, mode, slots, workers, timeout_s, ensemble, path
+        Space.from_dict(space),
+        algorithm or TuneConfig().sampler,
+        monitor,
+        mode,
+        slots,
+        workers,
+        timeout_s,
+        ensemble,
+        path,
     )
     options: dict[str, Any] = {"valid": valid, "classes": classes, "weights": weights, "freeze": freeze}
     return run_search(trial_settings, tune, data, master=backend, on_trial=on_trial, on_interrupt="raise", **options)
@@ -232,11 +240,13 @@ def run_search(
         slots = _create_trial_executor(trials, backend, stack)
         run = TrialScheduler(
             journal,
-            tune.sampler.begin(trials.problem()),
+            tune.sampler.begin(trials.build_search_problem()),
             slots,
-            lambda trial: slots.run(*trials.job(trial, journal.state(trial.source))),
+            lambda trial: slots.run_trial(
+                *trials.build_training_job(trial, journal.load_trial_checkpoint(trial.source))
+            ),
             partial(_serialize_trial, trials),
-            trials.monitor,
+            trials.monitored_metric,
             tune.mode,
             tune.ensemble,
             on_trial or partial(_print_progress, ThrottledWriter(rare=not is_interactive())),
@@ -257,11 +267,11 @@ def _validate_and_adapt_settings_to_data(
     """Validate the search space, and adapt the label, loss and features to the columns of the data."""
     if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
         raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
-    settings.check(tune.space)
+    settings.validate_search_space(tune.space)
     spec, loss = resolve_targets(data, settings.data, settings.loss)
     settings = replace(settings, data=spec, loss=loss)
     if settings.model_preset is not None:
-        settings = replace(settings, data=to_tabular_spec(data, settings.data))
+        settings = replace(settings, data=expand_vector_features_in_spec(data, settings.data))
     return settings
 
 
@@ -288,17 +298,17 @@ def _prepare_data(trials: TrialFactory) -> DataInfo:
 
     Raise ConfigError if the metric that ranks the trials cannot be computed.
     """
-    info = trials.info(trials.settings)
-    if not info.valid_rows and trials.monitor.startswith("val_"):
+    info = trials.get_data_info(trials.settings)
+    if not info.valid_rows and trials.monitored_metric.startswith("val_"):
         raise ConfigError(
             "A search needs validation rows to compare trials. Set data.valid_fraction, or pass data as `valid`."
         )
     metrics = () if trials.baseline_fit_spec is None else trials.baseline_fit_spec.metrics.names
     names = [*metrics, *(f"val_{name}" for name in metrics if info.valid_rows)]
-    if names and trials.monitor not in names:
+    if names and trials.monitored_metric not in names:
         raise ConfigError(
             f"{trials.settings.format_option_name('monitor')} must name one of {', '.join(names)}; "
-            f"got {trials.monitor}."
+            f"got {trials.monitored_metric}."
         )
     return info
 
@@ -308,31 +318,34 @@ def _collect_settings_for_resume_check(trials: TrialFactory, info: DataInfo) -> 
     sampler = flatten_settings(**{"tune.sampler": trials.tune.sampler})
     sampler.pop("tune.sampler.trials", None)
     space = {f"tune.space.{key}": str(distribution) for key, distribution in trials.tune.space.distributions.items()}
-    rest = {"tune.monitor": trials.monitor, "tune.ensemble": trials.tune.ensemble, "data.rows": info.checksum}
+    rest = {"tune.monitor": trials.monitored_metric, "tune.ensemble": trials.tune.ensemble, "data.rows": info.checksum}
     return trials.settings.to_json() | sampler | space | rest
 
 
-def _create_trial_executor(trials: TrialFactory, backend: Backend, stack: ExitStack) -> TrialSlots:
+def _create_trial_executor(trials: TrialFactory, backend: Backend, stack: ExitStack) -> TrialExecutor:
     """Create the executor that runs trials on Spark tasks, processes or threads."""
     tune, shard_cache, free = trials.tune, trials.shard_cache, trials.free
     tasks = available_cpus() if free.tasks is None else free.tasks
     count = tune.slots or max(1, tasks // tune.workers)
     if isinstance(backend, BaseSparkBackend) and tune.workers == 1:
-        return stack.enter_context(SparkSlots(shard_cache, backend, count))
+        return stack.enter_context(SparkTrialExecutor(shard_cache, backend, count))
     if isinstance(backend, ProcessBackend) and tune.workers == 1:
-        processes = ProcessSlots(shard_cache, count)
-        stack.callback(processes.stop)
+        processes = ProcessTrialExecutor(shard_cache, count)
+        stack.callback(processes.cancel_trials)
         return processes
     if free.within == "process" and count > 1:
         stack.enter_context(single_threaded_blas())  # the trials already occupy all cores
-    return ThreadSlots(shard_cache, count, copies=free.within == "cluster")
+    return ThreadTrialExecutor(shard_cache, count, copies=free.within == "cluster")
 
 
 def _serialize_trial(trials: TrialFactory, trial: Trial, outcome: TrialOutcome) -> dict[str, bytes]:
     """Serialize a trial's weights and history."""
     assert outcome.params is not None
-    layout = trials.task(trial.values).model.layout
-    return {WEIGHTS: pack(layout.views(outcome.params)), HISTORY: History(outcome.history).to_json().encode()}
+    layout = trials.build_fit_spec(trial.values).model.layout
+    return {
+        WEIGHTS: to_safetensors(layout.view_by_name(outcome.params)),
+        HISTORY: History(outcome.history).to_json().encode(),
+    }
 
 
 def _build_search_result(trials: TrialFactory, scheduler: TrialScheduler) -> SearchResult | None:
@@ -347,10 +360,14 @@ def _build_search_result(trials: TrialFactory, scheduler: TrialScheduler) -> Sea
             return None
         shown = "; ".join(f"trial {record.trial.number}: {record.error}" for record in records[:MAX_SHOWN_FAILURES])
         raise TrainingError(f"All {len(records)} trials have failed. {shown}")
-    models = [trials.model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best]
-    scheduler.journal.prune(best, over=scheduler.stop_reason is None)
+    models = [trials.load_trained_model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best]
+    scheduler.journal.delete_unneeded_weights(best, over=scheduler.stop_reason is None)
     model = (
-        models[0] if len(models) == 1 else ensemble([m for m in models if have_same_encoding(m.data, models[0].data)])
+        models[0]
+        if len(models) == 1
+        else ensemble([m for m in models if have_same_data_encoding(m.data, models[0].data)])
     )
-    settings = trials.tables(best[0].values)
-    return SearchResult(model, tuple(records), trials.monitor, settings, scheduler.stop_reason, trials.given)
+    settings = trials.to_config_sections(best[0].values)
+    return SearchResult(
+        model, tuple(records), trials.monitored_metric, settings, scheduler.stop_reason, trials.baseline_hyperparameters
+    )

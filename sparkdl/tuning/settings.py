@@ -8,12 +8,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from sparkdl.api.training.presets import TabularRecipe, find_preset
+from sparkdl.api.training.presets import TabularRecipe, find_hyperparameter_preset
 from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, resolve_component, resolve_loss
 from sparkdl.codec import ConfigLocation
 from sparkdl.config import Config, ModelConfig, TrainingConfig, apply_overrides, from_python
 from sparkdl.config.changes import SECTIONS
-from sparkdl.config.choices import find_network_keys, get_parameter_defaults
+from sparkdl.config.choices import find_keys_defining_network, get_parameter_defaults
 from sparkdl.config.settings import Settings, flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError
@@ -53,7 +53,7 @@ class TrialSettings:
     python_errors: bool = field(default=True, kw_only=True, compare=False, repr=False)
 
     @classmethod
-    def of(
+    def from_fit_arguments(
         cls,
         spec: DataSpec,
         net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
@@ -106,7 +106,7 @@ class TrialSettings:
         Args:
             config: The parsed file. Its `model.weights` and `model.freeze` are not copied.
         """
-        chosen = {name: config.chosen(name) for name in ("loss", "optimizer", "schedule")}
+        chosen = {name: config.get_user_specified_section(name) for name in ("loss", "optimizer", "schedule")}
         model = replace(config.model, weights=None, freeze=())
         return cls(
             config.data.spec, model, **chosen, training=config.training, strategy=config.strategy, python_errors=False
@@ -132,7 +132,7 @@ class TrialSettings:
             updated = updated._override_config_section(section, keys)
         return updated
 
-    def check(self, space: Space) -> None:
+    def validate_search_space(self, space: Space) -> None:
         """Validate a search space against these settings.
 
         Args:
@@ -148,7 +148,7 @@ class TrialSettings:
     @property
     def model_preset(self) -> TabularRecipe | None:
         """The default architecture and training settings of the built-in "tabular" model, or None for other models."""
-        return find_preset(self.model) if isinstance(self.model, ModelConfig) else None
+        return find_hyperparameter_preset(self.model) if isinstance(self.model, ModelConfig) else None
 
     def get_builder_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Return the arguments, including defaults, of the function that builds the network.
@@ -212,7 +212,7 @@ def _apply_model_overrides(model: Any, keys: Mapping[str, Any], where: ConfigLoc
     """Apply "model.*" overrides, which change the builder's arguments or select another network."""
     if isinstance(model, ModelConfig):
         return apply_overrides("model", model, keys, where.source, python=where.python)
-    if "" in keys or {"name", "layers"} & {*find_network_keys(keys)}:
+    if "" in keys or {"name", "layers"} & {*find_keys_defining_network(keys)}:
         return apply_overrides("model", ModelConfig("mlp"), keys, where.source, python=where.python)
     if isinstance(model, Layer) or not callable(model):
         raise ConfigError(
@@ -230,5 +230,5 @@ def _bind_model_builder_arguments(
     if not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         for key in keys:
             if key not in parameters:
-                raise where.at("model").build_unknown_key_error(key, list(parameters)[2:])
+                raise where.locate_child("model").build_unknown_key_error(key, list(parameters)[2:])
     return functools.partial(build, **keys)

@@ -56,7 +56,9 @@ class ShardCache:
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack, self._lock = ExitStack(), threading.Lock()
 
-    def get(self, spec: DataSpec, placement: Callable[[int], Placement], copy: int = 0) -> tuple[Backend, Shards]:
+    def get_or_materialize(
+        self, spec: DataSpec, placement: Callable[[int], Placement], copy: int = 0
+    ) -> tuple[Backend, Shards]:
         """Return a trial's execution backend and preprocessed data shards, writing the shard files on first use.
 
         Args:
@@ -69,7 +71,10 @@ class ShardCache:
             for key, cached in self._cache:
                 if key == cache_key:
                     return cached
-            labels, preprocess = self._start.labels(self._classes), self._start.preprocess(spec.dtype)
+            labels, preprocess = (
+                self._start.merge_class_labels(self._classes),
+                self._start.get_saved_preprocessing(spec.dtype),
+            )
             encoding: dict[str, Any] = {
                 "labels": labels,
                 "preprocess": preprocess,
@@ -77,7 +82,7 @@ class ShardCache:
                 "info": self._start.known,
             }
             entry = self._stack.enter_context(
-                materialize_shards(self.data, self._start.spec(spec), **encoding, **self._options)
+                materialize_shards(self.data, self._start.apply_saved_scaling(spec), **encoding, **self._options)
             )
             self._cache.append((cache_key, entry))
             return entry

@@ -21,24 +21,24 @@ from sparkdl.train import INTERRUPTED, Callback, TrainState
 from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.trial_job import TrialJob, TrialOutcome
 
-__all__ = ["ProcessSlots", "ThreadSlots", "TrialSlots"]
+__all__ = ["ProcessTrialExecutor", "ThreadTrialExecutor", "TrialExecutor"]
 
 GRACE_S = 60.0  # a trial counts as hung after twice its timeout plus this
 
 
-class TrialSlots(Protocol):
+class TrialExecutor(Protocol):
     """Interface for running up to `count` hyperparameter trials at once, each submitted from its own thread."""
 
     @property
     def count(self) -> int: ...
-    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
+    def run_trial(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial on data prepared with `spec`. Raise TrainingError if its worker is lost."""
 
-    def stop(self) -> None:
+    def cancel_trials(self) -> None:
         """Cancel the running trials and reject new ones. The outcomes of canceled trials are undefined."""
 
 
-class ThreadSlots:
+class ThreadTrialExecutor:
     """Runs trials on threads of this process. A trial with several workers may use the cluster.
 
     With `copies`, each concurrent trial gets its own copy of the shards.
@@ -50,16 +50,16 @@ class ThreadSlots:
         for i in range(count):
             self._copies.put(i if copies else 0)
 
-    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
+    def run_trial(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial on the calling thread."""
         copy = self._copies.get()
         try:
-            backend, shards = self._shard_cache.get(spec, job.placement, copy)
+            backend, shards = self._shard_cache.get_or_materialize(spec, job.shard_placement, copy)
             return job(backend, shards, [_StopOnEvent(self._stopped)])
         finally:
             self._copies.put(copy)
 
-    def stop(self) -> None:
+    def cancel_trials(self) -> None:
         """Stop the running trials after their current step."""
         self._stopped.set()
 
@@ -75,7 +75,7 @@ class _StopOnEvent(Callback):
             run.stop(INTERRUPTED)
 
 
-class ProcessSlots:
+class ProcessTrialExecutor:
     """Runs trials in a pool of single-core local processes that last for the whole search."""
 
     def __init__(self, shard_cache: ShardCache, count: int) -> None:
@@ -85,21 +85,21 @@ class ProcessSlots:
         for _ in range(count):
             self._idle.put(None)
 
-    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
+    def run_trial(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial in an idle worker process, starting one if needed."""
-        shards = self._shard_cache.get(spec, job.placement)[1]
+        shards = self._shard_cache.get_or_materialize(spec, job.shard_placement)[1]
         worker = self._idle.get()
         try:
             if worker is None:
                 worker = self._start_worker()
-            return worker.run((job, shards), 2 * job.timeout_s + GRACE_S)
+            return worker.run_trial((job, shards), 2 * job.timeout_s + GRACE_S)
         except TrainingError:
             worker = None
             raise
         finally:
             self._idle.put(worker)
 
-    def stop(self) -> None:
+    def cancel_trials(self) -> None:
         """Kill all worker processes and reject new trials."""
         with self._lock:
             self._stopped = True
@@ -125,7 +125,7 @@ class _TrialProcess:
         self._process.start()
         child_end.close()  # so that the connection closes when the process exits
 
-    def run(self, work: Any, wait_s: float) -> TrialOutcome:
+    def run_trial(self, work: Any, wait_s: float) -> TrialOutcome:
         """Send a trial to the process and wait. Raise TrainingError if the process exits or times out."""
         dumps: Any = cloudpickle.dumps  # untyped; can pickle classes from scripts and notebooks
         try:

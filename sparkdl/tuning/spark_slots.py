@@ -26,14 +26,14 @@ from sparkdl.tuning.shard_cache import ShardCache
 from sparkdl.tuning.slots import GRACE_S
 from sparkdl.tuning.trial_job import TrialJob, TrialOutcome
 
-__all__ = ["SparkSlots", "localize_shard"]
+__all__ = ["SparkTrialExecutor", "copy_shard_to_local_disk"]
 
 PART_BYTES = 64 << 20  # size of one broadcast chunk
 
 BroadcastChunks = tuple[Any, ...]  # the broadcast chunks of a shard's files, in order
 
 
-class SparkSlots:
+class SparkTrialExecutor:
     """Runs each trial as an independent single-task Spark job.
 
     One executor writes the dataset as a single shard. Other hosts fetch its files by broadcast when their first trial
@@ -46,9 +46,9 @@ class SparkSlots:
         self._parts: dict[str, BroadcastChunks] = {}
         self._running, self._stopped = set[JobTracker](), False
 
-    def run(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
+    def run_trial(self, spec: DataSpec, job: TrialJob) -> TrialOutcome:
         """Run a trial as a Spark job, and cancel the job if it hangs."""
-        _, shards = self._shard_cache.get(spec, job.placement)
+        _, shards = self._shard_cache.get_or_materialize(spec, job.shard_placement)
         assert isinstance(shards, SparkShards)
         parts = self._broadcast_shard(shards)
         jobs, limit, timed_out = self._backend.create_job_tracker(), 2 * job.timeout_s + GRACE_S, threading.Event()
@@ -83,7 +83,7 @@ class SparkSlots:
                 with self._lock:
                     self._running.discard(jobs)
 
-    def stop(self) -> None:
+    def cancel_trials(self) -> None:
         """Cancel the Spark jobs of the running trials and reject new trials."""
         with self._lock:
             self._stopped = True
@@ -116,7 +116,7 @@ class SparkSlots:
         if self._backend.is_running:
             self._backend.run_tasks(partial(_remove_folders, folders), self.count)
 
-    def __enter__(self) -> SparkSlots:
+    def __enter__(self) -> SparkTrialExecutor:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -126,12 +126,14 @@ class SparkSlots:
 def _run_trial_in_spark_task(broadcast_job: Any, shard_chunks: BroadcastChunks, _: int) -> TrialOutcome:
     """Run one trial inside a Spark task."""
     job, handle = broadcast_job.value
-    outcome: TrialOutcome = job(LocalBackend(), LocalShards((localize_shard(handle, shard_chunks),), job.task.info, ""))
+    outcome: TrialOutcome = job(
+        LocalBackend(), LocalShards((copy_shard_to_local_disk(handle, shard_chunks),), job.task.info, "")
+    )
     exclude_modules_from_gc()
     return outcome
 
 
-def localize_shard(handle: ShardHandle, parts: Sequence[Any]) -> ShardHandle:
+def copy_shard_to_local_disk(handle: ShardHandle, parts: Sequence[Any]) -> ShardHandle:
     """Make a data shard available on this host, and return its description with local file paths.
 
     Missing files are written from `parts`, the broadcast chunks of their contents.

@@ -58,7 +58,7 @@ class TrialOutcome(NamedTuple):
     state: StateFiles | None = None
 
     @classmethod
-    def failed(cls, error: Exception) -> TrialOutcome:
+    def from_error(cls, error: Exception) -> TrialOutcome:
         """Create the outcome of a trial that raised `error`."""
         return cls(str(error) if isinstance(error, SparkdlError) else f"{type(error).__name__}: {error}")
 
@@ -94,7 +94,7 @@ class TrialJob:
     timeout_s: float = math.inf
 
     @property
-    def placement(self) -> Callable[[int], Placement]:
+    def shard_placement(self) -> Callable[[int], Placement]:
         """A function that takes the number of workers and returns which data partitions each worker reads."""
         return build_shard_placement(self.strategy, self.task.training)
 
@@ -107,11 +107,11 @@ class TrialJob:
             with tempfile.TemporaryDirectory(prefix="sparkdl-trial-", dir=resolve_scratch_folder("")) as folder:
                 return self._train(backend, shards, callbacks, folder)
         except Exception as e:  # a failed trial must not end the search
-            return TrialOutcome.failed(e)._replace(seconds=time.monotonic() - started)
+            return TrialOutcome.from_error(e)._replace(seconds=time.monotonic() - started)
 
     def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> TrialOutcome:
         started = time.monotonic()
-        task, run, _ = self.start.begin(self.task, backend, None, self.frozen)
+        task, run, _ = self.start.initialize_training_state(self.task, backend, None, self.frozen)
         saved = Checkpoints(LocalFiles(), folder, task.model.layout, every_epochs=None)
         if self.state:
             _write_checkpoint(self.state, os.path.join(folder, "step-00000000"))

@@ -23,7 +23,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
-from sparkdl.storage.tensors import unpack
+from sparkdl.storage.tensors import from_safetensors
 from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement
 from sparkdl.train import FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
@@ -57,7 +57,7 @@ class TrialFactory:
     frozen: tuple[str, ...] = ()
 
     @cached_property
-    def monitor(self) -> str:
+    def monitored_metric(self) -> str:
         """Name of the metric that ranks trials.
 
         Raises ConfigError if the trials use different loss functions and no common metric is available.
@@ -67,7 +67,9 @@ class TrialFactory:
             return self.tune.monitor
         varies_loss = any(key.partition(".")[0] == "loss" for key in self.tune.space.distributions)
         if recipe is not None:  # the metrics of version 1 do not depend on the loss, so they compare different ones
-            return recipe.monitor(self.settings.loss, version=1 if varies_loss else self.settings.data.defaults_version)
+            return recipe.choose_monitored_metric(
+                self.settings.loss, version=1 if varies_loss else self.settings.data.defaults_version
+            )
         if varies_loss:
             raise ConfigError(
                 f"Different losses are not comparable: set {self.settings.format_option_name('monitor')} to a metric "
@@ -82,12 +84,12 @@ class TrialFactory:
         None if the network needs an argument that only the search space supplies.
         """
         try:
-            return self.task({})
+            return self.build_fit_spec({})
         except TypeError:
             return None
 
     @cached_property
-    def given(self) -> dict[str, Any]:
+    def baseline_hyperparameters(self) -> dict[str, Any]:
         """The base configuration's value for each searched hyperparameter that it defines."""
         if self.baseline_fit_spec is None:
             return {}
@@ -104,37 +106,37 @@ class TrialFactory:
                     baseline[key] = functools.reduce(operator.getitem, name.split("."), table)
         return baseline
 
-    def job(self, trial: Trial, state: StateFiles | None) -> tuple[DataSpec, TrialJob]:
+    def build_training_job(self, trial: Trial, state: StateFiles | None) -> tuple[DataSpec, TrialJob]:
         """Return a trial's preprocessing settings and its training job, which resumes from the checkpoint `state`."""
         trial_settings, tune = self.settings.with_overrides(trial.values), self.tune
         settings, strategy = trial_settings.to_fit_settings(), self._choose_strategy(trial_settings)
         readers = len(self._choose_data_placement(trial_settings)(tune.workers).partition_ranks)
-        fit = (*settings.task(self.info(trial_settings), readers), strategy)
+        fit = (*settings.build_fit_spec(self.get_data_info(trial_settings), readers), strategy)
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
-        job = TrialJob(*fit, self.monitor, tune.mode, trial.share, state, trial.share < 1, **common)
+        job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
         return self._build_data_spec(trial_settings), job
 
-    def task(self, values: Values) -> FitSpec:
+    def build_fit_spec(self, values: Values) -> FitSpec:
         """Build the training setup for a trial's hyperparameters. Raise TypeError if a model argument is missing."""
         trial_settings = self.settings.with_overrides(values)
-        return trial_settings.to_fit_settings().task(self.info(trial_settings), 1)[0]
+        return trial_settings.to_fit_settings().build_fit_spec(self.get_data_info(trial_settings), 1)[0]
 
-    def info(self, trial_settings: TrialSettings) -> DataInfo:
+    def get_data_info(self, trial_settings: TrialSettings) -> DataInfo:
         """Return the dataset's metadata, such as shapes and classes, running the trial's preprocessing if needed."""
-        return self.shard_cache.get(self._build_data_spec(trial_settings), self._choose_data_placement(trial_settings))[
-            1
-        ].info
+        return self.shard_cache.get_or_materialize(
+            self._build_data_spec(trial_settings), self._choose_data_placement(trial_settings)
+        )[1].info
 
-    def model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:
+    def load_trained_model(self, values: Values, files: Mapping[str, bytes]) -> TrainedModel:
         """Rebuild a trial's trained model from its hyperparameters and saved files."""
-        task = self.task(values)
+        task = self.build_fit_spec(values)
         params = np.empty(task.model.layout.size, task.training.dtype)
-        copy_tensors_into(params, WEIGHTS, unpack(files[WEIGHTS]), task.model.layout)
+        copy_tensors_into(params, WEIGHTS, from_safetensors(files[WEIGHTS]), task.model.layout)
         history = History.from_json(files[HISTORY].decode())
         updates = int(history[-1]["step"])
         return TrainedModel(task.model, params, task.info, task.metrics.metrics, history, updates=updates)
 
-    def problem(self) -> SearchProblem:
+    def build_search_problem(self) -> SearchProblem:
         """Build the sampler's input: the search space, the seed and a description of the base network."""
         seed, layers = self.settings.training.settings.seed, tuple[Mapping[str, Any], ...]()
         if self.baseline_fit_spec is None:
@@ -148,27 +150,27 @@ class TrialFactory:
             layers = tuple(encode(layer) for layer in net.layers)
         return SearchProblem(self.tune.space, seed, layers=layers, work=self._count_forward_operations)
 
-    def tables(self, values: Values) -> dict[str, Any]:
+    def to_config_sections(self, values: Values) -> dict[str, Any]:
         """Return a trial's hyperparameters grouped by configuration section, such as {"optimizer": {"lr": 0.1}}."""
         trial_settings, tables = self.settings.with_overrides(values), dict[str, dict[str, Any]]()
-        for key, value in {**self.given, **values}.items():
+        for key, value in {**self.baseline_hyperparameters, **values}.items():
             section, _, name = key.partition(".")
             tables.setdefault(section, {})[name] = value
-        objects = _collect_config_sections(trial_settings, self.task(values))
+        objects = _collect_config_sections(trial_settings, self.build_fit_spec(values))
         for section in tables.keys() & {"optimizer", "schedule", "loss", "strategy"}:
             tables[section] = _serialize_non_default_options(section, objects[section], tables[section])
         if isinstance(trial_settings.model, ModelConfig) and "model" in tables and not trial_settings.model.layers:
             dumped = SCHEMA.dump(trial_settings.model, ModelConfig)
             tables["model"] = dumped | {k: v for k, v in tables["model"].items() if k and k not in dumped}
         recipe = self.settings.model_preset
-        if recipe is None or recipe.monitor(self.settings.loss) != self.monitor:
-            best = {"monitor": self.monitor} | ({} if self.tune.mode == "auto" else {"mode": self.tune.mode})
+        if recipe is None or recipe.choose_monitored_metric(self.settings.loss) != self.monitored_metric:
+            best = {"monitor": self.monitored_metric} | ({} if self.tune.mode == "auto" else {"mode": self.tune.mode})
             tables.setdefault("training", {})["best_model"] = best
         return {section: _expand_dotted_keys(tables[section]) for section in SECTIONS if section in tables}
 
     def _build_data_spec(self, trial_settings: TrialSettings) -> DataSpec:
         """Return the feature columns, preprocessing and validation split that a trial uses."""
-        return trial_settings.to_fit_settings().spec(trial_settings.data, self.shard_cache.held_out)
+        return trial_settings.to_fit_settings().adapt_data_spec(trial_settings.data, self.shard_cache.held_out)
 
     def _choose_strategy(self, trial_settings: TrialSettings) -> Strategy:
         """Choose a trial's distributed training strategy. One worker uses TreeAggregate, which needs no peers."""
@@ -180,7 +182,7 @@ class TrialFactory:
 
     def _count_forward_operations(self, values: Values) -> float | None:
         try:
-            model = self.task(values).model
+            model = self.build_fit_spec(values).model
         except ConfigError:
             return None
         return float(model.net.cost(model.in_shape).work)

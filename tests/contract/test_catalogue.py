@@ -92,7 +92,10 @@ def test_registries_are_complete(registry: dict[str, type], base: type) -> None:
 
 def test_initializers_are_registered() -> None:
     exported = {c for n, c in vars(nn.initializers).items() if dataclasses.is_dataclass(c) and n[0] != "_"}
-    never_stored = {nn.initializers.PerPosition, nn.initializers.PerBlock}  # created inside Layer.specs
+    never_stored = {
+        nn.initializers.PerPositionInitializer,
+        nn.initializers.BlockwiseInitializer,
+    }  # created inside Layer.specs
     assert set(codec.INITIALIZERS.values()) == exported - never_stored
 
 

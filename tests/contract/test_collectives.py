@@ -196,7 +196,7 @@ def test_results_are_bitwise_identical_on_all_ranks(size, op, dtype):
 
 @pytest.mark.parametrize("layout", ["aabb", "abab", "aaab", "abcd", "aaaa", "aabbcc", "aaabbc"])
 def test_hierarchical_allreduce_computes_the_mean(layout):
-    size, hosts = len(layout), Hosts.of(layout)
+    size, hosts = len(layout), Hosts.from_host_names(layout)
 
     def work(t):
         for count in (0, 1, size, 1000):

@@ -50,9 +50,9 @@ def run(case: LayerCase, dtype: str, rows: int, train: bool, compiled: bool, shi
     for array in (x, dy, params):
         array.flags.writeable = False
     with compiling(compiled):
-        p = layout.tree(params)
+        p = layout.view_by_layer(params)
         y, cache = case.layer.forward(p, x, Ctx(train=train, rng=np.random.default_rng(3)))
-        dx = case.layer.backward(p, cache, dy, layout.tree(g), Ctx(train=train))
+        dx = case.layer.backward(p, cache, dy, layout.view_by_layer(g), Ctx(train=train))
     return Result(y, dx, g)
 
 

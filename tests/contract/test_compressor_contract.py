@@ -334,7 +334,7 @@ def test_traffic_is_as_predicted(case: CompressorCase, size: int) -> None:
     if isinstance(c, compress.Threshold) or getattr(c, "warm_up", 0):
         return  # the message size depends on the values
     _, _, traffic = run_allreduces(case, size, 2, COUNT)
-    predicted = compress.break_even(c, COUNT, 8, size, SEGMENTS)
+    predicted = compress.estimate_compression_traffic(c, COUNT, 8, size, SEGMENTS)
     for of_rank in traffic:
         for step in of_rank:
             assert step.dense == int(predicted.dense)

@@ -13,7 +13,7 @@ from sparkdl import nn
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
-from sparkdl.strategies.parameter_server.factors import FactorCodec, GradientFactors, align_bounds_to_rows
+from sparkdl.strategies.parameter_server.factors import GradientFactors, LowRankGradientCodec, align_bounds_to_rows
 from sparkdl.train import Callback
 from tests.catalogue import LAYERS
 from tests.support.reference import blobs, mlp
@@ -175,10 +175,10 @@ def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[GradientFactors, np.nd
     factors = GradientFactors(layout, (0, *cuts, n))
     rng, vec = np.random.default_rng(1), np.zeros(n)
     vec[600:] = rng.standard_normal(n - 600)
-    factors.begin(vec)
+    factors.start_collecting(vec)
     x, dy = rng.standard_normal((rows, 20)), rng.standard_normal((rows, 30))
-    if not factors.take(layout.tree(vec)["dense_0"]["W"], x, dy):
-        layout.tree(vec)["dense_0"]["W"][...] += x.T @ dy
+    if not factors.try_store_factors(layout.view_by_layer(vec)["dense_0"]["W"], x, dy):
+        layout.view_by_layer(vec)["dense_0"]["W"][...] += x.T @ dy
     return factors, vec, x, dy
 
 
@@ -192,7 +192,7 @@ def test_codec_round_trip(rows: int, cuts: tuple[int, ...], most: int) -> None:
     assert (not vec[:600].any()) == (rows <= most)
     results = []
     for k, (start, stop) in enumerate(itertools.pairwise((0, *cuts, len(vec)))):
-        factors.codecs[k].add_into(out := np.zeros(stop - start), factors.message(k, vec[start:stop]))
+        factors.codecs[k].add_into(out := np.zeros(stop - start), factors.encode_for_server(k, vec[start:stop]))
         results.append(out)
     np.testing.assert_allclose(np.concatenate(results), expected, rtol=0, atol=1e-13)
     total = np.sqrt(float(vec @ vec) + factors.compute_squared_norm())
@@ -204,19 +204,19 @@ def test_codec_round_trip(rows: int, cuts: tuple[int, ...], most: int) -> None:
 @pytest.mark.parametrize("spoil", [lambda m: m[:-8], lambda m: np.append(m, np.zeros(8, np.uint8)), None])
 def test_malformed_messages_are_rejected(spoil: Any) -> None:
     factors, vec, *_ = taken(3)
-    message = factors.message(0, vec)
+    message = factors.encode_for_server(0, vec)
     if spoil is None:
         message[:8] = np.array([-2]).view(np.uint8)
     else:
         message = spoil(message)
-    with pytest.raises(ValueError, match=r"factored push .* must contain"):
+    with pytest.raises(ValueError, match=r"low-rank gradient .* must contain"):
         factors.codecs[0].add_into(np.zeros_like(vec), message)
 
 
 def test_only_weight_matrices_are_factored() -> None:
     factors, vec, x, dy = taken(3)
-    assert not factors.take(np.zeros((20, 30)), x, dy)
-    assert FactorCodec(()).encode(vec[:0], {}).size == 0
+    assert not factors.try_store_factors(np.zeros((20, 30)), x, dy)
+    assert LowRankGradientCodec(()).encode(vec[:0], {}).size == 0
 
 
 @pytest.mark.parametrize("case", [c for c in LAYERS if c.id.startswith("dense")], ids=lambda c: c.id)
@@ -236,9 +236,9 @@ def test_layer_forms_the_product_if_the_hook_declines(case: Any) -> None:
     grads = []
     for hook in (None, outer, lambda g, x, dy: False):
         ctx = nn.Ctx(train=True, rng=np.random.default_rng(0), exchange=nn.CommunicationHooks(outer=hook))
-        y, cache = case.layer.forward(layout.tree(params), x, ctx)
+        y, cache = case.layer.forward(layout.view_by_layer(params), x, ctx)
         grad = np.zeros(layout.size)
-        case.layer.backward(layout.tree(params), cache, np.ones_like(y), layout.tree(grad), ctx)
+        case.layer.backward(layout.view_by_layer(params), cache, np.ones_like(y), layout.view_by_layer(grad), ctx)
         grads.append(grad)
     assert asked
     np.testing.assert_array_equal(grads[1], grads[0])

@@ -11,8 +11,8 @@ from sparkdl.nn import Ctx, Layout, ParamSpec
 from sparkdl.nn.gradients import (
     add_gradient,
     add_product_to_gradient,
+    create_lazily_zeroed_gradients,
     get_accumulator,
-    wrap_accumulators,
     zero_untouched_gradients,
 )
 from tests.catalogue import LAYERS, LayerCase
@@ -29,9 +29,9 @@ def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None
     results = []
     for start in (0.0, np.nan):
         vec = np.full(layout.size, start)
-        g = wrap_accumulators(layout.tree(vec)) if np.isnan(start) else layout.tree(vec)
-        _, cache = case.layer.forward(layout.tree(params), x, Ctx(train=True, rng=np.random.default_rng(3)))
-        case.layer.backward(layout.tree(params), cache, dy, g, Ctx(train=True))
+        g = create_lazily_zeroed_gradients(layout.view_by_layer(vec)) if np.isnan(start) else layout.view_by_layer(vec)
+        _, cache = case.layer.forward(layout.view_by_layer(params), x, Ctx(train=True, rng=np.random.default_rng(3)))
+        case.layer.backward(layout.view_by_layer(params), cache, dy, g, Ctx(train=True))
         zero_untouched_gradients(g)
         results.append(vec)
     np.testing.assert_array_equal(*results)
@@ -42,13 +42,13 @@ def test_accumulator_overwrites_first_then_adds() -> None:
     a, b = rng.standard_normal((3, 5)), rng.standard_normal((5, 2))
     layout = Layout({name: ParamSpec((1, 3, 2), nn.Zeros()) for name in ("twice", "product", "first", "never")})
     vec = np.full(layout.size, np.nan)
-    g = wrap_accumulators(layout.tree(vec))
+    g = create_lazily_zeroed_gradients(layout.view_by_layer(vec))
     for _ in range(2):
         add_gradient(get_accumulator(g, "twice"), (a @ b)[None])
         add_product_to_gradient(get_accumulator(g, "product"), a, b)
     add_gradient(get_accumulator(g, "first"), (a @ b)[None])
     zero_untouched_gradients(g)
-    got = layout.views(vec)
+    got = layout.view_by_name(vec)
     np.testing.assert_allclose(got["twice"][0], 2 * a @ b)
     np.testing.assert_allclose(got["product"][0], 2 * a @ b)
     np.testing.assert_allclose(got["first"][0], a @ b)

@@ -66,7 +66,7 @@ def train(classes: int = 2, epochs: int = 3, **options: Any) -> sparkdl.TrainedM
 
 
 def tensors(model: sparkdl.TrainedModel) -> dict[str, bytes]:
-    return {name: a.tobytes() for name, a in model.model.layout.views(model.params).items()}
+    return {name: a.tobytes() for name, a in model.model.layout.view_by_name(model.params).items()}
 
 
 @pytest.mark.parametrize("threads", [1, 2])
@@ -77,7 +77,7 @@ def test_frozen_parameters_do_not_change(mode: str, threads: int, monkeypatch: p
         monkeypatch.setattr(cores, limit, value)
     model = train(strategy=MODES[mode], freeze=FROZEN)
     first = model.model.init(np.random.default_rng((0, 0)))
-    start = {name: a.tobytes() for name, a in model.model.layout.views(first).items()}
+    start = {name: a.tobytes() for name, a in model.model.layout.view_by_name(first).items()}
     same = {name for name, value in tensors(model).items() if value == start[name]}
     assert same == {n for n in start if n.startswith(("conv2d_1/", "batch_norm_2/"))} | {"dense_8/b"}
     assert model.evaluate(table())["accuracy"] > 0.7

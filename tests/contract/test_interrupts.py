@@ -51,13 +51,13 @@ def test_interrupt_tolerates_a_concurrent_close(kind: str, monkeypatch: pytest.M
         if kind == "inproc":
             pytest.skip("not applicable: threads need no wake event")
         heartbeat: Any = transports[0]._heartbeat  # type: ignore[attr-defined]
-        fail = heartbeat._fail
+        fail = heartbeat._record_first_failure
 
         def slowly(*args: Any) -> None:
             fail(*args)
             transports[0].close()
 
-        monkeypatch.setattr(heartbeat, "_fail", slowly)
+        monkeypatch.setattr(heartbeat, "_record_first_failure", slowly)
         transports[0].interrupt("the backward pass failed")
 
 

@@ -47,12 +47,14 @@ class Subject:
 
     def forward(self, vec: Array, x: Array, train: bool) -> tuple[Array, Any]:
         ctx = Ctx(train=train, rng=np.random.default_rng(3))  # the same draws in every pass
-        return self.layer.forward(self.layout.tree(vec), x, ctx)
+        return self.layer.forward(self.layout.view_by_layer(vec), x, ctx)
 
     def run(self, x: Array, dy: Array, train: bool = True, g: Array | None = None) -> Result:
         g = np.zeros_like(self.vec) if g is None else g
         y, cache = self.forward(self.vec, x, train)
-        dx = self.layer.backward(self.layout.tree(self.vec), cache, dy, self.layout.tree(g), Ctx(train=train))
+        dx = self.layer.backward(
+            self.layout.view_by_layer(self.vec), cache, dy, self.layout.view_by_layer(g), Ctx(train=train)
+        )
         return Result(y, dx, g)
 
 
@@ -91,7 +93,7 @@ def test_parameter_gradient_is_the_adjoint(case: LayerCase, train: bool) -> None
 @each_mode
 def test_outputs_are_bitwise_equal_without_cache(case: LayerCase, train: bool) -> None:
     s = Subject(case)
-    x, p = s.x(), s.layout.tree(s.vec)
+    x, p = s.x(), s.layout.view_by_layer(s.vec)
     y, _ = s.layer.forward(p, x, Ctx(train=train, rng=np.random.default_rng(3), keep=False))
     assert y.tobytes() == s.forward(s.vec, x, train)[0].tobytes()
 
@@ -131,7 +133,7 @@ def test_parameters_get_the_same_gradient_where_dx_is_not_wanted(case: LayerCase
     x, dy = s.x(), s.dy()
     x0, dy0, g = x.copy(), dy.copy(), np.zeros_like(s.vec)
     _, cache = s.forward(s.vec, x, train)
-    case.layer.backward(s.layout.tree(s.vec), cache, dy, s.layout.tree(g), Ctx(train=train, dx=False))
+    case.layer.backward(s.layout.view_by_layer(s.vec), cache, dy, s.layout.view_by_layer(g), Ctx(train=train, dx=False))
     assert np.array_equal(g, s.run(x0, dy0, train).g)
     assert np.array_equal(x, x0)
     assert np.array_equal(dy, dy0)
@@ -198,7 +200,7 @@ NORMS = [case for case in LAYERS if isinstance(case.layer, BatchNorm)]
 def test_buffers_get_rows_times_their_new_value(case: LayerCase, rows: int) -> None:
     s = Subject(case)
     x = s.x(rows)
-    added, old = s.layout.tree(s.run(x, s.dy(rows)).g), s.layout.tree(s.vec)
+    added, old = s.layout.view_by_layer(s.run(x, s.dy(rows)).g), s.layout.view_by_layer(s.vec)
     values, kept = x.reshape(-1, x.shape[-1]), case.layer.momentum
     mean = kept * old["mean"] + (1 - kept) * values.mean(axis=0)
     var = kept * old["var"] + (1 - kept) * values.var(axis=0, ddof=1) if len(values) > 1 else old["var"]

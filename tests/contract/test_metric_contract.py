@@ -30,7 +30,7 @@ def batch(case: MetricCase, rows: int = ROWS) -> tuple[Array, Array, Array]:
 
 def sums(case: MetricCase, z: Array, y: Array, w: Array | None) -> Array:
     metrics = MetricSet(case.loss, (case.metric,), case.out_shape)
-    acc = metrics.zeros()
+    acc = metrics.create_accumulator()
     metrics.update(acc, z, y, w)
     return acc
 

@@ -359,7 +359,7 @@ def test_nonfinite_gradients_raise_or_are_skipped() -> None:
         (
             lambda: ModelParallel(1, 2, split=("tanh_*",)),
             2,
-            r"names tanh_1, a Tanh that cannot be split, .* Remove it",
+            r"names tanh_1, a Tanh that cannot be split\. Remove it",
         ),
         (lambda: ModelParallel(1, 2, split=("lstm",)), 2, r"strategy\.split = \['lstm'\] matches none"),
         (lambda: ModelParallel(1, 10), 10, r"the network has no large one\. Raise strategy\.pipeline"),

@@ -21,7 +21,12 @@ from sparkdl.comm import (
 )
 from sparkdl.comm import arena_allreduce as shared_module
 from sparkdl.comm import rendezvous as rendezvous_module
-from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce, group_ranks_by_arena, is_small_vector, zeros
+from sparkdl.comm.arena_allreduce import (
+    SharedMemoryAllreduce,
+    allocate_allreduce_vector,
+    group_ranks_by_shared_memory,
+    is_small_vector,
+)
 from sparkdl.comm.chooser import AlgorithmChoice
 from sparkdl.comm.transport import memory_sharing as sharing_module
 from sparkdl.comm.transport.arena import COPIED
@@ -134,7 +139,7 @@ def test_shared_vectors_are_reduced_in_place(size, op, small_slots):
         arena = t.arena
         for count in (0, 1, 100, 9000, 30_000):
             vec = whole[1 : 1 + count]
-            assert not count or arena.find(vec) == ((0, 4) if size > 1 else (-1, 0))
+            assert not count or arena.locate_shared_vector(vec) == ((0, 4) if size > 1 else (-1, 0))
             rows = inputs(size, count, "float32")
             vec[:] = rows[t.rank]
             reducer.allreduce(vec, op)
@@ -152,7 +157,7 @@ def test_shared_and_private_vectors_can_be_mixed(dtype, small_slots):
     rows = inputs(4, 20_000, dtype)
 
     def work(t):
-        vec = zeros(t, 20_000, np.dtype(dtype))
+        vec = allocate_allreduce_vector(t, 20_000, np.dtype(dtype))
         vec[:] = rows[t.rank]
         mine = vec if t.rank % 2 else rows[t.rank].copy()
         shared_allreduce(t, mine)
@@ -181,14 +186,14 @@ def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
     """Each host in its own memory, messages between them."""
     hosts = iter(layout)  # in whatever order the ranks come
     monkeypatch.setattr(rendezvous_module, "host_id", lambda: next(hosts))
-    monkeypatch.setattr(rendezvous_module, "_check_loopback", lambda rank, cards: None)
+    monkeypatch.setattr(rendezvous_module, "_reject_loopback_across_hosts", lambda rank, cards: None)
     size = len(layout)
 
     def work(t):
-        members = group_ranks_by_arena(t).ranks_by_host
+        members = group_ranks_by_shared_memory(t).ranks_by_host
         assert sorted(map(len, members)) == sorted(layout.count(host) for host in set(layout))
-        assert len({t.hosts[rank] for rank in group_ranks_by_arena(t).get_colocated_ranks(t.rank)}) == 1
-        common = zeros(t, 20_000, np.dtype(np.float64))
+        assert len({t.hosts[rank] for rank in group_ranks_by_shared_memory(t).get_colocated_ranks(t.rank)}) == 1
+        common = allocate_allreduce_vector(t, 20_000, np.dtype(np.float64))
         for count in (0, 1, size - 1, size, 1000, 20_000):
             for vec in (np.zeros(count), common[:count]):
                 vec[:] = np.arange(count) % 97 + t.rank
@@ -206,7 +211,7 @@ def test_allreduce_falls_back_to_messages_if_mapping_fails(monkeypatch):
     monkeypatch.setattr(sharing_module, "_map_peer_file", lambda *_: None)
 
     def work(t):
-        assert group_ranks_by_arena(t).ranks_by_host == ((0,), (1,), (2,))
+        assert group_ranks_by_shared_memory(t).ranks_by_host == ((0,), (1,), (2,))
         vec = np.full(1000, t.rank + 1.0)
         shared_allreduce(t, vec)
         assert (vec == 6).all()
@@ -301,14 +306,14 @@ def test_peer_that_finishes_between_two_polls_is_not_a_mismatch(monkeypatch):
     def work(t):
         shared_allreduce(t, np.zeros(10))
         if t.rank == 0:
-            t.arena.post(COPIED, t.arena.round)
+            t.arena.mark_stage_done(COPIED, t.arena.round)
             look = t._local_channels[1].peek
             monkeypatch.setattr(t._local_channels[1], "peek", lambda: (go.set(), gone.wait(100), look())[2])
-            t.arena.wait(COPIED, t.arena.round, 0, np.zeros(1))
+            t.arena.wait_for_stage(COPIED, t.arena.round, 0, np.zeros(1))
             t.recv(1, 0, np.zeros(1))
         else:
             go.wait(100)
-            t.arena.post(COPIED, t.arena.round)
+            t.arena.mark_stage_done(COPIED, t.arena.round)
             t.isend(0, 0, np.zeros(1)).wait()
             gone.set()
 
@@ -360,7 +365,7 @@ def test_nothing_leaks(how):
         run(ranks, lambda t: shared_allreduce(t, np.zeros(100_000)))
         run(ranks, barrier)
         assert held()[2] == before[2] + 6 + 3  # three pairs, and one arena, mapped by each end
-        run(ranks, lambda t: shared_allreduce(t, zeros(t, 100_000, np.dtype(np.float64))))
+        run(ranks, lambda t: shared_allreduce(t, allocate_allreduce_vector(t, 100_000, np.dtype(np.float64))))
         assert held()[2] == before[2] + 6 + 3 + 3
         if how == "error":
             with pytest.raises(OperationTimeout):

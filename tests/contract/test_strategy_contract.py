@@ -135,7 +135,7 @@ def test_statistics_of_batch_norm_are_the_means_over_shards(case: StrategyCase, 
     training, workers = Training(epochs=1, batch_size=64, dtype="float64"), case.workers(3)
     model = fit(table, net, SPEC, optimizer=SGD(0.1), training=training, strategy=case.strategy, workers=workers)
     x = np.array(table["features"].to_pylist())
-    view = model.model.layout.views(model.params)
+    view = model.model.layout.view_by_name(model.params)
     np.testing.assert_allclose(view["batch_norm_0/mean"], 0.1 * x.mean(axis=0), atol=1e-12)
 
 

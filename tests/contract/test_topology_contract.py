@@ -9,7 +9,14 @@ import numpy as np
 import pytest
 
 from sparkdl.comm import gossip
-from sparkdl.comm.gossip import check_agreement, check_topology, mix, mixing_matrix, push_sum_mix, spectral_gap
+from sparkdl.comm.gossip import (
+    check_ranks_agree_on_topology,
+    check_topology,
+    mix,
+    mixing_matrix,
+    push_sum_mix,
+    spectral_gap,
+)
 from tests.catalogue import TOPOLOGIES, TopologyCase
 from tests.support.ranks import group, run
 
@@ -122,7 +129,7 @@ def test_push_sum_finds_the_mean(case: TopologyCase, size: int) -> None:
 @each
 def test_agreement_check_passes_for_equal_topologies(case: TopologyCase) -> None:
     with group("inproc", 5) as transports:
-        run(transports, lambda t: [check_agreement(t, case.topology, step) for step in STEPS])
+        run(transports, lambda t: [check_ranks_agree_on_topology(t, case.topology, step) for step in STEPS])
 
 
 @each

@@ -510,7 +510,7 @@ class TestConnecting:
             lambda options, listen=rendezvous_module.listen: seen.append(listen(options)) or seen[-1],
         )
         names = []
-        monkeypatch.setattr(rendezvous_module, "_check_loopback", lambda rank, cards: names.extend(cards))
+        monkeypatch.setattr(rendezvous_module, "_reject_loopback_across_hosts", lambda rank, cards: names.extend(cards))
         ranks = self.connected(2, TransportOptions(shared_memory=False, port_range=(42000, 42999), **where))
         assert {card.address for card in names} == {"::1" if "::" in str(where) else "127.0.0.1"}
         assert all(42000 <= card.port <= 42999 for card in names)

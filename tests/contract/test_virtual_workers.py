@@ -107,7 +107,7 @@ IMAGE_NET = nn.Sequential(
 @pytest.mark.parametrize("freeze", [(), ("conv2d_1/*", "dense_7/W")], ids=["all", "frozen"])
 def test_batched_layers_are_batch_invariant(dtype: str, freeze: tuple[str, ...]) -> None:
     """The last minibatch has no rows for some virtual workers."""
-    assert BatchedPass.is_worthwhile(nn.Model(IMAGE_NET, nn.SoftmaxCrossEntropy(), (24,)), dtype) is enabled(dtype)
+    assert BatchedPass.is_batching_faster(nn.Model(IMAGE_NET, nn.SoftmaxCrossEntropy(), (24,)), dtype) is enabled(dtype)
     table, training = blobs(100, width=24), {"epochs": 2, "dtype": dtype}
     models = [train(AllReduce(), n, IMAGE_NET, table, training=training, freeze=freeze) for n in (1, 3, 8)]
     for model in models[1:]:

@@ -54,22 +54,22 @@ class Tables(dict[int, pa.Table]):
 
     stops: tuple[str, ...] = ()
 
-    def manifest(self, until: str) -> Manifest:
+    def list_partitions(self, until: str) -> Manifest:
         days = [day for day in self if day <= int(until)]
         partitions = tuple(Partition(str(day), f"{zlib.crc32(str(self[day].to_pydict()).encode())}") for day in days)
         return Manifest("tables", "int", partitions, until=until)
 
-    def reconcile(self, seen: Manifest, trained: Manifest) -> Manifest:
+    def reconcile_compacted_partitions(self, seen: Manifest, trained: Manifest) -> Manifest:
         return trained
 
-    def verify(self, seen: Manifest, window: Window, rows: Rows) -> Manifest:
+    def verify_row_counts(self, seen: Manifest, window: Window, rows: Rows) -> Manifest:
         return seen
 
-    def rows(self, seen: Manifest, window: Window, info: Any = None) -> Rows:
+    def read_training_window(self, seen: Manifest, window: Window, info: Any = None) -> Rows:
         fresh, train, holdout = (self.concat(values) for values in (window.fresh, window.train, window.holdout))
         return Rows(fresh, train, holdout, None)
 
-    def check(self, rows: Rows, window: Window, before: Mapping[str, Any] | None) -> Findings:
+    def check_data_quality(self, rows: Rows, window: Window, before: Mapping[str, Any] | None) -> Findings:
         return Findings({value: len(self[int(value)]) for value in window.fresh}, self.stops)
 
     def concat(self, values: tuple[str, ...]) -> pa.Table:

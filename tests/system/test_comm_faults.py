@@ -269,14 +269,14 @@ class Host:
         self.connector = Connector(
             identity(0), self.listener, {1: nowhere, 2: nowhere}, (), self.wake_event, self.options
         )
-        self.thread = threading.Thread(target=self.connector.run)
+        self.thread = threading.Thread(target=self.connector.connect_to_peers)
         self.thread.start()
 
     def admit(self, rank: int) -> None:
         """Bring a real rank in, and wait until it is."""
         with listen(self.options) as listener:
             connector = Connector(identity(rank), listener, {0: self.address}, (), self.wake_event, self.options)
-            connector.run()
+            connector.connect_to_peers()
             connector.close()
         while {ConnectionId(rank, 0), ConnectionId(rank, 1)} - self.connector.streams.keys():
             time.sleep(0.01)
@@ -292,7 +292,7 @@ class Host:
 
 def identity(rank: int, **changed) -> Identity:
     values = {"size": 3, "job_id": "job", "attempt": 1, "secret": SECRET, **changed}
-    return Identity.of(rank, **values)
+    return Identity.from_job_credentials(rank, **values)
 
 
 def say_hello(sock: socket.socket, who: Identity, stream: int = 0) -> None:
@@ -395,7 +395,7 @@ class TestConnecting:
             listen(options) as listener,
             pytest.raises(RendezvousError, match=r"ranks \[2\] .*rank 2 has not connected") as caught,
         ):
-            Connector(identity(0), listener, {2: ("127.0.0.1", 9)}, (), wake_event, options).run()
+            Connector(identity(0), listener, {2: ("127.0.0.1", 9)}, (), wake_event, options).connect_to_peers()
         assert caught.value.culprit == 2
         wake_event.close()
 
@@ -406,7 +406,7 @@ class TestConnecting:
             address = closed.getsockname()
             closed.close()
             with pytest.raises(RendezvousError, match=f"rank 0 at 127.0.0.1 port {address[1]}: .*Connection refused"):
-                Connector(identity(1), listener, {0: address}, (), wake_event, options).run()
+                Connector(identity(1), listener, {0: address}, (), wake_event, options).connect_to_peers()
         wake_event.close()
 
     def test_late_rank_can_still_connect(self):

@@ -60,8 +60,8 @@ def test_manifest_without_fingerprints_survives_compaction(spark, tmp_path):
     table.optimize.compact([("day", "=", "1")])
     table.delete("day = 2 AND x > 0")
     with LakeTable(make_config(tmp_path, format="delta"), spark) as lake:
-        current = lake.manifest("3")
-        upgraded = lake.reconcile(current, old)
+        current = lake.list_partitions("3")
+        upgraded = lake.reconcile_compacted_partitions(current, old)
     assert current.diff(old).changed == ("1", "2")
     assert current.diff(upgraded).changed == ("2",)
     assert [bool(partition.fingerprint) for partition in upgraded.partitions] == [True, False, True]
@@ -74,10 +74,10 @@ def test_rewritten_parquet_with_wider_types_is_unchanged(spark, tmp_path):
 
     narrow = pa.table({"x": pa.array([1, 2], pa.int32()), "z": [1, 2**60], "y": ["a", "b"], "day": [1, 2]})
     with write(narrow) as lake:
-        trained = lake.reconcile(lake.manifest("2"), lake.manifest("2"))
+        trained = lake.reconcile_compacted_partitions(lake.list_partitions("2"), lake.list_partitions("2"))
     with write(pa.table(narrow.to_pydict() | {"z": [1, 2**60 + 1], "unused": [0, 0]})) as lake:
-        current = lake.manifest("2")
-        assert current.diff(lake.reconcile(current, trained)).changed == ("2",)
+        current = lake.list_partitions("2")
+        assert current.diff(lake.reconcile_compacted_partitions(current, trained)).changed == ("2",)
 
 
 def test_table_that_changes_after_listing_stops_the_run(spark, tmp_path, monkeypatch):
@@ -87,8 +87,10 @@ def test_table_that_changes_after_listing_stops_the_run(spark, tmp_path, monkeyp
     pq.write_table(make_rows(), tmp_path / "rows.parquet")
     is_live = F.udf(lambda x, day: day != 3 or x > 0 or not deleted.exists(), "boolean")
     spark.read.parquet(str(tmp_path / "rows.parquet")).where(is_live("x", "day")).createOrReplaceTempView("changing")
-    select_rows = LakeTable.rows
-    monkeypatch.setattr(LakeTable, "rows", lambda *args, **kwargs: deleted.touch() or select_rows(*args, **kwargs))
+    select_rows = LakeTable.read_training_window
+    monkeypatch.setattr(
+        LakeTable, "read_training_window", lambda *args, **kwargs: deleted.touch() or select_rows(*args, **kwargs)
+    )
     config = from_dict(
         TABLES | {"lake": {"table": "changing", "partition": "day", "type": "int"}}, folder=str(tmp_path)
     )

@@ -47,7 +47,7 @@ def test_partitions_match_by_typed_value_and_columns_by_name(spark: SparkSession
     (tmp_path / "_SUCCESS").touch()
     lake = LakeConfig("day", path=str(tmp_path), type="int")
     source = open_source(spark, lake)
-    seen = source.manifest("010")
+    seen = source.list_partitions("010")
     assert [(p.value, p.files) for p in seen.partitions] == [("6", 2), ("10", 1)]
     assert seen.partitions[0].bytes == sum(file.stat().st_size for file in (a, b))
     df = source.read(seen, ["6", "10"])
@@ -59,7 +59,7 @@ def test_partitions_match_by_typed_value_and_columns_by_name(spark: SparkSession
     put(tmp_path / "day=10/shop=01/c.parquet", x=[2.5, 3.5], s=["c", "c"])  # it came again
     with pytest.raises(DataError, match=r"partition 10 of .* has changed since it was listed"):
         open_source(spark, lake).read(seen, ["10"])
-    assert open_source(spark, lake).manifest("10").diff(seen).changed == ("10",)
+    assert open_source(spark, lake).list_partitions("10").diff(seen).changed == ("10",)
 
 
 def test_read_errors_name_the_file_and_column(spark: SparkSession, tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_read_errors_name_the_file_and_column(spark: SparkSession, tmp_path: Pat
 
     def read(*wanted: str) -> DataFrame:
         source = open_source(spark, LakeConfig("day", path=str(tmp_path), type="int"), wanted)
-        seen = source.manifest("9")
+        seen = source.list_partitions("9")
         return source.read(seen, seen.values)
 
     with pytest.raises(DataError, match=r"column 'x' is bigint in .*/day=1/p.parquet and string in .*/day=3/p.parquet"):
@@ -83,9 +83,9 @@ def test_read_errors_name_the_file_and_column(spark: SparkSession, tmp_path: Pat
     with pytest.raises(DataError, match=r'the partition day=four of .* must be of lake.type "int", such as 6'):
         read("x")
     with pytest.raises(DataError, match=r"p.parquet is not in a folder named week=VALUE"):
-        open_source(spark, LakeConfig("week", path=str(tmp_path))).manifest("2013-01-01")
+        open_source(spark, LakeConfig("week", path=str(tmp_path))).list_partitions("2013-01-01")
     with pytest.raises(DataError, match=r"none does not exist. Check lake.path"):
-        open_source(spark, LakeConfig("day", path=str(tmp_path / "none"))).manifest("2013-01-01")
+        open_source(spark, LakeConfig("day", path=str(tmp_path / "none"))).list_partitions("2013-01-01")
 
 
 def test_csv_columns_are_matched_by_header(spark: SparkSession, tmp_path: Path) -> None:
@@ -94,11 +94,11 @@ def test_csv_columns_are_matched_by_header(spark: SparkSession, tmp_path: Path) 
         (tmp_path / f"day={day}" / "p.csv").write_text(text)
     lake = LakeConfig("day", path=str(tmp_path), type="int", format="csv")
     source = open_source(spark, lake)
-    seen = source.manifest("2")
+    seen = source.list_partitions("2")
     assert rows(source.read(seen, seen.values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, "b")]
     (tmp_path / "day=2" / "p.csv").write_text('s,x\n"15"" disk",2.5\n')
     source = open_source(spark, lake)
-    seen = source.manifest("2")
+    seen = source.list_partitions("2")
     assert rows(source.read(seen, seen.values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, '15" disk')]
 
 
@@ -129,27 +129,27 @@ def test_table_and_sql_changes_are_detected_from_rows(spark: SparkSession, tmp_p
     """
     lake = LakeConfig("day", path=str(tmp_path), sql=f"SELECT * FROM ({text}) WHERE next IS NOT NULL")
     source = open_source(spark, lake)
-    seen = source.manifest("2013-01-04")
+    seen = source.list_partitions("2013-01-04")
     assert [(p.value, p.rows) for p in seen.partitions] == [(f"2013-01-0{day}", 1) for day in (1, 2, 3)]
     selected = source.read(seen, ["2013-01-02"])
     assert rows(selected, "day", "total", "next") == [(date(2013, 1, 2), 22, 33)]
     assert selected.rdd.getNumPartitions() == 1  # and not as many as a shuffle has
     source.close()
     put(tmp_path / "day=20130103/p.parquet", x=[3, 31])
-    changed = open_source(spark, lake).manifest("2013-01-04").diff(seen)
+    changed = open_source(spark, lake).list_partitions("2013-01-04").diff(seen)
     assert (changed.new, changed.changed) == ((), ("2013-01-02", "2013-01-03"))
 
     orders = spark.createDataFrame([("2013-1-1", 1), ("20130102", 2), (None, 3)], "day string, x int")
     orders.createOrReplaceTempView("orders")
     table = open_source(spark, LakeConfig("day", table="orders", since="2013-01-02"))
-    seen = table.manifest("2013-01-31")
+    seen = table.list_partitions("2013-01-31")
     assert seen.values == ("2013-01-02",)
     assert rows(table.read(seen, seen.values), "day", "x") == [(date(2013, 1, 2), 2)]
     spark.createDataFrame([("soon", 1)], "day string, x int").createOrReplaceTempView("orders")
     with pytest.raises(DataError, match=r"a value of the column day must be of lake.type .*; got 'soon'"):
-        table.manifest("2013-01-31")
+        table.list_partitions("2013-01-31")
     with pytest.raises(DataError, match=r"lake.table: .*no_such"):
-        open_source(spark, LakeConfig("day", table="no_such")).manifest("2013-01-31")
+        open_source(spark, LakeConfig("day", table="no_such")).list_partitions("2013-01-31")
 
 
 def inline_vector(deleted: list[int]) -> dict[str, Any]:
@@ -196,13 +196,13 @@ def test_a_delta_table_is_read_at_its_version(spark: SparkSession, tmp_path: Pat
     delta_log(tmp_path, 0, {"protocol": protocol}, meta, added(first, tmp_path, "2013-01-01"))
     lake = LakeConfig("day", path=str(tmp_path), format="delta")
     source = open_source(spark, lake)
-    before = source.manifest("2013-01-31")
+    before = source.list_partitions("2013-01-31")
 
     gone = {"remove": {"path": "ab/part-0.parquet", "dataChange": True, "deletionTimestamp": 1}}
     left = added(first, tmp_path, "2013-01-01", deletionVector=inline_vector([1, 3]))
     delta_log(tmp_path, 1, gone, left, added(second, tmp_path, "2013-01-02"))
     assert rows(source.read(before, ["2013-01-01"]), "amount") == [(10,), (11,), (12,), (13,)]
-    now = open_source(spark, lake).manifest("2013-01-31")
+    now = open_source(spark, lake).list_partitions("2013-01-31")
     assert (before.version, now.version) == ("0", "1")
     assert now.diff(before)[:2] == (("2013-01-02",), ("2013-01-01",))
     assert rows(open_source(spark, lake).read(now, now.values), "day", "amount", "new") == [
@@ -210,7 +210,7 @@ def test_a_delta_table_is_read_at_its_version(spark: SparkSession, tmp_path: Pat
         (date(2013, 1, 2), 21, 1.5),
     ]  # fmt: skip
     query = open_source(spark, LakeConfig("day", path=str(tmp_path), format="delta", sql="SELECT * FROM {lake}"))
-    seen = query.manifest("2013-01-01")
+    seen = query.list_partitions("2013-01-01")
     assert [(p.value, p.rows) for p in seen.partitions] == [("2013-01-01", 2)]
 
 
@@ -235,13 +235,13 @@ def test_an_iceberg_table_is_read_at_its_snapshot(spark: SparkSession, tmp_path:
         spec.add_field("day", IdentityTransform(), "day")
     table.append(first)
     lake = LakeConfig("day", table="shop.orders", format="iceberg", options=options)
-    before = open_source(spark, lake).manifest("2013-01-31")
+    before = open_source(spark, lake).list_partitions("2013-01-31")
     with table.update_schema() as schema:
         schema.rename_column("x", "amount")
         schema.add_column("new", DoubleType())
     table.append(pa.table({"amount": pa.array([4], pa.int64()), "day": days[2:], "new": [1.5]}))
     source = open_source(spark, lake)
-    now = source.manifest("2013-01-31")
+    now = source.list_partitions("2013-01-31")
     assert now.diff(before)[:2] == ((), ("2013-01-02",))
     assert rows(source.read(now, now.values), "day", "amount", "new") == [
         (date(2013, 1, 1), 1, None), (date(2013, 1, 1), 2, None), (date(2013, 1, 2), 3, None),
@@ -258,7 +258,7 @@ def test_ten_thousand_partitions_are_listed_once(spark: SparkSession, tmp_path: 
     scan = os.scandir
     monkeypatch.setattr(os, "scandir", lambda path: calls.append(path) or scan(path))  # type: ignore[func-returns-value]
     source = open_source(spark, LakeConfig("day", path=str(tmp_path), type="int"))
-    seen = source.manifest("9000")
+    seen = source.list_partitions("9000")
     assert (len(seen.partitions), len(calls)) == (9001, 10_001)
     assert Manifest.from_json(json.loads(json.dumps(seen.to_json()))) == seen
     assert len(calls) == 10_001
@@ -270,7 +270,7 @@ def test_braces_in_queries_and_partition_values_are_literal(spark: SparkSession,
     sql = r"""SELECT day, s, '{lake} {{}} ${x}' AS text, r'${y}\d' AS raw -- it's {a comment}
         FROM {lake} WHERE s RLIKE 'a{2}' AND s RLIKE r'\p{{L}}{{1,2}}' AND day = :end"""
     source = open_source(spark, LakeConfig("day", path=str(tmp_path), type="string", sql=sql))
-    df = source.read(source.manifest("d${x}e"), ["d${x}e"])
+    df = source.read(source.list_partitions("d${x}e"), ["d${x}e"])
     assert rows(df, "day", "s", "text", "raw") == [("d${x}e", "aa", "{lake} {{}} ${x}", r"${y}\d")]
     source.close()
 

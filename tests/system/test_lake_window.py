@@ -13,7 +13,7 @@ import pytest
 from sparkdl.config import Config, load
 from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.partitions.window import plan_window
+from sparkdl.lake.partitions.window import plan_training_window
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -49,17 +49,19 @@ def test_training_replay_and_holdout_rows_have_the_configured_sizes(
         'evaluation.slices=["flight"]', "evaluation.holdout_fraction=0.1", "window.replay=0.2", "window.first=20"
     )
     lake = LakeTable(settings, spark)
-    seen = lake.manifest("2013-02-09")
+    seen = lake.list_partitions("2013-02-09")
     assert len(seen.partitions) == 40
-    first = plan_window(settings.window, settings.evaluation, seen, None)
+    first = plan_training_window(settings.window, settings.evaluation, seen, None)
     champion = Manifest(seen.kind, seen.type).with_partitions(seen, first.train)
-    later = lake.manifest("2013-02-12")
-    window = plan_window(settings.window, settings.evaluation, later, champion)
+    later = lake.list_partitions("2013-02-12")
+    window = plan_training_window(settings.window, settings.evaluation, later, champion)
     assert window.train == ("2013-02-08", "2013-02-09", "2013-02-10")
     assert window.holdout == ("2013-02-11", "2013-02-12")
 
-    rows = lake.rows(later, window)
-    report = lake.check(rows, window, lake.check(lake.rows(seen, first), first, None).statistics)
+    rows = lake.read_training_window(later, window)
+    report = lake.check_data_quality(
+        rows, window, lake.check_data_quality(lake.read_training_window(seen, first), first, None).statistics
+    )
     assert report.rows == {day: total([day]) for day in window.train}
     assert rows.holdout.count() == total(window.holdout)
     now, before = (total(days, 1) / total(days) for days in (window.train, first.train))
@@ -71,7 +73,7 @@ def test_training_replay_and_holdout_rows_have_the_configured_sizes(
     assert len(train - new) / total(window.replay) == pytest.approx(0.9 * 0.2, abs=0.02)
     assert len(older) / total(window.older) == pytest.approx(0.1, abs=0.02)
     assert not older & train
-    assert not older & keys(lake.rows(seen, first).train)
+    assert not older & keys(lake.read_training_window(seen, first).train)
 
 
 def test_workers_run_this_interpreter_from_the_first_job_on(

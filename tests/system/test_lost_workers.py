@@ -47,7 +47,7 @@ class Nap(nn.Layer):
 
 def arrange_death(victim: int, marker: Path, rank: int) -> None:
     """Make the victim's process kill itself once, in the middle of an epoch after the first."""
-    step_end = Loop.step_end
+    step_end = Loop.notify_step_end
 
     def die_or_continue(loop: Loop, *args: Any) -> None:
         if loop.run.epoch and 40 <= loop.run.step_in_epoch < 80:
@@ -56,7 +56,7 @@ def arrange_death(victim: int, marker: Path, rank: int) -> None:
         step_end(loop, *args)
 
     if rank == victim and not marker.exists():
-        Loop.step_end = die_or_continue
+        Loop.notify_step_end = die_or_continue
 
 
 def train(strategy: PeerStrategy, victim: int | None, folder: Path) -> TrainedModel:

@@ -69,13 +69,13 @@ def test_automatic_pipeline_depth_follows_the_memory_limit(df: DataFrame) -> Non
 
 def test_shards_of_dedicated_servers_stay_empty(df: DataFrame) -> None:
     """Also where shards are written anew, or more of them."""
-    with write_shards(df, SPEC, Placement.of(3, idle=1)) as shards:
+    with write_shards(df, SPEC, Placement.from_rank_count(3, idle=1)) as shards:
         counts = [h.train.rows for h in shards.handles]
         assert (counts[0], sum(shards.info.train_counts)) == (0, sum(counts))
         assert min(counts[1:]) > 0
         shards.rebuild()
         assert [h.train.rows for h in shards.handles] == counts
-        with shards.over(Placement.of(4, idle=1)) as more:
+        with shards.reshard(Placement.from_rank_count(4, idle=1)) as more:
             assert more.info.train_counts[0] == 0
             assert min(more.info.train_counts[1:]) > 0
             assert more.info.train_rows == sum(counts)

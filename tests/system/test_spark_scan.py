@@ -12,9 +12,9 @@ from pyspark.sql import functions as F
 
 from sparkdl.data import DataSpec
 from sparkdl.data.spark import parquet_scan as spark_scan
-from sparkdl.data.spark.columns import plan_spark_read
+from sparkdl.data.spark.columns import prepare_arrow_transfer
 from sparkdl.data.spark.materialize import write_shards
-from sparkdl.data.spark.parquet_scan import plan_direct_read
+from sparkdl.data.spark.parquet_scan import plan_pyarrow_parquet_read
 
 NAMES = ["text", "whole", "odd . name", "part"]
 SPEC = DataSpec(("whole", "text", "odd . name"), "part", columns={"whole": "category"}, valid_fraction=0.2)
@@ -61,7 +61,7 @@ def test_tasks_read_what_spark_would_give_them(spark, path):
     spark.conf.set("spark.sql.files.maxPartitionBytes", "3000")
     try:
         df = spark.read.parquet(path)
-        ours, theirs = partitions(plan_direct_read(df, NAMES)), partitions(plan_spark_read(df, NAMES))
+        ours, theirs = partitions(plan_pyarrow_parquet_read(df, NAMES)), partitions(prepare_arrow_transfer(df, NAMES))
     finally:
         spark.conf.unset("spark.sql.files.maxPartitionBytes")
     assert len(ours) > 3
@@ -89,14 +89,14 @@ def test_only_plain_scans_are_read_by_tasks(spark, path, tmp_path):
         "other format": spark.read.orc(str(tmp_path / "orc")),
         "rows in memory": spark.createDataFrame(df.toPandas()),
     }
-    assert [name for name, case in cases.items() if plan_direct_read(case, case.columns) is not None] == []
-    assert plan_direct_read(df, NAMES) is not None
+    assert [name for name, case in cases.items() if plan_pyarrow_parquet_read(case, case.columns) is not None] == []
+    assert plan_pyarrow_parquet_read(df, NAMES) is not None
     times = spark.read.parquet(str(tmp_path / "times.parquet"))
-    assert plan_direct_read(times, ["when"]) is None
-    assert plan_direct_read(times, NAMES) is not None
+    assert plan_pyarrow_parquet_read(times, ["when"]) is None
+    assert plan_pyarrow_parquet_read(times, NAMES) is not None
     df.cache()
     try:
-        assert plan_direct_read(df, NAMES) is None
+        assert plan_pyarrow_parquet_read(df, NAMES) is None
     finally:
         df.unpersist()
 
@@ -108,7 +108,7 @@ def test_spark_reads_what_a_task_cannot(spark, path, monkeypatch):
     with write_shards(df, spec, 2) as shards:
         expected = [h[:1] + h.train[1:] + h.valid[1:] for h in shards.handles], shards.info.to_json()
     tried = []
-    monkeypatch.setattr(spark_scan, "_has_schema", lambda *_: tried.append(1) or True)
+    monkeypatch.setattr(spark_scan, "_file_matches_schema", lambda *_: tried.append(1) or True)
     with write_shards(df, spec, 2) as shards:
         assert ([h[:1] + h.train[1:] + h.valid[1:] for h in shards.handles], shards.info.to_json()) == expected
     assert tried

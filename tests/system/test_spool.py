@@ -18,9 +18,18 @@ from pyspark.ml.linalg import Vectors, VectorUDT
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DoubleType, IntegerType, StringType, StructField, StructType
 
-from sparkdl.data import BatchPlan, DataSpec, LabelMap, Shard, ShardReader, pack_features, resolve, write_local_shards
-from sparkdl.data.spark.columns import _find_partition_keys
-from sparkdl.data.spark.materialize import resolve_packing, summarize_error, write_shards
+from sparkdl.data import (
+    BatchPlan,
+    DataSpec,
+    LabelMap,
+    Shard,
+    ShardReader,
+    pack_features,
+    resolve_column_storage,
+    write_local_shards,
+)
+from sparkdl.data.spark.columns import _find_key_hashing_to_each_partition
+from sparkdl.data.spark.materialize import resolve_dataframe_storage, summarize_error, write_shards
 from sparkdl.errors import ConfigError, DataError, TrainingError
 
 SPEC = DataSpec(("x",), "y", shape=(3,), valid_fraction=0.2)
@@ -63,7 +72,7 @@ def content(shards):
             with Shard.open(getattr(handle, split)) as shard:
                 h += shard.hashes.tolist()
             reader = ShardReader(handle, shards.info)
-            for batch in reader.train_chunks(64) if split == "train" else reader.valid_chunks(64):
+            for batch in reader.iter_training_batches(64) if split == "train" else reader.iter_validation_batches(64):
                 for rows, values in zip((x, y, w), batch, strict=True):
                     rows += [] if values is None else values.tolist()
             reader.close()
@@ -192,7 +201,7 @@ def test_column_names_may_contain_special_characters(spark):
 def test_hash_keys_reach_every_partition(spark):
     """Spark 4.0 has no other way to choose a partition."""
     for parts in (1, 2, 7, 100):
-        numbers = spark.createDataFrame([(n,) for n in _find_partition_keys(parts)], "n int")
+        numbers = spark.createDataFrame([(n,) for n in _find_key_hashing_to_each_partition(parts)], "n int")
         actual = numbers.select(F.expr(f"pmod(hash(n), {parts})")).toPandas().iloc[:, 0]
         assert actual.tolist() == list(range(parts))
 
@@ -364,7 +373,7 @@ def test_missing_executor_module_gives_install_advice(module, remedy):
 
 def test_scoring_in_spark_packs_the_same_features(spark, path):
     df = spark.read.parquet(path).select("small")
-    packing = resolve_packing(df, DataSpec(("small",), shape=(2, 2)))
+    packing = resolve_dataframe_storage(df, DataSpec(("small",), shape=(2, 2)))
 
     def total(batches):
         for b in batches:
@@ -374,7 +383,10 @@ def test_scoring_in_spark_packs_the_same_features(spark, path):
     got = df.mapInArrow(total, "rows long, total long").toPandas().sum()
     assert got["rows"] == 400
     assert got["total"] == np.sum(table()["small"].to_pylist())
-    assert packing.features.dtype == resolve(DataSpec(("small",), shape=(2, 2)), table().schema).features.dtype
+    assert (
+        packing.features.dtype
+        == resolve_column_storage(DataSpec(("small",), shape=(2, 2)), table().schema).features.dtype
+    )
 
 
 @pytest.mark.long

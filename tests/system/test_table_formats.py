@@ -36,7 +36,7 @@ def sort_rows(rows):
 
 def read(spark, lake, values=None):
     source = open_source(spark, lake)
-    manifest = source.manifest(LAST[lake.type])
+    manifest = source.list_partitions(LAST[lake.type])
     values = manifest.values if values is None else values
     return sort_rows(
         to_arrow(

@@ -18,7 +18,7 @@ import sparkdl
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.cli import job
-from sparkdl.cli.predicting import read_for_model
+from sparkdl.cli.predicting import read_with_training_schema
 from sparkdl.config import from_dict, load
 from sparkdl.data import Categories, Category, DataSpec, Number, Sequence
 from sparkdl.errors import DataError
@@ -63,7 +63,10 @@ def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> 
     frame = create_dataframe(spark, table)  # type: ignore[arg-type,type-var]
     recipe, settings = TabularRecipe({"hidden": 8, "members": 2, "dim": 4}), {"strategy": AllReduce(), "workers": 2}
     model = sparkdl.fit(table, recipe, SPEC, training=Training(epochs=1), **settings)  # type: ignore[arg-type]
-    with materialize_shards(frame.repartition(3), recipe.spec(SPEC, False), workers=2) as (_, shards):
+    with materialize_shards(frame.repartition(3), recipe.apply_preprocessing_defaults(SPEC, False), workers=2) as (
+        _,
+        shards,
+    ):
         assert shards.info.preprocess.to_json() == model.data.preprocess.to_json()
         assert shards.info.checksum == model.data.checksum
     scored = model.transform(frame).toPandas()
@@ -109,7 +112,9 @@ def test_missing_markers_keep_csv_columns_numeric(spark: SparkSession, tmp_path:
     assert rows.where("x IS NULL").count() == 7
     actual, alone = (job.train(config, session).model for session in (spark, None))
     assert actual.data.preprocess.to_json() == alone.data.preprocess.to_json()
-    assert actual.evaluate(read_for_model(actual.data, spark, path)) == pytest.approx(actual.evaluate(path), rel=1e-4)
+    assert actual.evaluate(read_with_training_schema(actual.data, spark, path)) == pytest.approx(
+        actual.evaluate(path), rel=1e-4
+    )
 
 
 def test_identifiers_beyond_64_bits_stay_text(spark: SparkSession, tmp_path: Path) -> None:
@@ -133,7 +138,7 @@ def test_sparse_embedding_updates_match_one_worker(spark: SparkSession, strategy
     spec, known = DataSpec(("item", "x"), "y"), list[bool]()
     training = Training(epochs=1, batch_size=900, steps_per_epoch=4, dtype="float64")
     settings: dict[str, Any] = {"optimizer": AdaGrad(0.05), "training": training}
-    settings["on_start"] = lambda task: known.append(task.tables is not None)
+    settings["on_start"] = lambda task: known.append(task.sparse_embeddings is not None)
     expected = sparkdl.fit(table, "wide_deep", spec, workers=1, **settings)
     frame = spark.createDataFrame(table)  # type: ignore[arg-type,type-var]
     actual = sparkdl.fit(frame, "wide_deep", spec, workers=2, strategy=strategy, **settings)

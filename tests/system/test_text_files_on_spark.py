@@ -13,7 +13,7 @@ import sparkdl
 from sparkdl.api.sources import materialize_shards
 from sparkdl.cli.predicting import PredictionOutput, write_predictions
 from sparkdl.data import DataSpec, read_path
-from sparkdl.data.io.zones import to_wall_clock
+from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import DataError
 from sparkdl.versions import to_arrow
@@ -125,7 +125,7 @@ def test_every_java_time_zone_gives_sparks_local_time(spark):
     instants = [datetime(2019, month, 20, tzinfo=timezone.utc) for month in (1, 4, 7, 10)]
     local = F.array(*(F.unix_micros(F.from_utc_timestamp(F.lit(t), F.col("zone"))) for t in instants))
     expected = dict(spark.createDataFrame([(zone,) for zone in zones], "zone string").select("zone", local).collect())
-    assert {zone: to_wall_clock(pa.array(instants), zone).cast("int64").to_pylist() for zone in zones} == expected
+    assert {zone: to_naive_local_time(pa.array(instants), zone).cast("int64").to_pylist() for zone in zones} == expected
 
 
 @pytest.mark.long
@@ -146,6 +146,18 @@ def test_data_text_keeps_leading_zeros_in_csv_columns_and_parquet_folders(spark,
     (tmp_path / "a.csv").write_text("zip,y\n01067,1\n")
     read_files(spark, tmp_path / "a.csv", spec=spec).write.partitionBy("zip").parquet(str(tmp_path / "table"))
     assert to_arrow(read_files(spark, tmp_path / "table", spec=spec)).to_pylist() == [{"zip": "01067", "y": 1}]
+
+
+@pytest.mark.long
+def test_backup_files_are_not_data(spark, tmp_path, caplog):
+    for name in ("a.csv", "a.csv.bak", "a.csv~", "#a.csv#", "~$a.csv", "é b.tmp"):
+        (tmp_path / name).write_text("x,y\n1,2\n")
+    assert read_files(spark, tmp_path).count() == 1
+    assert "skipping 5 backup or temporary" in caplog.text
+    assert read_files(spark, tmp_path / "a.csv.bak", "csv").count() == 1
+    with pytest.raises(DataError, match="pathGlobFilter"):
+        read_files(spark, tmp_path, options={"comment": "%"})
+    assert read_files(spark, tmp_path, options={"comment": "%", "pathGlobFilter": "a*.csv"}).count() == 1
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ import sparkdl
 from sparkdl import DataSpec, Training
 from sparkdl.api.training.presets import TabularRecipe
 from sparkdl.cli.job import train
-from sparkdl.cli.predicting import PredictionOutput, read_for_model, write_predictions
+from sparkdl.cli.predicting import PredictionOutput, read_with_training_schema, write_predictions
 from sparkdl.config import from_dict
 from sparkdl.data import Category
 from sparkdl.errors import ConfigError, TrainingError
@@ -32,7 +32,7 @@ def test_csv_is_scored_with_training_types_and_written(spark: SparkSession, tmp_
     recipe = TabularRecipe({"hidden": 8, "members": 2, "dim": 4})
     model = sparkdl.fit(table, recipe, spec, training=Training(epochs=1), workers=1)
     (tmp_path / "today.csv").write_text("id;day;code;shop\n1;a;07;1\n2;a;08;?\n3;b;07;3\n")
-    rows = read_for_model(model.data, spark, str(tmp_path / "today.csv"), options={"sep": ";"})
+    rows = read_with_training_schema(model.data, spark, str(tmp_path / "today.csv"), options={"sep": ";"})
     expected = model.predict(pa.table({"code": ["07", "08", "07"], "shop": [1, None, 3]}))
 
     out = tmp_path / "scored"
@@ -77,8 +77,8 @@ def test_csv_files_are_read_as_in_training(spark: SparkSession, tmp_path: Path) 
     train(config, spark)
     model = sparkdl.load(str(tmp_path / "model"))
     assert model.data.csv == {"sep": ";", "locale": "de"}
-    assert read_for_model(model.data, spark, data["train"]).columns == ["id", "x", "y"]
-    assert read_for_model(model.data, spark, data["train"], options={"sep": ","}).columns == ["id;x;y"]
+    assert read_with_training_schema(model.data, spark, data["train"]).columns == ["id", "x", "y"]
+    assert read_with_training_schema(model.data, spark, data["train"], options={"sep": ","}).columns == ["id;x;y"]
 
 
 @pytest.mark.long

@@ -52,5 +52,5 @@ def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
         return encoders[column]
     prefix = list(find_encoders(model.net, model.in_shape))[tuned.index(column)]
     return encoders[column].with_weights(
-        select_by_prefix(prefix, {**model.layout.views(scorer.params), **model.layout.constants})
+        select_by_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
     )

@@ -48,7 +48,7 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
         x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape)
     loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
     z = emit_network(writer, *for_inference(*thaw(model, params)), x)
-    return writer.model(
+    return writer.build_model_proto(
         _emit_output_activation(writer, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT
     )
 
@@ -75,7 +75,7 @@ def _describe_feature_encoding(feature: Feature) -> dict[str, Any]:
     kind = feature.column.kind
     entry: dict[str, Any] = {"kind": type(kind).__name__.lower()}
     if isinstance(feature, TimeFeature) and feature.knots:
-        entry["trend"] = {"microseconds": list(feature.knots), "values": feature.ranks.tolist()}
+        entry["trend"] = {"microseconds": list(feature.knots), "values": feature.trend_values_at_quantiles.tolist()}
     if isinstance(kind, Time):
         return entry | {
             "parts": list(kind.parts),
@@ -126,7 +126,7 @@ def _estimate_float32_spacing(x: Array | float) -> Array:
 
 
 def _emit_cast(writer: GraphWriter, x: ExportedTensor, source: str, target: str) -> ExportedTensor:
-    return x if source == target else writer.node("Cast", [x.name], x.shape, to=ELEMENT_TYPES[target])
+    return x if source == target else writer.add_node("Cast", [x.name], x.shape, to=ELEMENT_TYPES[target])
 
 
 def _emit_preprocess(
@@ -135,7 +135,7 @@ def _emit_preprocess(
     """Add the ONNX inputs and feature scaling nodes of a model whose features are all numeric."""
     dtype, column_shape = "float64" if "float64" in dtypes.values() else "float32", shape if len(dtypes) == 1 else (1,)
     columns = [
-        _emit_cast(writer, writer.input(name, column_shape, ELEMENT_TYPES[input_dtype]), input_dtype, dtype)
+        _emit_cast(writer, writer.add_input(name, column_shape, ELEMENT_TYPES[input_dtype]), input_dtype, dtype)
         for name, input_dtype in dtypes.items()
     ]
     x = columns[0] if len(columns) == 1 else writer.reshape(writer.concatenate(columns), shape)
@@ -143,13 +143,13 @@ def _emit_preprocess(
     if preprocess.mean is not None and preprocess.std is not None:
         steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]
     for op, name, value in steps:
-        x = writer.node(op, [x.name, writer.weight(f"input/{name}", value.astype(dtype), exact=True)], x.shape)
+        x = writer.add_node(op, [x.name, writer.add_weight(f"input/{name}", value.astype(dtype), exact=True)], x.shape)
     return _emit_cast(writer, x, dtype, "float32")
 
 
 def _emit_feature_input(writer: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
     """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
-    name, part = feature.column.name, feature.part
+    name, part = feature.column.name, feature.network_input
     if isinstance(feature, NumberFeature):
         return _emit_cast(
             writer, _NumericColumnExporter(writer, name, (1,), dtype).encode_number(feature), dtype, "float32"
@@ -161,7 +161,7 @@ def _emit_feature_input(writer: GraphWriter, feature: Feature, dtype: str) -> Ex
             dtype,
             "float32",
         )
-    return writer.input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
+    return writer.add_input(name, part.shape, ELEMENT_TYPES[dtype])  # the caller encodes categories and times
 
 
 class _NumericColumnExporter:
@@ -169,7 +169,7 @@ class _NumericColumnExporter:
 
     def __init__(self, writer: GraphWriter, name: str, shape: Shape, dtype: str) -> None:
         self.writer, self.dtype = writer, dtype
-        self.x = writer.input(name, shape, ELEMENT_TYPES[dtype])
+        self.x = writer.add_input(name, shape, ELEMENT_TYPES[dtype])
         self.missing = self._emit_operator("IsNaN", self.x)
 
     def encode_sequence(self, feature: SequenceFeature) -> ExportedTensor:
@@ -183,7 +183,7 @@ class _NumericColumnExporter:
         """Add ONNX nodes that fill in the missing values of a scalar column and then scale or bin the column."""
         scale = cast(Number, feature.column.kind).scale
         if scale == "bins":
-            z = self._emit_operator("Clip", self._emit_standardization(self.x, feature), *feature.range)
+            z = self._emit_operator("Clip", self._emit_standardization(self.x, feature), *feature.clip_bounds)
             position = self._emit_interpolation(self.x, feature.knots, np.arange(len(feature.knots)))
             return self.writer.concatenate(
                 [self._emit_missing_value_fill(position, -1.0), self._emit_missing_value_fill(z, 0.0)]
@@ -195,9 +195,11 @@ class _NumericColumnExporter:
 
     def _emit_interpolation(self, x: ExportedTensor, knots: Array, values: Array) -> ExportedTensor:
         """Emit ONNX nodes for piecewise linear interpolation, equal to `np.interp(x, knots, values)`."""
-        reached = self.writer.node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
-        count = self.writer.node(
-            "ReduceSum", [_emit_cast(self.writer, reached, "bool", "float32").name, self.writer.integers(1)], (1,)
+        reached = self.writer.add_node("GreaterOrEqual", [x.name, self._add_constant(knots[1:-1])], (len(knots) - 2,))
+        count = self.writer.add_node(
+            "ReduceSum",
+            [_emit_cast(self.writer, reached, "bool", "float32").name, self.writer.add_int_constant(1)],
+            (1,),
         )
         index = _emit_cast(self.writer, count, "float32", "int64")
         lower, width, base, rise = (
@@ -217,48 +219,54 @@ class _NumericColumnExporter:
 
     def _emit_operator(self, op: str, *operands: ExportedTensor | Array | float) -> ExportedTensor:
         names = [x.name if isinstance(x, ExportedTensor) else self._add_constant(x) for x in operands]
-        return self.writer.node(op, names, self.x.shape)
+        return self.writer.add_node(op, names, self.x.shape)
 
     def _add_constant(self, value: Array | float) -> str:
-        return self.writer.weight(
+        return self.writer.add_weight(
             f"{self.x.name}/constant_{len(self.writer.weights)}", np.array(value, self.dtype), exact=True
         )
 
 
 def _emit_sort(writer: GraphWriter, x: ExportedTensor) -> ExportedTensor:
     """Add an ONNX node that sorts the last axis of `x` in ascending order."""
-    return writer.outputs("TopK", [x.name, writer.integers(x.shape[-1])], [(x.shape, x.order)] * 2, axis=-1, largest=0)[
-        0
-    ]
+    return writer.add_multi_output_node(
+        "TopK", [x.name, writer.add_int_constant(x.shape[-1])], [(x.shape, x.order)] * 2, axis=-1, largest=0
+    )[0]
 
 
 def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) -> ExportedTensor:
     """Add the ONNX nodes, such as softmax, that turn the network outputs `z` into predictions for this loss."""
     if isinstance(loss, MemberMean):
-        y = writer.restore_order(_emit_output_activation(writer, loss.loss, z))
-        return writer.node("ReduceMean", [y.name, writer.integers(1)], y.shape[1:], keepdims=0)
+        y = writer.restore_axis_order(_emit_output_activation(writer, loss.loss, z))
+        return writer.add_node("ReduceMean", [y.name, writer.add_int_constant(1)], y.shape[1:], keepdims=0)
     if isinstance(loss, Standardized):
-        y = writer.node("Cast", [writer.restore_order(z).name], z.shape, to=DOUBLE)
+        y = writer.add_node("Cast", [writer.restore_axis_order(z).name], z.shape, to=DOUBLE)
         suffixes = (z.shape[at:] for at in range(len(z.shape), -1, -1))
         target_shape = next(shape for shape in suffixes if math.prod(shape) == len(loss.std))  # skips the ensemble axis
         for op, values in (("Mul", loss.std), ("Add", loss.mean)):
-            y = writer.node(
-                op, [y.name, writer.weight(f"output/{op}", np.array(values).reshape(target_shape), exact=True)], z.shape
+            y = writer.add_node(
+                op,
+                [y.name, writer.add_weight(f"output/{op}", np.array(values).reshape(target_shape), exact=True)],
+                z.shape,
             )
         return y
     if isinstance(loss, Quantile):
-        y = _emit_sort(writer, writer.node("Cast", [writer.restore_order(z).name], z.shape, to=DOUBLE))
+        y = _emit_sort(writer, writer.add_node("Cast", [writer.restore_axis_order(z).name], z.shape, to=DOUBLE))
         for op, constant in (("Mul", np.array(float(loss.std))), ("Add", np.add(loss.mean, loss.offsets or 0.0))):
-            y = writer.node(op, [y.name, writer.weight(f"output/{op}", np.asarray(constant), exact=True)], z.shape)
+            y = writer.add_node(
+                op, [y.name, writer.add_weight(f"output/{op}", np.asarray(constant), exact=True)], z.shape
+            )
         return _emit_sort(writer, y)
     if isinstance(loss, LogLinkLoss):
-        bounds = [writer.weight(f"output/clip_{sign}", np.array(sign * MAX_LOG_MEAN)) for sign in (-1, 1)]
-        y = writer.node("Exp", [writer.node("Clip", [writer.restore_order(z).name, *bounds], z.shape).name], z.shape)
-        return writer.node("Mul", [y.name, writer.weight("output/Mul", np.array(loss.scale))], z.shape)
+        bounds = [writer.add_weight(f"output/clip_{sign}", np.array(sign * MAX_LOG_MEAN)) for sign in (-1, 1)]
+        y = writer.add_node(
+            "Exp", [writer.add_node("Clip", [writer.restore_axis_order(z).name, *bounds], z.shape).name], z.shape
+        )
+        return writer.add_node("Mul", [y.name, writer.add_weight("output/Mul", np.array(loss.scale))], z.shape)
     if isinstance(loss, SoftmaxCrossEntropy):
-        return writer.node("Softmax", [writer.restore_order(z).name], z.shape, axis=-1)
+        return writer.add_node("Softmax", [writer.restore_axis_order(z).name], z.shape, axis=-1)
     if isinstance(loss, BinaryCrossEntropy):
-        return writer.node("Sigmoid", [z.name], z.shape, z.order)
+        return writer.add_node("Sigmoid", [z.name], z.shape, z.order)
     probe = np.linspace(-2, 2, 3 * math.prod(z.shape)).reshape(3, *z.shape)
     if not np.array_equal(loss.link(probe), probe):
         raise build_export_error(

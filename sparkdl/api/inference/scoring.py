@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, pack_features, resolve
-from sparkdl.data.shards.pack import LabelledRows, pack_labeled_rows
+from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, pack_features, resolve_column_storage
+from sparkdl.data.shards.pack import LabelledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.features import CategoryFeature
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
@@ -181,7 +181,7 @@ class Scorer:
         return from_arrow_schema(self.arrow_schema)
 
     @property
-    def vocabulary_slices(self) -> dict[str, slice]:
+    def categorical_input_slices(self) -> dict[str, slice]:
         """Mapping from each categorical feature's name to its slice of the network input. Omits hashed features."""
         encoder = self.data.preprocess
         if not isinstance(encoder, TableEncoder):
@@ -218,17 +218,19 @@ class Scorer:
 
     def predict(self, table: pa.Table | Iterable[pa.RecordBatch]) -> Array:
         """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
-        return self.map_rows(self.predict_encoded, table)
+        return self.apply_to_preprocessed_rows(self.predict_encoded, table)
 
     def predict_array(self, x: Array) -> Array:
         """Predict probabilities or regression values for a numeric array with one raw sample per row."""
-        return self.map_rows(self.predict_encoded, x)
+        return self.apply_to_preprocessed_rows(self.predict_encoded, x)
 
     def predict_encoded(self, x: Array) -> Array:
         """Predict probabilities or regression values for inputs that are already preprocessed."""
         return self.model.loss.link(self._run_network(x))
 
-    def map_rows(self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array) -> Array:
+    def apply_to_preprocessed_rows(
+        self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array
+    ) -> Array:
         """Preprocess `rows` in chunks, apply `function` to each chunk of network inputs, and concatenate its outputs.
 
         Invalid rows get NaN.
@@ -248,7 +250,7 @@ class Scorer:
         if isinstance(self.data.shape, Inputs):
             names = self.data.scoring_spec.read_columns
             if len(names) == 1 and self.data.spec.entries and x.ndim == 2:  # trained on one vector column
-                return self.map_rows(
+                return self.apply_to_preprocessed_rows(
                     function, pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
                 )
             raise DataError(
@@ -271,7 +273,7 @@ class Scorer:
         labels[np.isnan(probabilities)] = None
         return labels, probabilities
 
-    def decode_tags(self, y: Array) -> Array:
+    def decode_multilabel_predictions(self, y: Array) -> Array:
         """Convert multi-label probabilities to a list of predicted labels per row, using a threshold of 0.5.
 
         The result is an object array (N,), with None for invalid rows.
@@ -288,7 +290,7 @@ class Scorer:
             labels[invalid] = None
         return labels
 
-    def pack_labelled_rows(
+    def convert_labelled_batch_to_arrays(
         self, batch: pa.RecordBatch, spec: DataSpec | None = None, start: int = 0
     ) -> LabelledRows | None:
         """Validate an Arrow batch and convert its features, labels and sample weights to NumPy arrays.
@@ -297,8 +299,12 @@ class Scorer:
 
         `spec` defaults to the model's evaluation spec. `start` is the number of the first row in error messages.
         """
-        return pack_labeled_rows(
-            batch, self.data.match_columns(resolve(spec or self.data.evaluation_spec, batch.schema)), start
+        return labeled_batch_to_arrays(
+            batch,
+            self.data.match_training_column_types(
+                resolve_column_storage(spec or self.data.evaluation_spec, batch.schema)
+            ),
+            start,
         )
 
     def forward(self, x: Array) -> Array:
@@ -307,7 +313,9 @@ class Scorer:
 
     def find_unseen_categories(self, x: Array) -> dict[str, Array]:
         """For each categorical feature, return a mask (N,) of the encoded rows with an out-of-vocabulary value."""
-        return {name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.vocabulary_slices.items()}
+        return {
+            name: np.asarray((x[:, at] == UNSEEN).any(axis=1)) for name, at in self.categorical_input_slices.items()
+        }
 
     def _preprocess_in_chunks(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[Array, Array, bool]]:
         """Preprocess Arrow batches into network inputs, yielding one memory-bounded chunk of rows at a time.
@@ -317,7 +325,9 @@ class Scorer:
         """
         unseen, rows, step = Counter[str](), 0, self.chunk_rows
         for batch in batches:
-            packing = self.data.match_columns(resolve(self.data.scoring_spec, batch.schema))
+            packing = self.data.match_training_column_types(
+                resolve_column_storage(self.data.scoring_spec, batch.schema)
+            )
             for start in range(0, max(batch.num_rows, 1), step):
                 packed, valid = pack_features(batch.slice(start, step), packing, rows)
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
@@ -328,7 +338,7 @@ class Scorer:
             log_unseen_categories(unseen, rows)
 
     def _run_network(self, x: Array) -> Array:
-        return _get_thread_pool().outputs(self.model, self.params, x)
+        return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
 
     def _compute_output_columns(self, x: Array, valid: Array, schema: pa.Schema) -> dict[str, pa.Array]:
         z, valid = _drop_nan_rows(self._run_network(x), valid)
@@ -344,7 +354,7 @@ class Scorer:
             values["label"] = (self.data.labels or LabelMap(self.classes)).decode(index)
             values["prediction"] = index if self.outputs.indexed else values["label"]
         if self.data.spec.tags and self.predicts_probabilities:
-            values["prediction"] = self.decode_tags(y)
+            values["prediction"] = self.decode_multilabel_predictions(y)
         if self.outputs.top_k:
             values["top_labels"], values["top_probabilities"] = self.select_top_k(y, self.outputs.top_k)
         if self.outputs.index_by_label:

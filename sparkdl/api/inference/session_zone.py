@@ -10,10 +10,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data import DataInfo, TableEncoder
-from sparkdl.data.io.zones import to_wall_clock
+from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.tabular.column_types import Time
 
-__all__ = ["find_task_time_zone", "list_zoned_columns", "restore_session_time_zone"]
+__all__ = ["find_task_time_zone", "list_columns_with_time_zone", "restore_session_time_zone"]
 
 
 def find_task_time_zone() -> str | None:
@@ -28,7 +28,7 @@ def find_task_time_zone() -> str | None:
     return str(task.getLocalProperty("spark.sql.session.timeZone") or system_zone or "UTC")
 
 
-def list_zoned_columns(info: DataInfo) -> list[str]:
+def list_columns_with_time_zone(info: DataInfo) -> list[str]:
     """List the timestamp features that the model converts to a fixed time zone."""
     kinds = info.preprocess.kinds if isinstance(info.preprocess, TableEncoder) else {}
     return [name for name, kind in kinds.items() if isinstance(kind, Time) and kind.zone]
@@ -44,6 +44,6 @@ def restore_session_time_zone(batch: pa.RecordBatch, names: Collection[str], zon
             local = batch.column(i).cast(pa.timestamp("us"), safe=False)
             instants = local.cast(pa.timestamp("us", "UTC"))
             for _ in range(2):  # the first estimate can be on the wrong side of a change of the UTC offset
-                instants = pc.add(instants, pc.subtract(local, to_wall_clock(instants, zone)))
+                instants = pc.add(instants, pc.subtract(local, to_naive_local_time(instants, zone)))
             batch = batch.set_column(i, field.name, instants)
     return batch

@@ -20,7 +20,7 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, log_unseen_categories
-from sparkdl.data import DataInfo, Number, TableEncoder, pack_features, resolve
+from sparkdl.data import DataInfo, Number, TableEncoder, pack_features, resolve_column_storage
 from sparkdl.data.schema import PackingSpec
 from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature, TimeFeature
@@ -45,7 +45,9 @@ class RowEncoder:
         self._info = info
         features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
         self._supported = not info.spec.entries and not any(feature.column.is_variable_length for feature in features)
-        self._columns = [ColumnEncoder(info, feature).specialize() for feature in features if self._supported]
+        self._columns = [
+            ColumnEncoder(info, feature).build_single_value_encoder() for feature in features if self._supported
+        ]
 
     def encode(self, row: Mapping[str, Any]) -> Array | None:
         """Convert a dict of feature values to a network input (1, *shape).
@@ -86,14 +88,16 @@ class ColumnEncoder:
         column = pa.array(values, from_pandas=True)
         batch = pa.record_batch([column], [self._name])
         if column.type not in self._packings:
-            self._packings[column.type] = self._info.match_columns(resolve(self._info.scoring_spec, batch.schema))
+            self._packings[column.type] = self._info.match_training_column_types(
+                resolve_column_storage(self._info.scoring_spec, batch.schema)
+            )
         return self._info.preprocess(pack_features(batch, self._packings[column.type])[0])
 
-    def specialize(self) -> Callable[[Any], Sequence[float]]:
+    def build_single_value_encoder(self) -> Callable[[Any], Sequence[float]]:
         """Return a function that preprocesses a single value of this column, optimized for the column's type."""
         feature = self._feature
         if isinstance(feature, NumberFeature):
-            self._knots, self._range = feature.knots.tolist(), feature.range
+            self._knots, self._range = feature.knots.tolist(), feature.clip_bounds
             return self._encode_number
         if isinstance(feature, CategoryFeature) and feature.vocabulary and type(feature.column.kind) is Category:
             values = feature.vocabulary.values[: MAX_CACHED // 2].to_pylist()

@@ -21,8 +21,8 @@ from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
 from sparkdl.data.schema import check_columns
-from sparkdl.data.spark.columns import Groups, bundle_columns, quote_column, unbundle_columns
-from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_packing
+from sparkdl.data.spark.columns import Groups, combine_columns_into_arrays, quote_column, split_arrays_into_columns
+from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
 from sparkdl.data.spark.vector_metadata import check_ml_attributes
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import for_inference
@@ -58,7 +58,9 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
     spec = scorer.data.scoring_spec
     sources = _find_source_columns(df, spec.read_columns, renamed)
     # Check the schema on the driver, where the error is easier to read than in a failed task.
-    scorer.data.match_columns(resolve_packing(select_inputs(df, scorer.data, spec.read_columns, renamed), spec))
+    scorer.data.match_training_column_types(
+        resolve_dataframe_storage(select_inputs(df, scorer.data, spec.read_columns, renamed), spec)
+    )
     if not outputs:
         return df
     arguments, to_batch = _plan_udf_arguments(df, sources, scorer.data)
@@ -78,7 +80,7 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
 def count_unseen_categories(df: DataFrame, scorer: Scorer) -> tuple[list[int], int]:
     """Return the number of rows with an out-of-vocabulary value per categorical feature, and the row count."""
     unseen = F.col(scorer.outputs.unseen)
-    sums = [F.count(F.when(F.array_contains(unseen, name), 1)) for name in scorer.vocabulary_slices]
+    sums = [F.count(F.when(F.array_contains(unseen, name), 1)) for name in scorer.categorical_input_slices]
     *counts, rows = transform(df, scorer).agg(*sums, F.count("*")).collect()[0]
     return counts, rows
 
@@ -174,7 +176,7 @@ def _plan_udf_arguments(
             elif name in categorical and dtype == "array<bigint>":
                 as_text[name] = column.cast("array<string>"), [pa.list_(pa.int64())]
     names = [name for name in sources if name not in as_text]
-    arguments, groups = bundle_columns(df, [sources[name] for name in names])
+    arguments, groups = combine_columns_into_arrays(df, [sources[name] for name in names])
     casts: list[list[pa.DataType]] = [[] for _ in arguments]
     for name, (column, types) in as_text.items():
         groups += ((len(names),),)
@@ -191,7 +193,9 @@ def _rebuild_batch_from_udf_arguments(
     for i, types in enumerate(casts):
         for dtype in types:
             columns[i] = columns[i].cast(dtype)
-    return unbundle_columns(pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))]), names, groups)
+    return split_arrays_into_columns(
+        pa.RecordBatch.from_arrays(columns, [f"c{i}" for i in range(len(columns))]), names, groups
+    )
 
 
 def _load_broadcast_scorer(broadcast: SharedValue[Scorer]) -> Scorer:

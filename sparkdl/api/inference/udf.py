@@ -12,7 +12,7 @@ from pyspark.sql import Column, SparkSession
 
 from sparkdl.api.inference.arrow_function import has_arrow_udf
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
-from sparkdl.api.inference.session_zone import list_zoned_columns, restore_session_time_zone
+from sparkdl.api.inference.session_zone import list_columns_with_time_zone, restore_session_time_zone
 from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_column_names
 from sparkdl.data.io.arrow import is_image, is_vector
 from sparkdl.errors import ConfigError, DataError
@@ -32,7 +32,7 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
     selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
     scorer = replace(scorer, outputs=OutputColumns(**selected))
     names, case_sensitive = scorer.data.scoring_spec.read_columns, is_case_sensitive(spark)
-    zoned = [] if has_arrow_udf() else list_zoned_columns(scorer.data)
+    zoned = [] if has_arrow_udf() else list_columns_with_time_zone(scorer.data)
     zone = str(spark.conf.get("spark.sql.session.timeZone"))
 
     def build_feature_batch(*columns: pa.Array) -> pa.RecordBatch:

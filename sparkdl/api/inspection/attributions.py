@@ -25,7 +25,7 @@ from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeatur
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 
-__all__ = ["PERMUTATIONS", "Attributions", "Explainer", "locate_features"]
+__all__ = ["PERMUTATIONS", "Attributions", "Explainer", "map_features_to_input_slices"]
 
 PERMUTATIONS = 16
 MAX_FEATURES = 2000  # time and memory per row grow with the square of the number of features
@@ -73,7 +73,10 @@ class Explainer:
         permutations: int = PERMUTATIONS,
     ) -> Explainer:
         """Build an explainer from the arguments of `TrainedModel.explain`. Raise ConfigError if one is invalid."""
-        features, values = locate_features(scorer.data, "Attribution"), {} if baseline is None else dict(baseline)
+        features, values = (
+            map_features_to_input_slices(scorer.data, "Attribution"),
+            {} if baseline is None else dict(baseline),
+        )
         if permutations < 1 or len(features) > MAX_FEATURES:
             raise ConfigError(
                 f"Attribution needs permutations >= 1 and at most {MAX_FEATURES:,} features; got {permutations} "
@@ -112,7 +115,7 @@ class Explainer:
         return result / len(self.ranks)
 
 
-def locate_features(info: DataInfo, purpose: str) -> dict[str, slice]:
+def map_features_to_input_slices(info: DataInfo, purpose: str) -> dict[str, slice]:
     """Map each feature name to the slice of the network input that holds that feature.
 
     Raise ConfigError for multidimensional samples such as images. `purpose` names the operation in that error.

@@ -36,12 +36,16 @@ def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
         limit = min(limit, 2 * batch_rows)
     if is_spark_frame(data):
         from sparkdl.api.inference.spark import select_inputs
-        from sparkdl.data.spark.columns import select_bundled_columns, unbundle_columns
+        from sparkdl.data.spark.columns import select_columns_as_arrays, split_arrays_into_columns
 
-        columns, groups = select_bundled_columns(select_inputs(data, scorer.data, spec.read_columns), spec.read_columns)
+        columns, groups = select_columns_as_arrays(
+            select_inputs(data, scorer.data, spec.read_columns), spec.read_columns
+        )
         count = columns.count()
         table = to_arrow(columns.sample(fraction=limit / count, seed=0) if count > limit else columns)
-        batches = [unbundle_columns(batch, spec.read_columns, groups) for batch in table.combine_chunks().to_batches()]
+        batches = [
+            split_arrays_into_columns(batch, spec.read_columns, groups) for batch in table.combine_chunks().to_batches()
+        ]
     else:
         batches = list(_sample_reservoir(read_rows(data, scorer.data, labelled=True), limit))
     if not sum(batch.num_rows for batch in batches):
@@ -73,7 +77,7 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
     """Score labelled rows and return the report's error analysis as a JSON-serializable dict."""
     batch = table.combine_chunks().to_batches()[0]
     info = scorer.data
-    rows = scorer.pack_labelled_rows(batch)
+    rows = scorer.convert_labelled_batch_to_arrays(batch)
     if rows is None:
         raise DataError("The report requires valid rows, but every row has an invalid feature, label or weight.")
     x, y = rows.rows.x, rows.rows.y

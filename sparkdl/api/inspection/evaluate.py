@@ -67,7 +67,7 @@ def aggregate_rows(
             shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.plus, depth
         )
     rows, excluded, *unseen = map(int, total.metrics[size:])
-    log_unseen_categories(dict(zip(scorer.vocabulary_slices, unseen, strict=True)), rows)
+    log_unseen_categories(dict(zip(scorer.categorical_input_slices, unseen, strict=True)), rows)
     if excluded and labels is not None and shards.info.labels is not None:
         _report_unseen_labels(labels, shards.info.labels, excluded, rows)
     return total.metrics[:size], excluded
@@ -75,7 +75,7 @@ def aggregate_rows(
 
 def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches) -> Array:
     """Run the model on the batches of one data shard, and return the sums from which loss and metrics are computed."""
-    sums = metrics.zeros()
+    sums = metrics.create_accumulator()
     for x, y, w in batches:
         metrics.update(sums, scorer.model.outputs(scorer.params, x), y, w)
     return sums
@@ -95,10 +95,10 @@ def _evaluate_data_shard(
 ) -> PartialResult:
     """Evaluate one data shard. Return its metric sums and its counts of rows, unseen labels and unseen categories."""
     scorer, reducer = broadcast.value
-    reader, counts = ShardReader(shard, scorer.data), np.zeros(2 + len(scorer.vocabulary_slices))
+    reader, counts = ShardReader(shard, scorer.data), np.zeros(2 + len(scorer.categorical_input_slices))
 
     def read_batches() -> Batches:
-        for x, y, w in reader.train_chunks(
+        for x, y, w in reader.iter_training_batches(
             min(scorer.chunk_rows, scorer.model.inference_chunk_rows(scorer.params.dtype))
         ):
             keep = y < num_classes if num_classes else np.ones(len(y), bool)

@@ -17,7 +17,7 @@ from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl._text import format_table
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inspection.attributions import locate_features
+from sparkdl.api.inspection.attributions import map_features_to_input_slices
 from sparkdl.api.inspection.evaluate import Batches, aggregate_rows
 from sparkdl.config import from_python
 from sparkdl.errors import ConfigError, DataError
@@ -93,7 +93,7 @@ def permutation_importance(
     """
     if repeats < 1 or rows < 1:
         raise ConfigError(f"importance requires repeats >= 1 and rows >= 1; got repeats={repeats}, rows={rows}.")
-    columns = locate_features(scorer.data, "importance")
+    columns = map_features_to_input_slices(scorer.data, "importance")
     model = scorer.model
     if (metric := metric or find_metric_for_loss(model.loss)) is None:
         metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()

@@ -16,7 +16,7 @@ from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.error_analysis import analyze_errors, sample_rows
 from sparkdl.api.inspection.importance import permutation_importance
-from sparkdl.dashboard.collector import record_from_history
+from sparkdl.dashboard.collector import build_dashboard_data_from_history
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.page import render_page
 from sparkdl.errors import ConfigError
@@ -64,7 +64,7 @@ def build_report(scorer: Scorer, history: History, record: Mapping[str, Any] | N
     """Build the HTML report of a model's training history and, if `data` is given, its errors on that data."""
     if record is None:
         about = describe_fit(scorer.model, scorer.data, {})
-        record = record_from_history(scorer.data.spec.label_name, history, about)
+        record = build_dashboard_data_from_history(scorer.data.spec.label_name, history, about)
     if data is not None:
         table = sample_rows(scorer, data)
         record = {

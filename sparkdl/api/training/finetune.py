@@ -78,7 +78,7 @@ def load_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> No
 
     The encoders must be listed in network order, and the model must not be frozen yet.
     """
-    prefixes, views = find_encoders(model.net, model.in_shape), model.layout.views(params)
+    prefixes, views = find_encoders(model.net, model.in_shape), model.layout.view_by_name(params)
     if encoders and len(prefixes) != len(encoders):
         raise ConfigError(
             "The network must have one encoder per fine-tuned column. "
@@ -97,7 +97,7 @@ def fit_output_layer(
     The gradients of a random output layer would distort the encoders (Kumar et al. 2022, arXiv:2202.10054).
     """
     model, head = task.model, find_linear_head(task.model.net)
-    views = model.layout.views(run.params)
+    views = model.layout.view_by_name(run.params)
     if not encoders or len(model.out_shape) != 1 or not {f"{head}W", f"{head}b"} <= views.keys():
         return
     log.info("fitting the output layer on %s rows before fine-tuning", f"{min(PROBE_ROWS, task.info.train_rows):,}")

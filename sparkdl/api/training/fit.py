@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl import nn
 from sparkdl.api.model import TrainedModel
-from sparkdl.api.sources import Master, Refine, create_backend, materialize_shards, to_tabular_spec
+from sparkdl.api.sources import Master, Refine, create_backend, expand_vector_features_in_spec, materialize_shards
 from sparkdl.api.training import finetune
 from sparkdl.api.training.display import FitDisplay
 from sparkdl.api.training.presets import TabularRecipe
@@ -30,13 +30,13 @@ from sparkdl.api.training.settings import (
     resolve_training,
 )
 from sparkdl.api.training.targets import resolve_targets
-from sparkdl.api.training.text import declare_text_columns, list_tuned_encoders
+from sparkdl.api.training.text import declare_text_columns, list_finetuned_encoders
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, from_python
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataSpec
-from sparkdl.data.text.encoders import drop_tuned_weights, load_encoders
+from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, load_encoders
 from sparkdl.errors import InvalidTypeError
 from sparkdl.fields import DefaultFloat, check_choice
 from sparkdl.nn import Layer, Loss
@@ -62,14 +62,14 @@ if TYPE_CHECKING:
     import pyarrow as pa
     from pyspark.sql import DataFrame
 
-__all__ = ["fit", "train_on_shards", "with_argument_hints"]
+__all__ = ["explain_unsupported_keywords", "fit", "train_on_shards"]
 
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def with_argument_hints(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def explain_unsupported_keywords(hints: Mapping[str, str]) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that explains unsupported keyword arguments, such as `fit(epochs=3)`, in a TypeError.
 
     `hints` maps each such keyword to what the caller should write instead.
@@ -106,7 +106,7 @@ ARGUMENT_HINTS = {
 }
 
 
-@with_argument_hints(ARGUMENT_HINTS)
+@explain_unsupported_keywords(ARGUMENT_HINTS)
 def fit(
     data: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str],
     net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
@@ -186,12 +186,13 @@ def fit(
     display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
     strategy = resolve_component("strategy", strategy) or Auto()
-    check_compatibility(strategy, training, optimizer=config.chosen.optimizer, net=config.net)
+    check_compatibility(strategy, training, optimizer=config.resolved_components.optimizer, net=config.net)
     data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
     data_spec, loss = resolve_targets(data, data_spec, resolve_loss(data_spec, loss))
     config = replace(config, loss=loss)
     has_preset = config.hyperparameter_preset is not None
-    data_spec = config.spec(to_tabular_spec(data, data_spec) if has_preset else data_spec, valid is not None)
+    data_spec = expand_vector_features_in_spec(data, data_spec) if has_preset else data_spec
+    data_spec = config.adapt_data_spec(data_spec, valid is not None)
     settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
     runtime = create_backend(data, workers, backend)
@@ -200,18 +201,19 @@ def fit(
     with display, lock_checkpoint_folder(plan, runtime) as lock:
         Callbacks(display.callbacks).start_phase("reading the data")
         start = find_starting_point(plan, weights, settings, None if has_preset else training.epochs, runtime)
-        options: dict[str, Any] = {"labels": start.labels(classes), "preprocess": start.preprocess(data_spec.dtype)}
-        options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement, "info": start.known}
+        options = dict[str, Any](labels=start.merge_class_labels(classes), info=start.known)
+        options["preprocess"] = start.get_saved_preprocessing(data_spec.dtype)
+        options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement}
         # Hashed n-grams need dropout, which L-BFGS rejects.
         infer = start.is_from_scratch and config.detects_text and not isinstance(strategy, LBFGS)
         options["refine"] = _build_text_column_detector(config, from_python(DataSpec, spec, "spec"), plan, infer)
-        with materialize_shards(data, start.spec(data_spec), **options) as (shard_backend, shards):
+        with materialize_shards(data, start.apply_saved_scaling(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).partition_ranks)
-            task, callbacks = config.task(shards.info, training_workers, start.net)
+            task, callbacks = config.build_fit_spec(shards.info, training_workers, start.saved_network_config)
             task = strategy.to_full_batch_spec(task) if isinstance(strategy, LBFGS) else task
             _log_training_setup(task, training_workers)
             _warn_of_idle_workers(task.training, len(shards.handles))
-            task, run, writer = start.begin(task, shard_backend, lock, freeze)
+            task, run, writer = start.initialize_training_state(task, shard_backend, lock, freeze)
             run.settings = settings | flatten_settings(training=task.training)  # includes values chosen by a preset
             run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
             display.collector.record_fit_metadata(task, run.settings)
@@ -220,7 +222,9 @@ def fit(
             del start  # frees the arrays read from the checkpoint
             Callbacks(callbacks).start_phase("starting the workers")
             trained = train_on_shards(task, run, strategy, shards, shard_backend, callbacks, writer)
-            model = replace(calibrate_quantiles(trained, task, shards, shard_backend), record=display.collector.kept())
+            model = replace(
+                calibrate_quantiles(trained, task, shards, shard_backend), record=display.collector.to_json_or_none()
+            )
     _report_untrained_or_interrupted_fit(model, run, plan, on_interrupt)
     return model
 
@@ -273,8 +277,10 @@ def train_on_shards(
     """
     check_fit_compatibility(strategy, task)
     warn_of_dense_updates(strategy, task)
-    if pretrained := [encoder for encoder in list_tuned_encoders(task.info) if encoder.weights]:  # only in new models
-        task = replace(task, info=drop_tuned_weights(task.info))
+    if pretrained := [
+        encoder for encoder in list_finetuned_encoders(task.info) if encoder.weights
+    ]:  # only in new models
+        task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
         if not run.step:
             finetune.fit_output_layer(task, run, pretrained, shards, backend)
     first_step, loop, training = run.step, Loop(task, run, callbacks, checkpoints), task.training

@@ -11,10 +11,10 @@ from sparkdl.api.training.resume import CheckpointPlan
 from sparkdl.config import Config
 from sparkdl.train import Callback, FitSpec
 
-__all__ = ["build_checkpoint_config", "fit_config"]
+__all__ = ["build_checkpoint_config", "fit_from_config"]
 
 
-def fit_config(
+def fit_from_config(
     config: Config,
     rows: Any,
     *,
@@ -36,9 +36,9 @@ def fit_config(
         config.data.spec,
         valid=valid,
         classes=config.data.classes,
-        loss=config.chosen("loss"),
-        optimizer=config.chosen("optimizer"),
-        schedule=config.chosen("schedule"),
+        loss=config.get_user_specified_section("loss"),
+        optimizer=config.get_user_specified_section("optimizer"),
+        schedule=config.get_user_specified_section("schedule"),
         training=settings.settings,
         strategy=config.strategy,
         metrics=settings.metrics,

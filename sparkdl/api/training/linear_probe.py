@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.nn import Loss
-from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, deterministic_dot, search_strong_wolfe
+from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, deterministic_dot, search_strong_wolfe
 
 __all__ = ["fit_linear_probe"]
 
@@ -64,14 +64,14 @@ def _minimize_with_lbfgs(objective: Objective, params: Array) -> Array:
     history, (value, gradient) = CurvatureHistory(s, y, np.zeros(HISTORY)), objective(params)
     gradients = dict[float, Array]()  # by step size
 
-    def evaluate_step_size(step: float) -> LinePoint:
+    def evaluate_step_size(step: float) -> LineSearchTrial:
         trial_value, gradients[step] = objective(params + step * direction)
-        return LinePoint(step, trial_value, deterministic_dot(gradients[step], direction))
+        return LineSearchTrial(step, trial_value, deterministic_dot(gradients[step], direction))
 
     for _ in range(ITERATIONS):
         direction = history.compute_direction(gradient)
         point = search_strong_wolfe(
-            evaluate_step_size, LinePoint(0.0, value, deterministic_dot(gradient, direction)), LINE_EVALUATIONS
+            evaluate_step_size, LineSearchTrial(0.0, value, deterministic_dot(gradient, direction)), LINE_EVALUATIONS
         )
         if not value - point.value > TOLERANCE * abs(value):
             break

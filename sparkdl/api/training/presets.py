@@ -20,7 +20,14 @@ from sparkdl.optim import Adam, AdamW, ConstantRate, Cosine, Optimizer, Schedule
 from sparkdl.train import Callback, EarlyStopping, Metric, Training, default_metrics
 from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_loss
 
-__all__ = ["RECIPES", "FitComponents", "TabularRecipe", "find_legacy_target_scale", "find_preset", "inherit_defaults"]
+__all__ = [
+    "RECIPES",
+    "FitComponents",
+    "TabularRecipe",
+    "find_hyperparameter_preset",
+    "find_legacy_target_scale",
+    "inherit_preprocessing_defaults",
+]
 
 CATEGORY_DEFAULTS = {"min_category_count": DefaultInt(10), "category_dropout": DefaultFloat(10.0)}
 MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
@@ -58,7 +65,7 @@ class TabularRecipe:
 
     args: Mapping[str, Any] = field(default_factory=dict)
 
-    def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
+    def apply_preprocessing_defaults(self, spec: DataSpec, held_out: bool) -> DataSpec:
         """Return a copy of a `DataSpec` with the tabular network's default preprocessing filled in.
 
         Numeric features are binned by quantile. If there is no other validation data, 15 % of the rows are held out.
@@ -69,7 +76,7 @@ class TabularRecipe:
         explicit = held_out or spec.valid_column is not None or not isinstance(spec.valid_fraction, DefaultFloat)
         return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
 
-    def net(self, info: DataInfo, known: Settings | None = None) -> Callable[[Shape, int], Layer]:
+    def make_network_builder(self, info: DataInfo, known: Settings | None = None) -> Callable[[Shape, int], Layer]:
         """Return a function that builds the tabular network with layer sizes that suit the data.
 
         When resuming or fine-tuning, `known` is the saved network's configuration, whose layer sizes are kept.
@@ -91,7 +98,9 @@ class TabularRecipe:
             preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
         )
         patience = max(8, round(preset.patience_share * training.epochs))
-        stopping = EarlyStopping(self.monitor(loss, version=info.spec.defaults_version), patience=patience)
+        stopping = EarlyStopping(
+            self.choose_monitored_metric(loss, version=info.spec.defaults_version), patience=patience
+        )
         keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in chosen.callbacks)
         return FitComponents(
             MemberMean(loss),
@@ -101,7 +110,7 @@ class TabularRecipe:
             chosen.callbacks if keep_callbacks else (*chosen.callbacks, stopping),
         )
 
-    def monitor(self, loss: Loss | None, *, version: int = 2) -> str:
+    def choose_monitored_metric(self, loss: Loss | None, *, version: int = 2) -> str:
         """Return the name of the validation metric that selects the best epoch or trial.
 
         The tabular network is an ensemble, so a metric of its averaged prediction is preferred, such as "val_log_loss".
@@ -113,7 +122,7 @@ class TabularRecipe:
             "val_loss" if metric is None or getattr(loss, "class_weights", None) is not None else f"val_{metric.name}"
         )
 
-    def metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
+    def choose_metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors."""
         loss = chosen or SoftmaxCrossEntropy()
         monitored = _find_metric_matching_loss(unwrap_loss(loss), version)
@@ -153,7 +162,7 @@ def _fill_unset_spec_fields(spec: DataSpec, values: Mapping[str, Any]) -> DataSp
     return replace(spec, **{name: values[name] for name in unset})
 
 
-def inherit_defaults(spec: DataSpec, stored: DataSpec) -> DataSpec:
+def inherit_preprocessing_defaults(spec: DataSpec, stored: DataSpec) -> DataSpec:
     """Copy a saved model's preprocessing defaults into the unset fields of a `DataSpec`, to resume or fine-tune."""
     spec = _fill_unset_spec_fields(spec, {name: getattr(stored, name) for name in CATEGORY_DEFAULTS})
     return replace(spec, defaults_version=stored.defaults_version)
@@ -186,6 +195,6 @@ def _map_layer_types_to_config_keys(net: Settings) -> dict[str, str]:
 RECIPES = {"tabular": TabularRecipe}
 
 
-def find_preset(model: ModelConfig) -> TabularRecipe | None:
+def find_hyperparameter_preset(model: ModelConfig) -> TabularRecipe | None:
     """Return the object that chooses default hyperparameters for a built-in network, or None if it has none."""
     return RECIPES[model.name](model.args) if model.name in RECIPES else None

@@ -16,13 +16,13 @@ import numpy as np
 from sparkdl.api._filesystem import resolve_read_path
 from sparkdl.api.model import parse_data_info
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import find_legacy_target_scale, inherit_defaults
-from sparkdl.api.training.text import list_tuned_encoders
+from sparkdl.api.training.presets import find_legacy_target_scale, inherit_preprocessing_defaults
+from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, describe_differences, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
 from sparkdl.data.tags import reuse_trained_tags
-from sparkdl.data.text.encoders import drop_tuned_weights, restore_encoders
+from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layout, freeze
@@ -76,7 +76,9 @@ class CheckpointPlan:
                 raise ConfigError(f"CheckpointPlan({name}=...) must be a string or a path; got {value!r}.")
             object.__setattr__(self, name, os.fspath(value))
 
-    def writer(self, backend: Backend, layout: Layout, about: Mapping[str, Any], lock: Lock | None) -> Checkpoints:
+    def create_writer(
+        self, backend: Backend, layout: Layout, about: Mapping[str, Any], lock: Lock | None
+    ) -> Checkpoints:
         """Create the checkpoint writer for this configuration.
 
         Args:
@@ -118,7 +120,7 @@ class StartingPoint:
         return self.weights is None and self.checkpoint is None
 
     @property
-    def net(self) -> Settings | None:
+    def saved_network_config(self) -> Settings | None:
         """The saved network's configuration as a flat dict, or None if it was not recorded."""
         if self.checkpoint is not None:
             return self.checkpoint.get_run_metadata("net")  # type: ignore[no-any-return]
@@ -129,7 +131,7 @@ class StartingPoint:
         except ValueError:  # the network has custom layers that are not defined here
             return None
 
-    def spec(self, spec: DataSpec) -> DataSpec:
+    def apply_saved_scaling(self, spec: DataSpec) -> DataSpec:
         """Return the data spec with the saved model's feature and target scaling. Conflicts raise ConfigError."""
         if self.checkpoint is not None and self.checkpoint.is_legacy:  # its network predicts unscaled targets
             return replace(spec, **UNSCALED_TARGETS)
@@ -146,9 +148,9 @@ class StartingPoint:
                     "weights.safetensors file instead of its folder."
                 )
         kept = replace(spec, **{name: getattr(self.known.spec, name) for name in SCALING}, **self._get_target_scaling())
-        kept, known = inherit_defaults(kept, self.known.spec), self.known.preprocess
+        kept, known = inherit_preprocessing_defaults(kept, self.known.spec), self.known.preprocess
         return (
-            replace(kept, columns=known.resolve_fine_tuning_kinds(spec), numbers=None)
+            replace(kept, columns=known.resolve_fine_tuning_encodings(spec), numbers=None)
             if isinstance(known, TableEncoder)
             else kept
         )
@@ -158,18 +160,18 @@ class StartingPoint:
         assert self.known is not None
         if self.known.labels is not None:
             return {}
-        scale = self.known.target_scale or find_legacy_target_scale(self.net or {})
+        scale = self.known.target_scale or find_legacy_target_scale(self.saved_network_config or {})
         if scale is None:
             return UNSCALED_TARGETS
         return {"standardize_target": True, "target_mean": scale[0], "target_std": scale[1]}
 
-    def labels(self, classes: Sequence[Any] | None) -> LabelMap | None:
+    def merge_class_labels(self, classes: Sequence[Any] | None) -> LabelMap | None:
         """Return the saved model's class labels followed by new ones in `classes`, or None if both are empty."""
         old = () if self.known is None or self.known.labels is None else self.known.labels.classes
         new = [label for label in classes or () if label not in old]
         return LabelMap((*old, *new), grows=classes is None) if old or new else None
 
-    def preprocess(self, dtype: str) -> Preparation | None:
+    def get_saved_preprocessing(self, dtype: str) -> Preparation | None:
         """Return the saved model's feature scaling and vocabularies, if any. Only fine-tuning may add categories."""
         if self.known is None:
             return None
@@ -178,7 +180,7 @@ class StartingPoint:
             return replace(known, grows=self.checkpoint is None)
         return replace(known, dtype=dtype)
 
-    def begin(
+    def initialize_training_state(
         self, task: FitSpec, backend: Backend, lock: Lock | None, frozen: Sequence[str] = ()
     ) -> tuple[FitSpec, TrainState, Checkpoints | None]:
         """Initialize or restore the training state, and freeze the parameters that match the patterns `frozen`.
@@ -193,9 +195,9 @@ class StartingPoint:
         net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
         if self.checkpoint is not None:
             net_changes = describe_differences(self.checkpoint.get_run_metadata("net"), net)
-            self.check_differences([*net_changes, *_describe_data_changes(self.known, info)])
+            self.check_checkpoint_compatibility([*net_changes, *_describe_data_changes(self.known, info)])
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
-        if tuned := list_tuned_encoders(info):
+        if tuned := list_finetuned_encoders(info):
             frozen = [*finetune.list_freeze_patterns(task.model.net, info.shape), *frozen]
             if self.weights is None and not all(encoder.weights for encoder in tuned):
                 raise ConfigError(
@@ -203,10 +205,10 @@ class StartingPoint:
                     "weights. Export model.get_encoder() to a folder, and name that folder as the column's encoder."
                 )
             finetune.load_weights(task.model, params, tuned)
-            task = task if self.is_from_scratch else replace(task, info=drop_tuned_weights(info))
+            task = task if self.is_from_scratch else replace(task, info=drop_fine_tuned_encoder_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
-            self.weights.fill(task.model.layout, params, _measure_vocabulary_growth(known, info))
+            self.weights.copy_into_params(task.model.layout, params, _measure_vocabulary_growth(known, info))
         if frozen:
             try:
                 model, params = freeze(task.model, params, frozen)
@@ -220,7 +222,7 @@ class StartingPoint:
         if self.plan is None:
             return task, run, None
         about = {"settings": self.settings, "net": net, "data": info.to_json(), "resume": self.plan.resume}
-        writer = self.plan.writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
+        writer = self.plan.create_writer(backend, layout, about | {"total_steps": task.total_steps}, lock)
         if self.checkpoint is not None:
             writer.restore(run, self.checkpoint, self.same)
             _warn_of_schedule_change(self.checkpoint, task, run)
@@ -228,12 +230,12 @@ class StartingPoint:
             uncentered = (
                 task.metrics.target_mean_for_r2 is not None and self.checkpoint.get_run_metadata("total_steps") is None
             )
-            if uncentered or run.epoch_metrics.shape != task.metrics.zeros().shape:
-                run.epoch_metrics = task.metrics.zeros()
-        writer.begin(run)
+            if uncentered or run.epoch_metrics.shape != task.metrics.create_accumulator().shape:
+                run.epoch_metrics = task.metrics.create_accumulator()
+        writer.prepare_folder(run)
         return task, run, writer
 
-    def check_differences(self, changes: Sequence[str]) -> None:
+    def check_checkpoint_compatibility(self, changes: Sequence[str]) -> None:
         """Raise ConfigError if the checkpoint's data or hyperparameters differ from the current fit's.
 
         If the user named the checkpoint explicitly, only log a warning.
@@ -288,7 +290,7 @@ def find_starting_point(
     known = None if source is None or not data else parse_data_info(data, source.path)
     start = StartingPoint(settings, plan, saved, checkpoint, same, known)
     if checkpoint is not None:
-        start.check_differences(
+        start.check_checkpoint_compatibility(
             [
                 *describe_differences(checkpoint.get_run_metadata("settings"), settings),
                 *_describe_epoch_count_conflict(checkpoint, epochs),

@@ -11,8 +11,13 @@ from typing import Any, cast
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import RECIPES, FitComponents, TabularRecipe, find_preset
-from sparkdl.api.training.text import apply_preset, check_network_supports_columns, embed_columns, list_tuned_encoders
+from sparkdl.api.training.presets import RECIPES, FitComponents, TabularRecipe, find_hyperparameter_preset
+from sparkdl.api.training.text import (
+    add_column_embedding_layers,
+    check_network_supports_columns,
+    choose_default_hyperparameters_and_network,
+    list_finetuned_encoders,
+)
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, from_python
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.settings import Settings
@@ -30,7 +35,7 @@ from sparkdl.nn import (
     adapt_to_target_scale,
     has_affine_output,
 )
-from sparkdl.nn.losses.standardized import can_standardize, count_outputs
+from sparkdl.nn.losses.standardized import count_required_outputs, supports_standardized_targets
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import AdamW, Cosine, Optimizer, Schedule, WarmUp
 from sparkdl.train import Callback, FitSpec, Metric, MetricSet, Training, default_metrics
@@ -82,7 +87,7 @@ class FitSettings:
         if isinstance(self.net, Mapping):
             object.__setattr__(self, "net", resolve_component("model", self.net))
         if isinstance(self.net, ModelConfig):
-            object.__setattr__(self, "net", find_preset(self.net) or self.net.net)
+            object.__setattr__(self, "net", find_hyperparameter_preset(self.net) or self.net.net)
         if isinstance(self.net, list | tuple):
             object.__setattr__(self, "net", Sequential(self.net))
         if not (callable(self.net) or isinstance(self.net, Layer | TabularRecipe)):
@@ -100,7 +105,7 @@ class FitSettings:
         return self.net if isinstance(self.net, TabularRecipe) else None
 
     @property
-    def chosen(self) -> FitComponents:
+    def resolved_components(self) -> FitComponents:
         """The loss, optimizer, schedule, training options and callbacks, as far as known before reading the data.
 
         A component is None if the network's hyperparameter preset will choose it from the data.
@@ -131,12 +136,12 @@ class FitSettings:
     @property
     def weight_affecting_components(self) -> dict[str, Any]:
         """The loss, optimizer, schedule and training options, as a dict keyed by configuration section name."""
-        sections = self.chosen._asdict() | (
+        sections = self.resolved_components._asdict() | (
             self._optimizer_and_schedule_overrides if self.hyperparameter_preset else {}
         )
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
-    def spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
+    def adapt_data_spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
         """Return a copy of a `DataSpec` with the loss's target type, the training dtype and the network's defaults.
 
         Args:
@@ -146,15 +151,21 @@ class FitSettings:
         Raises:
             ConfigError: If no label column is named.
         """
-        loss = self.chosen.loss
+        loss = self.resolved_components.loss
         target, unlabelled = loss.target if loss else "classes", getattr(loss, "ignore_index", None)
         spec = replace(spec, target=target, dtype=self.training.dtype, unlabelled=unlabelled)
-        spec = spec if self.hyperparameter_preset is None else self.hyperparameter_preset.spec(spec, held_out)
+        spec = (
+            spec
+            if self.hyperparameter_preset is None
+            else self.hyperparameter_preset.apply_preprocessing_defaults(spec, held_out)
+        )
         if spec.label is None:
             raise ConfigError("Training needs targets: name their column in DataSpec.label (data.label).")
         return spec
 
-    def task(self, info: DataInfo, workers: int, known: Settings | None = None) -> tuple[FitSpec, Sequence[Callback]]:
+    def build_fit_spec(
+        self, info: DataInfo, workers: int, known: Settings | None = None
+    ) -> tuple[FitSpec, Sequence[Callback]]:
         """Build the model for the data. Return a `FitSpec` (model, optimizer, schedule, metrics) and the callbacks.
 
         Args:
@@ -165,12 +176,14 @@ class FitSettings:
         Raises:
             ConfigError: If the network, loss or metrics do not fit the data.
         """
-        chosen, net, metrics = self.chosen, self.net, cast(Sequence[Metric], self.metrics)
+        chosen, net, metrics = self.resolved_components, self.net, cast(Sequence[Metric], self.metrics)
         if self.hyperparameter_preset is not None:
-            chosen, net = apply_preset(self.hyperparameter_preset, info, chosen, known)
+            chosen, net = choose_default_hyperparameters_and_network(self.hyperparameter_preset, info, chosen, known)
             chosen = self._apply_defaults(chosen)
-            metrics = self.hyperparameter_preset.metrics(metrics, chosen.loss, version=info.spec.defaults_version)
-        elif list_tuned_encoders(info):
+            metrics = self.hyperparameter_preset.choose_metrics(
+                metrics, chosen.loss, version=info.spec.defaults_version
+            )
+        elif list_finetuned_encoders(info):
             chosen = self._apply_defaults(
                 finetune.fill_finetuning_defaults(
                     _build_network(cast(Any, net), info, 1), info, self._user_specified_components
@@ -254,12 +267,12 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
     Raises:
         ConfigError: If the network, loss or metrics do not fit the data.
     """
-    outputs = len(info.labels.classes) if info.labels is not None else count_outputs(loss, info.target_shape)
+    outputs = len(info.labels.classes) if info.labels is not None else count_required_outputs(loss, info.target_shape)
     try:
         loss = loss if info.labels is None else loss.for_classes(info.labels.classes, info.class_counts)
         built = _build_network(net, info, outputs)
         check_network_supports_columns(built, info)
-        if info.target_scale is not None and can_standardize(loss) and has_affine_output(built):
+        if info.target_scale is not None and supports_standardized_targets(loss) and has_affine_output(built):
             loss = adapt_to_target_scale(loss, *info.target_scale)
         else:
             info = replace(info, target_scale=None)
@@ -286,7 +299,7 @@ def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
         or isinstance(first, TableEmbedding)
         or (isinstance(first, Graph) and first.inputs)
     ):
-        return embed_columns(built, info)
-    embedding = embed_columns(TableEmbedding(shape.parts), info)
+        return add_column_embedding_layers(built, info)
+    embedding = add_column_embedding_layers(TableEmbedding(shape.parts), info)
     rest = net if isinstance(net, Layer) else net(embedding.out_shape(shape), outputs)
     return Sequential((embedding, *(rest.layers if isinstance(rest, Sequential) else (rest,))))

@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
 __all__ = [
-    "apply_preset",
+    "add_column_embedding_layers",
     "check_network_supports_columns",
+    "choose_default_hyperparameters_and_network",
     "declare_text_columns",
-    "embed_columns",
-    "list_tuned_encoders",
+    "list_finetuned_encoders",
 ]
 
 BAG_DIM, BAG_DROPOUT, BAG_LR = 64, 0.6, 0.01
@@ -66,12 +66,12 @@ def declare_text_columns(
     return replace(spec, valid_fraction=0.0 if _has_finetuned_encoder(spec) and not monitored else HOLDOUT)
 
 
-def list_tuned_encoders(info: DataInfo) -> list[Encoder]:
+def list_finetuned_encoders(info: DataInfo) -> list[Encoder]:
     """Return the pretrained text and image encoders that are fine-tuned with the network, in column order."""
     return [feature.kind.get_encoder() for feature in list_encoder_features(info) if feature.kind.is_tuned]
 
 
-def apply_preset(
+def choose_default_hyperparameters_and_network(
     recipe: TabularRecipe, info: DataInfo, chosen: FitComponents, known: Settings | None
 ) -> tuple[FitComponents, Any]:
     """Return the hyperparameters and the network builder of the default model.
@@ -85,12 +85,12 @@ def apply_preset(
             rates = {f"*{pattern}": rate for pattern, rate in completed.optimizer.rates.items()}  # now inside a Graph
             rates = {"*_bag/E": BAG_LR * _compute_lr_factor_from_class_count(info) / completed.optimizer.lr} | rates
             completed = completed._replace(optimizer=replace(completed.optimizer, rates=rates))
-        return completed, recipe.net(info, known)
+        return completed, recipe.make_network_builder(info, known)
     tuned = _has_finetuned_encoder(info.spec)
     frozen = bool(list_encoder_features(info)) and not tuned
     if tuned:
         chosen = finetune.fill_finetuning_defaults(
-            embed_columns(_build_shallow_network(info.shape, 1), info), info, chosen
+            add_column_embedding_layers(_build_shallow_network(info.shape, 1), info), info, chosen
         )
     else:
         chosen = _fill_text_hyperparameter_defaults(chosen, info, FROZEN_LR if frozen else BAG_LR)
@@ -98,11 +98,11 @@ def apply_preset(
     if tuned or info.valid_rows < MIN_STOPPING_ROWS:
         completed = completed._replace(callbacks=chosen.callbacks)
     if recipe.args:  # the user has sized the tabular network
-        return completed, recipe.net(info, known)
+        return completed, recipe.make_network_builder(info, known)
     return completed._replace(loss=chosen.loss), partial(_build_shallow_network, hidden=FROZEN_HIDDEN if frozen else 0)
 
 
-def embed_columns(net: nn.Layer, info: DataInfo) -> nn.Layer:
+def add_column_embedding_layers(net: nn.Layer, info: DataInfo) -> nn.Layer:
     """Extend a network's first layer to read text, image and sparse vector columns.
 
     The leading `TableEmbedding` is replaced by a graph that adds embedding bags and fine-tuned encoders.
@@ -110,7 +110,7 @@ def embed_columns(net: nn.Layer, info: DataInfo) -> nn.Layer:
     if not (layers := _build_input_layers_by_column(info)):
         return net
     if isinstance(net, nn.Sequential) and net.layers:
-        return nn.Sequential((embed_columns(net.layers[0], info), *net.layers[1:]))
+        return nn.Sequential((add_column_embedding_layers(net.layers[0], info), *net.layers[1:]))
     if not isinstance(net, nn.TableEmbedding):
         return net
     inputs, nodes = zip(*_build_input_branches(net, layers), strict=True)
@@ -170,7 +170,7 @@ def _build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
     parts = info.shape.parts if isinstance(info.shape, Inputs) else ()
     bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in parts if part.sparse}
     tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
-    return {**bags, **{f.column.name: f.kind.get_encoder().layer(f.kind.tune) for f in tuned}}
+    return {**bags, **{f.column.name: f.kind.get_encoder().to_finetuning_layer(f.kind.tune) for f in tuned}}
 
 
 def _build_input_branches(embedding: nn.TableEmbedding, layers: dict[str, nn.Layer]) -> Iterator[tuple[Input, nn.Node]]:

@@ -7,7 +7,7 @@ from typing import Literal
 
 from sparkdl.backends.base import Slots
 
-__all__ = ["describe_slots", "is_dynamic"]
+__all__ = ["estimate_task_capacity", "is_dynamic"]
 
 GetSetting = Callable[[str, str], str | None]
 
@@ -21,7 +21,7 @@ def is_dynamic(get: GetSetting) -> bool:
     return not local and str(get("spark.dynamicAllocation.enabled", "false")).strip().lower() == "true"
 
 
-def describe_slots(current: int, get: GetSetting) -> Slots:
+def estimate_task_capacity(current: int, get: GetSetting) -> Slots:
     """Return a cluster's current and maximum number of concurrent tasks, and the default worker count.
 
     `current` is the number of tasks that can run now, and `get(key, default)` reads a Spark setting. Under dynamic

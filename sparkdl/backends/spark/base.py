@@ -143,7 +143,7 @@ class BaseSparkBackend(ABC):
         """Read the training data again and split it into new shards, given a shard count or a rank assignment."""
         assert isinstance(shards, SparkShards)
         with translate_spark_errors():
-            return shards.over(Placement.of(placement) if isinstance(placement, int) else placement)
+            return shards.reshard(Placement.from_rank_count(placement) if isinstance(placement, int) else placement)
 
 
 def _describe_timeout(watch: JobWatchdog) -> str:

@@ -19,7 +19,7 @@ from functools import cached_property
 
 from pyspark import TaskContext
 
-from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank, StartProgress
+from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank, WorkerStartupProgress
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.spark.errors import translate_spark_error
@@ -27,13 +27,13 @@ from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import ShardHandle
 from sparkdl.errors import TrainingError
 
-__all__ = ["PeerJob", "RankTask", "get_shard_fingerprint"]
+__all__ = ["RankTask", "SparkTrainingJob", "get_shard_fingerprint"]
 
 STANDBY_S = 7 * 24 * 3600.0  # upper bound only: Spark kills a duplicate attempt as soon as its job ends
 
 _turn = threading.Condition()  # guards the two sets below
-_starting: set[PeerJob] = set()  # at most one ordinary stage that is still collecting its slots
-_training: set[PeerJob] = set()
+_starting: set[SparkTrainingJob] = set()  # at most one ordinary stage that is still collecting its slots
+_training: set[SparkTrainingJob] = set()
 
 
 def get_shard_fingerprint(handle: ShardHandle) -> tuple[int, ...]:
@@ -80,7 +80,7 @@ class RankTask:
             yield TrainingError(f"rank {context.partitionId()} failed: {type(error).__name__}: {error}")
 
 
-class PeerJob(ABC):
+class SparkTrainingJob(ABC):
     """A Spark job with one task per training rank, which the driver submits from a background thread.
 
     The job runs over cached references to the data shards, so Spark schedules each task on the executor that stores its
@@ -113,12 +113,12 @@ class PeerJob(ABC):
         """Submit the workers' Spark job from a background thread, and return immediately."""
         self._thread.start()
 
-    def start_progress(self) -> StartProgress | None:
+    def get_startup_progress(self) -> WorkerStartupProgress | None:
         if self._barrier and not self._writes_shards:
             return None
         started, finished = self.count_tasks()
         queued = not started if self._barrier else not self._submitted
-        return StartProgress(started, finished, queued, self._writes_shards)
+        return WorkerStartupProgress(started, finished, queued, self._writes_shards)
 
     def mark_connected(self) -> None:
         with _turn:
@@ -127,7 +127,7 @@ class PeerJob(ABC):
                 _training.add(self)
                 _turn.notify_all()
 
-    def another_fit_holds_slots(self) -> bool:
+    def another_run_holds_task_slots(self) -> bool:
         with _turn:  # a fit that was started by a callback would wait forever for the fit that called it
             return any(job._owner != self._owner for job in _training)
 

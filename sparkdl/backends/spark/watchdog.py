@@ -39,16 +39,16 @@ class JobTracker(Protocol):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None
     ) -> None: ...
-    def counts(self) -> tuple[int, int]:
+    def count_running_and_finished_tasks(self) -> tuple[int, int]:
         """Return the numbers of running and finished tasks in the tracked Spark jobs."""
 
-    def running(self) -> Sequence[object]:
+    def list_running_tasks(self) -> Sequence[object]:
         """Return printable descriptions of the running tasks, if Spark provides them."""
 
     def cancel(self) -> None:
         """Cancel the tracked Spark jobs without waiting for their tasks to exit."""
 
-    def clear(self) -> None:
+    def replace_hung_executors(self) -> None:
         """Wait for cancelled tasks to exit, and replace unresponsive executors if possible."""
 
 
@@ -80,20 +80,20 @@ class JobWatchdog:
         self._thread.join()
         self._jobs.__exit__(kind, error, tb)
         if error is None:
-            self._pace.learn(self._stalled_s + LOOK_S)
+            self._pace.record_task_duration(self._stalled_s + LOOK_S)
 
     def _cancel_jobs_when_stalled(self) -> None:
         ended = 0
         with suppress(*SPARK_ENDED):
             while not self._finished.wait(LOOK_S):
-                active, now_ended = self._jobs.counts()
+                active, now_ended = self._jobs.count_running_and_finished_tasks()
                 if now_ended > ended:
-                    self._pace.learn(self._stalled_s + LOOK_S)
+                    self._pace.record_task_duration(self._stalled_s + LOOK_S)
                     ended, self._stalled_s = now_ended, 0.0
                 elif active:
                     self._stalled_s += LOOK_S
                 if self._stalled_s >= self.patience_s:
-                    self.frozen = ", ".join(map(str, self._jobs.running()[:SHOWN])) or "a worker"
+                    self.frozen = ", ".join(map(str, self._jobs.list_running_tasks()[:SHOWN])) or "a worker"
                     self._jobs.cancel()
-                    self._jobs.clear()
+                    self._jobs.replace_hung_executors()
                     return

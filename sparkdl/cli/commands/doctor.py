@@ -48,7 +48,7 @@ def run(args: argparse.Namespace) -> int:
         except SPARK_ENDED as e:
             diagnosis = Diagnosis((_describe_spark_failure(e, args.master),))
     print(json.dumps(diagnosis.to_json(), indent=1) if args.json else diagnosis)
-    return 0 if diagnosis.fit else 1
+    return 0 if diagnosis.is_ready_for_training else 1
 
 
 def _start_session(master: str | None) -> SparkSession | CheckResult:

@@ -19,7 +19,7 @@ from sparkdl.cli.command import (
     import_allowed_modules,
     start_session,
 )
-from sparkdl.cli.predicting import read_for_model
+from sparkdl.cli.predicting import read_with_training_schema
 from sparkdl.storage.records import write_json
 
 
@@ -44,7 +44,7 @@ def run(args: argparse.Namespace) -> int:
     spark = start_session("sparkdl evaluate", args.master)
     import_allowed_modules(args.allow_code)
     model = sparkdl.load(args.model)
-    data = read_for_model(model.data, spark, args.data, args.format, args.option)
+    data = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
     metrics = model.evaluate(data)
     for name, value in metrics.items():
         print(f"{name} {value:.6g}" if isinstance(value, float) else f"{name} {json.dumps(value)}")

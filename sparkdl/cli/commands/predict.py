@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 import sparkdl
 from sparkdl.cli.command import (
-    add_mapping_option,
+    add_key_value_option,
     add_master_option,
     add_model_options,
     add_reader_options,
@@ -24,7 +24,7 @@ from sparkdl.cli.command import (
     parse_columns,
     start_session,
 )
-from sparkdl.cli.predicting import PredictionOutput, read_for_model, write_predictions
+from sparkdl.cli.predicting import PredictionOutput, read_with_training_schema, write_predictions
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
 
@@ -41,7 +41,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
         _add_registry_arguments(parser)
     else:
         _add_file_scoring_arguments(parser)
-    add_mapping_option(parser, "--output-option", "writer option, such as compression=zstd")
+    add_key_value_option(parser, "--output-option", "writer option, such as compression=zstd")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
     add_model_options(parser)
@@ -63,7 +63,7 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--top-k", type=int, default=0, metavar="K", help="add the K most probable labels")
     parser.add_argument("--attributions", action="store_true", help="add each feature's contribution to the prediction")
     parser.add_argument("--target", metavar="NAME", help="class, tag, label or quantile that --attributions explains")
-    add_mapping_option(parser, "--baseline", "feature value of the row that --attributions compares with")
+    add_key_value_option(parser, "--baseline", "feature value of the row that --attributions compares with")
     parser.add_argument("--output-format", metavar="FORMAT", help="write a folder in this format (default: parquet)")
     parser.add_argument("--partition-by", type=parse_columns, default=(), metavar="A,B", help="partition columns")
     parser.add_argument(
@@ -78,7 +78,8 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--name", required=True, help="model name (registry.name in the configuration)")
     parser.add_argument("--as-of", required=True, metavar="PARTITION", help="partition to score")
     parser.add_argument("--lake", metavar="PATH", help="lake to read (default: the one used in training)")
-    add_mapping_option(parser, "--lake-option", "lake reader option, such as a storage credential")
+    parser.add_argument("--lake-sql", metavar="QUERY", help="query to run instead of the stored lake.sql")
+    add_key_value_option(parser, "--lake-option", "lake reader option, such as a storage credential")
     parser.add_argument("out", help="partitioned output folder")
     parser.add_argument("--output-format", default="parquet", choices=("parquet", "delta"), help="default: parquet")
 
@@ -110,7 +111,7 @@ def _score_files(args: argparse.Namespace) -> str:
     model = sparkdl.load(args.model)
     model = model.quantized() if args.int8 else model
     model = model.tolerant() if args.skip_invalid else model
-    rows = read_for_model(model.data, spark, args.data, args.format, args.option)
+    rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
     scored = model.transform(
         rows,
         args.prediction,
@@ -141,6 +142,7 @@ def _score_lake_partition(args: argparse.Namespace) -> str:
         args.out,
         lake=args.lake,
         lake_options=args.lake_option,
+        lake_sql=args.lake_sql,
         spark=spark,
         form=args.output_format,
         options=args.output_option,

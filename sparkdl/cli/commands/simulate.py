@@ -13,7 +13,7 @@ from pathlib import Path
 
 from sparkdl.cli.command import add_config_options, create_parser, parse_worker_counts
 from sparkdl.config import load
-from sparkdl.planner.scaling import format_scaling_table, scaling_rows
+from sparkdl.planner.scaling import format_scaling_table, simulate_scaling
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -35,7 +35,7 @@ def run(args: argparse.Namespace) -> int:
     names = [stem if stems.count(stem) == 1 else conf for stem, conf in zip(stems, args.conf, strict=True)]
     configs = [load(conf, args.set, args.allow_code) for conf in args.conf]  # validate all before simulating any
     rows = [
-        row for name, config in zip(names, configs, strict=True) for row in scaling_rows(name, config, args.workers)
+        row for name, config in zip(names, configs, strict=True) for row in simulate_scaling(name, config, args.workers)
     ]
     print(json.dumps([row._asdict() for row in rows], indent=1) if args.json else format_scaling_table(rows))
     if args.plot is not None:

@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 
 import sparkdl
 from sparkdl._text import format_suggestion
-from sparkdl.cli.command import add_mapping_option, create_parser, quiet_jvm_environment
+from sparkdl.cli.command import add_key_value_option, create_parser, quiet_jvm_environment
 from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
 from sparkdl.config import find_relative_paths, load
 from sparkdl.credentials import redact_text
@@ -47,7 +47,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--no-package", action="store_true", help="use the sparkdl that is installed on the cluster")
     parser.add_argument("--dry-run", action="store_true", help="stage the files and print the spark-submit command")
     parser.add_argument("--properties-file", metavar="FILE", help="Spark properties (default: spark-defaults.conf)")
-    add_mapping_option(parser, "--conf", "Spark property")
+    add_key_value_option(parser, "--conf", "Spark property")
     for name in ("--py-files", "--files", "--archives"):
         parser.add_argument(name, metavar="A,B", help="additional files to ship, as in spark-submit")
     start = 0

@@ -5,28 +5,28 @@ from __future__ import annotations
 from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable
 from sparkdl.comm.compress.cast import BFloat16, Float16, Int8, Uncompressed
 from sparkdl.comm.compress.exchange import Traffic, compressed_allreduce, create_message_rng
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory, MomentumResidual, NoErrorFeedback
 from sparkdl.comm.compress.powersgd import PowerSGD
 from sparkdl.comm.compress.registry import COMPRESSORS
 from sparkdl.comm.compress.sign import OneBit
 from sparkdl.comm.compress.sparse import DGC, RandomK, Threshold, TopK
 from sparkdl.comm.compress.stochastic import QSGD, TernGrad
-from sparkdl.comm.compress.traffic import BreakEven, break_even
+from sparkdl.comm.compress.traffic import CompressionTrafficEstimate, estimate_compression_traffic
 
 __all__ = [
     "COMPRESSORS",
     "DGC",
     "QSGD",
     "BFloat16",
-    "BreakEven",
+    "CompressionTrafficEstimate",
     "Compressor",
     "CompressorState",
     "ErrorFeedback",
     "Float16",
-    "Forgetful",
     "Int8",
     "Memory",
     "MomentumResidual",
+    "NoErrorFeedback",
     "OneBit",
     "PowerSGD",
     "RandomK",
@@ -38,7 +38,7 @@ __all__ = [
     "TopK",
     "Traffic",
     "Uncompressed",
-    "break_even",
     "compressed_allreduce",
     "create_message_rng",
+    "estimate_compression_traffic",
 ]

@@ -15,7 +15,7 @@ from sparkdl.comm.compress.base import Compressor, Summable, SumRanks, is_finite
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.schedules import chunk_bounds
 from sparkdl.comm.transport.base import Transport
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.transport.metered import MeteredTransport
 
 __all__ = ["Traffic", "compressed_allreduce", "create_message_rng"]
 
@@ -99,13 +99,13 @@ def compressed_allreduce(
     Raises:
         CommError: If communication fails.
     """
-    meter, dense = Metered(t), 2 * (t.size - 1) * vec.nbytes // t.size
+    meter, dense = MeteredTransport(t), 2 * (t.size - 1) * vec.nbytes // t.size
 
     def sum_across_ranks(part: Array) -> None:
         if reducer is None:
             allreduce(meter, part, tag=tag)
         else:
-            _, name, segment_bytes = reducer.choice(part.nbytes)
+            _, name, segment_bytes = reducer.select_algorithm(part.nbytes)
             allreduce(meter, part, "sum", reducer.schedules[name], segment_bytes, tag)
 
     if not vec.size:

@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["CompressorState", "ErrorFeedback", "Forgetful", "Memory", "MomentumResidual"]
+__all__ = ["CompressorState", "ErrorFeedback", "Memory", "MomentumResidual", "NoErrorFeedback"]
 
 CompressorState = dict[str, Array]
 
@@ -60,7 +60,7 @@ class Memory(ABC):
 
 
 @dataclass(frozen=True)
-class Forgetful(Memory):
+class NoErrorFeedback(Memory):
     """No error feedback: discard the compression error. Suits lossless and unbiased compressors."""
 
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:

@@ -7,7 +7,7 @@ from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
 
-__all__ = ["concat_bytes", "pack_codes", "packed_bytes", "read_values", "reshape_to_blocks", "unpack_codes"]
+__all__ = ["concat_bytes", "count_packed_bytes", "pack_codes", "read_values", "reshape_to_blocks", "unpack_codes"]
 
 
 def concat_bytes(*parts: Array) -> Array:
@@ -21,7 +21,7 @@ def read_values(message: Array, count: int, dtype: DTypeLike) -> tuple[Array, Ar
     return message[:nbytes].view(dtype), message[nbytes:]
 
 
-def packed_bytes(count: int, bits: int) -> int:
+def count_packed_bytes(count: int, bits: int) -> int:
     """Return the number of bytes needed to store `count` integers of `bits` bits each (1, 2, 4 or 8)."""
     return -(-count * bits // 8)
 
@@ -31,7 +31,7 @@ def pack_codes(codes: Array, bits: int) -> Array:
 
     With m output bytes, byte i holds integers i, i + m, i + 2m and so on, so packing only shifts contiguous slices.
     """
-    m = packed_bytes(codes.size, bits)
+    m = count_packed_bytes(codes.size, bits)
     out = codes[:m].copy()
     for k in range(1, 8 // bits):
         part = codes[k * m : (k + 1) * m]

@@ -29,7 +29,7 @@ class _MatrixLayout(NamedTuple):
     columns: int
     rank: int
 
-    def view_in(self, v: Array) -> Array:
+    def view_as_matrix(self, v: Array) -> Array:
         """Return this tensor's part of the flat vector `v` as a matrix view."""
         return v[self.start : self.start + self.rows * self.columns].reshape(self.rows, self.columns)
 
@@ -82,7 +82,7 @@ class PowerSGD(Summable):
         header = state["matrices"]
         matrices = _parse_matrix_layouts(header)
         qs = list(_split_into_views(state["q"], [(m.rank, m.columns) for m in matrices]))
-        ps = [_normalize_rows(q) @ m.view_in(v).T for m, q in zip(matrices, qs, strict=True)]
+        ps = [_normalize_rows(q) @ m.view_as_matrix(v).T for m, q in zip(matrices, qs, strict=True)]
         uncompressed = [v[a:b] for a, b in _uncompressed_ranges(v.size, matrices)]
         first = np.concatenate([p.reshape(-1) for p in ps] + uncompressed)
         own_rest = first[first.size - sum(part.size for part in uncompressed) :].copy()
@@ -90,7 +90,9 @@ class PowerSGD(Summable):
         if not is_finite(first):
             return nonfinite_marker(), nonfinite_marker()
         ps = [_orthonormalize(p) for p in _split_into_views(first, [(m.rank, m.rows) for m in matrices])]
-        second = np.concatenate([(p @ m.view_in(v)).reshape(-1) for m, p in zip(matrices, ps, strict=True)] + [v[:0]])
+        second = np.concatenate(
+            [(p @ m.view_as_matrix(v)).reshape(-1) for m, p in zip(matrices, ps, strict=True)] + [v[:0]]
+        )
         own = _pack_low_rank_factors(header, ps, second, own_rest)
         reduce(second)
         if not is_finite(second):
@@ -110,7 +112,7 @@ class PowerSGD(Summable):
         for m, p, q in zip(matrices, parts, parts[len(matrices) :], strict=False):
             # Elementwise operations round identically on every CPU; a BLAS product does not.
             for column, row in zip(p, q * out.dtype.type(scale), strict=True):
-                m.view_in(out)[...] += column[:, None] * row
+                m.view_as_matrix(out)[...] += column[:, None] * row
         for (a, b), part in zip(gaps, parts[2 * len(matrices) :], strict=True):
             out[a:b] += part * out.dtype.type(scale)
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable, SumRanks, is_finite, nonfinite_marker
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory, MomentumResidual, NoErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, read_values
 from sparkdl.fields import FRACTION, POSITIVE, UNIT, Interval
 
@@ -37,7 +37,7 @@ class TopK(Compressor):
 
     @property
     def memory(self) -> Memory:
-        return ErrorFeedback() if self.feedback else Forgetful()
+        return ErrorFeedback() if self.feedback else NoErrorFeedback()
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -80,7 +80,7 @@ class DGC(Compressor):
         return _count_index_value_bytes(_count_elements_to_send(self.ratio, size), itemsize)
 
     def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        k = _count_elements_to_send(self.ratio_at(int(state["messages"][0])), v.size)
+        k = _count_elements_to_send(self.compute_send_fraction(int(state["messages"][0])), v.size)
         state["messages"] += 1
         magnitude = np.abs(v)
         sampled = max(SAMPLE, v.size // 100)
@@ -97,7 +97,7 @@ class DGC(Compressor):
     def unpack_into(self, out: Array, message: Array, scale: float) -> None:
         _add_index_value_pairs(out, message, scale)
 
-    def ratio_at(self, messages: int) -> float:
+    def compute_send_fraction(self, messages: int) -> float:
         """Return the fraction of gradient elements to send, which decays to `ratio` during warm-up.
 
         Args:
@@ -125,7 +125,7 @@ class RandomK(Summable):
 
     @property
     def memory(self) -> Memory:
-        return ErrorFeedback() if self.feedback else Forgetful()
+        return ErrorFeedback() if self.feedback else NoErrorFeedback()
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}

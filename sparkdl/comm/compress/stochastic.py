@@ -11,11 +11,11 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, Forgetful, Memory
+from sparkdl.comm.compress.memory import CompressorState, Memory, NoErrorFeedback
 from sparkdl.comm.compress.packing import (
     concat_bytes,
+    count_packed_bytes,
     pack_codes,
-    packed_bytes,
     read_values,
     reshape_to_blocks,
     unpack_codes,
@@ -45,7 +45,7 @@ class QSGD(Compressor):
 
     @property
     def memory(self) -> Memory:
-        return Forgetful()
+        return NoErrorFeedback()
 
     @property
     def bits(self) -> int:
@@ -88,7 +88,7 @@ class TernGrad(Compressor):
 
     @property
     def memory(self) -> Memory:
-        return Forgetful()
+        return NoErrorFeedback()
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -111,7 +111,7 @@ class TernGrad(Compressor):
 
 
 def _count_message_bytes(size: int, itemsize: int, block: int, bits: int) -> int:
-    return itemsize * -(-size // block) + packed_bytes(size, bits)
+    return itemsize * -(-size // block) + count_packed_bytes(size, bits)
 
 
 def _quantize_and_pack(

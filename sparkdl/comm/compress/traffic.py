@@ -9,10 +9,10 @@ from typing import NamedTuple
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.schedules import chunk_bounds
 
-__all__ = ["BreakEven", "break_even"]
+__all__ = ["CompressionTrafficEstimate", "estimate_compression_traffic"]
 
 
-class BreakEven(NamedTuple):
+class CompressionTrafficEstimate(NamedTuple):
     """The predicted traffic per rank and step, with and without compression.
 
     Attributes:
@@ -31,14 +31,14 @@ class BreakEven(NamedTuple):
         return self.sent / self.dense if self.dense else 1.0
 
 
-def break_even(
+def estimate_compression_traffic(
     compressor: Compressor,
     size: int,
     itemsize: int,
     ranks: int,
     segments: Sequence[Segment] = (),
     route: Route | None = None,
-) -> BreakEven:
+) -> CompressionTrafficEstimate:
     """Predict the traffic of `compressed_allreduce` and compare it with an uncompressed ring.
 
     Among P ranks, a message of m bytes costs (P - 1) m if it is allgathered and 2 (P - 1) / P m otherwise. Top-k
@@ -64,7 +64,7 @@ def break_even(
         sent = 2 * (ranks - 1) / ranks * sum(compressor.nbytes(chunk, itemsize) for chunk in chunks)
     else:
         sent = 2 * (ranks - 1) / ranks * compressor.nbytes(size, itemsize, segments)
-    return BreakEven(
+    return CompressionTrafficEstimate(
         sent, dense, _format_increased_traffic_warning(compressor, route, sent, dense, ranks) if sent > dense else None
     )
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from sparkdl.comm.gossip.base import Neighbours, Topology
 from sparkdl.comm.gossip.mixing import (
     compressed_mix,
-    compressed_mix_init,
     consensus_distance,
+    init_compressed_gossip_state,
     mix,
     push_sum_mix,
 )
-from sparkdl.comm.gossip.pairwise import Bipartite, end_requests, request_average, serve_average
+from sparkdl.comm.gossip.pairwise import Bipartite, finish_averaging_requests, request_average, serve_averaging_request
 from sparkdl.comm.gossip.topologies import (
     TOPOLOGIES,
     Exponential,
@@ -26,7 +26,7 @@ from sparkdl.comm.gossip.topologies import (
 from sparkdl.comm.gossip.weights import (
     WeightRule,
     Weights,
-    check_agreement,
+    check_ranks_agree_on_topology,
     check_topology,
     mixing_matrix,
     mixing_weights,
@@ -49,17 +49,17 @@ __all__ = [
     "Torus",
     "WeightRule",
     "Weights",
-    "check_agreement",
+    "check_ranks_agree_on_topology",
     "check_topology",
     "compressed_mix",
-    "compressed_mix_init",
     "consensus_distance",
-    "end_requests",
+    "finish_averaging_requests",
+    "init_compressed_gossip_state",
     "mix",
     "mixing_matrix",
     "mixing_weights",
     "push_sum_mix",
     "request_average",
-    "serve_average",
+    "serve_averaging_request",
     "spectral_gap",
 ]

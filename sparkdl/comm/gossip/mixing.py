@@ -13,10 +13,10 @@ from sparkdl.comm.compress import Compressor, CompressorState, Segment, Traffic,
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.gossip.weights import mixing_weights
 from sparkdl.comm.transport.base import Transport, reduce_into
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["compressed_mix", "compressed_mix_init", "consensus_distance", "mix", "push_sum_mix"]
+__all__ = ["compressed_mix", "consensus_distance", "init_compressed_gossip_state", "mix", "push_sum_mix"]
 
 BLOCK = 32768  # elements
 
@@ -94,7 +94,9 @@ def push_sum_mix(t: Transport, topology: Topology, vec: Array, weight: float, st
     return float(total[-1])
 
 
-def compressed_mix_init(compressor: Compressor, vec: Array, segments: Sequence[Segment] = ()) -> CompressorState:
+def init_compressed_gossip_state(
+    compressor: Compressor, vec: Array, segments: Sequence[Segment] = ()
+) -> CompressorState:
     """Create one rank's initial state for gossip averaging with compression (`compressed_mix`).
 
     Args:
@@ -148,7 +150,7 @@ def compressed_mix(
             f"compressed gossip needs the same neighbours in every step; {topology} changes them. "
             "Use a static topology such as a ring, or turn compression off."
         )
-    meter, (targets, sources) = Metered(t), topology(step, t.rank, t.size)
+    meter, (targets, sources) = MeteredTransport(t), topology(step, t.rank, t.size)
     own, weights = mixing_weights(topology, step, t.rank, t.size)
     rng = create_message_rng(compressor, seed, step, t.rank)
     message = compressor.message(vec - state["public"], state, rng)

@@ -20,7 +20,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Transport
 from sparkdl.fields import Interval, check_fields
 
-__all__ = ["Bipartite", "end_requests", "request_average", "serve_average"]
+__all__ = ["Bipartite", "finish_averaging_requests", "request_average", "serve_averaging_request"]
 
 DONE, REQUEST = 0, 1
 
@@ -38,7 +38,7 @@ class Bipartite:
     def __post_init__(self) -> None:
         check_fields(self)
 
-    def active(self, rank: int) -> bool:
+    def initiates_exchanges(self, rank: int) -> bool:
         """Return whether a rank starts gossip exchanges.
 
         Args:
@@ -59,9 +59,9 @@ class Bipartite:
         Returns:
             All odd ranks for an even rank, and all even ranks for an odd rank.
         """
-        return range(1 if self.active(rank) else 0, size, 2)
+        return range(1 if self.initiates_exchanges(rank) else 0, size, 2)
 
-    def peer(self, step: int, rank: int, size: int) -> int | None:
+    def draw_partner(self, step: int, rank: int, size: int) -> int | None:
         """Draw the random partner with which a rank averages its model in the given step.
 
         Args:
@@ -99,7 +99,7 @@ def request_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, t
         vec += change
 
 
-def serve_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
+def serve_averaging_request(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag: int = 0) -> bool:
     """Wait for one request from a peer, and average its vector with this rank's vector, in place.
 
     Args:
@@ -125,7 +125,7 @@ def serve_average(t: Transport, peer: int, vec: Array, lock: threading.Lock, tag
     return True
 
 
-def end_requests(t: Transport, peer: int, tag: int = 0) -> None:
+def finish_averaging_requests(t: Transport, peer: int, tag: int = 0) -> None:
     """Notify a peer that this rank will send no more requests to average vectors.
 
     Args:

@@ -16,7 +16,7 @@ from sparkdl.errors import InvalidValueError
 __all__ = [
     "WeightRule",
     "Weights",
-    "check_agreement",
+    "check_ranks_agree_on_topology",
     "check_topology",
     "mixing_matrix",
     "mixing_weights",
@@ -142,7 +142,7 @@ def check_topology(topology: Topology, size: int, steps: Iterable[int] = (0,), r
             raise InvalidValueError(f"{where}, {rule} weights: the mixing matrix must not have negative entries")
 
 
-def check_agreement(t: Transport, topology: Topology, step: int, tag: int = 0) -> None:
+def check_ranks_agree_on_topology(t: Transport, topology: Topology, step: int, tag: int = 0) -> None:
     """Check that all ranks use the same graph, so that a mismatch does not cause a timeout later.
 
     Args:

@@ -11,13 +11,13 @@ from sparkdl.comm.schedules.base import (
     ScheduleStep,
     Send,
     chunk_bounds,
-    group_schedule,
-    materialize_steps,
-    offset_steps,
+    list_schedule_steps,
+    restrict_schedule_to_ranks,
+    shift_message_ranges,
     split_range,
 )
 from sparkdl.comm.schedules.chain import chain_broadcast, chain_reduce, chain_schedule
-from sparkdl.comm.schedules.halving import FoldedRanks, rabenseifner_schedule, recursive_doubling_schedule
+from sparkdl.comm.schedules.halving import NonPowerOfTwoSchedule, rabenseifner_schedule, recursive_doubling_schedule
 from sparkdl.comm.schedules.hierarchical import HierarchicalSchedule
 from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter, ring_schedule, segmented_ring_schedule
 from sparkdl.comm.schedules.star import star_schedule
@@ -26,8 +26,8 @@ from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce, tree_schedu
 __all__ = [
     "ALLREDUCE",
     "CollectiveSchedule",
-    "FoldedRanks",
     "HierarchicalSchedule",
+    "NonPowerOfTwoSchedule",
     "ReceiveMode",
     "Recv",
     "RerootedSchedule",
@@ -40,13 +40,13 @@ __all__ = [
     "chain_schedule",
     "chunk_bounds",
     "dissemination_schedule",
-    "group_schedule",
-    "materialize_steps",
-    "offset_steps",
+    "list_schedule_steps",
     "rabenseifner_schedule",
     "recursive_doubling_schedule",
+    "restrict_schedule_to_ranks",
     "ring_schedule",
     "segmented_ring_schedule",
+    "shift_message_ranges",
     "split_range",
     "star_schedule",
     "tree_broadcast",

@@ -19,9 +19,9 @@ __all__ = [
     "ScheduleStep",
     "Send",
     "chunk_bounds",
-    "group_schedule",
-    "materialize_steps",
-    "offset_steps",
+    "list_schedule_steps",
+    "restrict_schedule_to_ranks",
+    "shift_message_ranges",
     "split_range",
 ]
 
@@ -112,7 +112,7 @@ def split_range(start: int, stop: int, segment: int) -> list[tuple[int, int]]:
     return [(start + a, start + b) for a, b in pairwise(bounds)]
 
 
-def materialize_steps(
+def list_schedule_steps(
     schedule: CollectiveSchedule, rank: int, size: int, count: int, segment: int
 ) -> tuple[ScheduleStep, ...]:
     """List the sends and receives that one rank performs in a collective.
@@ -138,7 +138,7 @@ def materialize_steps(
     return tuple(steps)
 
 
-def offset_steps(steps: Iterator[ScheduleStep], offset: int) -> Iterator[ScheduleStep]:
+def shift_message_ranges(steps: Iterator[ScheduleStep], offset: int) -> Iterator[ScheduleStep]:
     """Shift the messages of a collective so that they apply to a later part of the vector.
 
     Args:
@@ -155,7 +155,7 @@ def offset_steps(steps: Iterator[ScheduleStep], offset: int) -> Iterator[Schedul
         )
 
 
-def group_schedule(
+def restrict_schedule_to_ranks(
     members: Sequence[int], schedule: CollectiveSchedule, rank: int, count: int, segment: int
 ) -> Iterator[ScheduleStep]:
     """Yield a rank's sends and receives for a collective that runs on a subset of the ranks.
@@ -198,4 +198,4 @@ class RerootedSchedule:
             segment: Maximum elements per message, for pipelined algorithms.
         """
         members = [(self.root + i) % size for i in range(size)]
-        return group_schedule(members, self.schedule, rank, count, segment)
+        return restrict_schedule_to_ranks(members, self.schedule, rank, count, segment)

@@ -12,13 +12,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, chunk_bounds, group_schedule
+from sparkdl.comm.schedules.base import (
+    CollectiveSchedule,
+    Recv,
+    ScheduleStep,
+    Send,
+    chunk_bounds,
+    restrict_schedule_to_ranks,
+)
 
-__all__ = ["FoldedRanks", "rabenseifner_schedule", "recursive_doubling_schedule"]
+__all__ = ["NonPowerOfTwoSchedule", "rabenseifner_schedule", "recursive_doubling_schedule"]
 
 
 @dataclass(frozen=True)
-class FoldedRanks:
+class NonPowerOfTwoSchedule:
     """Adapts an allreduce algorithm that needs a power-of-two number of ranks to any number of ranks.
 
     With e ranks beyond the largest power of two, each of the first e even ranks hands its vector to the next rank and
@@ -47,7 +54,7 @@ class FoldedRanks:
         if rank < folded:
             yield ScheduleStep(recvs=(Recv(rank - 1, 0, count, "reduce"),))
         members = [*range(1, folded, 2), *range(folded, size)] if folded else range(size)
-        yield from group_schedule(members, self.core, rank, count, segment)
+        yield from restrict_schedule_to_ranks(members, self.core, rank, count, segment)
         if rank < folded:
             yield ScheduleStep(sends=(Send(rank - 1, 0, count),))
 
@@ -76,8 +83,8 @@ def _iter_halving_doubling_steps(rank: int, size: int, count: int, segment: int)
         yield ScheduleStep((Send(peer, a, b),), (Recv(peer, c, d),))
 
 
-recursive_doubling_schedule = FoldedRanks(_iter_recursive_doubling_steps)
+recursive_doubling_schedule = NonPowerOfTwoSchedule(_iter_recursive_doubling_steps)
 """Allreduce in which partners exchange whole vectors: the fewest rounds, but log2(size) times the bytes."""
 
-rabenseifner_schedule = FoldedRanks(_iter_halving_doubling_steps)
+rabenseifner_schedule = NonPowerOfTwoSchedule(_iter_halving_doubling_steps)
 """Allreduce by recursive halving (a reduce-scatter) and its reverse (an allgather): few rounds, few bytes."""

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, chunk_bounds, group_schedule, offset_steps
+from sparkdl.comm.schedules.base import (
+    CollectiveSchedule,
+    ScheduleStep,
+    chunk_bounds,
+    restrict_schedule_to_ranks,
+    shift_message_ranges,
+)
 from sparkdl.comm.schedules.halving import rabenseifner_schedule
 from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce
@@ -63,10 +69,12 @@ class HierarchicalSchedule:
         if self.leaders > 1:
             uneven = bounds + (count,) * (len(host) - self.leaders)  # ranks beyond the leaders own an empty chunk
             gather, spread = RingReduceScatter(uneven), RingAllgather(uneven)
-        yield from group_schedule(host, gather, rank, count, segment)
+        yield from restrict_schedule_to_ranks(host, gather, rank, count, segment)
         local_rank = host.index(rank)
         if local_rank < self.leaders:
             peers = [ranks[local_rank] for ranks in self.hosts.ranks_by_host]
             own = bounds[local_rank + 1] - bounds[local_rank]
-            yield from offset_steps(group_schedule(peers, self.between, rank, own, segment), bounds[local_rank])
-        yield from group_schedule(host, spread, rank, count, segment)
+            yield from shift_message_ranges(
+                restrict_schedule_to_ranks(peers, self.between, rank, own, segment), bounds[local_rank]
+            )
+        yield from restrict_schedule_to_ranks(host, spread, rank, count, segment)

@@ -14,13 +14,13 @@ from sparkdl.comm.transport.base import (
     Transport,
 )
 from sparkdl.comm.transport.in_process import in_process_group
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.comm.transport.options import TransportOptions
 
 __all__ = [
     "CommError",
     "MessageMismatch",
-    "Metered",
+    "MeteredTransport",
     "Op",
     "OperationTimeout",
     "PeerAborted",

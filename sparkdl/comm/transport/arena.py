@@ -29,12 +29,12 @@ __all__ = [
     "REDUCED",
     "SLOTS",
     "TAKEN",
-    "Arena",
-    "ArenaBarrier",
     "Complete",
     "Mismatch",
-    "arena_bytes",
-    "vector_mapping_bytes",
+    "SharedMemoryArena",
+    "SharedMemoryBarrier",
+    "compute_shared_memory_bytes",
+    "compute_shared_vectors_bytes",
 ]
 
 COPIED, REDUCED, TAKEN = range(3)  # the stages of a round
@@ -49,12 +49,12 @@ _PAGE, _SHIFT = 4096, 2048
 _LOCATION = struct.Struct("<qq")  # behind the header: the number of a vector and an offset
 
 
-def arena_bytes(members: int, slot_bytes: int) -> int:
+def compute_shared_memory_bytes(members: int, slot_bytes: int) -> int:
     """Return the bytes of shared memory that `members` ranks need for allreduce buffers and progress counters."""
     return _count_control_block_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
 
 
-def vector_mapping_bytes(members: int, nbytes: int) -> int:
+def compute_shared_vectors_bytes(members: int, nbytes: int) -> int:
     """Return the bytes of shared memory needed for a header page and one page-aligned vector per rank."""
     return _PAGE + members * _round_to_pages(nbytes)
 
@@ -67,25 +67,25 @@ def _count_control_block_bytes(members: int) -> int:
     return _round_to_pages(members * _LINES * _LINE)
 
 
-class ArenaBarrier:
+class SharedMemoryBarrier:
     """A non-blocking barrier that completes when all ranks finish a stage of a shared-memory allreduce."""
 
     __slots__ = ("_counters", "_next", "_want", "arena", "stage")
 
-    def __init__(self, arena: Arena, stage: int, number: int) -> None:
+    def __init__(self, arena: SharedMemoryArena, stage: int, number: int) -> None:
         self.arena, self.stage, self._want, self._next = arena, stage, number + 1, 0
-        self._counters = arena.get_counter_indices(stage)
+        self._counters = arena.get_progress_counter_indices(stage)
 
     @property
     def done(self) -> bool:
         return self._next == len(self._counters)
 
     @property
-    def peer(self) -> int:
+    def first_missing_rank(self) -> int:
         """The global rank of the first process that has not reached this barrier."""
         return self.arena.peers[self._next]
 
-    def step(self) -> bool:
+    def poll_progress(self) -> bool:
         """Poll the barrier and return whether more ranks have reached it since the last poll."""
         before = self._next
         words = self.arena.words
@@ -93,20 +93,20 @@ class ArenaBarrier:
             self._next += 1
         return self._next > before
 
-    def watch(self, poller: select.poll, reading: bool) -> bool:
+    def register_for_wakeup(self, poller: select.poll, reading: bool) -> bool:
         """Request a wake-up from the first rank missing at this barrier. Return False if it has since arrived."""
-        self.arena.sleep(self._next, self.stage)
+        self.arena.request_wakeup(self._next, self.stage)
         return self.arena.words[self._counters[self._next]] < self._want
 
 
-Complete = Callable[[ArenaBarrier, int, Array], None]
+Complete = Callable[[SharedMemoryBarrier, int, Array], None]
 """Block until all ranks have reached a barrier, or raise CommError. The tag and vector identify the operation."""
 
 Mismatch = Callable[[int, Header, UnexpectedMessage, int, Array], CommError]
 """Build the error for a peer in another collective, from (peer, expected, received, tag, vector)."""
 
 
-class Arena:
+class SharedMemoryArena:
     """One rank's view of the memory that it shares with other ranks of a process group.
 
     Args:
@@ -146,7 +146,7 @@ class Arena:
         self._vectors: list[list[Array]] = []
         self._fence = threading.Lock()  # taking it is an atomic exchange: no load moves ahead of an earlier store
 
-    def join(self, memory: mmap.mmap | None, slot_bytes: int) -> None:
+    def attach_memory(self, memory: mmap.mmap | None, slot_bytes: int) -> None:
         """Attach the group's shared-memory mapping. With `memory=None`, this rank shares memory with no other."""
         self.slot_bytes = slot_bytes
         if memory is None:
@@ -160,7 +160,7 @@ class Arena:
         views = [whole[start : start + slot_bytes] for start in starts]
         self._slots = [views[i : i + SLOTS] for i in range(0, size * SLOTS, SLOTS)]
 
-    def add_vectors(self, memory: mmap.mmap, nbytes: int) -> Array:
+    def register_shared_vectors(self, memory: mmap.mmap, nbytes: int) -> Array:
         """Register a shared-memory region that holds one vector per rank, and return this rank's vector as bytes.
 
         The region must have the size that `compute_shared_vectors_bytes` returns.
@@ -170,7 +170,7 @@ class Arena:
         self._vectors.append([whole[start : start + nbytes] for start in starts])
         return self._vectors[-1][self.index]
 
-    def find(self, vec: Array) -> tuple[int, int]:
+    def locate_shared_vector(self, vec: Array) -> tuple[int, int]:
         """Locate an array in shared memory. Return (allocation index, byte offset), or (-1, 0) if not shared."""
         at = vec.__array_interface__["data"][0]
         for number, vectors in enumerate(self._vectors):
@@ -179,31 +179,31 @@ class Arena:
                 return number, start
         return -1, 0
 
-    def get_counter_indices(self, stage: int) -> list[int]:
+    def get_progress_counter_indices(self, stage: int) -> list[int]:
         """Return the position in shared memory of each rank's progress counter for an allreduce stage."""
         return [(i * _LINES + stage) * _STEP for i in range(len(self.members))]
 
-    def get_round_buffer(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
+    def get_staging_buffer(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
         """Return the shared-memory staging buffer that a rank uses in a given allreduce round.
 
         `index` is the rank's position among those that share the memory, and `number` identifies the round.
         """
         return self._slots[index][number % SLOTS].view(dtype)
 
-    def wait(self, stage: int, number: int, tag: int, vec: Array) -> None:
+    def wait_for_stage(self, stage: int, number: int, tag: int, vec: Array) -> None:
         """Block until all ranks that share this memory have finished the given stage of an allreduce round.
 
         `number` identifies the round. `tag` and `vec` are used only in error messages.
         """
-        self._complete(ArenaBarrier(self, stage, number), tag, vec)
+        self._complete(SharedMemoryBarrier(self, stage, number), tag, vec)
 
-    def post(self, stage: int, number: int) -> None:
+    def mark_stage_done(self, stage: int, number: int) -> None:
         """Record that this rank has finished a stage of an allreduce round, and wake the ranks waiting for that."""
         words, index = self.words, self.index
         words[(index * _LINES + stage) * _STEP] = number + 1
         awaited = 1 + index * (TAKEN + 1) + stage
         with self._fence:
-            sleepers = [i for i, at in enumerate(self.get_counter_indices(_ASLEEP)) if words[at] == awaited]
+            sleepers = [i for i, at in enumerate(self.get_progress_counter_indices(_ASLEEP)) if words[at] == awaited]
         for sleeper in sleepers:
             words[(sleeper * _LINES + _ASLEEP) * _STEP] = 0
             self._wake[self.peers[sleeper]]()
@@ -214,8 +214,8 @@ class Arena:
         Return whether `vec` itself is in shared memory. Call this before marking the allreduce's copy stage as
         finished.
         """
-        self.begun = Header.of(number, tag, vec)
-        location = self.find(vec)
+        self.begun = Header.from_array(number, tag, vec)
+        location = self.locate_shared_vector(vec)
         record = self.begun.pack() + _LOCATION.pack(*location)
         at = self._get_header_offset(self.index, number)
         self._get_control_byte_view()[at : at + len(record)] = record
@@ -233,13 +233,13 @@ class Arena:
             at = self._get_header_offset(index, number)
             header = bytes(lines[at : at + HEADER_BYTES])
             if header != expected:
-                raise self._mismatch(peer, self.begun, UnexpectedMessage.of(header), tag, vec)
+                raise self._mismatch(peer, self.begun, UnexpectedMessage.from_header_bytes(header), tag, vec)
             vector, start = _LOCATION.unpack_from(lines, at + HEADER_BYTES)
             readable = None if vector < 0 else self._vectors[vector][index][start : start + vec.nbytes]
             vectors.append(None if readable is None else readable.view(vec.dtype))
         return vectors
 
-    def sleep(self, index: int, stage: int) -> None:
+    def request_wakeup(self, index: int, stage: int) -> None:
         """Ask another rank to wake this rank when it finishes an allreduce stage.
 
         To avoid missing the wake-up, the caller must check that rank's counter again before sleeping.
@@ -253,7 +253,7 @@ class Arena:
         if len(self.words):
             self.words[(self.index * _LINES + _WAITING) * _STEP] = self.round
 
-    def is_peer_blocked_ahead(self, peer: int) -> bool:
+    def is_peer_in_later_collective(self, peer: int) -> bool:
         """Return whether `peer` is blocked in a shared-memory collective that this rank has not started."""
         if not len(self.words) or peer not in self.peers:
             return False

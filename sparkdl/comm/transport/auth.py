@@ -67,7 +67,7 @@ class Identity(NamedTuple):
     secret: bytes
 
     @classmethod
-    def of(cls, rank: int, size: int, job_id: str, attempt: int, secret: bytes) -> Identity:
+    def from_job_credentials(cls, rank: int, size: int, job_id: str, attempt: int, secret: bytes) -> Identity:
         if not 0 <= rank < size:
             raise InvalidValueError(f"rank must be in 0..{size - 1}; got {rank}")
         if len(secret) < MIN_SECRET_BYTES:

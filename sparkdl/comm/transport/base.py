@@ -11,7 +11,7 @@ import numpy as np
 from typing_extensions import Self
 
 from sparkdl._typing import Array
-from sparkdl.comm.transport.arena import Arena
+from sparkdl.comm.transport.arena import SharedMemoryArena
 from sparkdl.comm.transport.errors import (
     NO_DATA,
     CommError,
@@ -69,7 +69,7 @@ class Transport(ABC):
     size: int
     timeout_s: float
     hosts: tuple[str, ...]  # by rank, the same on all ranks: equal names where memory may be shared
-    arena: Arena | None = None  # memory that the ranks of this host can share
+    arena: SharedMemoryArena | None = None  # memory that the ranks of this host can share
     sent_bytes: int = 0  # of messages that went over the network
 
     @abstractmethod
@@ -120,7 +120,7 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def subgroup_arena(self, ranks: Sequence[int]) -> Arena | None:
+    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
         """Return the shared memory (arena) that a subset of the ranks uses for collectives.
 
         Args:

@@ -22,7 +22,7 @@ class UnexpectedMessage(SparkdlError):
     """The received message header differs from the expected one."""
 
     @classmethod
-    def of(cls, header: bytes) -> UnexpectedMessage:
+    def from_header_bytes(cls, header: bytes) -> UnexpectedMessage:
         """Create the error from the raw bytes of the received header."""
         try:
             return cls(str(Header.unpack(header)))
@@ -36,7 +36,7 @@ class Transfer(Protocol):
     @property
     def done(self) -> bool: ...
 
-    def step(self) -> bool:
+    def poll_progress(self) -> bool:
         """Advance the transfer without blocking, and return whether it made progress."""
 
 
@@ -69,7 +69,7 @@ class Channel(ABC):
         """Whether a new message has started to arrive or the peer has disconnected."""
 
     @abstractmethod
-    def watch(self, poller: select.poll, reading: bool) -> bool:
+    def register_for_wakeup(self, poller: select.poll, reading: bool) -> bool:
         """Prepare to sleep on `poller` until this channel can send or, if `reading` is true, receive.
 
         Return False if the channel is already ready, in which case the caller must not sleep.

@@ -70,7 +70,7 @@ class Connector:
             f"rank {identity.rank}", listener, get_tls_factory(options), self._run_server_handshake, expected
         )
 
-    def run(self) -> None:
+    def connect_to_peers(self) -> None:
         """Connect to all peers within `connect_timeout_s`, or raise RendezvousError listing the missing ones."""
         deadline = time.monotonic() + self._options.connect_timeout_s
         for peer in self._addresses:
@@ -119,7 +119,9 @@ class Connector:
         sock.setblocking(False)
         code = sock.connect_ex(address)
         if code in (0, errno.EINPROGRESS):  # how it went shows once the socket is writable
-            self._handshakes.begin(sock, address[0], connection, self._run_client_handshake(connection))
+            self._handshakes.start_outgoing_handshake(
+                sock, address[0], connection, self._run_client_handshake(connection)
+            )
         else:
             sock.close()
             self._schedule_connection_retry(connection, OSError(code, os.strerror(code)))

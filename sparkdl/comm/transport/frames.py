@@ -17,7 +17,7 @@ __all__ = [
     "MAX_CONTROL_BYTES",
     "ControlFrame",
     "ControlFrameKind",
-    "ControlReader",
+    "ControlFrameParser",
     "FrameError",
     "Header",
     "check_buffer",
@@ -49,7 +49,7 @@ class Header(NamedTuple):
     flags: int = 0
 
     @classmethod
-    def of(cls, sequence: int, tag: int, buf: Array) -> Header:
+    def from_array(cls, sequence: int, tag: int, buf: Array) -> Header:
         return cls(sequence, tag, _CODES[buf.dtype], buf.size)
 
     def pack(self) -> bytes:
@@ -116,13 +116,13 @@ class ControlFrame(NamedTuple):
         return _CONTROL.pack(self.kind, 4 + len(text)) + struct.pack("<i", self.culprit) + text
 
 
-class ControlReader:
+class ControlFrameParser:
     """Parses a byte stream into heartbeat, disconnect and abort messages, buffering an incomplete last message."""
 
     def __init__(self) -> None:
         self._data = bytearray()
 
-    def feed(self, data: bytes) -> list[ControlFrame]:
+    def parse_received_bytes(self, data: bytes) -> list[ControlFrame]:
         """Buffer received bytes and return the complete control messages. Raise FrameError for an invalid one."""
         self._data += data
         frames = []

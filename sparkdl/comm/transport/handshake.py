@@ -119,7 +119,9 @@ class HandshakeEventLoop(Generic[T]):
         self._selector = selectors.DefaultSelector()
         self._selector.register(listener, selectors.EVENT_READ)
 
-    def begin(self, sock: socket.socket, host: str, connection: ConnectionId, frames: Frames[T]) -> None:
+    def start_outgoing_handshake(
+        self, sock: socket.socket, host: str, connection: ConnectionId, frames: Frames[T]
+    ) -> None:
         """Start authenticating an outgoing connection. `frames` generates the handshake's messages."""
         handshake = Handshake(wrap_socket(sock, self._tls, host), frames, connection)
         self._open[handshake] = None

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 from sparkdl.comm.transport.base import CommError, PeerAborted, PeerLost
-from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, ControlReader, FrameError
+from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, ControlFrameParser, FrameError
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.comm.transport.wake_event import WakeEvent
 
@@ -31,7 +31,7 @@ class _PeerControlConnection:
 
     def __init__(self, rank: int, stream: Stream) -> None:
         self.rank, self.stream, self.seen = rank, stream, time.monotonic()
-        self._reader = ControlReader()
+        self._reader = ControlFrameParser()
         self._buffer = memoryview(bytearray(1024))
 
     def read_frames(self) -> Iterator[ControlFrame]:
@@ -41,7 +41,7 @@ class _PeerControlConnection:
         """
         while count := self.stream.read(self._buffer):
             self.seen = time.monotonic()
-            yield from self._reader.feed(bytes(self._buffer[:count]))
+            yield from self._reader.parse_received_bytes(bytes(self._buffer[:count]))
 
     def send(self, data: memoryview) -> None:
         """Send one encoded control message, such as a heartbeat, or drop it if the socket buffer is full."""
@@ -80,7 +80,7 @@ class Heartbeat:
         )
         self._thread.start()
 
-    def reason(self, peer: int, timeout_s: float) -> CommError | None:
+    def wait_for_failure_report(self, peer: int, timeout_s: float) -> CommError | None:
         """Return the error that explains why a peer's data connection closed.
 
         Wait up to `timeout_s` seconds for a failure to be reported, and return None if there is no report.
@@ -91,7 +91,7 @@ class Heartbeat:
             self._changed.clear()
         return self.failure
 
-    def fail(self, error: CommError, reason: str) -> None:
+    def report_failure_to_peers(self, error: CommError, reason: str) -> None:
         """Record that this rank failed with `error`, and send all peers an abort message with `reason`. Thread-safe."""
         self._record_first_failure(error, ControlFrame(ControlFrameKind.ABORT, self._rank, reason))
         self._stop.set()

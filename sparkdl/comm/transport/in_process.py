@@ -71,7 +71,7 @@ class _SharedThreadGroupState:
         self.failure: CommError | None = None
         self._lock = threading.Lock()
 
-    def fail(self, error: CommError) -> None:
+    def abort_all_ranks(self, error: CommError) -> None:
         with self._lock:
             self.failure = self.failure or error
         for pair in self.pairs.values():
@@ -80,7 +80,7 @@ class _SharedThreadGroupState:
         for event in self.arrived:
             event.set()
 
-    def leave(self, rank: int) -> None:
+    def disconnect_rank(self, rank: int) -> None:
         for peer in range(self.size):
             self.pairs[rank, peer].messages.put(None)
             self.pairs[peer, rank].receipts.put(None)
@@ -102,7 +102,7 @@ class InProcessTransport(Transport):
     def isend(self, peer: int, tag: int, buf: Array) -> Pending:
         self._validate_operation("isend", peer, tag, buf)
         pair = self._group.pairs[self.rank, peer]
-        message = _Message(Header.of(pair.sent, tag, buf), buf)
+        message = _Message(Header.from_array(pair.sent, tag, buf), buf)
         pair.sent += 1
         pair.messages.put(message)
         self._group.arrived[peer].set()
@@ -131,18 +131,18 @@ class InProcessTransport(Transport):
 
     def abort(self, reason: str) -> None:
         if self._broken is None:
-            self._group.fail(CommError(reason, rank=self.rank, culprit=self.rank))
+            self._group.abort_all_ranks(CommError(reason, rank=self.rank, culprit=self.rank))
             self.close()
 
     def interrupt(self, reason: str) -> None:
-        self._group.fail(CommError(reason, rank=self.rank, culprit=self.rank))
+        self._group.abort_all_ranks(CommError(reason, rank=self.rank, culprit=self.rank))
 
     def close(self) -> None:
         if self._broken is None:
             self._broken = CommError("the transport is closed", rank=self.rank)
-            self._group.leave(self.rank)
+            self._group.disconnect_rank(self.rank)
 
-    def wait_for(self, peer: int, message: _Message) -> None:
+    def wait_for_delivery(self, peer: int, message: _Message) -> None:
         """Block until the receiving rank has copied a message that this rank sent."""
         pair, header = self._group.pairs[self.rank, peer], message.header
         while pair.acknowledged <= header.sequence:
@@ -153,7 +153,7 @@ class InProcessTransport(Transport):
     def _receive(self, verb: str, peer: int, tag: int, out: Array, consume_payload: Callable[[Array], None]) -> None:
         self._validate_operation(verb, peer, tag, out)
         pair = self._group.pairs[peer, self.rank]
-        expected = Header.of(pair.received, tag, out)
+        expected = Header.from_array(pair.received, tag, out)
         pair.received += 1
         message = self._wait_for_queue_item(pair.messages, verb, peer, tag, out)
         if message.header != expected:
@@ -206,7 +206,7 @@ class InProcessTransport(Transport):
     def _mark_failed_and_notify_peers(self, error: CommError) -> CommError:
         """Mark the transport as failed, notify the other ranks and return `error`."""
         self._broken = error
-        self._group.fail(error)
+        self._group.abort_all_ranks(error)
         return error
 
 
@@ -216,4 +216,4 @@ class _PendingSend(NamedTuple):
     message: _Message
 
     def wait(self) -> None:
-        self.transport.wait_for(self.peer, self.message)
+        self.transport.wait_for_delivery(self.peer, self.message)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from sparkdl._typing import Array
-from sparkdl.comm.transport.arena import Arena, ArenaBarrier
+from sparkdl.comm.transport.arena import SharedMemoryArena, SharedMemoryBarrier
 from sparkdl.comm.transport.base import (
     NO_DATA,
     CommError,
@@ -31,13 +31,13 @@ from sparkdl.comm.transport.stream import Stream
 from sparkdl.comm.transport.wake_event import WakeEvent
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["Mesh"]
+__all__ = ["FullMeshTransport"]
 
 MAX_SLEEP_S = 0.25  # poll at least this often, in case a wake-up was lost
 REASON_S = 1.0  # how long the reason for a closed data channel may take to arrive
 
 
-class Mesh(Transport):
+class FullMeshTransport(Transport):
     """A transport with a direct TCP or shared-memory connection to each peer. Create one with `connect`.
 
     Data is transferred on the calling thread. A waiting rank polls for `spin_s` seconds before it sleeps. The transport
@@ -64,12 +64,12 @@ class Mesh(Transport):
         self._local_channels = {
             peer: channel for peer, channel in channels.items() if isinstance(channel, SharedMemoryChannel)
         }
-        self._arenas: dict[tuple[int, ...], Arena] = {}  # by the ranks of their process groups
+        self._arenas: dict[tuple[int, ...], SharedMemoryArena] = {}  # by the ranks of their process groups
         self.arena = self.subgroup_arena(range(self.size))
 
     def isend(self, peer: int, tag: int, buf: Array) -> Pending:
         wait = self._begin_operation("isend", peer, tag, buf)
-        header = Header.of(self._sent[peer], tag, buf)
+        header = Header.from_array(self._sent[peer], tag, buf)
         self._sent[peer] += 1
         self.sent_bytes += 0 if peer in self._local_channels else buf.nbytes
         channel = self._channels[peer]
@@ -102,11 +102,11 @@ class Mesh(Transport):
                     {channel: True for peer, channel in self._channels.items() if peer in peers}, remaining_s
                 )
 
-    def subgroup_arena(self, ranks: Sequence[int]) -> Arena:
+    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena:
         group = tuple(ranks)
         if group not in self._arenas:
-            wake = {peer: channel.wake for peer, channel in self._local_channels.items()}
-            self._arenas[group] = Arena(
+            wake = {peer: channel.wake_peer for peer, channel in self._local_channels.items()}
+            self._arenas[group] = SharedMemoryArena(
                 self.rank, group, wake, self._wait_at_shared_memory_barrier, self._handle_message_mismatch
             )
         return self._arenas[group]
@@ -115,14 +115,14 @@ class Mesh(Transport):
         self._disconnect(CommError(reason, rank=self.rank), ControlFrame(ControlFrameKind.ABORT, self.rank, reason))
 
     def interrupt(self, reason: str) -> None:
-        self._heartbeat.fail(CommError(reason, rank=self.rank, culprit=self.rank), reason)
+        self._heartbeat.report_failure_to_peers(CommError(reason, rank=self.rank, culprit=self.rank), reason)
 
     def close(self) -> None:
         self._disconnect(CommError("the transport is closed", rank=self.rank), ControlFrame(ControlFrameKind.LEAVE))
 
     def _receive(self, verb: str, peer: int, tag: int, out: Array, op: Op | None) -> None:
         wait = self._begin_operation(verb, peer, tag, out)
-        header = Header.of(self._received[peer], tag, out)
+        header = Header.from_array(self._received[peer], tag, out)
         self._received[peer] += 1
         try:
             self.wait_for_transfer(self._channels[peer].start_receive(header, out, op), wait)
@@ -130,12 +130,12 @@ class Mesh(Transport):
             reason = f"rank {self.rank} expects {header}, rank {peer} sent {error}"
             raise self._abort_and_build_error(MessageMismatch, wait, reason) from error
 
-    def _wait_at_shared_memory_barrier(self, arrival: ArenaBarrier, tag: int, vec: Array) -> None:
+    def _wait_at_shared_memory_barrier(self, arrival: SharedMemoryBarrier, tag: int, vec: Array) -> None:
         """Block until all ranks that share memory have reached the barrier."""
         self._check_open()
-        arrival.step()
+        arrival.poll_progress()
         if not arrival.done:
-            wait = _BlockingOperation("share", arrival.peer, tag, vec, arrival)
+            wait = _BlockingOperation("share", arrival.first_missing_rank, tag, vec, arrival)
             self._raise_if_failure_reported(wait)
             self.wait_for_transfer(arrival, wait)
 
@@ -161,7 +161,7 @@ class Mesh(Transport):
         self._check_open()
         while not transfer.done:
             try:
-                moved = transfer.step()
+                moved = transfer.poll_progress()
                 if self._senders:
                     moved |= self._advance_pending_sends(wait)
                 if moved:
@@ -200,16 +200,16 @@ class Mesh(Transport):
         awaited = wait.arrival or self._channels[wait.peer]
         self._sleep_until_ready({awaited: wait.verb != "isend"}, remaining_s)
 
-    def _sleep_until_ready(self, awaited: Mapping[ArenaBarrier | Channel, bool], remaining_s: float) -> None:
+    def _sleep_until_ready(self, awaited: Mapping[SharedMemoryBarrier | Channel, bool], remaining_s: float) -> None:
         """Sleep until a connection or barrier can make progress, for at most `remaining_s` seconds.
 
         `awaited` maps each connection or barrier to whether incoming data should end the sleep.
         """
         poller = select.poll()
         poller.register(self._wake_event, select.POLLIN)
-        watched: dict[ArenaBarrier | Channel, bool] = dict.fromkeys(self._senders.values(), False)
+        watched: dict[SharedMemoryBarrier | Channel, bool] = dict.fromkeys(self._senders.values(), False)
         watched.update(awaited)
-        asleep = [each.watch(poller, reading) for each, reading in watched.items()]
+        asleep = [each.register_for_wakeup(poller, reading) for each, reading in watched.items()]
         if all(asleep):
             for descriptor, _ in poller.poll(min(remaining_s, MAX_SLEEP_S) * 1e3):
                 if descriptor == self._wake_event.fileno():
@@ -223,20 +223,20 @@ class Mesh(Transport):
         """
         if wait.arrival is None:
             if wait.verb == "isend" or not any(
-                arena.is_peer_blocked_ahead(wait.peer) for arena in self._arenas.values()
+                arena.is_peer_in_later_collective(wait.peer) for arena in self._arenas.values()
             ):
                 return False
-            if transfer.step():
+            if transfer.poll_progress():
                 return True
             reason = f"rank {self.rank} expects a message, rank {wait.peer} is in an operation in shared memory"
             raise self._abort_and_build_error(MessageMismatch, wait, reason)
         if not self._senders:
             wait.arrival.arena.mark_waiting()
-        peer = wait.peer = wait.arrival.peer
-        unexpected = self._local_channels[peer].peek()
+        peer = wait.peer = wait.arrival.first_missing_rank
+        unexpected = self._local_channels[peer].peek_unexpected_message()
         if unexpected is None and peer not in self._heartbeat.left:
             return False
-        if transfer.step():
+        if transfer.poll_progress():
             return True
         if unexpected is None:
             raise self._handle_closed_channel(wait, peer, ChannelClosed("connection closed by the peer"))
@@ -252,7 +252,7 @@ class Mesh(Transport):
             raise self._abort_and_build_error(type(failure), wait, failure.reason, failure.culprit) from failure
 
     def _handle_closed_channel(self, wait: _BlockingOperation, peer: int, error: ChannelClosed) -> CommError:
-        failure = self._heartbeat.reason(peer, REASON_S)
+        failure = self._heartbeat.wait_for_failure_report(peer, REASON_S)
         if failure is not None:
             return self._abort_and_build_error(type(failure), wait, failure.reason, failure.culprit)
         why = "it has closed its transport" if peer in self._heartbeat.left else str(error)
@@ -288,7 +288,7 @@ class _BlockingOperation:
     peer: int
     tag: int
     buf: Array
-    arrival: ArenaBarrier | None = None
+    arrival: SharedMemoryBarrier | None = None
     start: float = 0.0
     idle_since: float = 0.0
 
@@ -298,7 +298,7 @@ class _PendingSend:
 
     __slots__ = ("_mesh", "_transfer", "_wait")
 
-    def __init__(self, mesh: Mesh, transfer: Transfer, wait: _BlockingOperation) -> None:
+    def __init__(self, mesh: FullMeshTransport, transfer: Transfer, wait: _BlockingOperation) -> None:
         self._mesh, self._transfer, self._wait = mesh, transfer, wait
 
     def wait(self) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl._typing import Array
-from sparkdl.comm.transport.arena import Arena
+from sparkdl.comm.transport.arena import SharedMemoryArena
 from sparkdl.comm.transport.base import Op, Pending, Transport
 
-__all__ = ["Metered"]
+__all__ = ["MeteredTransport"]
 
 
-class Metered(Transport):
+class MeteredTransport(Transport):
     """Wrap a transport and count the traffic that this rank sends through the wrapper.
 
     Collectives that run in shared memory send no messages and are not counted.
@@ -45,7 +45,7 @@ class Metered(Transport):
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
         return self._transport.wait_any(peers, timeout_s)
 
-    def subgroup_arena(self, ranks: Sequence[int]) -> Arena | None:
+    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
         return self._transport.subgroup_arena(ranks)
 
     def abort(self, reason: str) -> None:

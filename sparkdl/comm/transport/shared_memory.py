@@ -61,23 +61,23 @@ class SharedMemoryChannel(Channel):
         return bool(self._writer.queue)
 
     def start_receive(self, header: Header, out: Array, op: Op | None) -> Transfer:
-        self._reader.begin(header, out, op)
+        self._reader.start_receive(header, out, op)
         return self._reader
 
-    def peek(self) -> UnexpectedMessage | None:
+    def peek_unexpected_message(self) -> UnexpectedMessage | None:
         """Check for a message that arrived while no receive was active. Return an error describing it, or None."""
-        return self._reader.peek()
+        return self._reader.peek_unexpected_message()
 
-    def wake(self) -> None:
+    def wake_peer(self) -> None:
         """Wake the peer process if it is sleeping while it waits for this rank."""
-        self._page.wake()
+        self._page.wake_peer()
 
     @property
     def readable(self) -> bool:
         return self._reader.ready
 
-    def watch(self, poller: select.poll, reading: bool) -> bool:
-        self._page.sleep()
+    def register_for_wakeup(self, poller: select.poll, reading: bool) -> bool:
+        self._page.request_wakeup()
         return not ((reading and self._reader.ready) or (self.has_pending_sends and self._writer.ready))
 
     def close(self) -> None:
@@ -101,26 +101,26 @@ class _RingBufferSyncState:
         self._mine, self._peers = side * _STEP, (1 - side) * _STEP
         self._fence = threading.Lock()  # taking it is an atomic exchange: no load moves ahead of an earlier store
 
-    def load(self, index: int) -> int:
+    def read_counter(self, index: int) -> int:
         return self._page[index]
 
     @property
-    def peer_left(self) -> bool:
+    def peer_disconnected(self) -> bool:
         return bool(self._page[_CLOSED + self._peers])
 
-    def publish(self, index: int, value: int) -> None:
+    def write_counter_and_wake_peer(self, index: int, value: int) -> None:
         """Write a ring buffer position or a flag to shared memory, and wake the peer if it is asleep."""
         self._page[index] = value
         with self._fence:
             asleep = self._page[_ASLEEP + self._peers]
         if asleep:
             self._page[_ASLEEP + self._peers] = 0
-            self.wake()
+            self.wake_peer()
 
-    def wake(self) -> None:
+    def wake_peer(self) -> None:
         set_event(self._wake_end)
 
-    def sleep(self) -> None:
+    def request_wakeup(self) -> None:
         """Set the flag that asks the peer to wake this process.
 
         To avoid missing a wake-up, the caller must check the ring buffers again before it sleeps.
@@ -131,7 +131,7 @@ class _RingBufferSyncState:
 
     def mark_closed(self) -> None:
         """Tell the peer that nothing more will be sent."""
-        self.publish(_CLOSED + self._mine, 1)
+        self.write_counter_and_wake_peer(_CLOSED + self._mine, 1)
         self._page.release()
         os.close(self._wake_end)
 
@@ -148,7 +148,7 @@ class _OutgoingMessage:
         self.at = -1  # bytes in the ring; -1: not even the header
         self.done = False
 
-    def step(self) -> bool:
+    def poll_progress(self) -> bool:
         return self._writer.write_next_chunk()
 
 
@@ -163,13 +163,13 @@ class _RingBufferWriter:
 
     @property
     def ready(self) -> bool:
-        return self._page.peer_left or self._head - self._page.load(self._tail_at) < self._capacity
+        return self._page.peer_disconnected or self._head - self._page.read_counter(self._tail_at) < self._capacity
 
     def write_next_chunk(self) -> bool:
         """Write the next chunk of the oldest queued message, if the ring buffer has room."""
-        free = self._capacity - self._head + self._page.load(self._tail_at)
+        free = self._capacity - self._head + self._page.read_counter(self._tail_at)
         if not free:
-            if self._page.peer_left:
+            if self._page.peer_disconnected:
                 raise ChannelClosed("connection closed by the peer")
             return False
         message, ring = self.queue[0], self._ring
@@ -189,7 +189,7 @@ class _RingBufferWriter:
         if message.at == len(message.data):
             message.done = True
             self.queue.popleft()
-        self._page.publish(self._head_at, self._head)
+        self._page.write_counter_and_wake_peer(self._head_at, self._head)
         return True
 
     def release(self) -> None:
@@ -207,18 +207,18 @@ class _RingBufferReader:
 
     @property
     def ready(self) -> bool:
-        return self._page.peer_left or self._page.load(self._head_at) != self._tail
+        return self._page.peer_disconnected or self._page.read_counter(self._head_at) != self._tail
 
-    def begin(self, expected: Header, out: Array, op: Op | None) -> None:
+    def start_receive(self, expected: Header, out: Array, op: Op | None) -> None:
         self._expected = expected.pack()
         self._out, self._op = out, op
         self._bytes = out.view(np.uint8).data
         self._at = -1  # bytes of the message that are in place; -1: the header is to come
         self.done = False
 
-    def step(self) -> bool:
-        left = self._page.peer_left  # read first: what was written before it must still be found
-        available = self._page.load(self._head_at) - self._tail
+    def poll_progress(self) -> bool:
+        left = self._page.peer_disconnected  # read first: what was written before it must still be found
+        available = self._page.read_counter(self._head_at) - self._tail
         if not available:
             if left:
                 raise ChannelClosed("connection closed by the peer")
@@ -234,13 +234,13 @@ class _RingBufferReader:
             self._consume_payload_chunk(self._ring[start : start + count])
             self._tail += -(-count // _LINE) * _LINE
         self.done = self._at == len(self._bytes)
-        self._page.publish(self._tail_at, self._tail)
+        self._page.write_counter_and_wake_peer(self._tail_at, self._tail)
         return True
 
-    def peek(self) -> UnexpectedMessage | None:
-        if not self.done or self._page.load(self._head_at) == self._tail:
+    def peek_unexpected_message(self) -> UnexpectedMessage | None:
+        if not self.done or self._page.read_counter(self._head_at) == self._tail:
             return None
-        return UnexpectedMessage.of(self._next_header())
+        return UnexpectedMessage.from_header_bytes(self._next_header())
 
     def _next_header(self) -> bytes:
         start = self._tail % self._capacity
@@ -249,7 +249,7 @@ class _RingBufferReader:
     def _consume_header(self) -> None:
         header = self._next_header()
         if header != self._expected:
-            raise UnexpectedMessage.of(header)
+            raise UnexpectedMessage.from_header_bytes(header)
         self._at = 0
 
     def _consume_payload_chunk(self, piece: memoryview) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from sparkdl._typing import Array
-from sparkdl.comm.transport.arena import Arena
+from sparkdl.comm.transport.arena import SharedMemoryArena
 from sparkdl.comm.transport.base import Op, Pending, Transport
 
 __all__ = ["Subgroup"]
@@ -37,7 +37,7 @@ class Subgroup(Transport):
         ready = self._transport.wait_any([self._ranks[peer] for peer in peers], timeout_s)
         return None if ready is None else self._numbers[ready]
 
-    def subgroup_arena(self, ranks: Sequence[int]) -> Arena | None:
+    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
         return self._transport.subgroup_arena([self._ranks[rank] for rank in ranks])
 
     def abort(self, reason: str) -> None:

@@ -41,7 +41,7 @@ class TcpChannel(Channel):
         for index, (start, stop) in enumerate(parts):
             part = data[start * buf.itemsize : stop * buf.itemsize]
             self._writers[index].queue.append(_UnsentFrame(_with_stream_index(header, index).pack(), part, task))
-        task.step()
+        task.poll_progress()
         return task
 
     def advance_sends(self) -> bool:
@@ -54,7 +54,7 @@ class TcpChannel(Channel):
     def start_receive(self, header: Header, out: Array, op: Op | None) -> Transfer:
         parts = _split_message(out.size, out.itemsize, len(self._readers))
         for index, (start, stop) in enumerate(parts):
-            self._readers[index].begin(_with_stream_index(header, index), out[start:stop], op)
+            self._readers[index].start_receive(_with_stream_index(header, index), out[start:stop], op)
         readers = self._readers[: len(parts)]
         return readers[0] if len(readers) == 1 else _IncomingMessage(readers)
 
@@ -62,7 +62,7 @@ class TcpChannel(Channel):
     def readable(self) -> bool:
         return self._writers[0].stream.readable
 
-    def watch(self, poller: select.poll, reading: bool) -> bool:
+    def register_for_wakeup(self, poller: select.poll, reading: bool) -> bool:
         resting = all(reader.done for reader in self._readers)  # the next message begins on the first stream
         for index, (writer, reader) in enumerate(zip(self._writers, self._readers, strict=True)):
             awaited = reading and (index == 0 if resting else not reader.done)
@@ -99,7 +99,7 @@ class _OutgoingMessage:
     def done(self) -> bool:
         return not self.parts
 
-    def step(self) -> bool:
+    def poll_progress(self) -> bool:
         return self._channel.advance_sends()
 
 
@@ -142,7 +142,7 @@ class _SocketFrameReader:
         self._scratch: Array = np.empty(0, np.uint8)
         self.done = True
 
-    def begin(self, expected: Header, out: Array, op: Op | None) -> None:
+    def start_receive(self, expected: Header, out: Array, op: Op | None) -> None:
         self._expected, self._packed = expected, expected.pack()
         self._out, self._op = out, op
         self._missing = HEADER_BYTES  # of the header
@@ -157,7 +157,7 @@ class _SocketFrameReader:
             self._piece = self._scratch[: min(REDUCED_BYTES, out.nbytes)]
             self._view = self._piece.data
 
-    def step(self) -> bool:
+    def poll_progress(self) -> bool:
         view = self._view[self._fill :]
         try:
             if not self._missing:
@@ -185,7 +185,7 @@ class _SocketFrameReader:
         taken = min(count, self._missing)
         self._missing -= taken
         if not self._missing and self._header != self._packed:
-            raise UnexpectedMessage.of(bytes(self._header))
+            raise UnexpectedMessage.from_header_bytes(bytes(self._header))
         return count - taken
 
     def _consume_payload_chunk(self) -> None:
@@ -209,5 +209,5 @@ class _IncomingMessage:
     def done(self) -> bool:
         return all(reader.done for reader in self._readers)
 
-    def step(self) -> bool:
-        return sum(reader.step() for reader in self._readers if not reader.done) > 0
+    def poll_progress(self) -> bool:
+        return sum(reader.poll_progress() for reader in self._readers if not reader.done) > 0

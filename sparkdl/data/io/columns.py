@@ -16,7 +16,7 @@ from sparkdl.data.io.normalize import decode_arrow_encodings, parse_floats, trim
 from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.stats.invalid_rows import InvalidRows
-from sparkdl.data.vision.decode import decode_image, unpack_image
+from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LABEL_BYTES
 
@@ -26,10 +26,10 @@ __all__ = [
     "drop_oversized_strings",
     "get_decoded_column",
     "null_mask",
+    "read_columns_as_matrix",
     "read_floats",
-    "read_matrix",
     "read_scalar_column",
-    "report_unparsed_rows",
+    "record_unparsable_rows",
     "to_numeric_array",
     "to_numpy_vector",
 ]
@@ -40,7 +40,7 @@ def get_decoded_column(batch: pa.RecordBatch, name: str) -> pa.Array:
     return decode_arrow_encodings(batch.column(name))
 
 
-def report_unparsed_rows(
+def record_unparsable_rows(
     name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRows
 ) -> pa.Array:
     """Record the rows whose value could not be parsed (became null) as invalid, and return the parsed column."""
@@ -52,7 +52,7 @@ def report_unparsed_rows(
 
 def read_floats(name: str, texts: pa.Array, problems: InvalidRows, decimal: str = ".") -> pa.Array:
     """Parse a column of trimmed strings as float64, and record the rows that are not numbers in `problems`."""
-    return report_unparsed_rows(name, "not a number", texts, parse_floats(texts, decimal), problems)
+    return record_unparsable_rows(name, "not a number", texts, parse_floats(texts, decimal), problems)
 
 
 def drop_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRows) -> pa.Array:
@@ -60,7 +60,7 @@ def drop_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems:
     if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
         return texts
     reason = f"longer than the limit of {max_bytes:,} bytes"
-    return report_unparsed_rows(name, reason, texts, pc.if_else(too_long, None, texts), problems)
+    return record_unparsable_rows(name, reason, texts, pc.if_else(too_long, None, texts), problems)
 
 
 def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
@@ -84,7 +84,9 @@ def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
         return np.asarray(values.to_numpy(zero_copy_only=False)).astype(dtype, copy=False)
 
 
-def read_matrix(field: StorageField, batch: pa.RecordBatch, found: InvalidRows) -> tuple[Array, StorageField]:
+def read_columns_as_matrix(
+    field: StorageField, batch: pa.RecordBatch, found: InvalidRows
+) -> tuple[Array, StorageField]:
     """Convert the feature or label columns of an Arrow batch to a NumPy matrix with one flattened sample per row.
 
     `field` names the columns and gives their dtype and sample shape. Return the matrix and `field`, with an undeclared
@@ -127,7 +129,7 @@ def _stack_scalar_columns(field: StorageField, batch: pa.RecordBatch, problems: 
         targets = list(x.T)
     else:
         rows = np.empty(batch.num_rows, packed.dtype)
-        x, targets = rows.view(f"V{rows.itemsize}")[:, None], packed.columns(rows)
+        x, targets = rows.view(f"V{rows.itemsize}")[:, None], packed.split_into_columns(rows)
     for name, target in zip(field.columns, targets, strict=True):
         parsed = values = get_decoded_column(batch, name)
         if is_text(values.type) or pa.types.is_null(values.type):
@@ -251,7 +253,7 @@ def _decode_image_column(field: StorageField, values: pa.Array, problems: Invali
     problems.add(field.name, "null", np.flatnonzero(null_mask(values)), "null")
     shape, x = field.shape, np.zeros((len(values), math.prod(field.shape or (0,))), np.uint8)
     size = None if shape is None else (shape[0], shape[1])
-    read: Any = unpack_image if is_image(values.type) else decode_image
+    read: Any = spark_image_to_array if is_image(values.type) else decode_image
     for row in map(int, np.flatnonzero(~problems.bad)):
         data = values[row].as_py()
         try:

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
 
-from sparkdl.data.io.decoding import ReadState, TextFileLayout, check_record_size, count_lines
+from sparkdl.data.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines
 from sparkdl.data.io.inference import MISSING_MARKERS, PLACEHOLDERS
 from sparkdl.data.io.normalize import NUMBER, normalize_string
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
@@ -33,8 +33,8 @@ class BackslashQuoteError(DataError):
     """CSV parsing failed, possibly because quotes are escaped with backslashes, as in files that Spark writes."""
 
 
-def detect_csv_layout(
-    head: bytes, layout: TextFileLayout, options: ReaderOptions, expected: Collection[str], state: ReadState
+def detect_separator_and_header(
+    head: bytes, layout: TextFileLayout, options: ReaderOptions, expected: Collection[str], state: TextParserState
 ) -> TextFileLayout:
     """Detect the separator, header row and column names from the first bytes of a CSV file.
 
@@ -154,7 +154,7 @@ def _make_unique_column_names(header_fields: Sequence[str], expected: Collection
 class CsvParser:
     """Parses blocks of CSV lines into batches of string columns, with null for empty fields."""
 
-    def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: ReadState) -> None:
+    def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: TextParserState) -> None:
         self._layout, self._options, self._state = layout, options, state
         self._quote = options.quote.encode()
         s, q, e = (rf"\x{ord(char or chr(0)):02x}" for char in (layout.sep, options.quote, layout.escape))

@@ -50,7 +50,7 @@ class TextFileLayout:
 
 
 @dataclass
-class ReadState:
+class TextParserState:
     """A CSV or JSON parser's current line number, with the warnings and skipped-row count for the file.
 
     Attributes:
@@ -77,14 +77,14 @@ def count_lines(text: bytes) -> int:
     return text.count(b"\n") + (text.count(b"\r") - text.count(b"\r\n") if b"\r" in text else 0)
 
 
-def detect_wide_encoding(head: bytes) -> str | None:
+def detect_utf16_or_utf32(head: bytes) -> str | None:
     """Recognize UTF-16 or UTF-32 from the first bytes of a file."""
     unmarked = {rb"([^\0]\0){3}": "utf-16-le", rb"(\0[^\0]){3}": "utf-16-be"}
     marked = next((name for mark, name in BYTE_ORDER_MARKS.items() if head.startswith(mark)), None)
     return marked or next((name for regex, name in unmarked.items() if re.match(regex, head)), None)
 
 
-def check_record_size(size: int, state: ReadState) -> None:
+def check_record_size(size: int, state: TextParserState) -> None:
     """Raise DataError if a partly read CSV row or JSON value is already larger than MAX_RECORD_BYTES."""
     if size > MAX_RECORD_BYTES:
         raise DataError(
@@ -93,7 +93,7 @@ def check_record_size(size: int, state: ReadState) -> None:
         )
 
 
-def decode_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state: ReadState) -> Iterator[bytes]:
+def decode_to_utf8_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state: TextParserState) -> Iterator[bytes]:
     """Regroup arbitrary chunks of a file into UTF-8 blocks that end with a line break."""
     decoder = None if layout.encoding is None else codecs.getincrementaldecoder(layout.encoding)()
     rest = b""
@@ -116,7 +116,7 @@ def decode_blocks(chunks: Iterable[bytes], layout: TextFileLayout, state: ReadSt
         ) from None
 
 
-def _to_utf8(block: bytes, layout: TextFileLayout, state: ReadState) -> bytes:
+def _to_utf8(block: bytes, layout: TextFileLayout, state: TextParserState) -> bytes:
     try:
         if not block.isascii():
             block.decode()

@@ -29,13 +29,13 @@ from sparkdl.data.io.options import (
     OPTION_FIELDS,
     TEXT_FORMATS,
     DataFiles,
-    ReaderChoices,
-    build_delta_error,
+    SavedReaderSettings,
+    build_delta_table_error,
     detect_format,
     is_backup_file,
     report_skipped_backups,
 )
-from sparkdl.data.io.text_table import FileSplit, ScanResult, TextReader
+from sparkdl.data.io.text_table import FileSplit, SchemaScanResult, TextReader
 from sparkdl.data.schema import check_columns
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
@@ -43,7 +43,7 @@ from sparkdl.storage.filesystems import arrow_filesystem
 
 __all__ = [
     "FileTable",
-    "conform_batch",
+    "cast_batch_to_schema",
     "find_format",
     "open_files",
     "read_parquet_batches",
@@ -89,7 +89,7 @@ class FileTable:
 
     schema: pa.Schema
     all_names: Sequence[str]
-    choices: ReaderChoices
+    choices: SavedReaderSettings
     _files: Sequence[_DataFile]
     _read: Callable[[_DataFile, Sequence[str]], Iterator[pa.RecordBatch]]
 
@@ -107,7 +107,7 @@ class FileTable:
         for file in self._files:
             with _convert_io_errors_to_data_error(file.name):
                 for batch in self._read(file, [name for name in self.schema.names if name not in file.partitions]):
-                    yield conform_batch(batch, self.schema, file.partitions, file.name)
+                    yield cast_batch_to_schema(batch, self.schema, file.partitions, file.name)
 
 
 def read_path(
@@ -210,17 +210,17 @@ def _check_readable_without_spark(reader: TextReader, options: Mapping[str, obje
 def _open_text_files(
     files: list[_DataFile], reader: TextReader, partitions: Mapping[str, pa.DataType], path: str
 ) -> FileTable:
-    def scan_column_formats(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[ScanResult]:
+    def scan_column_formats(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[SchemaScanResult]:
         for file in files:
             if layouts is None or file.name in layouts:
-                yield reader.scan(
+                yield reader.scan_column_types(
                     FileSplit(file.name, file.read_chunks()), None if layouts is None else layouts[file.name]
                 )
 
     def read_file_batches(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         return table.read(FileSplit(file.name, file.read_chunks()), names)
 
-    table = reader.plan(scan_column_formats, path)
+    table = reader.infer_schema(scan_column_formats, path)
     types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}
     types |= partitions
     schema = pa.schema([(name, types[name]) for name in types if reader.columns is None or name in reader.columns])
@@ -242,7 +242,7 @@ def _open_parquet(
     wanted = set(names if columns is None else columns)
     types = _find_common_column_types(distinct, wanted - partitions.keys()) | dict(partitions)
     schema = pa.schema([(name, types[name]) for name in names if name in wanted])
-    return FileTable(schema, names, ReaderChoices(), files, read_file_batches)
+    return FileTable(schema, names, SavedReaderSettings(), files, read_file_batches)
 
 
 def _read_parquet_schema(file: _DataFile) -> pa.Schema:
@@ -298,7 +298,7 @@ def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
         (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file
     )
     if declared_format is None and any(parts[0] == DELTA_LOG for parts, _ in relative):
-        raise build_delta_error(name)
+        raise build_delta_table_error(name)
     files = [
         _DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
         for parts, full_path in relative
@@ -359,7 +359,7 @@ def _find_row_group_midpoint(group: pq.RowGroupMetaData) -> int:
     return middle
 
 
-def conform_batch(
+def cast_batch_to_schema(
     batch: pa.RecordBatch, schema: pa.Schema, partitions: Mapping[str, str | None], path: str
 ) -> pa.RecordBatch:
     """Cast a batch from the file `path` to `schema`, adding partition values, and nulls for absent columns."""

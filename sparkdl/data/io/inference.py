@@ -50,7 +50,7 @@ class ColumnType(NamedTuple):
 
 
 @dataclass
-class ColumnProfile:
+class ColumnTypeCandidates:
     """The formats that match all values seen so far in a column, used to infer the column's type.
 
     Attributes:
@@ -65,7 +65,7 @@ class ColumnProfile:
     all_quoted: bool = True
     ambiguous: dict[tuple[str, str], str] = field(default_factory=dict)
 
-    def merge(self, other: ColumnProfile) -> None:
+    def merge(self, other: ColumnTypeCandidates) -> None:
         """Narrow a column's candidate number and date formats to those that also parse another batch, in place."""
         if self.candidates is None:
             self.candidates = other.candidates
@@ -83,7 +83,7 @@ def _promote_arrow_types(a: pa.DataType, b: pa.DataType) -> pa.DataType | None:
     return pa.timestamp("us") if {a, b} == {pa.date32(), pa.timestamp("us")} else find_common_type(a, b)
 
 
-def assign_column_roles(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
+def derive_column_type_hints(spec: DataSpec, info: DataInfo | None) -> dict[str, Role]:
     """Determine how each column is used, such as "number", "time" or "text", to guide type inference.
 
     The uses come from the data spec and, if `info` is given, from the trained model's columns.
@@ -127,36 +127,36 @@ class TypeInference:
     label: str | None = None
     missing: tuple[str, ...] = ()
 
-    def profile_column(self, name: str, column: pa.Array, quoted: bool) -> ColumnProfile:
+    def find_candidate_types(self, name: str, column: pa.Array, quoted: bool) -> ColumnTypeCandidates:
         """Find the number, date and boolean formats that can parse every value in a batch of one column.
 
         `quoted` is true if the values were quoted strings in a JSON file.
         """
         role = self.roles.get(name, self.default_role)
         if pa.types.is_nested(column.type):
-            return ColumnProfile({PLAIN: column.type}, all_quoted=False)
+            return ColumnTypeCandidates({PLAIN: column.type}, all_quoted=False)
         if column.null_count == len(column):
-            return ColumnProfile()
+            return ColumnTypeCandidates()
         if not pa.types.is_string(column.type):
             fitting = (BOOLEAN,) if pa.types.is_boolean(column.type) else (PLAIN,)
-            return ColumnProfile({} if role == "text" else dict.fromkeys(fitting, column.type), all_quoted=False)
+            return ColumnTypeCandidates({} if role == "text" else dict.fromkeys(fitting, column.type), all_quoted=False)
         allowed = self._list_candidate_value_formats(role)
         numbers = _try_parse_plain_numbers(column) if PLAIN in allowed else None
         if numbers is None:
             probe = self._replace_missing_markers_with_null(name, column[: formats.PROBE_ROWS]).drop_null()
             if len(probe) and all(parse_values(probe, each) is None for each in allowed):
-                return ColumnProfile({}, True, quoted)
+                return ColumnTypeCandidates({}, True, quoted)
         texts = (self._replace_missing_markers_with_null(name, column) if numbers is None else column).drop_null()
         if not len(texts):
-            return ColumnProfile(None, True, quoted)
+            return ColumnTypeCandidates(None, True, quoted)
         if (
             role == "unused"
             and name not in self.roles
             and pc.any(pc.match_substring_regex(texts, r"^(0\d+$|\+)")).as_py()
         ):
-            return ColumnProfile({}, True, quoted)  # postal codes and phone numbers must reach the output intact
+            return ColumnTypeCandidates({}, True, quoted)  # postal codes and phone numbers must reach the output intact
         parsed = _parse_in_each_format(texts, allowed, {} if numbers is None else {PLAIN: numbers.drop_null()})
-        profile = ColumnProfile({key: values.type for key, values in parsed.items()}, True, quoted)
+        profile = ColumnTypeCandidates({key: values.type for key, values in parsed.items()}, True, quoted)
         for first, a in parsed.items():
             for second, b in parsed.items():
                 if a is not b and pa.types.is_temporal(a.type) == pa.types.is_temporal(b.type):
@@ -166,7 +166,7 @@ class TypeInference:
         return profile
 
     def choose_types(
-        self, profiles: Mapping[str, ColumnProfile], known: Mapping[str, str], path: str, semicolons: bool
+        self, profiles: Mapping[str, ColumnTypeCandidates], known: Mapping[str, str], path: str, semicolons: bool
     ) -> dict[str, ColumnType]:
         """Choose each column's Arrow type and text format from the formats that parse all of its values.
 
@@ -258,7 +258,7 @@ class TypeInference:
         words = [marker for marker in self.missing if not re.match(NUMBER, marker)]
         return trim_and_mask_missing(column, (*MISSING_MARKERS, *words, *(() if name == self.label else PLACEHOLDERS)))
 
-    def _drop_unsuitable_value_formats(self, name: str, profile: ColumnProfile) -> dict[str, pa.DataType]:
+    def _drop_unsuitable_value_formats(self, name: str, profile: ColumnTypeCandidates) -> dict[str, pa.DataType]:
         """Remove unsuitable formats from a column's candidates.
 
         JSON strings are not parsed as numbers unless the column must be numeric. Class labels are not parsed as dates.
@@ -268,7 +268,7 @@ class TypeInference:
         return {key: t for key, t in candidates if (name != self.label if pa.types.is_temporal(t) else numeric)}
 
     def _choose_fallback_column_type(
-        self, name: str, profile: ColumnProfile, training_format: str | None
+        self, name: str, profile: ColumnTypeCandidates, training_format: str | None
     ) -> ColumnType:
         """Choose how to read a column when no single number or date format parses all of its values.
 

@@ -12,7 +12,7 @@ import pyarrow.compute as pc
 from pyarrow import json as arrow_json
 
 from sparkdl.data.io.arrow import map_leaf_types
-from sparkdl.data.io.decoding import ReadState, TextFileLayout, check_record_size, count_lines
+from sparkdl.data.io.decoding import TextFileLayout, TextParserState, check_record_size, count_lines
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.errors import DataError
 
@@ -25,7 +25,7 @@ MAX_DEPTH = 32
 class JsonParser:
     """Parses blocks of JSON lines into batches. Values keep their JSON types; scalars of mixed types become strings."""
 
-    def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: ReadState) -> None:
+    def __init__(self, layout: TextFileLayout, options: ReaderOptions, state: TextParserState) -> None:
         self._layout, self._options, self._state = layout, options, state
 
     def parse(self, blocks: Iterable[bytes], at_start: bool) -> Iterator[pa.RecordBatch]:

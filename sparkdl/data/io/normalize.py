@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_list_view
 from sparkdl.data.io.values import ISO, rewrite_in_standard_format
-from sparkdl.data.io.zones import to_wall_clock
+from sparkdl.data.io.zones import to_naive_local_time
 
 NUMBER = r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$"
 WITH_COMMA = r"^[+-]?((\d+|\d{1,3}(\.\d{3})+)(,\d*)?|,\d+)([eE][+-]?\d+)?$"  # dots separate thousands
@@ -88,7 +88,7 @@ def parse_times(texts: pa.Array, zone: str) -> pa.Array:
         return as_written
     has_offset = pc.greater(pc.binary_length(standard), ISO_LENGTH)
     instants = _cast_or_null(pc.if_else(has_offset, standard, None), pa.timestamp("us", "UTC"))
-    return pc.if_else(has_offset, to_wall_clock(instants, zone), as_written)
+    return pc.if_else(has_offset, to_naive_local_time(instants, zone), as_written)
 
 
 def _parse_true_false_as_one_zero(numbers: pa.Array, texts: pa.Array) -> pa.Array:

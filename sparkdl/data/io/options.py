@@ -81,7 +81,7 @@ class DataFiles:
         return os.fspath(self.path)
 
 
-class ReaderChoices(NamedTuple):
+class SavedReaderSettings(NamedTuple):
     """How a set of text files was read. A model stores this in order to read later files in the same way.
 
     Attributes:
@@ -171,16 +171,18 @@ def merge_options(defaults: Mapping[str, Any], options: Mapping[str, Any]) -> di
     )
 
 
-def is_listing_option(name: str) -> bool:
+def is_file_listing_option(name: str) -> bool:
     """Return whether a Spark option selects files or configures their storage, rather than describing their content."""
     listing = ("basepath", "pathglobfilter", "recursivefilelookup", "modifiedbefore", "modifiedafter")
     return "." in name or name.lower() in (*listing, "ignoremissingfiles", "mergeschema")
 
 
-def select_storable_options(options: Mapping[str, Any]) -> dict[str, Any]:
+def select_options_saved_with_model(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that a model may store: those that describe file content and are not credentials."""
     masked = redact({"options": dict(options)})["options"]
-    return {name: value for name, value in options.items() if not is_listing_option(name) and masked[name] == value}
+    return {
+        name: value for name, value in options.items() if not is_file_listing_option(name) and masked[name] == value
+    }
 
 
 def is_backup_file(path: str) -> bool:
@@ -216,7 +218,7 @@ def detect_format(paths: Iterable[str], requested: str | None = None) -> str | N
     return known or ("csv" if extensions == {"txt"} else None)
 
 
-def build_delta_error(path: str) -> DataError:
+def build_delta_table_error(path: str) -> DataError:
     """Build the error for a Delta table that was about to be read as a folder of Parquet files."""
     return DataError(
         f"{path} is a Delta table, whose files include deleted rows. Read it with the deltalake package, or set the "

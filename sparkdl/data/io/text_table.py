@@ -17,11 +17,11 @@ import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.arrow import map_leaf_types
-from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, detect_csv_layout
-from sparkdl.data.io.decoding import ReadState, TextFileLayout, decode_blocks, detect_wide_encoding
-from sparkdl.data.io.inference import ColumnProfile, ColumnType, Role, TypeInference, assign_column_roles
+from sparkdl.data.io.csv import BackslashQuoteError, CsvParser, detect_separator_and_header
+from sparkdl.data.io.decoding import TextFileLayout, TextParserState, decode_to_utf8_blocks, detect_utf16_or_utf32
+from sparkdl.data.io.inference import ColumnType, ColumnTypeCandidates, Role, TypeInference, derive_column_type_hints
 from sparkdl.data.io.jsonl import MIXED, JsonParser
-from sparkdl.data.io.options import ReaderChoices, ReaderOptions, merge_options, select_storable_options
+from sparkdl.data.io.options import ReaderOptions, SavedReaderSettings, merge_options, select_options_saved_with_model
 from sparkdl.data.io.values import DECIMAL_POINT, NUMBER_FORMATS, PLAIN, TEXT
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -40,27 +40,27 @@ class FileSplit(NamedTuple):
 
 
 @dataclass
-class ScanResult:
+class SchemaScanResult:
     """The errors, warnings and candidate column types from the type-inference pass over part of a CSV or JSON file.
 
     If `rescan` is true, the whole file must be scanned again with the parser settings in `layout`.
     """
 
-    state: ReadState
+    state: TextParserState
     layout: TextFileLayout
-    profiles: dict[str, ColumnProfile] = field(default_factory=dict)
+    profiles: dict[str, ColumnTypeCandidates] = field(default_factory=dict)
     error: str | None = None
     rescan: bool = False
 
 
-def merge_profiles(into: dict[str, ColumnProfile], other: Mapping[str, ColumnProfile]) -> None:
+def merge_type_candidates(into: dict[str, ColumnTypeCandidates], other: Mapping[str, ColumnTypeCandidates]) -> None:
     """Merge the type-inference results of two blocks by column name, updating `into` in place."""
     for name, profile in other.items():
-        into.setdefault(name, ColumnProfile()).merge(profile)
+        into.setdefault(name, ColumnTypeCandidates()).merge(profile)
 
 
 # Scans all splits of the given files. Given None, it scans the first split of every file.
-Scanner = Callable[[Mapping[str, TextFileLayout] | None], Iterable[ScanResult]]
+Scanner = Callable[[Mapping[str, TextFileLayout] | None], Iterable[SchemaScanResult]]
 
 
 class TextReader:
@@ -76,12 +76,12 @@ class TextReader:
         *,
         spec: DataSpec | None = None,
         info: DataInfo | None = None,
-        like: ReaderChoices | None = None,
+        like: SavedReaderSettings | None = None,
         columns: Collection[str] | None = None,
         expect: Collection[str] = (),
         text: Collection[str] = (),
     ) -> None:
-        known = like or (ReaderChoices() if info is None else ReaderChoices(info.csv, info.detected))
+        known = like or (SavedReaderSettings() if info is None else SavedReaderSettings(info.csv, info.detected))
         scoring = spec is None
         spec = spec or (None if info is None else info.spec)
         inherited = known.options if known.detected.get("format", "csv") == file_format else {}
@@ -95,7 +95,7 @@ class TextReader:
             self.options = replace(self.options, skip_rows=self._hints.skip_rows)
         self._known_sep: str = known.detected.get("sep") or self._hints.sep or ","
         self._known_formats: Mapping[str, str] = known.detected.get("columns", {})
-        roles: dict[str, Role] = {} if spec is None else assign_column_roles(spec, info)
+        roles: dict[str, Role] = {} if spec is None else derive_column_type_hints(spec, info)
         if scoring:  # keys are only copied to the output, so they keep their leading zeros
             roles = {name: role for name, role in roles.items() if role != "unused"}
         was_text = [name for name, each in self._known_formats.items() if each == TEXT]
@@ -109,21 +109,21 @@ class TextReader:
         if spec is not None:
             self.inference = TypeInference(self.options, roles, "unused", spec.label_name or None, spec.missing)
 
-    def scan(self, split: FileSplit, layout: TextFileLayout | None) -> ScanResult:
+    def scan_column_types(self, split: FileSplit, layout: TextFileLayout | None) -> SchemaScanResult:
         """Validate part of a text file, and find the number, date and boolean formats that match each column.
 
         `layout` describes the file's encoding, separator and header. If `layout` is None, these are detected, and the
         part must begin at the start of the file.
         """
         result, complete = (
-            ScanResult(ReadState(split.path), layout or TextFileLayout()),
+            SchemaScanResult(TextParserState(split.path), layout or TextFileLayout()),
             split.at_start and split.at_end,
         )
         try:
             if layout is None:
                 result.layout, blocks = self._detect_encoding_and_dialect(split.chunks, result.state)
             else:
-                blocks = decode_blocks(split.chunks, layout, result.state)
+                blocks = decode_to_utf8_blocks(split.chunks, layout, result.state)
         except DataError as error:
             return replace(result, error=str(error))
         if layout is None and not complete:
@@ -143,9 +143,9 @@ class TextReader:
             return replace(result, layout=replace(result.layout, splittable=False), rescan=not complete)
         return result
 
-    def plan(self, scan: Scanner, path: str) -> TextTable:
+    def infer_schema(self, scan: Scanner, path: str) -> TextTable:
         """Scan all files and choose the column types. Raises DataError for malformed or ambiguous files."""
-        finished: list[ScanResult] = []
+        finished: list[SchemaScanResult] = []
         pending: dict[str, TextFileLayout] | None = None
         warnings: dict[str, set[str]] = {}
         while pending is None or pending:
@@ -178,10 +178,12 @@ class TextReader:
             if name in self.inference.roles or self.inference.default_role == "any"
         }
         detected = {"format": self.format, "sep": sep, "columns": formats}
-        return TextTable(self, layouts, types, ReaderChoices(select_storable_options(self.all_options), detected))
+        return TextTable(
+            self, layouts, types, SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
+        )
 
     def parse(
-        self, blocks: Iterable[bytes], layout: TextFileLayout, state: ReadState, at_start: bool
+        self, blocks: Iterable[bytes], layout: TextFileLayout, state: TextParserState, at_start: bool
     ) -> Iterator[pa.RecordBatch]:
         """Parse blocks of CSV or JSON text into Arrow batches, without yet casting columns to their inferred types."""
         parser = CsvParser if self.format == "csv" else JsonParser
@@ -193,7 +195,7 @@ class TextReader:
         return pa.int64() if self.format == "json" and pa.types.is_integer(arrow_type) else arrow_type
 
     def _detect_encoding_and_dialect(
-        self, chunks: Iterator[bytes], state: ReadState
+        self, chunks: Iterator[bytes], state: TextParserState
     ) -> tuple[TextFileLayout, Iterator[bytes]]:
         """Detect a file's encoding, separator and header from its first block of bytes.
 
@@ -205,38 +207,38 @@ class TextReader:
                 f"{state.path} is a spreadsheet, archive or Parquet file, not {self.format} text. Export it as CSV, or "
                 "correct the file extension."
             )
-        encoding = detect_wide_encoding(first) or options.encoding
+        encoding = detect_utf16_or_utf32(first) or options.encoding
         escape = "" if options.escape in (None, options.quote) else str(options.escape)
         splittable = not (encoding or "").startswith(("utf-16", "utf-32"))
         layout = TextFileLayout(encoding, self._hints.encoding, self._known_sep, escape, splittable=splittable)
-        blocks = decode_blocks(chain([first], chunks), layout, state)
+        blocks = decode_to_utf8_blocks(chain([first], chunks), layout, state)
         head = next(blocks, b"")
         while head.isspace() and (block := next(blocks, b"")):
             head += block
         if self.format == "csv":
-            layout = detect_csv_layout(head, layout, options, self._expected, state)
+            layout = detect_separator_and_header(head, layout, options, self._expected, state)
             # In a file of nothing but features, an empty row is a sample whose values are all missing.
             layout = replace(layout, keep_empty_rows=self._features.issuperset(layout.names))
         elif options.multiline or re.match(rb"\s*\[(?![^\r\n]*\][ \t]*[\r\n]+\[)", head):
             layout = replace(layout, is_document=True, splittable=False)
         return layout, chain([head], blocks)
 
-    def _find_candidate_column_types(self, batches: Iterable[pa.RecordBatch], result: ScanResult) -> None:
+    def _find_candidate_column_types(self, batches: Iterable[pa.RecordBatch], result: SchemaScanResult) -> None:
         """Record in `result` which number, date and boolean formats parse all values of each selected column."""
         selected = None if self.columns is None else set(self.columns)
         for batch in batches:
             for column, values in zip(batch.schema, batch.columns, strict=True):
-                profile = result.profiles.setdefault(column.name, ColumnProfile())
+                profile = result.profiles.setdefault(column.name, ColumnTypeCandidates())
                 if (selected is None or column.name in selected) and profile.candidates != {}:
                     quoted = self.format == "json" and column.metadata != MIXED
-                    profile.merge(self.inference.profile_column(column.name, values, quoted))
+                    profile.merge(self.inference.find_candidate_types(column.name, values, quoted))
             if self.format == "csv" and batch.num_rows and _ends_with_totals_row(batch):
                 result.state.warnings.add("seems to have a totals row, which is read as data. Remove that row.")
 
-    def _merge_candidate_column_types(self, results: Sequence[ScanResult]) -> dict[str, ColumnProfile]:
-        profiles = {name: ColumnProfile() for name in dict.fromkeys(n for r in results for n in r.layout.names)}
+    def _merge_candidate_column_types(self, results: Sequence[SchemaScanResult]) -> dict[str, ColumnTypeCandidates]:
+        profiles = {name: ColumnTypeCandidates() for name in dict.fromkeys(n for r in results for n in r.layout.names)}
         for result in results:
-            merge_profiles(profiles, result.profiles)
+            merge_type_candidates(profiles, result.profiles)
         if self.format == "json":  # key order has no meaning; Spark sorts too
             return dict(sorted(profiles.items()))
         # A trailing separator leaves a column without a name and without values.
@@ -244,7 +246,7 @@ class TextReader:
         kept = profiles.keys() - (blank.difference(self._expected) if self.options.header else set())
         return {name: profile for name, profile in profiles.items() if name in kept}
 
-    def _log_warnings(self, results: Sequence[ScanResult], column_names: Collection[str]) -> None:
+    def _log_warnings(self, results: Sequence[SchemaScanResult], column_names: Collection[str]) -> None:
         """Log each distinct warning once, naming the first file that it applies to."""
         paths: dict[str, set[str]] = {}
         for result in results:
@@ -273,7 +275,7 @@ class TextTable:
     reader: TextReader
     layouts: Mapping[str, TextFileLayout]
     types: Mapping[str, ColumnType]
-    choices: ReaderChoices
+    choices: SavedReaderSettings
 
     @property
     def schema(self) -> pa.Schema:
@@ -285,8 +287,10 @@ class TextTable:
 
         Columns that are absent from this part of the file are omitted.
         """
-        layout, state = self.layouts[split.path], ReadState(split.path)
-        for batch in self.reader.parse(decode_blocks(split.chunks, layout, state), layout, state, split.at_start):
+        layout, state = self.layouts[split.path], TextParserState(split.path)
+        for batch in self.reader.parse(
+            decode_to_utf8_blocks(split.chunks, layout, state), layout, state, split.at_start
+        ):
             present = set(batch.schema.names)
             columns = {n: self.reader.inference.convert(n, batch[n], self.types[n]) for n in names if n in present}
             if any(column is None for column in columns.values()):

@@ -46,7 +46,7 @@ def normalize_zone(zone: str) -> str:
     return name
 
 
-def to_wall_clock(instants: pa.Array, zone: str) -> pa.Array:
+def to_naive_local_time(instants: pa.Array, zone: str) -> pa.Array:
     """Convert timezone-aware timestamps to naive timestamps, in microseconds, that show the local time in `zone`."""
     zone, instants = normalize_zone(zone), instants.cast(pa.timestamp("us", "UTC"), safe=False)
     micros = instants.cast(pa.int64())

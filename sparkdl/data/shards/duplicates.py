@@ -25,7 +25,7 @@ class OccurrenceCounter:
     def __init__(self) -> None:
         self._runs: list[tuple[Array, Array]] = []  # (hashes (K,), ascending and distinct; rows of each (K,) uint32)
 
-    def number(self, h: Array) -> Array:
+    def count_earlier_duplicates(self, h: Array) -> Array:
         """Record hashes h (N,) and return, for each, the number of earlier rows with the same hash."""
         order = np.argsort(h, kind="stable")
         ordered = h[order]
@@ -76,7 +76,7 @@ class DuplicateSplitter:
             yield valid, rows
             return
         h = rows.column("h").to_numpy()
-        stays = validation_mask(h, spec.valid_fraction, self._seen.number(h)) == valid
+        stays = validation_mask(h, spec.valid_fraction, self._seen.count_earlier_duplicates(h)) == valid
         if stays.all():
             yield valid, rows
             return
@@ -91,4 +91,4 @@ class DuplicateSplitter:
         columns = batch_to_columns(rows)
         x = columns["x"].reshape(rows.num_rows, -1)
         training_rows = TrainingRows(x, rows.column("y"), columns.get("w"), columns["h"])
-        self.stats.learn(self._packing, training_rows, np.ones(len(x), bool), sign)
+        self.stats.update_from_batch(self._packing, training_rows, np.ones(len(x), bool), sign)

@@ -15,11 +15,11 @@ __all__ = [
     "KEY_BITS",
     "assign_shards",
     "combine_hashes",
-    "compute_split_position",
+    "combine_key_and_content_hashes",
     "hash_column",
+    "hash_for_validation_split",
     "hash_rows",
     "mix64",
-    "prefix_with_key_hash",
     "validation_mask",
 ]
 
@@ -116,7 +116,7 @@ def combine_hashes(hashes: Sequence[Array]) -> Array:
     return h
 
 
-def prefix_with_key_hash(key: Array, content: Array) -> Array:
+def combine_key_and_content_hashes(key: Array, content: Array) -> Array:
     """Build row hashes that sort rows with the same group key next to each other.
 
     The top KEY_BITS bits come from the hash of the key columns, and the rest from the hash of the row's content.
@@ -130,7 +130,7 @@ def assign_shards(h: Array, parts: int) -> Array:
     return (((h >> np.uint64(32)) * np.uint64(parts)) >> np.uint64(32)).astype(np.int64)
 
 
-def compute_split_position(h: Array) -> Array:
+def hash_for_validation_split(h: Array) -> Array:
     """Map row hashes (N,) to uniform uint64 values that decide the training/validation split.
 
     The rows with the lowest values go to validation. Rows with the same group key get the same value.
@@ -144,7 +144,7 @@ def validation_mask(h: Array, fraction: float, before: Array | None = None) -> A
     h (N,) holds the row hashes. If `before` (N,) gives the number of earlier duplicates of each row, duplicates are
     split in the same proportion: of n identical rows, n * fraction are selected, rounded up or down.
     """
-    position, share = compute_split_position(h), np.uint64(int(fraction * 2.0**64))
+    position, share = hash_for_validation_split(h), np.uint64(int(fraction * 2.0**64))
     if before is not None:
         position -= before.astype(np.uint64) * share
     return np.asarray(position < share)

@@ -13,8 +13,8 @@ import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.schema import PackingSpec, align_packing, resolve
-from sparkdl.data.shards.pack import PackedRows, pack_batches
+from sparkdl.data.schema import PackingSpec, match_training_storage_types, resolve_column_storage
+from sparkdl.data.shards.pack import ShardWriterMessage, convert_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
 from sparkdl.data.shards.writer import BATCH_BYTES, TrainValidWriter
@@ -32,11 +32,11 @@ class LocalShards:
     Attributes:
         handles: File locations and statistics of each shard, in rank order.
         info: Description of the data.
-        over: Function that reshards the data for another assignment of rows to ranks. Set by callers that can reread
+        reshard: Function that rewrites the data for another assignment of rows to ranks. Set by callers that can reread
             the source.
     """
 
-    over: Callable[[Placement], LocalShards]
+    reshard: Callable[[Placement], LocalShards]
 
     def __init__(self, handles: tuple[ShardHandle, ...], info: DataInfo, folder: str) -> None:
         self.handles, self.info = handles, info
@@ -82,7 +82,7 @@ def write_local_shards(
     """
     parts = shards if isinstance(shards, int) else len(shards.parts)
     spec.check_for_training(parts, valid is not None)
-    placement = Placement.of(shards) if isinstance(shards, int) else shards
+    placement = Placement.from_rank_count(shards) if isinstance(shards, int) else shards
     directory = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
     try:
         with ExitStack() as stack:
@@ -113,7 +113,7 @@ def _convert_batches_to_shard_format(
     is_validation: bool | None,
     preprocess: Preparation | None,
     training_packing: PackingSpec | None = None,
-) -> tuple[PackingSpec, Iterator[PackedRows]]:
+) -> tuple[PackingSpec, Iterator[ShardWriterMessage]]:
     stream = iter(batches)
     first = next(stream, None)
     if first is None:
@@ -121,7 +121,10 @@ def _convert_batches_to_shard_format(
             "the data have no rows. Check the data path and any row filter or date range applied to the input."
         )
     packing = match_training_types(
-        resolve(spec if training_packing is None else training_packing.validation_spec, first.schema), preprocess
+        resolve_column_storage(spec if training_packing is None else training_packing.validation_spec, first.schema),
+        preprocess,
     )
-    packing = packing if training_packing is None else align_packing(packing, training_packing)
-    return packing, pack_batches(chain([first], stream), packing, placement, int(bool(is_validation)), is_validation)
+    packing = packing if training_packing is None else match_training_storage_types(packing, training_packing)
+    return packing, convert_and_group_by_shard(
+        chain([first], stream), packing, placement, int(bool(is_validation)), is_validation
+    )

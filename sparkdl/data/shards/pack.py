@@ -11,35 +11,47 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.columns import get_decoded_column, null_mask, read_matrix, read_scalar_column, to_numeric_array
+from sparkdl.data.io.columns import (
+    get_decoded_column,
+    null_mask,
+    read_columns_as_matrix,
+    read_scalar_column,
+    to_numeric_array,
+)
 from sparkdl.data.schema import PackingSpec, StorageField
-from sparkdl.data.shards.hashing import combine_hashes, hash_column, hash_rows, prefix_with_key_hash, validation_mask
+from sparkdl.data.shards.hashing import (
+    combine_hashes,
+    combine_key_and_content_hashes,
+    hash_column,
+    hash_rows,
+    validation_mask,
+)
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import StoredRows, attach_payloads, batch_to_rows
+from sparkdl.data.shards.shard import StoredRows, attach_variable_length_bytes, batch_to_rows
 from sparkdl.data.stats.dataset import DatasetStats, TrainingRows, format_row_errors
 from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
-from sparkdl.data.tabular.records import EncodedCategories, pack_records
+from sparkdl.data.tabular.records import EncodedCategories, columns_to_structured_array
 from sparkdl.data.tags import encode_tags
-from sparkdl.data.text.values import max_batch_rows, pack_payloads
+from sparkdl.data.text.values import max_batch_rows, serialize_variable_length_columns
 from sparkdl.errors import DataError
 
 __all__ = [
     "FLUSH_BYTES",
     "LabelledRows",
-    "PackedRows",
+    "ShardWriterMessage",
     "concat_batches",
-    "pack_batches",
+    "convert_and_group_by_shard",
+    "labeled_batch_to_arrays",
     "pack_features",
-    "pack_labeled_rows",
 ]
 
 FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks
 FIRST_ROWS = 64  # read first to infer an undeclared shape
 
 
-class PackedRows(NamedTuple):
+class ShardWriterMessage(NamedTuple):
     """A batch of rows that is sent to the writer of one shard (a worker's share of the dataset).
 
     `part` is the shard index, and `valid` marks validation rows. A task's last message has no rows and instead carries
@@ -64,13 +76,13 @@ class LabelledRows(NamedTuple):
     usable: Array
 
 
-def pack_batches(
+def convert_and_group_by_shard(
     batches: Iterable[pa.RecordBatch],
     packing: PackingSpec,
     placement: Placement,
     place: int = 0,
     valid: bool | None = None,
-) -> Iterator[PackedRows]:
+) -> Iterator[ShardWriterMessage]:
     """Validate rows, convert them to the shard storage format and group them into blocks by destination shard.
 
     Only one input batch and about FLUSH_BYTES of output are held in memory.
@@ -102,7 +114,7 @@ def pack_batches(
                 pending.clear()
     if pending:
         yield from _split_by_shard(pending)
-    yield PackedRows(place % len(placement.parts), False, None, packer.stats.to_json())
+    yield ShardWriterMessage(place % len(placement.parts), False, None, packer.stats.to_json())
 
 
 def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> tuple[Array, Array]:
@@ -121,10 +133,14 @@ def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -
     """
     problems, field = InvalidRows(batch.num_rows, start=start), packing.features
     if field.kind == "table":
-        x, _ = pack_records(field.table, expand_vectors(batch, packing.spec, problems), packing.spec.missing, problems)
-        x = attach_payloads(x, pack_payloads(field.table, batch, packing.spec.missing, problems, x))
+        x, _ = columns_to_structured_array(
+            field.table, expand_vectors(batch, packing.spec, problems), packing.spec.missing, problems
+        )
+        x = attach_variable_length_bytes(
+            x, serialize_variable_length_columns(field.table, batch, packing.spec.missing, problems, x)
+        )
     else:
-        x, field = read_matrix(field, batch, problems)
+        x, field = read_columns_as_matrix(field, batch, problems)
     stats = DatasetStats()
     stats.add_invalid_rows(problems)
     text = format_row_errors(stats, packing)
@@ -137,7 +153,7 @@ def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -
     return x.reshape(len(x), *(field.shape or ())), ~problems.bad
 
 
-def pack_labeled_rows(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> LabelledRows | None:
+def labeled_batch_to_arrays(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> LabelledRows | None:
     """Validate a batch and convert its features, labels and sample weights to NumPy arrays, in row order.
 
     Return None if no row is usable.
@@ -184,11 +200,11 @@ class _ShardFormatConverter:
         spec, problems = self.spec, InvalidRows(batch.num_rows, self._partition, self.stats.rows)
         if self.features.kind == "table":
             table = expand_vectors(batch, spec, problems)
-            rows, self._categories = pack_records(self.features.table, table, spec.missing, problems)
-            self._payloads = pack_payloads(self.features.table, table, spec.missing, problems, rows)
+            rows, self._categories = columns_to_structured_array(self.features.table, table, spec.missing, problems)
+            self._payloads = serialize_variable_length_columns(self.features.table, table, spec.missing, problems, rows)
             x = rows.view(f"V{rows.itemsize}")[:, None]
         else:
-            x, self.features = read_matrix(self.features, batch, problems)
+            x, self.features = read_columns_as_matrix(self.features, batch, problems)
         y = self._read_target_column(batch, problems)
         w = None if spec.weight is None else _read_sample_weights(spec.weight, batch, problems)
         for name in filter(None, (*spec.key, spec.valid_column)):
@@ -208,7 +224,7 @@ class _ShardFormatConverter:
                 {name: get_decoded_column(batch, name) for name in (*spec.key, spec.valid_column) if name}
             )
             x, y, batch = x[kept], y.filter(ok), keys.filter(ok) if keys.num_columns else keys
-            self._categories = {name: coded.rows(kept) for name, coded in self._categories.items()}
+            self._categories = {name: coded.select_rows(kept) for name, coded in self._categories.items()}
             self._payloads = None if self._payloads is None else self._payloads[kept]
             w = None if w is None else w.filter(ok)
         return self._build_output_batch(batch, np.ascontiguousarray(x), y, w)
@@ -218,7 +234,7 @@ class _ShardFormatConverter:
             return _to_fixed_binary(encode_tags(batch, self.label.name, self.spec.tags, problems))
         if self.label.kind not in ("list", "vector", "scalars"):
             return read_scalar_column(self.label, batch, problems)
-        y, self.label = read_matrix(self.label, batch, problems)
+        y, self.label = read_columns_as_matrix(self.label, batch, problems)
         return _to_fixed_binary(y)
 
     def _compute_labeled_row_mask(self, y: pa.Array, unlabeled_value: int) -> Array:
@@ -239,7 +255,7 @@ class _ShardFormatConverter:
             valid = validation_mask(h, spec.valid_fraction)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
         rows = TrainingRows(x, y, None if w is None else w.to_numpy(), h, self._categories)
-        self.stats.learn(self._packing, rows, ~valid)
+        self.stats.update_from_batch(self._packing, rows, ~valid)
         columns = [
             _attach_dtype_and_shape_metadata("x", _to_fixed_binary(x), self.features),
             _attach_dtype_and_shape_metadata("y", y, self.label),
@@ -275,7 +291,7 @@ def _compute_row_hashes(
     content = [hash_rows(x.view(np.uint8)), hash_column(y), *([] if w is None else [hash_column(w)])]
     if not key:
         return combine_hashes(content)
-    return prefix_with_key_hash(
+    return combine_key_and_content_hashes(
         combine_hashes([hash_column(get_decoded_column(batch, name)) for name in key]), combine_hashes(content)
     )
 
@@ -292,7 +308,7 @@ def _attach_dtype_and_shape_metadata(name: str, values: pa.Array, field: Storage
     return pa.field(name, values.type, metadata=metadata), values
 
 
-def _split_by_shard(buffered_batches: list[tuple[pa.RecordBatch, Array]]) -> Iterator[PackedRows]:
+def _split_by_shard(buffered_batches: list[tuple[pa.RecordBatch, Array]]) -> Iterator[ShardWriterMessage]:
     """Regroup buffered rows by destination shard, yielding separate batches for training and validation rows.
 
     Each buffered batch comes with one destination per row, encoded as 2 * shard index + (1 if validation else 0).
@@ -304,4 +320,4 @@ def _split_by_shard(buffered_batches: list[tuple[pa.RecordBatch, Array]]) -> Ite
         rows, group = rows.take(pa.array(order)), group[order]
     starts = np.flatnonzero(np.diff(group, prepend=-1))
     for offset, stop in zip(starts, [*starts[1:], len(group)], strict=True):
-        yield PackedRows(int(group[offset]) // 2, bool(group[offset] % 2), rows.slice(offset, stop - offset))
+        yield ShardWriterMessage(int(group[offset]) // 2, bool(group[offset] % 2), rows.slice(offset, stop - offset))

@@ -41,7 +41,7 @@ class Placement:
             )
 
     @classmethod
-    def of(cls, ranks: int, idle: int = 0, ranges: int | None = None) -> Placement:
+    def from_rank_count(cls, ranks: int, idle: int = 0, ranges: int | None = None) -> Placement:
         """Divide the data among the ranks in rank order, optionally leaving the first ranks without data.
 
         Args:

@@ -54,7 +54,7 @@ class ShardReader:
         rows = self._train_shard.gather(index)
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
 
-    def train_chunks(self, rows: int) -> Iterator[Batch]:
+    def iter_training_batches(self, rows: int) -> Iterator[Batch]:
         """Read all training rows of the shard in a fixed order.
 
         Args:
@@ -65,7 +65,7 @@ class ShardReader:
         """
         return map(self._preprocess, self._train_shard.chunks(rows))
 
-    def valid_chunks(self, rows: int, among: slice = slice(None)) -> Iterator[Batch]:
+    def iter_validation_batches(self, rows: int, among: slice = slice(None)) -> Iterator[Batch]:
         """Read validation rows of the shard in a fixed order.
 
         Args:

@@ -25,7 +25,7 @@ class RecordLayout:
         # Columns are grouped by dtype. Column j of the matrix is stored at _positions[j].
         self._positions = np.argsort(np.concatenate([np.array(indices) for indices in by_dtype.values()]))
 
-    def columns(self, rows: Array) -> list[Array]:
+    def split_into_columns(self, rows: Array) -> list[Array]:
         """Split a structured array (N,) into one view (N,) per numeric column, in the original column order."""
         packed = [rows[name][:, j] for name in self.dtype.names or () for j in range(self.dtype[name].shape[0])]
         return [packed[position] for position in self._positions]

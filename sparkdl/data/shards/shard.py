@@ -20,7 +20,7 @@ __all__ = [
     "ShardHandle",
     "ShardMissing",
     "StoredRows",
-    "attach_payloads",
+    "attach_variable_length_bytes",
     "batch_to_columns",
     "batch_to_rows",
 ]
@@ -147,7 +147,7 @@ class Shard:
                     target[destinations] = _take_rows(batch[name], rows)
                 self._release_memory_pages(i)
         x = out["x"] if self._record is None else self._record.unpack_matrix(out["x"])
-        return StoredRows(attach_payloads(x, out.get("v")), out["y"], out.get("w"))
+        return StoredRows(attach_variable_length_bytes(x, out.get("v")), out["y"], out.get("w"))
 
     def chunks(self, rows: int) -> Iterator[StoredRows]:
         """Read all rows in batches, sorted by row hash so that the order is reproducible.
@@ -204,7 +204,7 @@ class Shard:
             self._map.madvise(mmap.MADV_DONTNEED, *self._page_ranges[batch_index])
 
 
-def attach_payloads(records: Array, payloads: Array | None) -> Array:
+def attach_variable_length_bytes(records: Array, payloads: Array | None) -> Array:
     """Combine each row's fixed-size features with its variable-length bytes, such as text or images.
 
     Return a structured array (N,) with the fields "record" and "payload". If `payloads` is None, return `records`
@@ -224,7 +224,7 @@ def batch_to_rows(batch: pa.RecordBatch) -> StoredRows:
     rows, packed = np.arange(batch.num_rows), parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
     x = columns["x"] if packed is None else packed.unpack_matrix(columns["x"])
     payloads = _take_rows(columns["v"], rows) if "v" in columns else None
-    return StoredRows(attach_payloads(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
+    return StoredRows(attach_variable_length_bytes(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
 
 
 def batch_to_columns(batch: pa.RecordBatch) -> dict[str, Any]:

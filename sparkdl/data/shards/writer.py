@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from sparkdl.data.schema import PackingSpec
 from sparkdl.data.shards.duplicates import DuplicateSplitter
-from sparkdl.data.shards.pack import PackedRows, concat_batches
+from sparkdl.data.shards.pack import ShardWriterMessage, concat_batches
 from sparkdl.data.shards.shard import ShardFile, ShardHandle
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
@@ -127,7 +127,7 @@ class TrainValidWriter:
         self._files = {valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes) for valid, split in enumerate(SPLITS)}
         self._stats, self._duplicates = DatasetStats(), None if packing is None else DuplicateSplitter(packing)
 
-    def add(self, block: PackedRows) -> None:
+    def add(self, block: ShardWriterMessage) -> None:
         """Append received rows to the training or validation file, and accumulate any statistics sent with them."""
         if block.note is not None:
             self._stats.merge(DatasetStats.from_json(block.note))

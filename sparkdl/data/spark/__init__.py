@@ -1,5 +1,5 @@
 """Materialization of Spark DataFrames as shards on the executors."""
 
-from sparkdl._compat import forward_attributes
+from sparkdl._compat import build_forwarding_getattr
 
-__getattr__ = forward_attributes(__name__)
+__getattr__ = build_forwarding_getattr(__name__)

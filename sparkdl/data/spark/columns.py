@@ -20,37 +20,37 @@ from sparkdl._typing import Array
 __all__ = [
     "Groups",
     "TableReader",
-    "bundle_columns",
-    "plan_spark_read",
+    "combine_columns_into_arrays",
+    "prepare_arrow_transfer",
     "quote_column",
     "repartition_by_id",
-    "select_bundled_columns",
-    "unbundle_columns",
+    "select_columns_as_arrays",
+    "split_arrays_into_columns",
 ]
 
 Groups = tuple[tuple[int, ...], ...]  # for each bundle, the indices of its original columns
 TableReader = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]  # task input -> data batches
 
 
-def select_bundled_columns(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
+def select_columns_as_arrays(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, Groups]:
     """Select columns for transfer to Python, combining numeric columns of the same type into array columns.
 
     The results are named c0, c1, ..., because mapInArrow rejects some column names.
     """
-    columns, groups = bundle_columns(df, names)
+    columns, groups = combine_columns_into_arrays(df, names)
     return df.select(*(c.alias(f"c{i}") for i, c in enumerate(columns))), groups
 
 
-def plan_spark_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:
+def prepare_arrow_transfer(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader]:
     """Prepare columns for fast transfer to Python by combining numeric columns into arrays.
 
     Return the new DataFrame and a function that restores the original columns from its Arrow batches.
     """
-    columns, groups = select_bundled_columns(df, names)
+    columns, groups = select_columns_as_arrays(df, names)
     return columns, partial(_split_array_columns_in_batches, tuple(names), groups)
 
 
-def bundle_columns(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
+def combine_columns_into_arrays(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], Groups]:
     """Combine numeric columns of the same type into array columns, which Spark sends to Python faster.
 
     Return the new columns and, for each new column, the positions in `names` of the columns that it contains.
@@ -65,7 +65,7 @@ def bundle_columns(df: DataFrame, names: Sequence[str]) -> tuple[list[Column], G
     return [group[0] if len(group) == 1 else F.array(*group) for group in columns], groups
 
 
-def unbundle_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
+def split_arrays_into_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups) -> pa.RecordBatch:
     """Restore the original columns of a batch whose numeric columns were combined into arrays for transfer."""
     columns: dict[int, pa.Array] = {}
     n = batch.num_rows
@@ -81,7 +81,7 @@ def unbundle_columns(batch: pa.RecordBatch, names: Sequence[str], groups: Groups
 def _split_array_columns_in_batches(
     names: Sequence[str], groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    return (unbundle_columns(batch, names, groups) for batch in batches)
+    return (split_arrays_into_columns(batch, names, groups) for batch in batches)
 
 
 @lru_cache(maxsize=8)  # most batches have the same number of rows

@@ -26,23 +26,23 @@ from pyspark.sql import types as T
 
 from sparkdl.credentials import redact
 from sparkdl.data.info import DataInfo
-from sparkdl.data.io.decoding import BLOCK_BYTES, ReadState, TextFileLayout
-from sparkdl.data.io.files import conform_batch
+from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
+from sparkdl.data.io.files import cast_batch_to_schema
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
-from sparkdl.data.io.inference import ColumnProfile
+from sparkdl.data.io.inference import ColumnTypeCandidates
 from sparkdl.data.io.options import (
     DELTA_LOG,
     NEVER_DATA,
     TEXT_FORMATS,
-    ReaderChoices,
-    build_delta_error,
+    SavedReaderSettings,
+    build_delta_table_error,
     detect_format,
     is_backup_file,
-    is_listing_option,
+    is_file_listing_option,
     report_skipped_backups,
-    select_storable_options,
+    select_options_saved_with_model,
 )
-from sparkdl.data.io.text_table import FileSplit, ScanResult, TextReader, TextTable, merge_profiles
+from sparkdl.data.io.text_table import FileSplit, SchemaScanResult, TextReader, TextTable, merge_type_candidates
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.native_csv import read_with_spark_parser
@@ -51,7 +51,7 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow_schema
 
-__all__ = ["CHOICES_KEY", "get_reader_choices", "read_files"]
+__all__ = ["CHOICES_KEY", "get_saved_reader_settings", "read_files"]
 
 log = logging.getLogger(__name__)
 
@@ -95,15 +95,15 @@ def read_files(
     """
     paths = [os.fspath(path)] if isinstance(path, str | os.PathLike) else list(path)
     name, options = redact(paths[0]) + (", ..." if len(paths) > 1 else ""), options or {}
-    listing = {key: value for key, value in options.items() if is_listing_option(key)}
+    listing = {key: value for key, value in options.items() if is_file_listing_option(key)}
     file_format = detect_format(paths, format)
     try:
         if not file_format:
             file_format = detect_format(map(unquote, _load_raw_lines(spark, paths, listing).inputFiles())) or "parquet"
         if format is None and file_format == "parquet" and _has_delta_log(spark, paths[0]):
-            raise build_delta_error(name)
+            raise build_delta_table_error(name)
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
-        choices = None if like is None else get_reader_choices(like)
+        choices = None if like is None else get_saved_reader_settings(like)
         reader = TextReader(
             file_format, content, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
         )
@@ -120,7 +120,7 @@ def read_files(
                 )
             log.warning("%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported)
             rows = read_with_spark_parser(spark, paths, reader, listing)
-            choices = ReaderChoices(select_storable_options(reader.all_options), {"format": file_format})
+            choices = SavedReaderSettings(select_options_saved_with_model(reader.all_options), {"format": file_format})
         else:
             report_skipped_backups(name, [_to_display_path(uri) for uri in backups], len(uris))
             rows, choices = _parse_csv_or_json_lines(lines, reader, name, uris, backups)
@@ -133,13 +133,13 @@ def read_files(
     )
 
 
-def get_reader_choices(df: DataFrame) -> ReaderChoices | None:
+def get_saved_reader_settings(df: DataFrame) -> SavedReaderSettings | None:
     """Return the reader options and detected formats that `read_files` attached to a DataFrame, if any."""
     stored = next((field.metadata[CHOICES_KEY] for field in df.schema if CHOICES_KEY in field.metadata), None)
-    return None if stored is None else ReaderChoices(*json.loads(stored))
+    return None if stored is None else SavedReaderSettings(*json.loads(stored))
 
 
-def _store_reader_options_in_metadata(df: DataFrame, choices: ReaderChoices, label: str | None) -> DataFrame:
+def _store_reader_options_in_metadata(df: DataFrame, choices: SavedReaderSettings, label: str | None) -> DataFrame:
     carrier, metadata = label if label in df.columns else df.columns[-1], {CHOICES_KEY: json.dumps(choices)}
     return df.select(*(quote_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
 
@@ -183,7 +183,7 @@ def _find_backup_files(uris: Sequence[str], requested_paths: Sequence[str]) -> l
 
 def _parse_csv_or_json_lines(
     source: DataFrame, reader: TextReader, name: str, file_uris: Sequence[str], backup_uris: Sequence[str]
-) -> tuple[DataFrame, ReaderChoices]:
+) -> tuple[DataFrame, SavedReaderSettings]:
     use_driver_python(source.sparkSession)
     start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
     lines = source.select(
@@ -197,14 +197,14 @@ def _parse_csv_or_json_lines(
         lines = lines.where(~F.substring_index("uri", "/", -1).isin(skipped))
     uris: dict[str, str] = {}
 
-    def scan_column_formats(layouts: Mapping[str, TextFileLayout] | None) -> Iterator[ScanResult]:
+    def scan_column_formats(layouts: Mapping[str, TextFileLayout] | None) -> Iterator[SchemaScanResult]:
         selected = lines.where("split < 2") if layouts is None else _filter_lines_by_file(lines, layouts, uris)
         task = partial(_infer_types_of_file_splits, reader, layouts or {})
         for uri, result in selected.mapInArrow(task, "uri string, result string").collect():
             uris[_to_display_path(uri)] = uri
             yield _scan_result_from_json(result)
 
-    table = reader.plan(scan_column_formats, name)
+    table = reader.infer_schema(scan_column_formats, name)
     keys = [key for key in source.columns if key != LINE]
     folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
     partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}
@@ -288,12 +288,12 @@ def _infer_types_of_file_splits(
     """
     results, merged = [], None
     for uri, split in _group_lines_by_file_split(batches):
-        result = reader.scan(split, layouts.get(split.path))
+        result = reader.scan_column_types(split, layouts.get(split.path))
         if split.at_start and split.at_end and not result.rescan:
             if merged is None:
                 merged = result.profiles
             else:
-                merge_profiles(merged, result.profiles)
+                merge_type_candidates(merged, result.profiles)
                 result.profiles = {}
         results.append((uri, result))
     for uri, result in results:
@@ -308,10 +308,10 @@ def _parse_file_splits(
 ) -> Iterator[pa.RecordBatch]:
     for _, split in _group_lines_by_file_split(batches):
         for batch in table.read(split, schema.names):
-            yield conform_batch(batch, schema, partitions[split.path], split.path)
+            yield cast_batch_to_schema(batch, schema, partitions[split.path], split.path)
 
 
-def _scan_result_to_json(result: ScanResult) -> str:
+def _scan_result_to_json(result: SchemaScanResult) -> str:
     """Serialize a task's type-inference result as JSON, so that the driver does not have to unpickle task output."""
     profiles = {}
     for name, profile in result.profiles.items():
@@ -323,10 +323,12 @@ def _scan_result_to_json(result: ScanResult) -> str:
     )
 
 
-def _scan_result_from_json(text: str) -> ScanResult:
+def _scan_result_from_json(text: str) -> SchemaScanResult:
     state, layout, profiles, error, rescan = json.loads(text)
     for name, (encoded, has_text, all_quoted, ambiguous) in profiles.items():
         types = encoded and {f.name: f.type for f in pa.ipc.read_schema(pa.py_buffer(bytes.fromhex(encoded)))}
-        profiles[name] = ColumnProfile(types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous})
+        profiles[name] = ColumnTypeCandidates(
+            types, has_text, all_quoted, {(a, b): value for (a, b), value in ambiguous}
+        )
     state["warnings"], layout["names"] = set(state["warnings"]), tuple(map(sys.intern, layout["names"]))
-    return ScanResult(ReadState(**state), TextFileLayout(**layout), profiles, error, rescan)
+    return SchemaScanResult(TextParserState(**state), TextFileLayout(**layout), profiles, error, rescan)

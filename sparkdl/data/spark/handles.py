@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 __all__ = [
     "HANDLES",
-    "HandleFrame",
-    "HandleRdd",
-    "PersistedHandles",
-    "decode_handles",
-    "encode_handle",
+    "CachedShardLocations",
+    "ShardLocationDataFrame",
+    "ShardLocationRdd",
     "exclude_modules_from_gc",
-    "persist_handles",
+    "persist_shard_locations",
+    "shard_handle_to_arrow",
+    "shard_handles_from_arrow",
 ]
 
 HANDLES = StructType([StructField("handle", StringType())])
@@ -40,7 +40,7 @@ SWEPT = 1 << 14  # more rows than any cluster has cores
 _frozen_modules = 0  # number of loaded modules at the last call of `exclude_modules_from_gc`
 
 
-class PersistedHandles(Protocol):
+class CachedShardLocations(Protocol):
     """References to the executors' shard files, cached in a classic or Spark Connect session."""
 
     def collect(self) -> tuple[ShardHandle, ...]:
@@ -49,14 +49,14 @@ class PersistedHandles(Protocol):
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard."""
 
-    def renew(self) -> None:
+    def invalidate_cache(self) -> None:
         """Discard the cached shard locations, so that the next Spark job writes the shard files again."""
 
-    def forget(self) -> None:
+    def unpersist(self) -> None:
         """Remove the shard locations from Spark's cache, without deleting the shard files."""
 
 
-class HandleRdd:
+class ShardLocationRdd:
     """Caches the locations of the shard files in an RDD, whose lineage lets Spark rewrite lost shards.
 
     A small job over an RDD takes about 60% of the time of one over a DataFrame.
@@ -75,15 +75,15 @@ class HandleRdd:
             with require_executors(self.rdd.context):
                 self.rdd.foreach(fn)
 
-    def renew(self) -> None:
+    def invalidate_cache(self) -> None:
         self.rdd.unpersist(blocking=True)
         self.rdd.persist(StorageLevel.MEMORY_AND_DISK)
 
-    def forget(self) -> None:
+    def unpersist(self) -> None:
         self.rdd.unpersist()
 
 
-class HandleFrame:
+class ShardLocationDataFrame:
     """Caches the locations of the shard files in a locally checkpointed DataFrame, for Spark Connect.
 
     `persist` is unreliable here: UDFs are pickled again for every job, and different bytes miss the cache. A checkpoint
@@ -105,7 +105,7 @@ class HandleFrame:
         return self._checkpoint
 
     def collect(self) -> tuple[ShardHandle, ...]:
-        return tuple(sorted(decode_handles(self.frame.toArrow().to_batches())))
+        return tuple(sorted(shard_handles_from_arrow(self.frame.toArrow().to_batches())))
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard.
@@ -115,24 +115,24 @@ class HandleFrame:
         frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
         frame.mapInArrow(partial(_call_for_each_shard, fn, self._checkpoint is not None), HANDLES).toArrow()
 
-    def renew(self) -> None:
+    def invalidate_cache(self) -> None:
         self._checkpoint = None
 
-    def forget(self) -> None:
+    def unpersist(self) -> None:
         """Do nothing: Spark frees the checkpoint once the DataFrame is no longer referenced."""
 
 
-def persist_handles(written: DataFrame) -> HandleRdd | HandleFrame:
+def persist_shard_locations(written: DataFrame) -> ShardLocationRdd | ShardLocationDataFrame:
     """Cache a DataFrame of shard file locations: as an RDD, or as a local checkpoint under Spark Connect."""
-    return HandleFrame(written) if is_connect_session(written.sparkSession) else HandleRdd(written)
+    return ShardLocationDataFrame(written) if is_connect_session(written.sparkSession) else ShardLocationRdd(written)
 
 
-def encode_handle(handle: ShardHandle) -> pa.RecordBatch:
+def shard_handle_to_arrow(handle: ShardHandle) -> pa.RecordBatch:
     """Serialize a shard's file locations and statistics as an Arrow batch that holds one JSON string."""
     return pa.RecordBatch.from_arrays([pa.array([json.dumps(handle)])], ["handle"])
 
 
-def decode_handles(batches: Any) -> Iterator[ShardHandle]:
+def shard_handles_from_arrow(batches: Any) -> Iterator[ShardHandle]:
     """Yield each shard's file locations and statistics from Arrow batches that `shard_handle_to_arrow` created."""
     for batch in batches:
         yield from map(_shard_handle_from_json, batch.column(0).to_pylist())
@@ -154,7 +154,7 @@ def exclude_modules_from_gc() -> None:
 def _call_for_each_shard(
     fn: Callable[[ShardHandle], None], shards_exist: bool, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    for handle in decode_handles(batches) if shards_exist else (NOWHERE for _ in batches):
+    for handle in shard_handles_from_arrow(batches) if shards_exist else (NOWHERE for _ in batches):
         fn(handle)
     return iter(())
 

@@ -27,23 +27,23 @@ from pyspark.sql.types import StructField, StructType
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.schema import PackingSpec, align_packing, check_columns, resolve
-from sparkdl.data.shards.pack import FLUSH_BYTES, PackedRows, pack_batches
+from sparkdl.data.schema import PackingSpec, check_columns, match_training_storage_types, resolve_column_storage
+from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, convert_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
-from sparkdl.data.spark.columns import TableReader, plan_spark_read, repartition_by_id
+from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
-from sparkdl.data.spark.files import get_reader_choices
+from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.handles import (
     HANDLES,
-    PersistedHandles,
-    encode_handle,
+    CachedShardLocations,
     exclude_modules_from_gc,
-    persist_handles,
+    persist_shard_locations,
+    shard_handle_to_arrow,
 )
-from sparkdl.data.spark.parquet_scan import is_direct_read_error, plan_direct_read
+from sparkdl.data.spark.parquet_scan import is_direct_read_error, plan_pyarrow_parquet_read
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info
@@ -54,7 +54,7 @@ from sparkdl.versions import to_arrow_schema
 __all__ = [
     "SparkShards",
     "exclude_modules_from_gc",
-    "resolve_packing",
+    "resolve_dataframe_storage",
     "resolve_scratch_folder",
     "summarize_error",
     "write_shards",
@@ -77,7 +77,7 @@ class SparkShards:
 
     def __init__(
         self,
-        kept: PersistedHandles,
+        kept: CachedShardLocations,
         handles: tuple[ShardHandle, ...],
         info: DataInfo,
         folder: str,
@@ -92,7 +92,7 @@ class SparkShards:
 
     def rebuild(self) -> None:
         """Rewrite all shards after a task reported a missing shard. Raise TrainingError if the source data changed."""
-        self.kept.renew()
+        self.kept.invalidate_cache()
         self.restore_lost_shards()
 
     def restore_lost_shards(self) -> None:
@@ -109,7 +109,7 @@ class SparkShards:
                 )
         self.handles = handles
 
-    def over(self, placement: Placement) -> SparkShards:
+    def reshard(self, placement: Placement) -> SparkShards:
         """Reshard the data for another assignment of rows to workers, keeping the fitted labels and preprocessing."""
         return self._reshard(placement, self.info.labels, self.info.preprocess)
 
@@ -151,26 +151,26 @@ def write_shards(
     """
     parts = shards if isinstance(shards, int) else len(shards.parts)
     spec.check_for_training(parts, valid_df is not None)
-    placement = Placement.of(shards) if isinstance(shards, int) else shards
+    placement = Placement.from_rank_count(shards) if isinstance(shards, int) else shards
     started, folder = time.monotonic(), f"sparkdl-{uuid.uuid4().hex}"
-    kept: PersistedHandles | None = None
+    kept: CachedShardLocations | None = None
     use_driver_python(df.sparkSession)
     try:
-        packing = match_training_types(resolve_packing(df, spec), preprocess)
+        packing = match_training_types(resolve_dataframe_storage(df, spec), preprocess)
         tables = [(df, packing, None if valid_df is None else False)]
         if valid_df is not None:
-            valid_packing = resolve_packing(valid_df, packing.validation_spec)
-            valid_packing = align_packing(match_training_types(valid_packing, preprocess), packing)
+            valid_packing = resolve_dataframe_storage(valid_df, packing.validation_spec)
+            valid_packing = match_training_storage_types(match_training_types(valid_packing, preprocess), packing)
             tables.append((valid_df, valid_packing, True))
         try:
-            kept = persist_handles(
+            kept = persist_shard_locations(
                 _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=True)
             )
             handles = kept.collect()
         except SPARK_ERRORS as e:
             if not is_direct_read_error(e):
                 raise
-            kept = persist_handles(
+            kept = persist_shard_locations(
                 _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=False)
             )
             handles = kept.collect()
@@ -181,7 +181,7 @@ def write_shards(
         if isinstance(e, SPARK_ERRORS):
             raise convert_ingest_error(e) from e
         raise
-    if (choices := get_reader_choices(df)) is not None:
+    if (choices := get_saved_reader_settings(df)) is not None:
         info = replace(info, csv=choices.options, detected=choices.detected)
     megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
     rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
@@ -193,14 +193,16 @@ def write_shards(
     return SparkShards(kept, handles, info, folder, reshard)
 
 
-def resolve_packing(df: DataFrame, spec: DataSpec) -> PackingSpec:
+def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> PackingSpec:
     """Validate a DataSpec against a DataFrame's schema, and choose how the features and label are stored.
 
     No Spark job is run.
     """
     check_columns(spec.read_columns, df.columns)
     zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
-    return resolve(spec, pa.schema([_to_arrow_field(df.schema[name], zone) for name in spec.read_columns]))
+    return resolve_column_storage(
+        spec, pa.schema([_to_arrow_field(df.schema[name], zone) for name in spec.read_columns])
+    )
 
 
 def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
@@ -232,7 +234,7 @@ def _build_shard_writing_dataframe(
     shared = SimpleNamespace(value=packings) if broadcast is None else broadcast(packings)
     for i, (df, packing, valid) in enumerate(datasets):
         names = packing.spec.read_columns
-        source, read = (allow_direct_read and plan_direct_read(df, names)) or plan_spark_read(df, names)
+        source, read = (allow_direct_read and plan_pyarrow_parquet_read(df, names)) or prepare_arrow_transfer(df, names)
         packed.append(
             source.mapInArrow(
                 partial(
@@ -272,9 +274,11 @@ def _group_partition_rows_by_shard(
     """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
     context = TaskContext.get()
     assert context is not None
-    pending: list[PackedRows] = []
+    pending: list[ShardWriterMessage] = []
     size = 0
-    for block in pack_batches(read_batches(batches), packing, placement, context.partitionId(), is_validation):
+    for block in convert_and_group_by_shard(
+        read_batches(batches), packing, placement, context.partitionId(), is_validation
+    ):
         pending.append(block)
         size += 0 if block.rows is None else block.rows.nbytes
         if size >= FLUSH_BYTES or block.note is not None:
@@ -283,7 +287,7 @@ def _group_partition_rows_by_shard(
     exclude_modules_from_gc()
 
 
-def _serialize_rows_for_shuffle(blocks: list[PackedRows]) -> pa.RecordBatch:
+def _serialize_rows_for_shuffle(blocks: list[ShardWriterMessage]) -> pa.RecordBatch:
     part, valid, rows, note = zip(*blocks, strict=True)
     return pa.RecordBatch.from_arrays(
         [
@@ -308,10 +312,10 @@ def _write_partition_to_shard(
                 assert part.as_py() == writer.part, (part, writer.part)
                 buffer = rows.as_buffer()
                 block = None if buffer is None else deserialize_rows(buffer)
-                writer.add(PackedRows(writer.part, valid.as_py(), block, note.as_py()))
+                writer.add(ShardWriterMessage(writer.part, valid.as_py(), block, note.as_py()))
         handle = writer.close()
     exclude_modules_from_gc()
-    yield encode_handle(handle)
+    yield shard_handle_to_arrow(handle)
 
 
 def resolve_scratch_folder(folder: str) -> str:
@@ -320,7 +324,7 @@ def resolve_scratch_folder(folder: str) -> str:
     return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
 
 
-def _delete_shards(persisted_handles: PersistedHandles, folder: str, handles: tuple[ShardHandle, ...] = ()) -> None:
+def _delete_shards(persisted_handles: CachedShardLocations, folder: str, handles: tuple[ShardHandle, ...] = ()) -> None:
     """Delete the shard files on all executors. Failures are only logged, since Spark cleans up later anyway."""
     directories = {directory for handle in handles for directory in _list_shard_directories(handle)}
     try:
@@ -330,7 +334,7 @@ def _delete_shards(persisted_handles: PersistedHandles, folder: str, handles: tu
             else:
                 persisted_handles.foreach(partial(_remove_local_shards, folder))
         finally:
-            persisted_handles.forget()
+            persisted_handles.unpersist()
     except Exception as e:
         log.warning(
             "could not delete the shard folders %s; they remain until their executors end: %s",

@@ -30,7 +30,7 @@ from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import SparkdlError
 from sparkdl.versions import to_arrow_schema
 
-__all__ = ["DirectReadError", "is_direct_read_error", "plan_direct_read"]
+__all__ = ["DirectReadError", "is_direct_read_error", "plan_pyarrow_parquet_read"]
 
 PLANS = "org.apache.spark.sql.execution."
 PASS_THROUGH_NODES = {PLANS + name for name in ("WholeStageCodegenExec", "ColumnarToRowExec", "InputAdapter")}
@@ -53,7 +53,7 @@ def is_direct_read_error(error: BaseException) -> bool:
     return f"{DirectReadError.__module__}.{DirectReadError.__name__}" in str(error)
 
 
-def plan_direct_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader] | None:
+def plan_pyarrow_parquet_read(df: DataFrame, names: Sequence[str]) -> tuple[DataFrame, TableReader] | None:
     """Prepare Python tasks to read a DataFrame's Parquet files directly, without the JVM.
 
     Return a DataFrame of Spark partition IDs and a function that reads the rows of those partitions. Return None if

@@ -12,7 +12,7 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.tabular.column_types import Kind, SparseVector
-from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_kind
+from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
 
 __all__ = ["detect_column_kinds"]
 
@@ -34,7 +34,9 @@ def detect_column_kinds(df: DataFrame, names: Sequence[str], missing: Sequence[s
             columns = (F.substring(quote_column(name), 1, MAX_CHARS).alias(f"c{i}") for i, name in enumerate(strings))
             rows = df.select(*columns).take(SAMPLE_ROWS)
             for i, name in enumerate(strings):
-                kinds[name] = detect_kind(pa.chunked_array([[row[i] for row in rows]], pa.string()), missing)
+                kinds[name] = detect_text_or_sparse_vector(
+                    pa.chunked_array([[row[i] for row in rows]], pa.string()), missing
+                )
         for field in fields:
             known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)
             if field.dataType.simpleString() == "vector" and known_size >= MIN_SPARSE_SIZE:

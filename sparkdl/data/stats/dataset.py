@@ -12,8 +12,8 @@ import pyarrow as pa
 from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.schema import PackingSpec
-from sparkdl.data.shards.hashing import compute_split_position
-from sparkdl.data.stats.invalid_rows import Found, InvalidRows, RowProblem, Sizes, merge_problems
+from sparkdl.data.shards.hashing import hash_for_validation_split
+from sparkdl.data.stats.invalid_rows import Found, InvalidRows, RowProblem, Sizes, merge_invalid_row_counts
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.records import EncodedCategories
@@ -76,10 +76,10 @@ class DatasetStats:
         """Add one batch's row count and its invalid rows to the statistics."""
         self.rows += len(findings.bad)
         self.dropped += int(findings.bad.sum())
-        merge_problems(self.found, findings.found)
+        merge_invalid_row_counts(self.found, findings.found)
         self._merge_sample_shape_counts(findings.sizes)
 
-    def learn(self, packing: PackingSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
+    def update_from_batch(self, packing: PackingSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
         """Add a batch of rows to the statistics, or subtract the batch if `times` is -1.
 
         The mask `train` (N,) is True for training rows. Validation rows contribute only their distinct labels.
@@ -88,7 +88,7 @@ class DatasetStats:
         counted = train if w is None else train & (w > 0)
         self.weighed += times * int(np.count_nonzero(counted))
         if spec.key and spec.valid_fraction:
-            positions = compute_split_position(h) / 2.0**64
+            positions = hash_for_validation_split(h) / 2.0**64
             self._update_group_key_hash_range(float(positions.min()), float(positions.max()))
         if spec.target == "classes":
             assert packing.label is not None
@@ -113,8 +113,8 @@ class DatasetStats:
         columns, (x, _, _, h, categories) = packing.features.table, rows
         if not train_mask.all():
             x, h = x[train_mask], h[train_mask]
-            categories = categories and {name: coded.rows(train_mask) for name, coded in categories.items()}
-        self.table = self.table or TableStats.of(columns)
+            categories = categories and {name: coded.select_rows(train_mask) for name, coded in categories.items()}
+        self.table = self.table or TableStats.create_empty(columns)
         self.table.add(columns, x.view(build_record_dtype(columns)), categories, h, sign)
 
     def _update_label_counts(self, y: pa.Array, train_mask: Array, sign: int) -> None:
@@ -129,7 +129,7 @@ class DatasetStats:
         self.rows += other.rows
         self.dropped += other.dropped
         self.weighed += other.weighed
-        merge_problems(self.found, other.found)
+        merge_invalid_row_counts(self.found, other.found)
         self._merge_sample_shape_counts(other.sizes)
         self._update_group_key_hash_range(*other.split_extent)
         self.shapes |= other.shapes
@@ -180,7 +180,7 @@ class DatasetStats:
         return new
 
     def _merge_sample_shape_counts(self, sizes: Sizes) -> None:
-        merge_problems(self.sizes, sizes)
+        merge_invalid_row_counts(self.sizes, sizes)
         if len(self.sizes) > MAX_SIZES:
             self.sizes = dict(sorted(self.sizes.items(), key=lambda item: -item[1].rows)[:MAX_SIZES])
 

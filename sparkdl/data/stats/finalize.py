@@ -65,7 +65,7 @@ def build_data_info(
     check_grouped_split(spec, stats.split_extent)
     _check_split_sizes(sum(train), sum(valid), stats, spec)
     if preprocess is None:  # skew matters little for the single pass of an evaluation
-        placement = placement or Placement.of(len(handles))
+        placement = placement or Placement.from_rank_count(len(handles))
         _warn_of_uneven_shard_sizes(
             [t + v for t, v in zip(train, valid, strict=True)], spec, placement.largest_partition_fraction
         )

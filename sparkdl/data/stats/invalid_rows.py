@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Array", "Found", "InvalidRows", "RowProblem", "Sizes", "merge_problems"]
+__all__ = ["Array", "Found", "InvalidRows", "RowProblem", "Sizes", "merge_invalid_row_counts"]
 
 EXCERPT = 80  # characters of a value that a message shows
 
@@ -70,7 +70,7 @@ class InvalidRows:
         excerpt = text if isinstance(text, str) else repr(text)
         excerpt = excerpt if len(excerpt) <= EXCERPT else excerpt[: EXCERPT - 3] + "..."
         finding = RowProblem(len(rows), self._partition, self._start + int(rows[0]), excerpt)
-        merge_problems(self.found, {(column, reason): finding})
+        merge_invalid_row_counts(self.found, {(column, reason): finding})
 
     def count_sample_lengths(self, column: str, lengths: Array, rows: Array) -> None:
         """Count how many rows have each array length, to report inconsistent shapes. `rows` must be sorted."""
@@ -79,10 +79,12 @@ class InvalidRows:
 
     def record_sample_shape(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
         """Record how many samples of a column have the given shape. `row` is the index of the first such sample."""
-        merge_problems(self.sizes, {(column, shape): RowProblem(count, self._partition, self._start + row, "")})
+        merge_invalid_row_counts(
+            self.sizes, {(column, shape): RowProblem(count, self._partition, self._start + row, "")}
+        )
 
 
-def merge_problems(into: dict[Key, RowProblem], other: Mapping[Key, RowProblem]) -> None:
+def merge_invalid_row_counts(into: dict[Key, RowProblem], other: Mapping[Key, RowProblem]) -> None:
     """Add the invalid-row counts of `other` to `into`, in place, keeping the earliest example row for each key."""
     for key, new in other.items():
         old = into.get(key)

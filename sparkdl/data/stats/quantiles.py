@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["RowSample", "compute_bin_edges", "compute_edge_ranks"]
+__all__ = ["RowSample", "compute_bin_edge_ranks", "compute_bin_edges"]
 
 MIN_ROWS, MAX_ROWS, TARGET_BYTES = 10_000, 100_000, 16 << 20  # bounds on the sample size
 
@@ -48,7 +48,7 @@ class RowSample:
         return self._h[0]
 
     @property
-    def x(self) -> Array:
+    def feature_matrix(self) -> Array:
         """The feature values of the sampled rows, as a matrix (rows, columns) sorted by row hash."""
         self._keep_rows_with_smallest_hashes()
         return self._x[0]
@@ -63,11 +63,11 @@ class RowSample:
 
     def merge(self, other: RowSample) -> None:
         """Add the rows of another sample, in place."""
-        self.add(other.row_hashes, other.x)
+        self.add(other.row_hashes, other.feature_matrix)
 
     def to_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict. Arrays are Base64-encoded, as float32 if that is lossless."""
-        x = np.ascontiguousarray(self.x)
+        x = np.ascontiguousarray(self.feature_matrix)
         with np.errstate(over="ignore"):
             small = x.astype(np.float32)
         x = small if np.array_equal(small, x, equal_nan=True) else x
@@ -107,7 +107,7 @@ def compute_bin_edges(x: Array, bins: int) -> Array:
     return np.unique(values[np.searchsorted(middles, wanted).clip(max=len(values) - 1)])
 
 
-def compute_edge_ranks(knots: Array, x: Array) -> Array:
+def compute_bin_edge_ranks(knots: Array, x: Array) -> Array:
     """Compute the lookup table of a quantile transform: the rank of each bin edge (`knots`) among the values x.
 
     Ranks are standardized so that the transformed x has mean 0 and variance 1. Ties get their average rank.

@@ -33,7 +33,7 @@ from sparkdl.data.tabular.column_types import (
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.errors import DataError
 
-__all__ = ["ColumnSource", "TableColumn", "align_column_types", "build_record_dtype", "resolve_column"]
+__all__ = ["ColumnSource", "TableColumn", "align_column_types", "build_record_dtype", "resolve_column_encoding"]
 
 ColumnSource = Literal["text", "whole", "number", "time", "date", "image", "nothing"]
 
@@ -71,7 +71,7 @@ class TableColumn:
         return f"({kind.length},){element}" if isinstance(kind, Categories | Steps) else element
 
 
-def resolve_column(name: str, kind: pa.DataType, declared: Kind | None, numbers: Number | None) -> TableColumn:
+def resolve_column_encoding(name: str, kind: pa.DataType, declared: Kind | None, numbers: Number | None) -> TableColumn:
     """Determine a feature column's encoding from the user's declaration, or else from its Arrow type.
 
     Raise DataError if the declared encoding does not support the Arrow type.

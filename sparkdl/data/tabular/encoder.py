@@ -26,8 +26,8 @@ from sparkdl.data.tabular.features import (
 )
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.tabular.vocabulary import Vocabulary
-from sparkdl.data.text.features import fit_variable_length_feature, read_feature
-from sparkdl.data.text.values import split_payloads
+from sparkdl.data.text.features import column_encoder_from_json, fit_variable_length_feature
+from sparkdl.data.text.values import split_row_bytes_by_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_VOCABULARY_BYTES
@@ -88,13 +88,15 @@ class TableEncoder:
             elif column.is_variable_length:
                 features.append(fit_variable_length_feature(column, stats))
             elif isinstance(column.kind, Number):
-                features.append(NumberFeature.fit(column, mean[number], std[number], stats.sample.x[:, number]))
+                features.append(
+                    NumberFeature.fit(column, mean[number], std[number], stats.sample.feature_matrix[:, number])
+                )
             elif isinstance(column.kind, Steps):
                 (m,), (s,) = stats.steps[column.name].mean_std()
                 features.append(SequenceFeature(column, float(m), float(s) or 1.0))
             else:
                 legacy = spec is not None and spec.defaults_version == 1
-                features.append(TimeFeature.fit(column, stats.times[column.name].x[:, 0], legacy))
+                features.append(TimeFeature.fit(column, stats.times[column.name].feature_matrix[:, 0], legacy))
             number += isinstance(column.kind, Number)
         _check_vocabulary_size(features)
         return cls(tuple(features))
@@ -112,7 +114,7 @@ class TableEncoder:
     @property
     def shape(self) -> Inputs:
         """The shape of one encoded sample, together with the name and size of each column's slice of it."""
-        return Inputs(feature.part for feature in self.features)
+        return Inputs(feature.network_input for feature in self.features)
 
     def __call__(self, x: Array) -> Array:
         """Encode stored tabular rows as network inputs.
@@ -128,7 +130,7 @@ class TableEncoder:
         x = x.view(self._structured_row_dtype)
         return np.concatenate([f.encode(x[f"f{i}"]) for i, f in enumerate(self.features)], axis=1)
 
-    def resolve_fine_tuning_kinds(self, spec: DataSpec) -> dict[str, Kind]:
+    def resolve_fine_tuning_encodings(self, spec: DataSpec) -> dict[str, Kind]:
         """Determine how each column is encoded when this encoder's model is fine-tuned.
 
         Args:
@@ -162,7 +164,9 @@ class TableEncoder:
         """
         attached = x.dtype.hasobject
         records = (x["record"].copy() if attached else x).view(self._structured_row_dtype)
-        values = split_payloads(self.columns, records, x["payload"] if attached else np.full(len(x), b"", object))
+        values = split_row_bytes_by_column(
+            self.columns, records, x["payload"] if attached else np.full(len(x), b"", object)
+        )
         return np.concatenate([f.encode(values.get(i, records[f"f{i}"])) for i, f in enumerate(self.features)], axis=1)
 
     @cached_property
@@ -192,7 +196,7 @@ class TableEncoder:
         Returns:
             The restored encoder.
         """
-        return cls(tuple(map(read_feature, data["table"])))
+        return cls(tuple(map(column_encoder_from_json, data["table"])))
 
 
 def _check_vocabulary_size(features: Sequence[Feature]) -> None:
@@ -239,7 +243,7 @@ def _fit_vocabulary(
     if kind.hash:
         return None
     known = previous.vocabulary if isinstance(previous, CategoryFeature) else None
-    counts, min_count = stats.values(column.name), kind.min_count
+    counts, min_count = stats.get_value_counts(column.name), kind.min_count
     if spec is not None and (min_count, kind.size) == (1, 0) and len(counts) > MANY_VALUES:
         min_count = spec.min_category_count
     return Vocabulary.fit(counts, min_count, kind.size, known)

@@ -6,7 +6,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl.data.io.arrow import get_logical_type, is_vector
-from sparkdl.data.io.columns import read_matrix
+from sparkdl.data.io.columns import read_columns_as_matrix
 from sparkdl.data.schema import StorageField
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRows
@@ -26,7 +26,7 @@ def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, found: InvalidRows) ->
         kind = get_logical_type(batch.schema.field(name).type)
         field = StorageField((name,), "vector" if is_vector(kind) else "list", "float64", (len(entries),), keep=True)
         problems = InvalidRows(batch.num_rows)
-        x, _ = read_matrix(field, batch, problems)
+        x, _ = read_columns_as_matrix(field, batch, problems)
         for (_, reason), problem in problems.found.items():
             if reason not in ("null", "null element", "NaN", "infinite"):  # these are handled per column later
                 found.add(name, reason, np.flatnonzero(problems.bad), problem.text)

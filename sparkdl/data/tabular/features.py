@@ -10,7 +10,7 @@ from typing import Any, cast, get_args
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data.stats.quantiles import compute_bin_edges, compute_edge_ranks
+from sparkdl.data.stats.quantiles import compute_bin_edge_ranks, compute_bin_edges
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time, kind_from_json, kind_to_json
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import ColumnSource, TableColumn
@@ -46,7 +46,7 @@ class Feature(ABC):
 
     @property
     @abstractmethod
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         """The name, shape and embedding settings of the network input that this column produces."""
 
     @abstractmethod
@@ -93,11 +93,11 @@ class NumberFeature(Feature):
             bins = min(bins, COARSE_BINS)
         ends = (float(x.min()), float(x.max())) if len(x) else (0.0, 0.0)
         knots = compute_bin_edges(x, bins)
-        ranks = compute_edge_ranks(knots, x) if kind.scale == "quantile" else np.empty(0)
+        ranks = compute_bin_edge_ranks(knots, x) if kind.scale == "quantile" else np.empty(0)
         return cls(column, mean, std if std > 0 else 1.0, fill, *ends, knots, ranks)
 
     @property
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         kind = cast(Number, self.column.kind)
         if kind.scale == "bins":
             return Input(self.column.name, (2,), bins=len(self.knots) - 1 if kind.adaptive else kind.bins)
@@ -107,7 +107,7 @@ class NumberFeature(Feature):
         x = stored.astype(np.float64)
         null, scale = np.isnan(x), cast(Number, self.column.kind).scale
         if scale == "bins":
-            z = ((x - self.mean) / self.std).clip(*self.range)
+            z = ((x - self.mean) / self.std).clip(*self.clip_bounds)
             return np.stack(
                 [np.where(null, -1.0, self._compute_fractional_bin_index(x)), np.where(null, 0.0, z)], axis=1
             )
@@ -126,7 +126,7 @@ class NumberFeature(Feature):
         return plain | {"knots": self.knots.tolist(), "ranks": self.ranks.tolist()}
 
     @property
-    def range(self) -> tuple[float, float]:
+    def clip_bounds(self) -> tuple[float, float]:
         """The (lower, upper) z-scores at which the column is clipped when it is encoded with `scale="bins"`."""
         return self._standardize_and_clip(self.low), self._standardize_and_clip(self.high)
 
@@ -148,7 +148,7 @@ class CategoryFeature(Feature):
     vocabulary: Vocabulary | None  # None: hashed
 
     @property
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         kind = cast(Category, self.column.kind)
         size = FIRST + kind.hash if self.vocabulary is None else self.vocabulary.size
         return Input(self.column.name, (getattr(kind, "length", 1),), size, dim=kind.dim)
@@ -179,7 +179,7 @@ class SequenceFeature(Feature):
     std: float
 
     @property
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         return Input(self.column.name, (cast(Steps, self.column.kind).length, 2))
 
     def encode(self, stored: Array) -> Array:
@@ -217,7 +217,7 @@ class TimeFeature(Feature):
         return cls(column, knots=tuple(compute_bin_edges(times, COARSE_BINS).tolist()) if trend and varies else ())
 
     @property
-    def ranks(self) -> Array:
+    def trend_values_at_quantiles(self) -> Array:
         """The values of the time trend feature at the quantiles of the training timestamps.
 
         The trend feature tells the network how early or late a timestamp is in the training period. It is interpolated
@@ -226,7 +226,7 @@ class TimeFeature(Feature):
         return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
     @property
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         return Input(self.column.name, (2 * len(cast(Time, self.column.kind).parts) + bool(self.knots),))
 
     def encode(self, stored: Array) -> Array:
@@ -238,7 +238,7 @@ class TimeFeature(Feature):
         angles = 2 * np.pi * np.stack(turns, axis=1)
         x = np.stack([np.sin(angles), np.cos(angles)], axis=2).reshape(len(stored), -1)
         if self.knots:
-            x = np.column_stack([x, np.interp(stored, self.knots, self.ranks)])
+            x = np.column_stack([x, np.interp(stored, self.knots, self.trend_values_at_quantiles)])
         return np.where(null[:, None], 0.0, x)
 
     def describe(self) -> str:

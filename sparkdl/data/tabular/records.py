@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import fits_int64, is_text
-from sparkdl.data.io.columns import drop_oversized_strings, read_floats, report_unparsed_rows
+from sparkdl.data.io.columns import drop_oversized_strings, read_floats, record_unparsable_rows
 from sparkdl.data.io.normalize import (
     NUMBER,
     WITH_COMMA,
@@ -25,7 +25,7 @@ from sparkdl.data.io.normalize import (
     parse_times,
     trim_and_mask_missing,
 )
-from sparkdl.data.io.zones import to_wall_clock
+from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
@@ -33,7 +33,7 @@ from sparkdl.data.tabular.columns import TableColumn, build_record_dtype
 from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.limits import MAX_CATEGORY_BYTES
 
-__all__ = ["NO_TIME", "NUMBER", "WITH_COMMA", "EncodedCategories", "pack_records"]
+__all__ = ["NO_TIME", "NUMBER", "WITH_COMMA", "EncodedCategories", "columns_to_structured_array"]
 
 NO_TIME = np.iinfo(np.int64).min  # a missing time
 MAX_EXACT_INTEGER = 2.0**53  # in float64
@@ -52,12 +52,12 @@ class EncodedCategories(NamedTuple):
     values: pa.Array
     which: Array
 
-    def rows(self, kept: Array) -> EncodedCategories:
+    def select_rows(self, kept: Array) -> EncodedCategories:
         """Select rows by a boolean mask or by indices."""
         return EncodedCategories(self.values, self.which[kept])
 
 
-def pack_records(
+def columns_to_structured_array(
     columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], found: InvalidRows
 ) -> tuple[Array, dict[str, EncodedCategories]]:
     """Convert a batch's tabular features to a NumPy structured array with one record per row.
@@ -93,7 +93,7 @@ def _record_non_null_values_as_invalid(column: TableColumn, values: pa.Array, pr
     if pa.types.is_floating(values.type):
         wanted = "list" if isinstance(column.kind, Categories | Steps) else "string"
         reason = f"a number instead of a {'time' if isinstance(column.kind, Time) else wanted}"
-        report_unparsed_rows(column.name, reason, pc.if_else(pc.is_nan(values), None, values), nothing, problems)
+        record_unparsable_rows(column.name, reason, pc.if_else(pc.is_nan(values), None, values), nothing, problems)
     return nothing
 
 
@@ -138,13 +138,13 @@ def _read_integer_column(
         return values.cast(pa.int64())
     if not pa.types.is_floating(values.type):
         texts = trim_and_mask_missing(values, missing_markers)
-        return report_unparsed_rows(column.name, "not an integer", texts, parse_integers(texts), problems)
+        return record_unparsable_rows(column.name, "not an integer", texts, parse_integers(texts), problems)
     x = pc.if_else(pc.is_nan(values), None, values).cast(pa.float64())  # pandas stores nullable integers as floats
     integral = pc.if_else(pc.and_(pc.is_finite(x), pc.equal(pc.floor(x), x)), x, None)
-    report_unparsed_rows(column.name, "not an integer", x, integral, problems)
+    record_unparsable_rows(column.name, "not an integer", x, integral, problems)
     exact = pc.if_else(pc.less_equal(pc.abs(x), MAX_EXACT_INTEGER), integral, None)
     reason = "not exact as a float; name the column in data.text"
-    return report_unparsed_rows(column.name, reason, integral, exact, problems).cast(pa.int64())
+    return record_unparsable_rows(column.name, reason, integral, exact, problems).cast(pa.int64())
 
 
 def _read_timestamp_column(
@@ -154,9 +154,9 @@ def _read_timestamp_column(
     zone = cast(Time, column.kind).zone
     if is_text(values.type):
         texts = trim_and_mask_missing(values, (*missing_markers, "NaT"))
-        values = report_unparsed_rows(column.name, "not an ISO 8601 time", texts, parse_times(texts, zone), problems)
+        values = record_unparsable_rows(column.name, "not an ISO 8601 time", texts, parse_times(texts, zone), problems)
     elif pa.types.is_timestamp(values.type) and values.type.tz is not None:
-        values = to_wall_clock(values, zone or values.type.tz)
+        values = to_naive_local_time(values, zone or values.type.tz)
     values = values.cast(pa.timestamp("us"), safe=False).cast(pa.int64()).fill_null(NO_TIME)
     return np.asarray(values.to_numpy(zero_copy_only=False))
 

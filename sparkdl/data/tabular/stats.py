@@ -17,7 +17,7 @@ from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.records import NO_TIME, EncodedCategories
 from sparkdl.data.tabular.vocabulary import ValueCounts
-from sparkdl.data.text.values import SIZE, TRUNCATED, split_payloads
+from sparkdl.data.text.values import SIZE, TRUNCATED, split_row_bytes_by_column
 
 __all__ = ["TableStats"]
 
@@ -48,7 +48,7 @@ class TableStats:
         self.truncated = Counter[str]()
 
     @classmethod
-    def of(cls, columns: Sequence[TableColumn]) -> TableStats:
+    def create_empty(cls, columns: Sequence[TableColumn]) -> TableStats:
         """Create empty statistics for the given columns."""
         return cls(sum(isinstance(column.kind, Number) for column in columns))
 
@@ -97,14 +97,14 @@ class TableStats:
 
         `payloads` holds each row's embeddings as concatenated bytes, and the structured array `x` holds their sizes.
         """
-        for i, vectors in split_payloads(columns, x, payloads).items():
+        for i, vectors in split_row_bytes_by_column(columns, x, payloads).items():
             if isinstance(kind := columns[i].kind, PretrainedKind) and kind.is_frozen:
                 matrix = np.frombuffer(b"".join(vectors), np.float32).reshape(-1, kind.get_encoder().dim)
                 self.steps.setdefault(columns[i].name, Moments(matrix.shape[1])).add(matrix)
 
-    def values(self, name: str) -> pa.Table:
+    def get_value_counts(self, name: str) -> pa.Table:
         """Return the (value, count) table of a categorical column, most frequent first."""
-        return self.counts[name].table(self.codes.get(name))
+        return self.counts[name].to_sorted_table(self.codes.get(name))
 
     def merge(self, other: TableStats) -> None:
         """Add the statistics of `other`, in place."""

@@ -98,7 +98,7 @@ class ValueCounts:
             self._append_counts(table)
         self.forgotten += other.forgotten
 
-    def table(self, by_code: ValueCounts | None = None) -> pa.Table:
+    def to_sorted_table(self, by_code: ValueCounts | None = None) -> pa.Table:
         """Return an Arrow table of category values and their counts, sorted by descending count and then by value.
 
         `by_code` holds optional corrections to add to the counts, keyed by each value's hash instead of the value.

@@ -31,7 +31,7 @@ def find_suspicious_columns(
     Columns whose type the user set explicitly (`declared`) get no warning about their type.
     """
     numeric = (column.name for column in columns if isinstance(column.kind, Number))
-    samples = dict(zip(numeric, stats.sample.x.T, strict=True))
+    samples = dict(zip(numeric, stats.sample.feature_matrix.T, strict=True))
     for column in columns:
         name, present = column.name, stats.rows - stats.missing.get(column.name, 0)
         if not present:
@@ -44,7 +44,7 @@ def find_suspicious_columns(
         elif name in declared:
             continue
         elif name in stats.counts:
-            if warning := _build_categorical_column_warning(column, stats.values(name), present):
+            if warning := _build_categorical_column_warning(column, stats.get_value_counts(name), present):
                 yield warning
         elif name in samples and "date" in name.lower() and not _is_outside_range(samples[name], *SERIAL_DATES):
             yield f"column {name!r} is treated as a number, but looks like spreadsheet dates. Export it as dates."

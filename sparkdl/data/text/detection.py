@@ -13,7 +13,7 @@ from sparkdl.data.io.arrow import get_logical_type, is_text, is_vector
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.tabular.column_types import Kind, SparseVector, Text
 
-__all__ = ["MIN_SPARSE_SIZE", "SAMPLE_ROWS", "detect_kind", "needs_value_sample"]
+__all__ = ["MIN_SPARSE_SIZE", "SAMPLE_ROWS", "detect_text_or_sparse_vector", "may_be_text_or_sparse_vector"]
 
 SAMPLE_ROWS = 1000
 MIN_VALUES = 20
@@ -26,14 +26,14 @@ TEXT_THRESHOLDS = ((4, 0.8), (8, 0.3))
 UNSPACED_WORD = re.compile("[\u3040-\u30ff\u3400-\u9fff]{2}|[\u0e00-\u109f\u1780-\u17ff]{4}")
 
 
-def needs_value_sample(dtype: pa.DataType) -> bool:
+def may_be_text_or_sparse_vector(dtype: pa.DataType) -> bool:
     """Return whether a column of this Arrow type may hold free text or sparse vectors, and so needs sampling."""
     return is_text(get_logical_type(dtype)) or is_vector(get_logical_type(dtype))
 
 
-def detect_kind(sample: pa.ChunkedArray, missing: Sequence[str] = ("",)) -> Kind | None:
+def detect_text_or_sparse_vector(sample: pa.ChunkedArray, missing: Sequence[str] = ("",)) -> Kind | None:
     """Return `Text` for free text, `SparseVector` for wide sparse vectors, and None for any other column."""
-    if not len(sample) or not needs_value_sample(sample.type):
+    if not len(sample) or not may_be_text_or_sparse_vector(sample.type):
         return None
     values = pa.concat_arrays([decode_arrow_encodings(chunk) for chunk in sample.chunks])
     if is_vector(values.type):

@@ -17,7 +17,13 @@ from sparkdl.errors import ConfigError
 if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
-__all__ = ["drop_tuned_weights", "list_encoder_features", "load_encoders", "pack_encoders", "restore_encoders"]
+__all__ = [
+    "drop_fine_tuned_encoder_weights",
+    "encoders_to_tensors",
+    "list_encoder_features",
+    "load_encoders",
+    "restore_encoders",
+]
 
 
 def list_encoder_features(info: DataInfo) -> list[EncoderFeature]:
@@ -38,11 +44,11 @@ def load_encoders(spec: DataSpec) -> DataSpec:
     return replace(spec, columns={name: loaded.get(k, k) for name, k in spec.columns.items()}) if loaded else spec
 
 
-def pack_encoders(info: DataInfo) -> dict[str, Array]:
+def encoders_to_tensors(info: DataInfo) -> dict[str, Array]:
     """Serialize the pretrained encoders as tensors to save with a model. Names start with the encoder's index."""
     return {
         f"{number}/{name}": tensor
-        for number, encoder in enumerate(drop_tuned_weights(info).encoders.values())
+        for number, encoder in enumerate(drop_fine_tuned_encoder_weights(info).encoders.values())
         for name, tensor in encoder.to_tensors().items()
     }
 
@@ -75,7 +81,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
     return _attach_pretrained_encoders(info, encoders)
 
 
-def drop_tuned_weights(info: DataInfo) -> DataInfo:
+def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
     """Return the dataset description without the original weights of its fine-tuned pretrained encoders.
 
     The model's own parameters hold the current weights of these encoders.
@@ -100,7 +106,7 @@ def _load_column_encoder(column: str, kind: PretrainedKind, revision: str) -> En
             f'Column {column!r} has the kind "{expected}", but {kind.encoder} encodes {encoder.modality} data. Choose '
             "another encoder."
         )
-    encoder.layer(kind.tune)  # rejects an unsupported way of tuning before the data is read
+    encoder.to_finetuning_layer(kind.tune)  # rejects an unsupported way of tuning before the data is read
     return encoder
 
 

@@ -16,7 +16,7 @@ from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text.ngrams import hash_ngrams
 from sparkdl.inputs import Bags, Input
 
-__all__ = ["EncoderFeature", "NgramFeature", "VectorFeature", "fit_variable_length_feature", "read_feature"]
+__all__ = ["EncoderFeature", "NgramFeature", "VectorFeature", "column_encoder_from_json", "fit_variable_length_feature"]
 
 CHUNK_BYTES = 1 << 16  # text that is hashed at once; the temporary arrays are about 100 times larger
 VECTOR_SCALE = 0.25  # gives 50 word counts about the norm of a text's n-grams
@@ -29,18 +29,21 @@ class NgramFeature(Feature):
     truncated: int = 0
 
     @property
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         kind = cast(Text, self.column.kind)
         return Input(self.column.name, (1,), kind.hash, dim=kind.dim, sparse=True)
 
     def encode(self, stored: Array) -> Array:
         chunk_of_row = np.cumsum(list(map(len, stored))) // CHUNK_BYTES
         chunks = np.split(stored, np.flatnonzero(np.diff(chunk_of_row)) + 1)
-        cells = [hash_ngrams([text.decode() for text in chunk], self.part.size).to_cells() for chunk in chunks]
+        cells = [
+            hash_ngrams([text.decode() for text in chunk], self.network_input.size).serialize_vectors()
+            for chunk in chunks
+        ]
         return np.concatenate(cells)[:, None]
 
     def describe(self) -> str:
-        return f"text, word and character n-grams hashed to {self.part.size:,} indices"
+        return f"text, word and character n-grams hashed to {self.network_input.size:,} indices"
 
     def export_fitted_state(self) -> dict[str, Any]:
         return {"truncated": self.truncated}
@@ -51,17 +54,17 @@ class VectorFeature(Feature):
     """Encodes a sparse vector for EmbeddingBag, with each value v scaled in proportion to sign(v) log(1 + abs(v))."""
 
     @property
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         kind = cast(SparseVector, self.column.kind)
         return Input(self.column.name, (1,), kind.size, dim=kind.dim, sparse=True)
 
     def encode(self, stored: Array) -> Array:
-        bags = Bags.from_cells(stored)
+        bags = Bags.deserialize_vectors(stored)
         weights = VECTOR_SCALE * np.copysign(np.log1p(np.abs(bags.weights)), bags.weights)
-        return bags._replace(weights=weights).to_cells()[:, None]
+        return bags._replace(weights=weights).serialize_vectors()[:, None]
 
     def describe(self) -> str:
-        return f"sparse vector of size {self.part.size:,}"
+        return f"sparse vector of size {self.network_input.size:,}"
 
 
 @dataclass(frozen=True, eq=False)
@@ -90,12 +93,12 @@ class EncoderFeature(Feature):
         return cast(PretrainedKind, self.column.kind)
 
     @property
-    def part(self) -> Input:
+    def network_input(self) -> Input:
         return Input(self.column.name, tuple(self.shape))
 
     def encode(self, stored: Array) -> Array:
         dtype = "float32" if self.kind.is_frozen else "int32" if isinstance(self.kind, Text) else "uint8"
-        x = np.zeros((len(stored), self.part.width), np.float32)
+        x = np.zeros((len(stored), self.network_input.width), np.float32)
         for row, payload in zip(x, stored, strict=True):
             values = np.frombuffer(payload, dtype)
             row[: len(values)] = values
@@ -128,7 +131,7 @@ def fit_variable_length_feature(column: TableColumn, stats: TableStats) -> Featu
     return EncoderFeature(column, encoder.revision, [encoder.dim], truncated, mean.tolist(), scale)
 
 
-def read_feature(data: Mapping[str, Any]) -> Feature:
+def column_encoder_from_json(data: Mapping[str, Any]) -> Feature:
     """Rebuild the fitted encoder of a column of any kind from the output of `feature_to_json`."""
     kind = kind_from_json(data["kind"])
     column = TableColumn(data["name"], kind, data["source"])

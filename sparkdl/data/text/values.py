@@ -22,11 +22,11 @@ from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.column_types import Image, SparseVector, Text
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.text.ngrams import split_words
-from sparkdl.data.vision.decode import unpack_image
+from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.errors import DataError
 from sparkdl.inputs import Bags
 
-__all__ = ["SIZE", "TRUNCATED", "max_batch_rows", "pack_payloads", "split_payloads"]
+__all__ = ["SIZE", "TRUNCATED", "max_batch_rows", "serialize_variable_length_columns", "split_row_bytes_by_column"]
 
 HASH, SIZE, TRUNCATED = range(3)  # positions in a header
 MAX_WORDS = 1000  # default max_length for n-grams
@@ -56,7 +56,7 @@ def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
     )
 
 
-def pack_payloads(
+def serialize_variable_length_columns(
     columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], problems: InvalidRows, records: Array
 ) -> Array | None:
     """Serialize a batch's text, image and sparse vector columns to one byte string per row (N,).
@@ -78,7 +78,7 @@ def pack_payloads(
     return np.array(list(map(b"".join, zip(*payloads, strict=True))), object) if payloads else None
 
 
-def split_payloads(columns: Sequence[TableColumn], records: Array, payloads: Array) -> dict[int, Array]:
+def split_row_bytes_by_column(columns: Sequence[TableColumn], records: Array, payloads: Array) -> dict[int, Array]:
     """Separate each row's concatenated text, image and sparse vector bytes into their columns.
 
     Return a dict that maps each such column's index to an array (N,) of byte strings.
@@ -142,7 +142,7 @@ def _preprocess_or_embed_images(
                 continue
             try:
                 is_file = isinstance(value, bytes)
-                image: Any = value if is_file else unpack_image(value, 3)
+                image: Any = value if is_file else spark_image_to_array(value, 3)
                 pixels[row] = encoder.processor([image])[0]
                 identities[row] = value if is_file else value["data"]
             except (DataError, TypeError, ValueError) as e:
@@ -175,5 +175,5 @@ def _serialize_sparse_vectors(name: str, size: int, values: pa.Array, problems: 
     problems.add(name, "NaN or infinite", np.unique(rows[~np.isfinite(weights)]), "an entry is not finite")
     kept = weights != 0
     offsets = np.searchsorted(rows[kept], np.arange(len(values) + 1))
-    cells = Bags(offsets, indices[kept], weights[kept]).to_cells().tolist()
+    cells = Bags(offsets, indices[kept], weights[kept]).serialize_vectors().tolist()
     return _SerializedColumnValues(cells, cells)

@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import DataError, InvalidValueError
 
-__all__ = ["decode_image", "unpack_image"]
+__all__ = ["decode_image", "spark_image_to_array"]
 
 MODES = {1: "L", 3: "RGB", 4: "RGBA"}
 OWN_CHANNELS = {"1": 1, "L": 1, "LA": 4, "RGBA": 4}  # by Pillow mode; all other modes become RGB
@@ -48,7 +48,7 @@ def decode_image(data: bytes, channels: int | None, size: Size | None = None, re
         raise InvalidValueError(f"the image cannot be decoded: {e}") from e
 
 
-def unpack_image(
+def spark_image_to_array(
     image: Mapping[str, Any], channels: int | None, size: Size | None = None, resize: str = "none"
 ) -> Array:
     """Convert a BGR struct from Spark's image data source to RGB uint8 (height, width, channels).

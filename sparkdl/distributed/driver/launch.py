@@ -92,9 +92,9 @@ class LaunchMonitor:
         while True:
             report = self._coordinator.receive_next_report(TICK_S)
             if report is not None and self._parts is not None:
-                report = self._parts.take(report)
+                report = self._parts.collect_rank_report(report)
             if report is not None:
-                self._supervisor.report(*report)
+                self._supervisor.record_rank_message(*report)
                 self._handle_worker_message(*report)
             elif self._seconds >= self._next_poll_s:
                 self._next_poll_s = self._seconds + POLL_INTERVAL_S
@@ -103,12 +103,12 @@ class LaunchMonitor:
                 self._job_over = True
                 self._supervisor.record_job_end(self._get_job_error())
             stop_reason = self._pause_reason if run.stop_reason is None else run.stop_reason
-            for action in self._supervisor.tick(self._advance_timeout_clock(), stop_reason):
+            for action in self._supervisor.decide_next_actions(self._advance_timeout_clock(), stop_reason):
                 if isinstance(action, FinishLaunch):
                     return action
                 self._perform_supervisor_action(action)
             if report is not None and report.message.kind in (MessageKind.STATE, MessageKind.EPOCH):
-                self._loop.save()  # rank 0 has its answer and trains on
+                self._loop.save_checkpoint_if_due()  # rank 0 has its answer and trains on
 
     def _poll_backend(self) -> None:
         """Ask the backend how many workers have started, and inform the supervisor."""
@@ -118,9 +118,9 @@ class LaunchMonitor:
             self._peers.cancel()  # again, in case the job had not been submitted yet
         elif self._supervisor.all_connected:
             return
-        elif self._scheduled is not None and (progress := self._scheduled.start_progress()) is not None:
+        elif self._scheduled is not None and (progress := self._scheduled.get_startup_progress()) is not None:
             self._supervisor.record_progress(progress)
-            self._had_competitor = self._had_competitor or self._scheduled.another_fit_holds_slots()
+            self._had_competitor = self._had_competitor or self._scheduled.another_run_holds_task_slots()
             if self._seconds > NOTICE_S and progress.started < self._coordinator.size and not self._wait_logged:
                 self._wait_logged = True
                 log.warning(
@@ -162,12 +162,12 @@ class LaunchMonitor:
         elif kind == MessageKind.STEPS:
             for step in data["steps"]:
                 loop.run.restore_counters(step["run"])
-                loop.step_end(step["logs"])
+                loop.notify_step_end(step["logs"])
         elif kind in (MessageKind.STATE, MessageKind.EPOCH):
             loop.run.restore(StateSnapshot(message.arrays, data))
             self._saved_counters = loop.run.get_progress_counters()
             if kind == MessageKind.EPOCH:
-                loop.epoch_end(data["record"])
+                loop.record_finished_epoch(data["record"])
                 self._pause_reason = "the fit goes on with other workers" if self._pause() else None
         elif kind == MessageKind.END and data["profile"] is not None and loop.profile is not None:
             loop.profile.merge(Profile.from_dict(data["profile"]))

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from sparkdl.backends.base import StartProgress
+from sparkdl.backends.base import WorkerStartupProgress
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.distributed.driver.coordinator import GONE
 from sparkdl.distributed.failure import Failure, FailureEvidence, RankFailure
@@ -90,10 +90,10 @@ class Supervisor:
         self._stop_sent = False
         self._since = _LaunchEventTimes()
         self._start_timeout_s = start_timeout_s
-        self._progress: StartProgress | None = None  # None if all ranks start together
+        self._progress: WorkerStartupProgress | None = None  # None if all ranks start together
         self._stalled: InsufficientSlotsError | None = None
 
-    def report(self, rank: int, message: Message) -> None:
+    def record_rank_message(self, rank: int, message: Message) -> None:
         """Update a rank's status from its message, or from the notice that its connection has ended."""
         kind, data = message.kind, message.data
         if kind == MessageKind.HELLO:
@@ -133,7 +133,7 @@ class Supervisor:
         """Whether every rank has connected, even if some have left since."""
         return len(self._evidence.hosts) == self._size
 
-    def record_progress(self, progress: StartProgress) -> None:
+    def record_progress(self, progress: WorkerStartupProgress) -> None:
         """Record how many worker tasks Spark has started so far. Any change resets the startup timeout."""
         if progress != self._progress:
             self._progress, self._since.started = progress, None
@@ -142,7 +142,7 @@ class Supervisor:
         """Record that the backend's job has ended, with its exception if it failed."""
         self._job_over, self._job_error = True, error
 
-    def tick(self, now: float, stop_reason: str | None) -> list[Action]:
+    def decide_next_actions(self, now: float, stop_reason: str | None) -> list[Action]:
         """Check the timeouts and return what the driver must do next, such as reply, abort the ranks or finish.
 
         `now` is the time in seconds on any clock. Pass `stop_reason` to stop training.
@@ -160,7 +160,7 @@ class Supervisor:
         self._evidence.lost.setdefault(rank, reason)
         self._first_failure = self._first_failure or AbortRanks(rank, f"rank {rank} failed: {reason}")
 
-    def _check_start_timeout(self, now: float, progress: StartProgress, stopping: bool) -> list[Action]:
+    def _check_start_timeout(self, now: float, progress: WorkerStartupProgress, stopping: bool) -> list[Action]:
         """Enforce the start timeout, and release the task slots if only some of the ranks have started."""
         if self.all_connected or self._first_failure is not None or self._cancelled or self._job_over:
             return []

@@ -95,7 +95,7 @@ class Buckets:
         while len(self._sent) < len(self._bounds) - 2 and not self._waiting[len(self._sent)]:
             self._send_next_bucket()
 
-    def finish(self) -> None:
+    def flush_and_wait(self) -> None:
         """Send the remaining buckets, wait for all reductions and reset for the next step."""
         while len(self._sent) < len(self._bounds) - 2:
             self._send_next_bucket()

@@ -66,7 +66,7 @@ def create_reducer(name: str, context: WorkerContext, group: Transport | None = 
     if name == "auto":
         budget_s = 0.0 if isinstance(context.comm, InProcessTransport) else BUDGET_S  # not worth it for threads
         return AllReducer(comm, budget_s=budget_s, reproducible=True)
-    if name in HIERARCHICAL and name not in available_algorithms(Hosts.of(comm.hosts)):
+    if name in HIERARCHICAL and name not in available_algorithms(Hosts.from_host_names(comm.hosts)):
         raise ConfigError(
             _explain_hierarchical_allreduce_requirements(
                 name, f"{comm.size} workers run on {len(set(comm.hosts))} of them"
@@ -173,7 +173,7 @@ class CompressedSum:
             self._sent += traffic.sent
             self._dense += traffic.dense
 
-    def mean(self, sums: StepVector, step: int) -> Array:
+    def average_gradients(self, sums: StepVector, step: int) -> Array:
         """Average the gradients over all ranks with compression, in place, and return the mean gradient.
 
         The loss and the total sample weight in `sums` must already be summed over the ranks. If the sample weight is
@@ -182,7 +182,7 @@ class CompressedSum:
         if not math.isfinite(sums.loss):
             sums.gradient.fill(np.nan)
         elif sums.weight > 0:
-            self.sum_over_ranks(sums.mean(), step)
+            self.sum_over_ranks(sums.average_gradient_in_place(), step)
         return sums.gradient
 
     def collect_traffic_metrics(self) -> dict[str, Any]:

@@ -9,7 +9,16 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank
-from sparkdl.comm import AllGather, Metered, Transport, TransportOptions, allgatherv, allreduce, broadcast, reduce
+from sparkdl.comm import (
+    AllGather,
+    MeteredTransport,
+    Transport,
+    TransportOptions,
+    allgatherv,
+    allreduce,
+    broadcast,
+    reduce,
+)
 from sparkdl.comm.transport.subgroup import Subgroup
 
 __all__ = ["NewGroup", "WorkerGroup", "create_group_factory"]
@@ -88,11 +97,11 @@ class WorkerGroup:
         self.leader = self.leaders[(rank - dedicated) // members] if self.trains else rank
         self.leads = self.trains and rank == self.leader
         self.clients = (*self.leaders, *range(dedicated))
-        self._comm: Metered | None = None
+        self._comm: MeteredTransport | None = None
         if members > 1:
             ranks = range(self.leader, min(self.leader + members, size) if self.trains else rank + 1)
             (joined,) = new_group("workers", [Endpoint(rank, size, tuple(r for r in ranks if r != rank))])
-            self._comm = Metered(Subgroup(joined, ranks))
+            self._comm = MeteredTransport(Subgroup(joined, ranks))
 
     @property
     def is_client(self) -> bool:
@@ -104,7 +113,7 @@ class WorkerGroup:
         """The number of bytes that this rank has sent within its group."""
         return 0 if self._comm is None else self._comm.sent_bytes
 
-    def add(self, vec: Array, everywhere: bool) -> None:
+    def sum_over_members(self, vec: Array, everywhere: bool) -> None:
         """Sum vec (n,) over the group in place: allreduce if `everywhere`, otherwise reduce to the leader.
 
         After a reduce, the other members' vectors are undefined.

@@ -53,7 +53,7 @@ class DriverConnection:
         self._heartbeat_thread.start()
 
     @classmethod
-    def to(cls, address: tuple[str, int], identity: Identity, options: TransportOptions) -> DriverConnection:
+    def connect(cls, address: tuple[str, int], identity: Identity, options: TransportOptions) -> DriverConnection:
         """Connect to the coordinator at `address` and wait for its first heartbeat.
 
         Raises:

@@ -77,7 +77,7 @@ class WorkerJob:
     every_steps: int | None = None
     parts: tuple[int, ...] = ()
 
-    def reports_partition(self, rank: int) -> bool:
+    def should_send_partition_to_driver(self, rank: int) -> bool:
         """Return whether a rank must send its share of a split model to the driver.
 
         If several ranks store the same parameters, only the lowest rank sends them.
@@ -96,8 +96,8 @@ def run_rank(
     `states` holds the arrays of the initial `StateSnapshot` for each model partition.
     """
     network, group = driver.network, driver.group
-    identity = Identity.of(member.rank, member.size + 1, group.job_id, group.attempt, group.secret)
-    with DriverConnection.to(driver.address, identity, network) as link:
+    identity = Identity.from_job_credentials(member.rank, member.size + 1, group.job_id, group.attempt, group.secret)
+    with DriverConnection.connect(driver.address, identity, network) as link:
         try:
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
             worker_job, handle = job.value, member.handle
@@ -148,7 +148,7 @@ def _train(
         reporter = _Reporter(context, steps, driver, job)
         loop = Loop(job.task, run, [reporter])
         try:
-            loop.train(steps)
+            loop.run_remaining_epochs(steps)
             reporter.finish(loop)
             barrier(comm)
         except CommError:
@@ -177,7 +177,7 @@ class _Reporter(Callback):
     def __init__(self, context: WorkerContext, steps: WorkerSteps, link: DriverConnection, job: WorkerJob) -> None:
         self._context, self._steps, self._link, self._every = context, steps, link, job.every_steps
         self._is_root = context.comm.rank == 0
-        self._partitioned, self._reports_part = bool(job.parts), job.reports_partition(context.comm.rank)
+        self._partitioned, self._reports_part = bool(job.parts), job.should_send_partition_to_driver(context.comm.rank)
         self._sent = context.run.step  # the step whose state the driver has
         self._skipped = context.run.skipped  # the total of all ranks at that step
         self._logs: list[dict[str, Any]] = []
@@ -230,7 +230,7 @@ class _Reporter(Callback):
         self._send_buffered_step_logs()
         rest = {name: a for name, a in state.arrays.items() if name not in partition}
         if rows is not None:
-            rest = {**rows.take(rest), ROWS: rows.rows}
+            rest = {**rows.extract_selected_rows(rest), ROWS: rows.rows}
         self._link.send(kind, {**data, **state.values}, rest)
         self._record_driver_stop_request(self._link.receive().data)
 
@@ -258,6 +258,6 @@ class _Reporter(Callback):
 def _report_failure(driver: DriverConnection, world_size: int, error: BaseException) -> None:
     """Report this rank's exception to the driver, if the driver is still reachable."""
     try:
-        driver.send(MessageKind.FAILED, RankFailure.of(error, world_size).to_dict())
+        driver.send(MessageKind.FAILED, RankFailure.from_exception(error, world_size).to_dict())
     except Exception as e:
         log.warning("a failure could not be reported to the driver: %s", e)

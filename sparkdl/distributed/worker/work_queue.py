@@ -90,7 +90,7 @@ class ServiceThread:
         self._thread = threading.Thread(target=self._run, name=f"sparkdl-{name}", daemon=True)
         self._thread.start()
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         """Re-raise the service thread's exception, unless it was a communication error."""
         if self._error is not None and not isinstance(self._error, CommError):
             raise self._error

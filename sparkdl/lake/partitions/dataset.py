@@ -27,8 +27,8 @@ from sparkdl.lake.partitions.window import Window
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
 from sparkdl.lake.sources.files import FileSource
-from sparkdl.lake.validation.checks import CheckReport, check_rows
-from sparkdl.lake.validation.statistics import group_columns, profile_rows
+from sparkdl.lake.validation.checks import CheckReport, run_data_quality_checks
+from sparkdl.lake.validation.statistics import group_columns_by_type, profile_rows
 
 __all__ = ["LakeTable", "TrainingWindowData"]
 
@@ -77,10 +77,10 @@ class LakeTable:
         self._hashed_columns = sorted({*spec.read_columns} - {config.lake.partition})
         self._fingerprint_prefix = f"{zlib.crc32(repr(self._hashed_columns).encode()):08x}:"
 
-    def manifest(self, until: str) -> Manifest:
-        return self._source.manifest(until)
+    def list_partitions(self, until: str) -> Manifest:
+        return self._source.list_partitions(until)
 
-    def reconcile(self, seen: Manifest, trained: Manifest) -> Manifest:
+    def reconcile_compacted_partitions(self, seen: Manifest, trained: Manifest) -> Manifest:
         if seen.kind != trained.kind:
             return trained
         current, rewritten = {p.value: p for p in seen.partitions}, {*seen.diff(trained).changed}
@@ -100,7 +100,9 @@ class LakeTable:
         )
         return replace(trained, partitions=tuple(partitions))
 
-    def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> TrainingWindowData:
+    def read_training_window(
+        self, seen: Manifest, window: Window, *, info: DataInfo | None = None
+    ) -> TrainingWindowData:
         """Read the selected table partitions and split their rows into training and holdout DataFrames.
 
         Rows are assigned by a hash of the `data.key` columns, or of all the model's columns if no key is set. Every run
@@ -126,7 +128,7 @@ class LakeTable:
             read(sorted({*window.train, *window.holdout})),
         )
 
-    def verify(self, seen: Manifest, window: Window, rows: TrainingWindowData) -> Manifest:
+    def verify_row_counts(self, seen: Manifest, window: Window, rows: TrainingWindowData) -> Manifest:
         counts, fingerprints = self._count_and_fingerprint_partitions(rows.unsampled)
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in seen.partitions if p.value in values}
@@ -141,14 +143,16 @@ class LakeTable:
         partitions = (p._replace(fingerprint=fingerprints.get(p.value, "")) for p in seen.partitions)
         return replace(seen, partitions=tuple(partitions))
 
-    def check(self, rows: TrainingWindowData, window: Window, before: Mapping[str, Any] | None) -> CheckReport:
+    def check_data_quality(
+        self, rows: TrainingWindowData, window: Window, before: Mapping[str, Any] | None
+    ) -> CheckReport:
         spec = self._config.data.spec
-        kinds = group_columns(rows.fresh, spec, self._config.loss.target)
+        kinds = group_columns_by_type(rows.fresh, spec, self._config.loss.target)
         profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
         profile.rows = Counter(
             {normalize_value(value, self._lake.type): count for value, count in profile.rows.items()}
         )
-        return check_rows(profile, window.fresh, spec.label, self._config.checks, before)
+        return run_data_quality_checks(profile, window.fresh, spec.label, self._config.checks, before)
 
     def __enter__(self) -> LakeTable:
         return self

@@ -85,7 +85,7 @@ class Manifest:
 
     def __post_init__(self) -> None:
         normalized = [p._replace(value=normalize_value(p.value, self.type, "a partition")) for p in self.partitions]
-        ordered = sorted(normalized, key=lambda p: self.order(p.value))
+        ordered = sorted(normalized, key=lambda p: self.to_sort_key(p.value))
         for a, b in pairwise(ordered):
             if a.value == b.value:
                 raise DataError(f"Partition values must be unique, but {a.value} appears twice in the manifest.")
@@ -96,7 +96,7 @@ class Manifest:
         """The partition values in ascending order."""
         return tuple(p.value for p in self.partitions)
 
-    def order(self, value: str) -> Any:
+    def to_sort_key(self, value: str) -> Any:
         """Return the sort key of a partition value: a date, datetime, integer or string."""
         return parse_value(value, self.type)
 
@@ -165,9 +165,9 @@ class Manifest:
 
     def _covers_partition_value(self, value: str) -> bool:
         """Return whether a partition value is within the range that this listing covers, bounds included."""
-        key = self.order(value)
-        after = self.since is None or key >= self.order(self.since)
-        return after and (self.until is None or key <= self.order(self.until))
+        key = self.to_sort_key(value)
+        after = self.since is None or key >= self.to_sort_key(self.since)
+        return after and (self.until is None or key <= self.to_sort_key(self.until))
 
 
 def _format_partition_values(values: Iterable[str]) -> str:

@@ -9,7 +9,7 @@ from sparkdl.config.retraining import EvaluationConfig, WindowConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 
-__all__ = ["Window", "plan_window"]
+__all__ = ["Window", "plan_training_window"]
 
 MAX_OLDER_PARTITIONS = 10  # maximum number of older partitions used to measure forgetting
 
@@ -56,7 +56,7 @@ class Window:
         return tuple(text.format(_describe_partitions(values)) for text, values in templates if values)
 
 
-def plan_window(
+def plan_training_window(
     config: WindowConfig,
     evaluation: EvaluationConfig,
     seen: Manifest,
@@ -80,9 +80,11 @@ def plan_window(
     changes = seen.diff(champion)
     known = () if champion is None else champion.values
     if known and config.first:  # partitions before the first version's window are not late arrivals
-        changes = changes._replace(new=tuple(v for v in changes.new if seen.order(v) >= seen.order(known[0])))
+        changes = changes._replace(
+            new=tuple(v for v in changes.new if seen.to_sort_key(v) >= seen.to_sort_key(known[0]))
+        )
     held_out = _take_last(changes.new, evaluation.holdout)
-    fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=seen.order)
+    fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=seen.to_sort_key)
     if champion is None and config.first:
         fresh = [*_take_last(fresh, config.first)]
     if not fresh:
@@ -92,8 +94,8 @@ def plan_window(
     again = _take_last(old, config.lookback)
     rest = tuple(value for value in old if value not in again)
     replay, older = rest if config.replay else (), _sample_evenly(rest) if evaluation.holdout_fraction else ()
-    train = tuple(sorted((*fresh, *again), key=seen.order))
-    late = tuple(v for v in fresh if v in changes.new and known and seen.order(v) < seen.order(known[-1]))
+    train = tuple(sorted((*fresh, *again), key=seen.to_sort_key))
+    late = tuple(v for v in fresh if v in changes.new and known and seen.to_sort_key(v) < seen.to_sort_key(known[-1]))
     holdout, used = held_out or tuple(fresh), {*train, *replay, *known, *(() if rival is None else rival.values)}
     overlap = tuple(v for v in holdout if v in used)
     if overlap == holdout and not evaluation.holdout_fraction:

@@ -13,12 +13,12 @@ from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
 from sparkdl.config.retraining import EvaluationConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.promotion.scores import BUCKETS, Scores, accumulate_scores
+from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, accumulate_scores
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import improvement_sign
 from sparkdl.train.metrics import LogLoss, MeanSquaredError
 
-__all__ = ["Score", "Verdict", "apply_promotion_rules", "evaluate_candidate"]
+__all__ = ["MetricComparison", "PromotionVerdict", "apply_promotion_rules", "evaluate_candidate"]
 
 DRAWS = 1000  # bootstrap resamples
 INTERVAL = (0.025, 0.975)
@@ -28,7 +28,7 @@ MAX_LISTED = 3  # slices listed in a message
 MetricFunction = Callable[[int, Array], float | None]  # (model index, accumulated sums) -> metric value
 
 
-class Score(NamedTuple):
+class MetricComparison(NamedTuple):
     """One metric's value for the candidate model and for the production model, if any, on the same rows."""
 
     rows: int
@@ -37,7 +37,7 @@ class Score(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Verdict:
+class PromotionVerdict:
     """The result of comparing a newly trained candidate model with the production model.
 
     Attributes:
@@ -53,12 +53,12 @@ class Verdict:
     """
 
     metric: str
-    score: Score
+    score: MetricComparison
     gain: float | None = None
     interval: tuple[float, float] | None = None
     certainty: float | None = None
-    older: Score | None = None
-    slices: Mapping[str, Score] = field(default_factory=dict)
+    older: MetricComparison | None = None
+    slices: Mapping[str, MetricComparison] = field(default_factory=dict)
     unknown: int = 0
     reasons: tuple[str, ...] = ()
 
@@ -83,7 +83,7 @@ class Verdict:
 
 def evaluate_candidate(
     challenger: TrainedModel, champion: TrainedModel | None, holdout: Any, older: Any, config: EvaluationConfig
-) -> Verdict:
+) -> PromotionVerdict:
     """Evaluate a candidate and the production model in one pass, and apply the promotion rules.
 
     Args:
@@ -125,11 +125,11 @@ def evaluate_candidate(
     }
     defined = {name: part for name, part in slices.items() if part is not None}
     return apply_promotion_rules(
-        Verdict(metric.name, score, older=past, slices=defined, unknown=scores.unknown), gains, config
+        PromotionVerdict(metric.name, score, older=past, slices=defined, unknown=scores.unknown), gains, config
     )
 
 
-def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: EvaluationConfig) -> Verdict:
+def apply_promotion_rules(verdict: PromotionVerdict, gains: Array | None, config: EvaluationConfig) -> PromotionVerdict:
     """Decide whether a candidate model may replace the production model.
 
     Return a copy of `verdict` that lists any reasons for rejection. `gains` holds the candidate's improvement in the
@@ -167,7 +167,7 @@ def apply_promotion_rules(verdict: Verdict, gains: Array | None, config: Evaluat
     return replace(verdict, reasons=tuple(reasons))
 
 
-def _fails_subgroup_threshold(subgroup_score: Score, floor: float, sign: int) -> bool:
+def _fails_subgroup_threshold(subgroup_score: MetricComparison, floor: float, sign: int) -> bool:
     """Return whether the candidate model fails on a subset of the evaluation rows.
 
     The candidate fails if it scores worse than the threshold `floor` and also worse than any production model.
@@ -186,13 +186,13 @@ def _choose_default_metric(model: TrainedModel) -> Metric:
     return MeanSquaredError() if values else LogLoss()
 
 
-def _compute_metric_per_model(sums: Array, compute_metric: MetricFunction) -> Score | None:
+def _compute_metric_per_model(sums: Array, compute_metric: MetricFunction) -> MetricComparison | None:
     """Compute each model's metric from its row of accumulated statistics. Return None if the metric is undefined."""
     values = [compute_metric(model, part) for model, part in enumerate(sums)]
-    return None if values[0] is None else Score(int(sums[0, 2]), values[0], *values[1:])
+    return None if values[0] is None else MetricComparison(int(sums[0, 2]), values[0], *values[1:])
 
 
-def _bootstrap_metric_improvements(scores: Scores, compute_metric: MetricFunction, sign: int) -> Array:
+def _bootstrap_metric_improvements(scores: GroupedMetricSums, compute_metric: MetricFunction, sign: int) -> Array:
     """Return an array with the first model's improvement over the second in each bootstrap resample.
 
     The evaluation rows are grouped into buckets by hash. Each resample draws buckets with replacement, the same for

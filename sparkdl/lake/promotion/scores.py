@@ -29,14 +29,14 @@ from sparkdl.data import DataSpec, LabelMap
 from sparkdl.data.schema import check_columns
 from sparkdl.data.shards.hashing import assign_shards
 from sparkdl.data.shards.pack import LabelledRows
-from sparkdl.data.spark.columns import Groups, quote_column, select_bundled_columns, unbundle_columns
-from sparkdl.data.spark.materialize import resolve_packing
+from sparkdl.data.spark.columns import Groups, quote_column, select_columns_as_arrays, split_arrays_into_columns
+from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.session import get_default_parallelism
 from sparkdl.errors import ConfigError
-from sparkdl.storage.tensors import pack, unpack
+from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.train import Metric, MetricSet
 
-__all__ = ["BUCKETS", "Scores", "accumulate_scores", "check_comparable"]
+__all__ = ["BUCKETS", "GroupedMetricSums", "accumulate_scores", "check_comparable"]
 
 BUCKETS = 100  # hash buckets that the bootstrap resamples
 MAX_SLICE_VALUES = 1000  # distinct values allowed in a slice column
@@ -47,7 +47,7 @@ UNKNOWN_CLASS_LOGIT = -1e9  # logit of a class that a model does not know
 RESULT_SCHEMA = "dataset long, sums binary, slices string, unknown long"
 
 
-class Scores(NamedTuple):
+class GroupedMetricSums(NamedTuple):
     """Running sums from which the metric of each of M compared models is computed. A metric needs `size` sums.
 
     Attributes:
@@ -60,7 +60,7 @@ class Scores(NamedTuple):
     slices: dict[tuple[str, str], Array]
     unknown: int = 0
 
-    def plus(self, other: Scores) -> Scores:
+    def plus(self, other: GroupedMetricSums) -> GroupedMetricSums:
         """Return the combined metric sums of two sets of evaluation rows.
 
         Raise ConfigError if a column by which the metric is broken down has too many distinct values.
@@ -74,12 +74,12 @@ class Scores(NamedTuple):
                     f"evaluation.slices names {name!r}, which has {values:,} values (limit: {MAX_SLICE_VALUES:,}). "
                     "Use a coarser column."
                 )
-        return Scores(self.buckets + other.buckets, slices, self.unknown + other.unknown)
+        return GroupedMetricSums(self.buckets + other.buckets, slices, self.unknown + other.unknown)
 
 
 def accumulate_scores(
     models: Sequence[TrainedModel], metric: Metric, tables: Sequence[Any], slices: Sequence[str] = ()
-) -> tuple[list[Scores], Callable[[int, Array], float | None]]:
+) -> tuple[list[GroupedMetricSums], Callable[[int, Array], float | None]]:
     """Evaluate models on labeled DataFrames, in one Spark job, or on Arrow tables.
 
     The first model defines the label, weight and key columns. A model gives probability 0 to classes it does not know.
@@ -162,11 +162,11 @@ class _MultiModelEvaluator:
         """The names of the columns to read: those that the models use, and those that the metric is grouped by."""
         return tuple(dict.fromkeys([*(name for spec in self.specs for name in spec.read_columns), *self.slices]))
 
-    def create_zero_metric_sums(self) -> Scores:
+    def create_zero_metric_sums(self) -> GroupedMetricSums:
         """Create a metric accumulator for all models, with every sum at zero."""
-        return Scores(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].size)), {})
+        return GroupedMetricSums(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].size)), {})
 
-    def evaluate_batches(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> Scores:
+    def evaluate_batches(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> GroupedMetricSums:
         """Run all compared models on Arrow record batches, and return the running sums of their metric."""
         totals = self.create_zero_metric_sums()
         step, start = min(scorer.chunk_rows for scorer in self.models), 0
@@ -176,7 +176,7 @@ class _MultiModelEvaluator:
             start += batch.num_rows
         return totals
 
-    def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int) -> Scores:
+    def _evaluate_chunk(self, chunk: pa.RecordBatch, start: int) -> GroupedMetricSums:
         encoded = self._encode_rows(chunk, start)
         if not encoded:
             return self.create_zero_metric_sums()
@@ -196,7 +196,7 @@ class _MultiModelEvaluator:
             slices |= {
                 (name, _format_column_value(value.as_py())): sums[:, i] for i, value in enumerate(values.dictionary)
             }
-        return Scores(self._sum_metrics_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
+        return GroupedMetricSums(self._sum_metrics_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
 
     def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[LabelledRows]:
         """Convert an Arrow batch to each model's inputs and labels. Return [] if any model has no usable rows."""
@@ -205,7 +205,7 @@ class _MultiModelEvaluator:
             if spec in self.specs[:i]:
                 encoded.append(encoded[self.specs.index(spec)])
                 continue
-            rows = scorer.pack_labelled_rows(chunk, spec, start)
+            rows = scorer.convert_labelled_batch_to_arrays(chunk, spec, start)
             if rows is None:
                 return []
             encoded.append(rows)
@@ -239,16 +239,18 @@ class _MultiModelEvaluator:
         return wide
 
 
-def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFrame]) -> list[Scores]:
+def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFrame]) -> list[GroupedMetricSums]:
     """Evaluate the models on all DataFrames in a single Spark job, and return each DataFrame's metric sums."""
     for df in tables:
         check_columns(evaluator.columns, df.columns)
         for spec, scorer in zip(evaluator.specs, evaluator.models, strict=True):
-            scorer.data.match_columns(resolve_packing(df, spec))  # report mismatched columns before starting the job
+            scorer.data.match_training_column_types(
+                resolve_dataframe_storage(df, spec)
+            )  # report mismatched columns before starting the job
     wanted = [quote_column(name) for name in evaluator.columns]
     numbered = (df.select(*wanted, F.lit(i).alias(TABLE)) for i, df in enumerate(tables))
     union = functools.reduce(lambda one, other: one.unionByName(other), numbered)
-    columns, groups = select_bundled_columns(union, (*evaluator.columns, TABLE))
+    columns, groups = select_columns_as_arrays(union, (*evaluator.columns, TABLE))
     with translate_spark_errors(), create_backend(union).share(evaluator) as shared:
         # Every task returns a full set of sums, so use no more tasks than there are slots.
         coalesced = columns.coalesce(get_default_parallelism(union.sparkSession))
@@ -257,9 +259,9 @@ def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFra
         ).collect()
     totals = {i: evaluator.create_zero_metric_sums() for i in range(len(tables))}
     for i, data, keys, unknown in task_results:
-        sums = unpack(zlib.decompress(data))
+        sums = from_safetensors(zlib.decompress(data))
         slices = {(name, value): sums[str(j)] for j, (name, value) in enumerate(json.loads(keys))}
-        totals[i] = totals[i].plus(Scores(sums["buckets"], slices, unknown))
+        totals[i] = totals[i].plus(GroupedMetricSums(sums["buckets"], slices, unknown))
     return [*totals.values()]
 
 
@@ -267,16 +269,16 @@ def _evaluate_partition(
     shared: BroadcastRef[_MultiModelEvaluator], groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Evaluate one Spark partition, and yield one row of serialized sums per dataset."""
-    evaluator, totals = shared.value, dict[int, Scores]()
+    evaluator, totals = shared.value, dict[int, GroupedMetricSums]()
     for raw_batch in batches:
-        batch = unbundle_columns(raw_batch, (*evaluator.columns, TABLE), groups)
+        batch = split_arrays_into_columns(raw_batch, (*evaluator.columns, TABLE), groups)
         numbers = batch.column(TABLE)
         for i in pc.unique(numbers).to_pylist():
             scores = evaluator.evaluate_batches([batch.filter(pc.equal(numbers, i))])
             totals[i] = totals[i].plus(scores) if i in totals else scores
     for i, scores in totals.items():
         sums = {"buckets": scores.buckets} | {str(j): array for j, array in enumerate(scores.slices.values())}
-        data = zlib.compress(pack(sums), 1)  # histograms are mostly zeros
+        data = zlib.compress(to_safetensors(sums), 1)  # histograms are mostly zeros
         keys = json.dumps(list(scores.slices))
         yield pa.record_batch({"dataset": [i], "sums": [data], "slices": [keys], "unknown": [scores.unknown]})
 

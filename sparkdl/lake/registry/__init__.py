@@ -1,5 +1,5 @@
 """The model registry and its run records."""
 
-from sparkdl._compat import forward_attributes
+from sparkdl._compat import build_forwarding_getattr
 
-__getattr__ = forward_attributes(__name__)
+__getattr__ = build_forwarding_getattr(__name__)

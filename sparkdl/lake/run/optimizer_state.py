@@ -12,7 +12,7 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
-from sparkdl.storage.tensors import pack, read_metadata, select_by_prefix, unpack
+from sparkdl.storage.tensors import from_safetensors, read_metadata, select_by_prefix, to_safetensors
 from sparkdl.train import Callback, FitSpec, TrainState
 
 __all__ = ["OptimizerState", "read_optimizer_state"]
@@ -69,7 +69,7 @@ class OptimizerState(Callback):
 
     def to_bytes(self) -> bytes:
         """Serialize the final optimizer state as safetensors, keyed by state and parameter name."""
-        return pack(self._final, metadata={"format_version": str(FORMAT_VERSION)})
+        return to_safetensors(self._final, metadata={"format_version": str(FORMAT_VERSION)})
 
 
 def read_optimizer_state(files: Files, path: str) -> StateArrays | None:
@@ -78,7 +78,7 @@ def read_optimizer_state(files: Files, path: str) -> StateArrays | None:
         data = files.read_bytes(path)
     except FileNotFoundError:
         return None
-    state = unpack(data)
+    state = from_safetensors(data)
     check_format_version(read_metadata(data), FORMAT_VERSION, path)
     return state
 

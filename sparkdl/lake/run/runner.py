@@ -21,8 +21,8 @@ from sparkdl.data import DataInfo
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import parse_value
-from sparkdl.lake.partitions.window import Window, plan_window
-from sparkdl.lake.promotion.gate import Verdict, evaluate_candidate
+from sparkdl.lake.partitions.window import Window, plan_training_window
+from sparkdl.lake.promotion.gate import PromotionVerdict, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_comparable
 from sparkdl.lake.registry.mlflow import sync_champion_alias
 from sparkdl.lake.registry.run_records import RunRecord, add_record, find_records
@@ -65,28 +65,28 @@ class DataCheckResults(Protocol):
 class Lake(Protocol):
     """Interface through which a retraining run lists, reads and validates the partitions of a table."""
 
-    def manifest(self, until: str) -> Manifest:
+    def list_partitions(self, until: str) -> Manifest:
         """List the table partitions whose value, such as a date, is at most `until`."""
 
-    def reconcile(self, seen: Manifest, trained: Manifest) -> Manifest:
+    def reconcile_compacted_partitions(self, seen: Manifest, trained: Manifest) -> Manifest:
         """Update the listing of partitions that a model was trained on, to allow for file compaction.
 
         In the returned listing, a partition that was rewritten with the same rows no longer counts as changed.
         """
 
-    def verify(self, seen: Manifest, window: Window, rows: Any) -> Manifest:
+    def verify_row_counts(self, seen: Manifest, window: Window, rows: Any) -> Manifest:
         """Check that each table partition has as many rows as the partition listing `seen` records.
 
         Return the listing with hashes of the partitions' contents added. Raise DataError if a count differs.
         """
 
-    def rows(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> Any:
+    def read_training_window(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> Any:
         """Read the selected table partitions as separate datasets for data checks, training and evaluation.
 
         `info` describes the columns of the model that training starts from.
         """
 
-    def check(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> DataCheckResults:
+    def check_data_quality(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> DataCheckResults:
         """Validate the new rows against the configured limits and the previous model's training statistics."""
 
 
@@ -153,7 +153,7 @@ class RetrainRun:
             finally:
                 self._prune_versions_and_update_reports()
 
-    def plan(self) -> RetrainResult:
+    def dry_run(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
         with self.phases:
             champion = self.registry.current()
@@ -211,16 +211,18 @@ class RetrainRun:
         """
         config, before = self.config, self._read_version_json(start, MANIFEST)
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
-        seen = self.lake.manifest(self.as_of)
-        known = None if before is None else self.lake.reconcile(seen, Manifest.from_json(before))
+        seen = self.lake.list_partitions(self.as_of)
+        known = None if before is None else self.lake.reconcile_compacted_partitions(seen, Manifest.from_json(before))
         rival = None if champion == start else self._read_version_json(champion, MANIFEST)
         production = None if rival is None else Manifest.from_json(rival)
-        window = plan_window(config.window, config.evaluation, seen, known, production)
-        rows = self.lake.rows(seen, window, info=None if start is None else self._load_model(start).data)
+        window = plan_training_window(config.window, config.evaluation, seen, known, production)
+        rows = self.lake.read_training_window(
+            seen, window, info=None if start is None else self._load_model(start).data
+        )
         log.info("%s: %s", self.as_of, window)
         self.phases.begin("check", "checking the new rows")
-        seen = self.lake.verify(seen, window, rows)
-        report = self.lake.check(rows, window, self._read_version_json(start, STATISTICS))
+        seen = self.lake.verify_row_counts(seen, window, rows)
+        report = self.lake.check_data_quality(rows, window, self._read_version_json(start, STATISTICS))
         warnings = [*window.partition_warnings, *report.warnings]
         if known is not None and known.kind != seen.kind:
             change = f"Earlier versions read the lake as {known.kind}, this one as {seen.kind}"
@@ -266,7 +268,7 @@ class RetrainRun:
         )
 
     def _build_version_metadata(
-        self, champion: Version | None, start: Version | None, verdict: Verdict
+        self, champion: Version | None, start: Version | None, verdict: PromotionVerdict
     ) -> dict[str, Any]:
         """Build a new model version's metadata: its lineage, evaluation results, library versions and configuration."""
         software = {"sparkdl": sparkdl.__version__, "python": platform.python_version()}

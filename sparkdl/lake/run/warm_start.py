@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from sparkdl.api import TrainedModel
-from sparkdl.api.training.from_config import build_checkpoint_config, fit_config
+from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
 from sparkdl.config import Config, to_dict
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
@@ -70,7 +70,7 @@ def train_candidate(
 
     phases.begin("read")
     try:
-        model = fit_config(
+        model = fit_from_config(
             config,
             rows,
             weights=config.model.weights if start is None else start.model,

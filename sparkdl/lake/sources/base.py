@@ -25,7 +25,7 @@ class LakeSource(Protocol):
     Call `list_partitions` first. `read` then returns the rows as they were at the time of that listing.
     """
 
-    def manifest(self, until: str) -> Manifest:
+    def list_partitions(self, until: str) -> Manifest:
         """List the table's partitions, starting at the configured `lake.since`.
 
         Args:

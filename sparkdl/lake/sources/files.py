@@ -62,7 +62,7 @@ class FileSource:
         self._listed: list[tuple[dict[str, str | None], LakeFile]] | None = None
         self._schemas: dict[str, StructType] = {}  # by file path
 
-    def manifest(self, until: str) -> Manifest:
+    def list_partitions(self, until: str) -> Manifest:
         partitions = tuple(
             summarize_partition(value, files) for value, files in self._group_by_partition(until).items()
         )

@@ -75,7 +75,7 @@ class QuerySource:
         self._spark, self._lake, self._base = spark, lake, base
         self._cache: tuple[Manifest, DataFrame] | None = None
 
-    def manifest(self, until: str) -> Manifest:
+    def list_partitions(self, until: str) -> Manifest:
         """List the partitions whose value, such as a date, is at most `until`, with their row counts and hashes."""
         lake, last = self._lake, normalize_value(until, self._lake.type, "as_of")
         version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None

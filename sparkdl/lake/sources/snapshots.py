@@ -79,7 +79,7 @@ class SnapshotSource:
         self._snapshots: dict[str, Snapshot] = {}
         use_driver_python(spark)
 
-    def manifest(self, until: str) -> Manifest:
+    def list_partitions(self, until: str) -> Manifest:
         lake, snapshot = self._lake, self._get_snapshot(None)
         if not snapshot.partitioned:
             raise DataError(

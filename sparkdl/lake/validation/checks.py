@@ -14,10 +14,10 @@ from sparkdl._text import format_table
 from sparkdl.config.retraining import ChecksConfig, Limits
 from sparkdl.lake.report.charts import draw_drift
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
-from sparkdl.lake.validation.statistics import DataProfile, Statistics
+from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
 from sparkdl.storage.files import Files
 
-__all__ = ["CheckReport", "check_rows"]
+__all__ = ["CheckReport", "run_data_quality_checks"]
 
 log = logging.getLogger(__name__)
 
@@ -87,7 +87,7 @@ class CheckReport:
                 log.warning("Could not plot the drift of column %r: %s", name, e)
 
 
-def check_rows(
+def run_data_quality_checks(
     seen: DataProfile,
     fresh: Sequence[str],
     label: str | tuple[str, ...] | None,
@@ -103,7 +103,7 @@ def check_rows(
         config: Thresholds at which each check warns or stops the run.
         before: Stored statistics of the model version that training starts from, or None.
     """
-    old = Statistics() if before is None else Statistics.from_json(before)
+    old = ReferenceStatistics() if before is None else ReferenceStatistics.from_json(before)
     now = seen.build_histograms(old.columns)
     rows = {value: seen.rows.get(value, 0) for value in fresh}
     compared = {name: _compare_histograms(old.columns[name], d) for name, d in now.items() if name in old.columns}
@@ -164,7 +164,7 @@ def _measure_column_quality(
                 share, config.outside, f"{where}: it ranges from {now.low:g} to {now.high:g}."
             )
     elif isinstance(now, CategoryCounts) and isinstance(before, CategoryCounts):
-        new = before.unseen(now)
+        new = before.count_unseen_categories(now)
         listed = ", ".join([*new][:MAX_LISTED]) + (", ..." if len(new) > MAX_LISTED else "")
         share = sum(new.values()) / total
         yield _DataQualityMeasurement(
@@ -191,6 +191,6 @@ def _measure_drift(
 def _compare_histograms(before: ColumnHistogram, now: ColumnHistogram) -> HistogramComparison | None:
     """Compare two histograms of a column. Return None if their types or bucket edges differ."""
     if isinstance(before, NumericHistogram) and isinstance(now, NumericHistogram):
-        return before.compared(now) if before.edges == now.edges else None
+        return before.compare_with(now) if before.edges == now.edges else None
     both = isinstance(before, CategoryCounts) and isinstance(now, CategoryCounts)
-    return before.compared(now) if both else None  # type: ignore[arg-type]
+    return before.compare_with(now) if both else None  # type: ignore[arg-type]

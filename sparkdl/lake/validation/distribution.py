@@ -61,7 +61,7 @@ class NumericHistogram:
             self.edges, counts, self.missing + later.missing, min(ends, default=None), max(ends, default=None)
         )
 
-    def compared(self, later: NumericHistogram) -> HistogramComparison:
+    def compare_with(self, later: NumericHistogram) -> HistogramComparison:
         """Compare this reference histogram with a later one that has the same bucket edges."""
         inner = [f"{a:.4g} to {b:.4g}" for a, b in pairwise(self.edges)]
         names = [f"to {self.edges[0]:.4g}", *inner, f"above {self.edges[-1]:.4g}"] if self.edges else ["present"]
@@ -88,14 +88,14 @@ class CategoryCounts:
         others = self.others + later.others + both.total() - sum(kept.values())
         return CategoryCounts(kept, self.missing + later.missing, others)
 
-    def unseen(self, later: CategoryCounts) -> dict[str, int]:
+    def count_unseen_categories(self, later: CategoryCounts) -> dict[str, int]:
         """Return the row count of each category that occurs in the histogram `later` but not in this one.
 
         Return {} if this histogram has dropped rare categories, because new ones then cannot be identified.
         """
         return {} if self.others else {value: n for value, n in later.counts.items() if value not in self.counts}
 
-    def compared(self, later: CategoryCounts) -> HistogramComparison:
+    def compare_with(self, later: CategoryCounts) -> HistogramComparison:
         """Compare this histogram with a later one. Categories that are rare in this one share a single bucket."""
         names = [*self.counts][:TOP_CATEGORIES]
         before, now = ([d.counts.get(name, 0) for name in names] for d in (self, later))

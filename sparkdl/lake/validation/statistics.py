@@ -29,7 +29,14 @@ from sparkdl.lake.sources.expressions import row_hash
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, NumericHistogram, choose_bucket_edges
 from sparkdl.versions import try_cast
 
-__all__ = ["ColumnGroups", "DataProfile", "Statistics", "group_columns", "merge_profiles", "profile_rows"]
+__all__ = [
+    "ColumnGroups",
+    "DataProfile",
+    "ReferenceStatistics",
+    "group_columns_by_type",
+    "merge_profiles",
+    "profile_rows",
+]
 
 FORMAT_VERSION = 1
 RECENT = 30  # number of partition sizes and drift values to keep
@@ -132,7 +139,7 @@ class DataProfile:
         At least one row is counted if the column's minimum or maximum is out of range.
         """
         j, total = self.kinds.numbers.index(name), max(1, self.rows.total())
-        x = self.sample.x[:, j]
+        x = self.sample.feature_matrix[:, j]
         share = float(np.mean((x < low) | (x > high))) if len(x) else 0.0
         return max(share, 1 / total) if self.low[j] < low or self.high[j] > high else 0.0
 
@@ -140,14 +147,14 @@ class DataProfile:
         """Build a histogram for each column. If `before` has an earlier histogram of it, reuse the bucket edges."""
         total, histograms = self.rows.total(), dict[str, ColumnHistogram]()
         for j, name in enumerate(self.kinds.numbers):
-            x = self.sample.x[:, j]
+            x = self.sample.feature_matrix[:, j]
             x, old, present = x[np.isfinite(x)], before.get(name), total - self.missing[name]
             edges = old.edges if isinstance(old, NumericHistogram) else choose_bucket_edges(x)
             counts = np.bincount(np.searchsorted(edges, x), minlength=len(edges) + 1) * (present / max(1, len(x)))
             low, high = (None if np.isnan(v[j]) else float(v[j]) for v in (self.low, self.high))
             histograms[name] = NumericHistogram(edges, tuple(counts.round(1).tolist()), self.missing[name], low, high)
         for name, counter in self.counts.items():
-            table = counter.table()
+            table = counter.to_sorted_table()
             values = dict(zip(table["value"].to_pylist(), table["count"].to_pylist(), strict=True))
             histograms[name] = CategoryCounts({}, self.missing[name], counter.forgotten).plus(CategoryCounts(values, 0))
         for name in self.kinds.others:
@@ -158,7 +165,7 @@ class DataProfile:
 
 
 @dataclass(frozen=True)
-class Statistics:
+class ReferenceStatistics:
     """Statistics of all data that a model has been trained on, against which new data is checked for drift.
 
     Attributes:
@@ -173,12 +180,12 @@ class Statistics:
 
     def with_new_run(
         self, columns: Mapping[str, ColumnHistogram], partitions: Mapping[str, int], drift: Mapping[str, float]
-    ) -> Statistics:
+    ) -> ReferenceStatistics:
         """Return these statistics updated with a new run's histograms, row counts and drift."""
         combined = {name: _add_histograms(self.columns.get(name), now) for name, now in columns.items()}
         recent = list((dict(self.partitions) | dict(partitions)).items())[-RECENT:]
         history = {name: [*self.drift.get(name, ()), round(index, 4)][-RECENT:] for name, index in drift.items()}
-        return Statistics({**self.columns, **combined}, dict(recent), {**self.drift, **history})
+        return ReferenceStatistics({**self.columns, **combined}, dict(recent), {**self.drift, **history})
 
     def to_json(self) -> dict[str, Any]:
         """Convert the statistics to a JSON-compatible dict."""
@@ -191,7 +198,7 @@ class Statistics:
         }
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> Statistics:
+    def from_json(cls, data: Mapping[str, Any]) -> ReferenceStatistics:
         """Restore statistics from `to_json` output, raising ModelFormatError if their format is too new."""
         check_format_version(data, FORMAT_VERSION, "statistics.json")
         columns: dict[str, ColumnHistogram] = {}
@@ -203,7 +210,7 @@ class Statistics:
         return cls(columns, data["partitions"], data["drift"])
 
 
-def group_columns(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
+def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
     """Sort the features and the label into numeric, categorical and other columns for profiling.
 
     `target` is "classes" for classification or "values" for regression.

@@ -26,8 +26,8 @@ __all__ = [
     "Node",
     "estimate_merge_cost",
     "infer_merged_shape",
-    "merge",
     "merge_inputs_grad",
+    "merge_node_inputs",
 ]
 
 
@@ -87,7 +87,7 @@ def estimate_merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
     )
 
 
-def merge(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
+def merge_node_inputs(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
     """Combine a node's input arrays. Return the result and the cache for the backward pass.
 
     `how` names the operation, such as "add" or "concat". `Node` lists all operations.
@@ -288,11 +288,15 @@ class Graph(Container):
         return replace(total, depth=max(depths[name] for name in self.outputs))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _GraphForwardCache]:
-        values, cache, layers = self.split(x), _GraphForwardCache({}, {}, {}), self._map_node_names_to_layers()
+        values, cache, layers = (
+            self.split_named_inputs(x),
+            _GraphForwardCache({}, {}, {}),
+            self._map_node_names_to_layers(),
+        )
         cache.shapes.update((name, v.shape) for name, v in values.items())
         remaining_uses = Counter(name for node in self.nodes for name in node.inputs) + Counter(self.outputs)
         for node in self.nodes:
-            y, cache.merges[node.name] = merge(node.merge, [values[name] for name in node.inputs])
+            y, cache.merges[node.name] = merge_node_inputs(node.merge, [values[name] for name in node.inputs])
             if owner := _find_node_owning_parameters(node):
                 y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, ctx.child(owner))
             values[node.name], cache.shapes[node.name] = y, y.shape
@@ -375,7 +379,7 @@ class Graph(Container):
             shapes[node.name] = shape
         return shapes
 
-    def split(self, x: Array) -> Values:
+    def split_named_inputs(self, x: Array) -> Values:
         """Split a batch into the graph's named inputs.
 
         Args:

@@ -197,13 +197,13 @@ class Sequential(Container):
         return shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
-        return self.chain.forward(p, x, ctx)
+        return self.fused_layers.forward(p, x, ctx)
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.chain.backward(p, cache, dy, g, ctx)
+        return self.fused_layers.backward(p, cache, dy, g, ctx)
 
     @cached_property
-    def chain(self) -> FusedLayerChain:
+    def fused_layers(self) -> FusedLayerChain:
         """The `FusedLayerChain` that runs the layers, with pairs such as BatchNorm and ReLU fused for speed."""
         return FusedLayerChain(assign_layer_names(self.layers))
 

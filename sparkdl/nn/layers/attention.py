@@ -13,7 +13,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
 from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator
-from sparkdl.nn.initializers import GlorotUniform, PerBlock, RandomNormal, Zeros
+from sparkdl.nn.initializers import BlockwiseInitializer, GlorotUniform, RandomNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import check_sequence_shape, fill_masked_steps, find_unmasked_steps
 from sparkdl.ops.attention import attention, attention_grad
@@ -76,7 +76,7 @@ class MultiHeadAttention(Layer):
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         d = self.out_shape(in_shape)[1]
-        specs = {"W": ParamSpec((d, 3 * d), PerBlock(self.init, 3)), "Wo": ParamSpec((d, d), self.init)}
+        specs = {"W": ParamSpec((d, 3 * d), BlockwiseInitializer(self.init, 3)), "Wo": ParamSpec((d, d), self.init)}
         if self.bias:
             specs |= {"b": ParamSpec((3 * d,), Zeros()), "bo": ParamSpec((d,), Zeros())}
         return specs

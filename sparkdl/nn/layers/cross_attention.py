@@ -12,7 +12,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator
-from sparkdl.nn.initializers import GlorotUniform, PerBlock, Zeros
+from sparkdl.nn.initializers import BlockwiseInitializer, GlorotUniform, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import check_sequence_shape, fill_masked_steps, find_unmasked_steps
 from sparkdl.nn.layers.attention import estimate_attention_cost, split_heads
@@ -80,7 +80,7 @@ class CrossAttention(Layer):
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         d = self.out_shape(in_shape)[1]
         square, biases = ParamSpec((d, d), self.init), {"bq": d, "b": 2 * d, "bo": d}
-        specs = {"Wq": square, "W": ParamSpec((d, 2 * d), PerBlock(self.init, 2)), "Wo": square}
+        specs = {"Wq": square, "W": ParamSpec((d, 2 * d), BlockwiseInitializer(self.init, 2)), "Wo": square}
         return specs | ({name: ParamSpec((n,), Zeros()) for name, n in biases.items()} if self.bias else {})
 
     def cost(self, in_shape: Shape) -> Cost:

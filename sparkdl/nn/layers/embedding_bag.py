@@ -60,7 +60,7 @@ class EmbeddingBag(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Bags]:
         self.out_shape(x.shape[1:])
-        table, bags = p["E"], Bags.from_cells(x[:, 0])
+        table, bags = p["E"], Bags.deserialize_vectors(x[:, 0])
         bags.check_indices(len(table))
         weights = bags.weights.astype(table.dtype)
         if (kept := draw_dropout_mask(self.dropout, weights.shape, ctx)) is not None:

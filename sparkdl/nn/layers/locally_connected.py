@@ -11,7 +11,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
-from sparkdl.nn.initializers import HeNormal, PerPosition, Zeros
+from sparkdl.nn.initializers import HeNormal, PerPositionInitializer, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import PairLike, build_image_window, compute_output_size
 from sparkdl.ops.local import local2d, local2d_grad_data, local2d_grad_weights
@@ -61,7 +61,7 @@ class LocallyConnected2D(Layer):
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         y, window = self.out_shape(in_shape), (*self._build_sliding_window(in_shape).kernel, in_shape[2])
-        specs = {"W": ParamSpec((*y[:2], *window, self.filters), PerPosition(self.init))}
+        specs = {"W": ParamSpec((*y[:2], *window, self.filters), PerPositionInitializer(self.init))}
         if self.bias:
             specs["b"] = ParamSpec(y, Zeros())
         return specs

@@ -115,7 +115,7 @@ class PackedTransformer(Layer):
         """
 
     @property
-    def projections(self) -> dict[str, tuple[int, int]]:
+    def dense_weight_shapes(self) -> dict[str, tuple[int, int]]:
         """The weight shape of every dense layer in the transformer, keyed by a path such as "block_0/qkv"."""
         d, hidden = self.width, self.hidden
         shapes = {"qkv": (d, 3 * d), "out": (d, d), "up": (d, hidden), "down": (hidden, d)}
@@ -127,7 +127,7 @@ class PackedTransformer(Layer):
 
     def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
         specs = self._declare_embedding_params(in_shape)
-        for path, (inputs, outputs) in self.projections.items():
+        for path, (inputs, outputs) in self.dense_weight_shapes.items():
             specs |= {f"{path}/{name}": spec for name, spec in Dense(outputs).specs((inputs,)).items()}
             if self.lora_rank:
                 specs[f"{path}/lora_A"] = ParamSpec((inputs, self.lora_rank), LecunUniform())
@@ -139,7 +139,7 @@ class PackedTransformer(Layer):
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost of the transformer blocks for a sequence of the maximum length."""
         tokens, total = self._compute_max_tokens_per_sample(in_shape), Cost()
-        for inputs, outputs in self.projections.values():
+        for inputs, outputs in self.dense_weight_shapes.values():
             total = total.then(estimate_dot_product_cost(tokens * outputs, inputs, bias=True))
         for _ in range(self.depth):
             total = total.then(estimate_attention_cost(self.heads, tokens, tokens, self.width))

@@ -21,7 +21,7 @@ from sparkdl.fields import check_positive
 from sparkdl.limits import MAX_BLOCKS, check_limit
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import add_product_to_gradient, get_accumulator, needs_gradient
-from sparkdl.nn.initializers import GlorotUniform, Orthogonal, PerBlock, Zeros
+from sparkdl.nn.initializers import BlockwiseInitializer, GlorotUniform, Orthogonal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import check_sequence_shape, find_unmasked_steps
 from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
@@ -55,8 +55,8 @@ class Cell(ABC):
         """Declare the RNN cell's weights and biases. `width` is the number of input features."""
         k, h = self.gates, self.units
         specs = {
-            "W": ParamSpec((width, k * h), PerBlock(self.init, k)),
-            "U": ParamSpec((h, k * h), PerBlock(self.recurrent_init, k)),
+            "W": ParamSpec((width, k * h), BlockwiseInitializer(self.init, k)),
+            "U": ParamSpec((h, k * h), BlockwiseInitializer(self.recurrent_init, k)),
         }
         return specs | (self.declare_biases() if self.bias else {})
 

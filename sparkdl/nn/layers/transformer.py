@@ -65,7 +65,7 @@ class TransformerBlock(Container):
 
     def children(self, in_shape: Shape) -> Iterator[Child]:
         check_sequence_shape("TransformerBlock", in_shape)
-        for name, layer in self.parts(in_shape[1]).items():
+        for name, layer in self.build_sublayers(in_shape[1]).items():
             if layer != Dropout(0):  # keeps no-op layers out of summaries
                 yield Child(name, layer, in_shape)
 
@@ -76,10 +76,10 @@ class TransformerBlock(Container):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array | None, dict[str, Any]]]:
         check_sequence_shape("TransformerBlock", x.shape[1:])
-        return self.forward_with_sublayers(self.parts(x.shape[2]), p, x, ctx)
+        return self.forward_with_sublayers(self.build_sublayers(x.shape[2]), p, x, ctx)
 
     def backward(self, p: Params, cache: tuple[Array | None, dict[str, Any]], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.backward_with_sublayers(self.parts(dy.shape[2]), p, cache, dy, g, ctx)
+        return self.backward_with_sublayers(self.build_sublayers(dy.shape[2]), p, cache, dy, g, ctx)
 
     def forward_with_sublayers(
         self, parts: Mapping[str, Any], p: Params, x: Array, ctx: Ctx
@@ -153,7 +153,7 @@ class TransformerBlock(Container):
         n = math.prod(in_shape)
         return Cost(work=2 * n, depth=2, moved=6 * n)  # two sums
 
-    def parts(self, width: int) -> dict[str, Any]:
+    def build_sublayers(self, width: int) -> dict[str, Any]:
         """Build the sublayers of the transformer block.
 
         Args:

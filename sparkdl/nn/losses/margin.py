@@ -20,10 +20,10 @@ from sparkdl.nn.losses.basic import (
 from sparkdl.ops.activation import sigmoid
 from sparkdl.ops.softmax import softmax
 
-__all__ = ["BinaryHinge", "Hinge", "Rowwise", "Triplet", "check_placeholder_target"]
+__all__ = ["BinaryHinge", "Hinge", "PerSampleLoss", "Triplet", "check_placeholder_target"]
 
 
-class Rowwise(Loss):
+class PerSampleLoss(Loss):
     """Base class for losses with one value per row, averaged with the sample weights."""
 
     @abstractmethod
@@ -43,7 +43,7 @@ class Rowwise(Loss):
 
 
 @dataclass(frozen=True)
-class Hinge(Rowwise):
+class Hinge(PerSampleLoss):
     """Multi-class hinge loss (Weston and Watkins 1999), like PyTorch's MultiMarginLoss.
 
     For a sample with K class scores z and the true class y,
@@ -123,7 +123,7 @@ class BinaryHinge(ElementwiseLoss):
 
 
 @dataclass(frozen=True)
-class Triplet(Rowwise):
+class Triplet(PerSampleLoss):
     """Triplet margin loss for metric learning (Schroff et al. 2015).
 
     `max(0, |a - p| - |a - n| + margin)` for the anchor, positive and negative embeddings, usually three outputs of a

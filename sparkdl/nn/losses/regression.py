@@ -24,7 +24,7 @@ class ScaledLoss(Loss):
     target = "values"
 
     @abstractmethod
-    def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+    def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
         """Return a copy of this loss that is scaled to targets with the given means and standard deviations."""
 
 
@@ -93,7 +93,7 @@ class Quantile(ScaledLoss):
                 f"Quantile needs one output per quantile; the net gives {tuple(out_shape)}. End it in Dense({count})."
             )
 
-    def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+    def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
         return replace(self, mean=mean[0], std=std[0], offsets=())
 
 
@@ -136,7 +136,7 @@ class Poisson(LogLinkLoss):
 
     scale: Sequence[float] = field(default=(1.0,), kw_only=True)
 
-    def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+    def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
         return replace(self, scale=[value if value > 0 else 1.0 for value in mean])
 
 
@@ -156,7 +156,7 @@ class Tweedie(LogLinkLoss):
     power: float = 1.5
     scale: Sequence[float] = field(default=(1.0,), kw_only=True)
 
-    def rescale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
+    def with_target_scale(self, mean: Sequence[float], std: Sequence[float]) -> Loss:
         return replace(self, scale=[value if value > 0 else 1.0 for value in mean])
 
 

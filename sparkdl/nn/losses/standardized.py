@@ -26,9 +26,9 @@ from sparkdl.nn.losses.regression import Quantile, ScaledLoss
 __all__ = [
     "Standardized",
     "adapt_to_target_scale",
-    "can_standardize",
-    "count_outputs",
+    "count_required_outputs",
     "has_affine_output",
+    "supports_standardized_targets",
     "unwrap_loss",
 ]
 
@@ -127,15 +127,15 @@ def adapt_to_target_scale(loss: Loss, mean: Sequence[float], std: Sequence[float
     """
     if isinstance(loss, MemberMean):
         return replace(loss, loss=adapt_to_target_scale(loss.loss, mean, std))
-    return loss.rescale(mean, std) if isinstance(loss, ScaledLoss) else Standardized(loss, mean, std)
+    return loss.with_target_scale(mean, std) if isinstance(loss, ScaledLoss) else Standardized(loss, mean, std)
 
 
-def can_standardize(loss: Loss) -> bool:
+def supports_standardized_targets(loss: Loss) -> bool:
     """Return whether a loss supports training on standardized regression targets."""
     return loss.of_errors or isinstance(unwrap_loss(loss), ScaledLoss)
 
 
-def count_outputs(loss: Loss, target_shape: Shape) -> int:
+def count_required_outputs(loss: Loss, target_shape: Shape) -> int:
     """Return the number of network outputs that a loss needs for real-valued targets of this shape."""
     inner = unwrap_loss(loss)
     return len(inner.levels) if isinstance(inner, Quantile) else math.prod(target_shape)

@@ -9,14 +9,14 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.losses.margin import Rowwise
+from sparkdl.nn.losses.margin import PerSampleLoss
 from sparkdl.ops.softmax import log_softmax, softmax
 
 __all__ = ["CosineDistance", "KLDivergence", "check_same_shape"]
 
 
 @dataclass(frozen=True)
-class CosineDistance(Rowwise):
+class CosineDistance(PerSampleLoss):
     """Cosine distance between the output z and the target y: `1 - <z, y> / (max(|z|, eps) * |y|)`, in [0, 2].
 
     A zero output has distance 1 and is still pulled toward the target. A zero target always has distance 1.
@@ -55,7 +55,7 @@ class CosineDistance(Rowwise):
 
 
 @dataclass(frozen=True)
-class KLDivergence(Rowwise):
+class KLDivergence(PerSampleLoss):
     """Kullback-Leibler divergence for soft targets, such as a teacher's predictions (Hinton et al. 2015).
 
     A sample's loss is `sum_k y_k * (log(y_k) - log(p_k))`, for target probabilities y and `p = softmax(logits)`.

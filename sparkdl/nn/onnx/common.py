@@ -20,13 +20,13 @@ __all__ = [
     "LAYOUTS",
     "OPSET",
     "ExportedTensor",
-    "GateLayout",
     "Order",
+    "RecurrentGateLayout",
     "channels_first_order",
     "identity_axis_order",
     "import_onnx",
-    "shorten_float32",
     "time_major_order",
+    "to_shortest_decimal",
 ]
 
 OPSET = 21
@@ -69,7 +69,7 @@ FUNCTIONS: dict[str, str] = {
 }
 
 
-class GateLayout(NamedTuple):
+class RecurrentGateLayout(NamedTuple):
     """Describes how a recurrent layer maps to ONNX: the operator name, gate order and required attributes."""
 
     op: str
@@ -77,10 +77,10 @@ class GateLayout(NamedTuple):
     options: dict[str, int]
 
 
-LAYOUTS: dict[type[Layer], GateLayout] = {
-    SimpleRNN: GateLayout("RNN", (0,), {}),
-    LSTM: GateLayout("LSTM", (1, 0, 2, 3), {}),  # sparkdl: o, i, f, g; ONNX: i, o, f, c
-    GRU: GateLayout("GRU", (1, 0, 2), {"linear_before_reset": 1}),  # sparkdl: r, z, n; ONNX: z, r, h
+LAYOUTS: dict[type[Layer], RecurrentGateLayout] = {
+    SimpleRNN: RecurrentGateLayout("RNN", (0,), {}),
+    LSTM: RecurrentGateLayout("LSTM", (1, 0, 2, 3), {}),  # sparkdl: o, i, f, g; ONNX: i, o, f, c
+    GRU: RecurrentGateLayout("GRU", (1, 0, 2), {"linear_before_reset": 1}),  # sparkdl: r, z, n; ONNX: z, r, h
 }
 
 
@@ -95,12 +95,12 @@ class ExportedTensor(NamedTuple):
     shape: Shape
     order: Order
 
-    def axis(self, ours: int) -> int:
+    def to_onnx_axis(self, ours: int) -> int:
         """Convert a sparkdl axis (0 is the batch axis, -1 the last) to the axis of the ONNX tensor."""
         return self.order.index(ours % len(self.order))
 
     @property
-    def has_native_order(self) -> bool:
+    def has_sparkdl_axis_order(self) -> bool:
         """Whether the tensor's axes are in sparkdl's order (batch first, channels last), ignoring axes of length 1."""
         shape = (0, *self.shape)
         moving = [axis for axis in self.order if shape[axis] != 1]
@@ -122,7 +122,7 @@ def time_major_order(shape: Shape) -> Order:
     return (1, 0, *range(2, len(shape) + 1))
 
 
-def shorten_float32(value: float) -> float:
+def to_shortest_decimal(value: float) -> float:
     """Return the shortest decimal that rounds to the same float32, such as 0.1 for 0.10000000149."""
     return float(str(np.float32(value))) if np.float32(value) == value else float(value)
 

@@ -7,7 +7,7 @@ import functools
 import numpy as np
 
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise
-from sparkdl.nn.onnx.common import shorten_float32
+from sparkdl.nn.onnx.common import to_shortest_decimal
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
@@ -18,19 +18,21 @@ __all__ = ["COMPARISON_CONVERTERS"]
 
 def _add_greater_than(r: GraphReader, a: Operand, b: Operand) -> Tensor:
     """Add layers to the imported network that output 1 where a > b and 0 elsewhere."""
-    sign = r.tensors.layer(Elementwise("sign"), add_arithmetic(r, "subtract", a, b))
-    return r.tensors.layer(Clip(0.0, 1.0), sign)
+    sign = r.tensors.apply_layer(Elementwise("sign"), add_arithmetic(r, "subtract", a, b))
+    return r.tensors.apply_layer(Clip(0.0, 1.0), sign)
 
 
 def _add_logical_not(r: GraphReader, x: Tensor) -> Tensor:
-    return r.tensors.layer(Affine(-1.0, 1.0), x)
+    return r.tensors.apply_layer(Affine(-1.0, 1.0), x)
 
 
 def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> Tensor:
     """Add layers to the imported network that compute `where(condition, a, b)` with broadcasting."""
     lead = next(x for x in (condition, a, b) if isinstance(x, Tensor))
     condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
-    return r.tensors.merge("select", r.tensors.broadcast([r.tensors.as_tensor(x, lead) for x in (condition, a, b)]))
+    return r.tensors.add_merge_node(
+        "select", r.tensors.broadcast([r.tensors.as_tensor(x, lead) for x in (condition, a, b)])
+    )
 
 
 def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Converter:
@@ -50,8 +52,8 @@ def _make_min_max_converter(largest: bool) -> Converter:
             return np.asarray(np.maximum(a, b) if largest else np.minimum(a, b))
         for x, c in ((a, b), (b, a)):
             if isinstance(x, Tensor) and isinstance(c, np.ndarray) and c.size == 1 and c.ndim <= len(x.axes):
-                limit = shorten_float32(c.item())
-                return r.tensors.layer(Clip(low=limit) if largest else Clip(high=limit), x)
+                limit = to_shortest_decimal(c.item())
+                return r.tensors.apply_layer(Clip(low=limit) if largest else Clip(high=limit), x)
         return _add_where(r, _add_greater_than(r, a, b) if largest else _add_greater_than(r, b, a), a, b)
 
     def convert_node(r: GraphReader, op: Operator) -> None:
@@ -75,6 +77,6 @@ COMPARISON_CONVERTERS: dict[str, Converter] = {
     "LessOrEqual": _make_comparison_converter(swap_operands=False, negate_result=True),
     "Max": _make_min_max_converter(largest=True),
     "Min": _make_min_max_converter(largest=False),
-    "Not": lambda r, op: r.set_output(op, _add_logical_not(r, r.value(op))),
+    "Not": lambda r, op: r.set_output(op, _add_logical_not(r, r.get_tensor_input(op))),
     "Where": _convert_where,
 }

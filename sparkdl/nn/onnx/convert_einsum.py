@@ -55,7 +55,7 @@ def _reshape_for_batched_matmul(
 
 
 def _get_operand_shape(r: GraphReader, x: Operand) -> tuple[int, ...]:
-    return r.tensors.sizes(x) if isinstance(x, Tensor) else x.shape
+    return r.tensors.get_shape(x) if isinstance(x, Tensor) else x.shape
 
 
 def _is_batch_axis(x: Operand, axis: int) -> bool:

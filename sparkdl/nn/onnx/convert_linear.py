@@ -24,7 +24,15 @@ from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
 from sparkdl.nn.onnx.tensors import Tensor
 from sparkdl.ops.window import Pair
 
-__all__ = ["LINEAR", "WindowGeometry", "add_matmul", "read_padding", "read_window", "to_channels_last", "to_pair"]
+__all__ = [
+    "LINEAR",
+    "WindowGeometry",
+    "add_matmul",
+    "read_kernel_geometry",
+    "read_padding",
+    "to_channels_last",
+    "to_pair",
+]
 
 
 def to_channels_last(r: GraphReader, x: Tensor) -> Tensor:
@@ -40,7 +48,7 @@ class WindowGeometry(NamedTuple):
     dilations: Shape
 
 
-def read_window(op: Operator, size: Shape, kernel: Shape | None = None) -> WindowGeometry:
+def read_kernel_geometry(op: Operator, size: Shape, kernel: Shape | None = None) -> WindowGeometry:
     """Read the kernel size, strides and dilations of an ONNX convolution or pooling node.
 
     `size` is the input's spatial shape. Missing attributes default to 1.
@@ -75,9 +83,9 @@ def read_padding(op: Operator, size: Shape, win: WindowGeometry) -> Any:
 
 
 def _convert_conv(r: GraphReader, op: Operator) -> None:
-    W, pad_node, mode = r.constant(op, 1), r.paddings.get(op.inputs[0]), "zeros"
-    x = to_channels_last(r, r.value(op))
-    kernel, strides, dilations = win = read_window(op, x.shape[:-1], W.shape[2:])
+    W, pad_node, mode = r.get_constant_input(op, 1), r.paddings.get(op.inputs[0]), "zeros"
+    x = to_channels_last(r, r.get_tensor_input(op))
+    kernel, strides, dilations = win = read_kernel_geometry(op, x.shape[:-1], W.shape[2:])
     sides = read_padding(op, x.shape[:-1], win)
     if pad_node and sides != "same" and not np.any(sides):  # absorb the preceding Pad node
         source = to_channels_last(r, pad_node.of)
@@ -95,27 +103,29 @@ def _convert_conv(r: GraphReader, op: Operator) -> None:
         layer = Conv3D(len(W), *geometry, **options)
     else:
         layer = Conv2D(len(W), to_pair(kernel), to_pair(strides), sides, to_pair(dilations), **options)
-    params = {"W": W.transpose(*range(2, W.ndim), 1, 0)} | ({"b": r.constant(op, 2)} if op.has_input(2) else {})
-    r.set_output(op, r.tensors.layer(layer, x, params))
+    params = {"W": W.transpose(*range(2, W.ndim), 1, 0)} | (
+        {"b": r.get_constant_input(op, 2)} if op.has_input(2) else {}
+    )
+    r.set_output(op, r.tensors.apply_layer(layer, x, params))
 
 
 def _convert_conv_transpose(r: GraphReader, op: Operator) -> None:
-    x, W, groups = to_channels_last(r, r.value(op)), r.constant(op, 1), op.get_attribute("group")
+    x, W, groups = to_channels_last(r, r.get_tensor_input(op)), r.get_constant_input(op, 1), op.get_attribute("group")
     if W.ndim > 4:
         raise InvalidValueError(
             f"the input of a transposed convolution must have 1 or 2 spatial axes; got {W.ndim - 2}"
         )
-    win = read_window(op, x.shape[:-1], W.shape[2:])
+    win = read_kernel_geometry(op, x.shape[:-1], W.shape[2:])
     sides, extra = _read_conv_transpose_padding(op, x.shape[:-1], win)
     if W.ndim == 3:  # a sequence is an image of one row
-        x, W = r.tensors.rearrange(x, [(), (1,), (2,)]), W[:, :, None]
+        x, W = r.tensors.permute_and_merge_axes(x, [(), (1,), (2,)]), W[:, :, None]
         win, sides, extra = WindowGeometry(*((1, *n) for n in win)), ((0, 0), *sides), (0, *extra)
     c, f, kh, kw = W.shape
     W = W.reshape(groups, c // groups, f, kh, kw).transpose(3, 4, 1, 0, 2).reshape(kh, kw, c // groups, groups * f)
     shapes = to_pair(win.strides), sides, to_pair(extra), to_pair(win.dilations)
-    params = {"W": W} | ({"b": r.constant(op, 2)} if op.has_input(2) else {})
+    params = {"W": W} | ({"b": r.get_constant_input(op, 2)} if op.has_input(2) else {})
     r.set_output(
-        op, r.tensors.layer(Conv2DTranspose(groups * f, (kh, kw), *shapes, groups, op.has_input(2)), x, params)
+        op, r.tensors.apply_layer(Conv2DTranspose(groups * f, (kh, kw), *shapes, groups, op.has_input(2)), x, params)
     )
 
 
@@ -147,11 +157,11 @@ def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> 
         raise InvalidValueError(
             "both operands of the matrix product are constants; one must be computed from the model's input"
         )
-    left, right = (r.tensors.constant(m, x, learned) if not isinstance(m, Tensor) else m for m in (a, b))
+    left, right = (r.tensors.add_constant(m, x, learned) if not isinstance(m, Tensor) else m for m in (a, b))
     added_axes = [-2] * (len(left.axes) == 1) + [-1] * (len(right.axes) == 1)
     left = left._replace(axes=((), *left.axes)) if len(left.axes) == 1 else left
     right = right._replace(axes=(*right.axes, ())) if len(right.axes) == 1 else right
-    y = r.tensors.merge("matmul", r.tensors.broadcast([left, right], own=(-2, -1)))
+    y = r.tensors.add_merge_node("matmul", r.tensors.broadcast([left, right], own=(-2, -1)))
     kept = [i for i in range(-len(y.axes), 0) if i not in added_axes]
     return y._replace(axes=tuple(y.axes[i] for i in kept))
 
@@ -164,11 +174,13 @@ def _add_dense(r: GraphReader, x: Tensor, W: Array, b: Array | None = None) -> T
     x = r.tensors.move_axes_last(x, [-1])
     last = len(x.shape)
     if last > 2:
-        x = r.tensors.rearrange(x, [(axis,) for axis in range(1, last + 1) if x.shape[axis - 1] != 1 or axis == last])
+        x = r.tensors.permute_and_merge_axes(
+            x, [(axis,) for axis in range(1, last + 1) if x.shape[axis - 1] != 1 or axis == last]
+        )
     outer, (d, units) = x.shape[:-1], W.shape
     wide = len(outer) > 1
     rows = r.net.reshape(x.node_output, (math.prod(outer), d)) if wide else x.node_output
-    y = r.net.layer(Dense(units, bias=b is not None), rows, {"W": W} | ({} if b is None else {"b": b}))
+    y = r.net.add_layer(Dense(units, bias=b is not None), rows, {"W": W} | ({} if b is None else {"b": b}))
     return Tensor(*(r.net.reshape(y, (*outer, units)) if wide else y), x.axes)
 
 
@@ -191,7 +203,7 @@ def _convert_gemm(r: GraphReader, op: Operator) -> None:
         a = alpha * a
     c: Operand | None = None
     if op.has_input(2):
-        c = r.value(op, 2) if r.is_input_dynamic(op, 2) else np.asarray(r.constant(op, 2) * beta)
+        c = r.get_tensor_input(op, 2) if r.is_input_dynamic(op, 2) else np.asarray(r.get_constant_input(op, 2) * beta)
     bias = c.ravel() if isinstance(c, np.ndarray) and c.size == math.prod(c.shape[-1:]) else None
     if bias is not None and isinstance(a, Tensor) and isinstance(b, np.ndarray):
         if bias.size not in (1, b.shape[1]):
@@ -200,9 +212,9 @@ def _convert_gemm(r: GraphReader, op: Operator) -> None:
         return
     y = add_matmul(r, a, b)
     if isinstance(a, Tensor) and isinstance(b, Tensor) and alpha != 1:
-        y = r.tensors.layer(Affine(alpha), y)
+        y = r.tensors.apply_layer(Affine(alpha), y)
     if isinstance(c, Tensor) and beta != 1:
-        c = r.tensors.layer(Affine(beta), c)
+        c = r.tensors.apply_layer(Affine(beta), c)
     r.set_output(op, y if c is None else add_arithmetic(r, "add", y, c, learned=True))
 
 
@@ -211,29 +223,31 @@ def _transpose_matrix(m: Operand) -> Operand:
 
 
 def _convert_batch_norm(r: GraphReader, op: Operator) -> None:
-    x = r.tensors.move_axes_last(r.value(op), [1])
-    params = {name: r.constant(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
+    x = r.tensors.move_axes_last(r.get_tensor_input(op), [1])
+    params = {name: r.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
     if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
         raise InvalidValueError("batch normalization in training mode is not supported. Export the model for inference")
-    r.set_output(op, r.tensors.layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params))
+    r.set_output(
+        op, r.tensors.apply_layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params)
+    )
 
 
 def _convert_layer_norm(r: GraphReader, op: Operator) -> None:
     """Import an ONNX LayerNormalization node as a LayerNorm layer, flattening the normalized axes into one."""
-    x, eps = r.value(op), op.get_attribute("epsilon")
+    x, eps = r.get_tensor_input(op), op.get_attribute("epsilon")
     op.seen.add("stash_type")  # statistics use the parameters' dtype
-    sizes, axis = r.tensors.sizes(x), op.get_attribute("axis") % len(x.axes)
+    sizes, axis = r.tensors.get_shape(x), op.get_attribute("axis") % len(x.axes)
     outer, inner = sizes[:axis], sizes[axis:]
     x = r.tensors.move_axes_last(r.tensors.reshape(x, (*outer, math.prod(inner))), [-1])
-    scale = [r.constant(op, i) if op.has_input(i) else np.zeros(1, np.float32) for i in (1, 2)]
+    scale = [r.get_constant_input(op, i) if op.has_input(i) else np.zeros(1, np.float32) for i in (1, 2)]
     params = {name: np.broadcast_to(a, inner).ravel() for name, a in zip(("gamma", "beta"), scale, strict=True)}
-    r.set_output(op, r.tensors.reshape(r.tensors.layer(LayerNorm(eps), x, params), sizes))
+    r.set_output(op, r.tensors.reshape(r.tensors.apply_layer(LayerNorm(eps), x, params), sizes))
     if not r.is_output_used(op, 1) and not r.is_output_used(op, 2):
         return
     mean = _add_mean_over_last_axis(r, x)
     centred = add_arithmetic(r, "subtract", x, mean)
-    variance = _add_mean_over_last_axis(r, r.tensors.layer(Power(2), centred))
-    inverse_std = r.tensors.layer(Power(-0.5), r.tensors.layer(Affine(1.0, eps), variance))
+    variance = _add_mean_over_last_axis(r, r.tensors.apply_layer(Power(2), centred))
+    inverse_std = r.tensors.apply_layer(Power(-0.5), r.tensors.apply_layer(Affine(1.0, eps), variance))
     for i, y in ((1, mean), (2, inverse_std)):
         if r.is_output_used(op, i):
             r.set_output(op, r.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
@@ -241,29 +255,29 @@ def _convert_layer_norm(r: GraphReader, op: Operator) -> None:
 
 def _add_mean_over_last_axis(r: GraphReader, x: Tensor) -> Tensor:
     """Compute the mean over the last axis, keeping that axis with length 1."""
-    y = r.net.layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
+    y = r.net.add_layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
     return Tensor(*y, (*x.axes[:-1], ()))
 
 
 def _convert_rms_norm(r: GraphReader, op: Operator) -> None:
     """Import an ONNX RMSNormalization node as an RMSNorm layer, flattening the normalized axes into one."""
-    x, sizes = r.value(op), r.tensors.sizes(r.value(op))
+    x, sizes = r.get_tensor_input(op), r.tensors.get_shape(r.get_tensor_input(op))
     op.seen.add("stash_type")
     axis = op.get_attribute("axis") % len(sizes)
     x = r.tensors.move_axes_last(r.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:]))), [-1])
-    params = {"gamma": np.broadcast_to(r.constant(op, 1), sizes[axis:]).ravel()}
-    r.set_output(op, r.tensors.reshape(r.tensors.layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes))
+    params = {"gamma": np.broadcast_to(r.get_constant_input(op, 1), sizes[axis:]).ravel()}
+    r.set_output(op, r.tensors.reshape(r.tensors.apply_layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes))
 
 
 def _convert_group_norm(r: GraphReader, op: Operator) -> None:
-    x, groups = to_channels_last(r, r.value(op)), op.get_attribute("num_groups")
+    x, groups = to_channels_last(r, r.get_tensor_input(op)), op.get_attribute("num_groups")
     op.seen.add("stash_type")
     if op.kind == "InstanceNormalization":
         groups = x.shape[-1]
-    params: dict[str, Array] = {name: r.constant(op, i) for i, name in enumerate(("gamma", "beta"), 1)}
+    params: dict[str, Array] = {name: r.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta"), 1)}
     if op.version < 21 and op.kind == "GroupNormalization":  # scale and bias were per group
         params = {name: np.repeat(a, x.shape[-1] // groups) for name, a in params.items()}
-    r.set_output(op, r.tensors.layer(GroupNorm(groups, op.get_attribute("epsilon")), x, params))
+    r.set_output(op, r.tensors.apply_layer(GroupNorm(groups, op.get_attribute("epsilon")), x, params))
 
 
 LINEAR: dict[str, Converter] = {

@@ -19,7 +19,7 @@ from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
-from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, import_onnx, shorten_float32
+from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, import_onnx, to_shortest_decimal
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
 from sparkdl.nn.onnx.tensors import Tensor
@@ -37,23 +37,23 @@ def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: 
     the array has several elements.
     """
     if isinstance(a, Tensor) and isinstance(b, Tensor):
-        return r.tensors.merge(how, r.tensors.broadcast([a, b]))
+        return r.tensors.add_merge_node(how, r.tensors.broadcast([a, b]))
     x, c = (a, b) if isinstance(a, Tensor) else (b, a)
     assert isinstance(x, Tensor)
     assert isinstance(c, np.ndarray)
     if c.size == 1:
         x = x._replace(axes=((),) * (c.ndim - len(x.axes)) + x.axes)
-        for layer in _build_scalar_arithmetic_layers(how, shorten_float32(c.item()), isinstance(a, Tensor)):
-            x = r.tensors.layer(layer, x)
+        for layer in _build_scalar_arithmetic_layers(how, to_shortest_decimal(c.item()), isinstance(a, Tensor)):
+            x = r.tensors.apply_layer(layer, x)
         return x
-    wide = np.broadcast_shapes(c.shape, r.tensors.sizes(x))
-    if wide != r.tensors.sizes(x):
+    wide = np.broadcast_shapes(c.shape, r.tensors.get_shape(x))
+    if wide != r.tensors.get_shape(x):
         x = r.tensors.expand(x, wide)
-    c = r.tensors.align_constant(c, x)
+    c = r.tensors.align_constant_axes(c, x)
     if how == "add" and learned and len(x.shape) == 2 and c.shape == x.shape:
-        return r.tensors.layer(PositionalEncoding(learned=True), x, {"P": c})
-    y = r.tensors.add_aligned_constant(c, x, learned)
-    return r.tensors.merge(how, [x, y] if isinstance(a, Tensor) else [y, x])
+        return r.tensors.apply_layer(PositionalEncoding(learned=True), x, {"P": c})
+    y = r.tensors.add_broadcast_constant(c, x, learned)
+    return r.tensors.add_merge_node(how, [x, y] if isinstance(a, Tensor) else [y, x])
 
 
 def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_first: bool) -> list[Layer]:
@@ -69,7 +69,7 @@ def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_firs
 
 def _make_arithmetic_converter(operation: Merge) -> Converter:
     def convert_node(r: GraphReader, op: Operator) -> None:
-        if operation == "divide" and r.is_integer(op, 0 if r.is_input_dynamic(op, 0) else 1):
+        if operation == "divide" and r.is_input_integer(op, 0 if r.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
         y, *others = _align_inputs_for_old_opset_broadcast(op, [r.get_operand(op, i) for i in range(len(op.inputs))])
         for i, x in enumerate(others, 1):
@@ -103,13 +103,13 @@ def _fold_add_into_bias(r: GraphReader, op: Operator) -> Tensor | None:
     for i in (0, 1):
         if not r.is_input_dynamic(op, i) or r.is_input_dynamic(op, 1 - i) or not r.is_sole_consumer(op, i):
             continue
-        x, b = r.value(op, i), r.constant(op, 1 - i)
+        x, b = r.get_tensor_input(op, i), r.get_constant_input(op, 1 - i)
         node = r.net.nodes.get(x.name)
         if node is None or not isinstance(node.layer, LINEAR) or node.layer.bias or b.ndim > len(x.axes) or not x.shape:
             continue
-        if np.broadcast_shapes(b.shape, r.tensors.sizes(x)) != r.tensors.sizes(x):
+        if np.broadcast_shapes(b.shape, r.tensors.get_shape(x)) != r.tensors.get_shape(x):
             continue
-        aligned = r.tensors.align_constant(b, x)
+        aligned = r.tensors.align_constant_axes(b, x)
         if aligned.size == x.shape[-1] == aligned.shape[-1]:
             r.net.update_layer(x.name, lambda layer: replace(layer, bias=True), {"b": aligned.ravel()})  # type: ignore[type-var]
             return x
@@ -118,30 +118,30 @@ def _fold_add_into_bias(r: GraphReader, op: Operator) -> Tensor | None:
 
 def _make_converter_from_layer_factory(layer: Callable[[GraphReader, Operator], Layer]) -> Converter:
     def convert_node(r: GraphReader, op: Operator) -> None:
-        r.set_output(op, r.tensors.layer(layer(r, op), r.value(op)))
+        r.set_output(op, r.tensors.apply_layer(layer(r, op), r.get_tensor_input(op)))
 
     return convert_node
 
 
 def _convert_clip(r: GraphReader, op: Operator) -> Layer:
-    low, high = r.number(op, "min", -math.inf), r.number(op, "max", math.inf)
+    low, high = r.get_float_option(op, "min", -math.inf), r.get_float_option(op, "max", math.inf)
     return Clip(low if low > LOWEST else None, high if high < -LOWEST else None)
 
 
 def _convert_power(r: GraphReader, op: Operator) -> None:
-    exponent = r.constant(op, 1)
+    exponent = r.get_constant_input(op, 1)
     if exponent.size != 1:
         raise InvalidValueError(f"the exponent must be a scalar; got shape {exponent.shape}")
-    r.set_output(op, r.tensors.layer(Power(shorten_float32(exponent.item())), r.value(op)))
+    r.set_output(op, r.tensors.apply_layer(Power(to_shortest_decimal(exponent.item())), r.get_tensor_input(op)))
 
 
 def _make_layer_sequence_converter(*layers: Callable[[Operator], Layer]) -> Converter:
     """Create a function that imports one ONNX node as a chain of layers, each built by one of the given factories."""
 
     def convert_node(r: GraphReader, op: Operator) -> None:
-        x = r.value(op)
+        x = r.get_tensor_input(op)
         for layer in layers:
-            x = r.tensors.layer(layer(op), x)
+            x = r.tensors.apply_layer(layer(op), x)
         r.set_output(op, x)
 
     return convert_node
@@ -149,27 +149,32 @@ def _make_layer_sequence_converter(*layers: Callable[[Operator], Layer]) -> Conv
 
 def _convert_softsign(r: GraphReader, op: Operator) -> None:
     """Convert Softsign to x / (1 + |x|)."""
-    x = r.value(op)
+    x = r.get_tensor_input(op)
     r.set_output(
-        op, add_arithmetic(r, "divide", x, r.tensors.layer(Affine(1.0, 1.0), r.tensors.layer(Elementwise("abs"), x)))
+        op,
+        add_arithmetic(
+            r, "divide", x, r.tensors.apply_layer(Affine(1.0, 1.0), r.tensors.apply_layer(Elementwise("abs"), x))
+        ),
     )
 
 
 def _convert_mish(r: GraphReader, op: Operator) -> None:
     """Convert Mish to x tanh(softplus(x))."""
-    x = r.value(op)
-    r.set_output(op, add_arithmetic(r, "multiply", x, r.tensors.layer(Tanh(), r.tensors.layer(Softplus(), x))))
+    x = r.get_tensor_input(op)
+    r.set_output(
+        op, add_arithmetic(r, "multiply", x, r.tensors.apply_layer(Tanh(), r.tensors.apply_layer(Softplus(), x)))
+    )
 
 
 def _convert_prelu(r: GraphReader, op: Operator) -> None:
-    x, slope = r.value(op), r.constant(op, 1)
+    x, slope = r.get_tensor_input(op), r.get_constant_input(op, 1)
     if op.version < 7 and slope.size > 1:  # slopes were per channel
         slope = slope.reshape(-1, *(1,) * (len(x.axes) - 2))
-    aligned = r.tensors.align_constant(slope, x)
+    aligned = r.tensors.align_constant_axes(slope, x)
     if aligned.size == 1 or aligned.size == aligned.shape[-1]:
-        r.set_output(op, r.tensors.layer(PReLU(shared=aligned.size == 1), x, {"slope": aligned.ravel()}))
+        r.set_output(op, r.tensors.apply_layer(PReLU(shared=aligned.size == 1), x, {"slope": aligned.ravel()}))
         return
-    above = r.tensors.layer(ReLU(), x)
+    above = r.tensors.apply_layer(ReLU(), x)
     below = add_arithmetic(r, "multiply", add_arithmetic(r, "subtract", x, above), slope, learned=True)
     r.set_output(op, add_arithmetic(r, "add", above, below))
 
@@ -179,28 +184,28 @@ def _convert_softmax(r: GraphReader, op: Operator) -> None:
 
     Before opset 13, these operators normalize jointly over their `axis` attribute and all later axes.
     """
-    x, axis = r.value(op), op.get_attribute("axis")
-    sizes, axis = r.tensors.sizes(x), axis % len(x.axes)
+    x, axis = r.get_tensor_input(op), op.get_attribute("axis")
+    sizes, axis = r.tensors.get_shape(x), axis % len(x.axes)
     if op.version < 13:
         x = r.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:])))
-    y = r.tensors.layer(Softmax() if op.kind == "Softmax" else LogSoftmax(), r.tensors.move_axes_last(x, [axis]))
+    y = r.tensors.apply_layer(Softmax() if op.kind == "Softmax" else LogSoftmax(), r.tensors.move_axes_last(x, [axis]))
     r.set_output(op, r.tensors.reshape(y, sizes))
 
 
 def _convert_cast(r: GraphReader, op: Operator) -> None:
     """Import an ONNX Cast node. sparkdl computes in floats, so only a cast that changes values adds a layer."""
-    x, names = r.value(op), import_onnx().TensorProto.DataType
+    x, names = r.get_tensor_input(op), import_onnx().TensorProto.DataType
     to, source = names.Name(op.get_attribute("to")), names.Name(r.types[op.inputs[0]].tensor_type.elem_type)
     if to in ("FLOAT", "DOUBLE") or _is_widening_cast(to, source):
         r.set_output(op, x)
     elif to in ("INT32", "INT64"):
-        y = x if r.is_integer(op) else r.tensors.layer(Elementwise("trunc"), x)
+        y = x if r.is_input_integer(op) else r.tensors.apply_layer(Elementwise("trunc"), x)
         r.set_output(op, y)
         r.before_rounding[y.name] = x.name
     elif to == "BOOL":  # 1 for all but 0
-        r.set_output(op, r.tensors.layer(Elementwise("abs"), r.tensors.layer(Elementwise("sign"), x)))
+        r.set_output(op, r.tensors.apply_layer(Elementwise("abs"), r.tensors.apply_layer(Elementwise("sign"), x)))
     elif to in ("FLOAT16", "BFLOAT16"):
-        r.set_output(op, r.tensors.layer(Elementwise(to.lower()), x))
+        r.set_output(op, r.tensors.apply_layer(Elementwise(to.lower()), x))
     else:
         raise InvalidValueError(
             f"cannot cast {source} to {to}; supported targets: FLOAT, DOUBLE, FLOAT16, BFLOAT16, INT32, INT64, BOOL"
@@ -218,16 +223,20 @@ def _is_widening_cast(to: str, source: str) -> bool:
 
 
 def _convert_dropout(r: GraphReader, op: Operator) -> None:
-    ratio = r.number(op, "ratio", 0.5)
-    training = not op.get_attribute("is_test") if "is_test" in op.defaults else bool(r.number(op, "training_mode", 0))
+    ratio = r.get_float_option(op, "ratio", 0.5)
+    training = (
+        not op.get_attribute("is_test")
+        if "is_test" in op.defaults
+        else bool(r.get_float_option(op, "training_mode", 0))
+    )
     op.seen.add("seed")
     if training and ratio:
         raise InvalidValueError("dropout in training mode is not supported. Export the model for inference")
-    r.set_output(op, r.value(op))
+    r.set_output(op, r.get_tensor_input(op))
 
 
 def _convert_identity(r: GraphReader, op: Operator) -> None:
-    r.set_output(op, r.value(op))
+    r.set_output(op, r.get_tensor_input(op))
 
 
 def _make_converter_from_layer(layer: Any) -> Converter:

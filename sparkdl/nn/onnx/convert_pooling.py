@@ -12,7 +12,7 @@ from sparkdl.nn.layers.conv3d import AvgPool3D, MaxPool3D
 from sparkdl.nn.layers.elementwise import Elementwise, Power
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.shape import Pad, Reduce
-from sparkdl.nn.onnx.convert_linear import read_padding, read_window, to_channels_last
+from sparkdl.nn.onnx.convert_linear import read_kernel_geometry, read_padding, to_channels_last
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Converter, GraphReader
 from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
@@ -31,8 +31,8 @@ POOLS: dict[tuple[str, int], type[Layer]] = {
 
 
 def _convert_pool(r: GraphReader, op: Operator) -> None:
-    x = to_channels_last(r, r.value(op))
-    size, stride, dilations = win = read_window(op, x.shape[:-1])
+    x = to_channels_last(r, r.get_tensor_input(op))
+    size, stride, dilations = win = read_kernel_geometry(op, x.shape[:-1])
     extent = [(k - 1) * d + 1 for k, d in zip(size, dilations, strict=True)]
     op.seen.add("storage_order")  # only affects the unsupported Indices output
     sides, ceil = read_padding(op, x.shape[:-1], win), bool(op.get_attribute("ceil_mode"))
@@ -55,7 +55,7 @@ def _convert_pool(r: GraphReader, op: Operator) -> None:
         layer = layer(size[0], stride[0], sides if sides == "same" else sides[0], **options)
     else:
         layer = layer(size, stride, sides, **options)
-    r.set_output(op, r.tensors.layer(layer, x))
+    r.set_output(op, r.tensors.apply_layer(layer, x))
 
 
 def _add_padding_before_pooling(r: GraphReader, op: Operator, x: Tensor, sides: Any, include_pad: bool) -> Tensor:
@@ -67,7 +67,7 @@ def _add_padding_before_pooling(r: GraphReader, op: Operator, x: Tensor, sides: 
             f"padding of more than half the pooling window requires count_include_pad=1; got {sides}"
         )
     for place, (before, after) in enumerate(sides):
-        x = r.tensors.layer(Pad(place, before, after, 0.0 if include_pad else -math.inf), x)
+        x = r.tensors.apply_layer(Pad(place, before, after, 0.0 if include_pad else -math.inf), x)
     return x
 
 
@@ -81,7 +81,7 @@ def _reduce_axes(r: GraphReader, x: Tensor, reduction: str, axes: list[int], kee
     y = x.node_output
     if sample_axes:
         images = reduction == "mean" and len(x.shape) in (2, 3) and sample_axes == list(range(1, len(x.shape)))
-        y = r.net.layer(GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes]), y)
+        y = r.net.add_layer(GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes]), y)
     left = [axis for axis in range(len(x.shape) + 1) if axis not in sample_axes]
     groups = [tuple(left.index(axis) for axis in group if axis in left) for group in x.axes]
     return Tensor(*y, tuple(group for i, group in enumerate(groups) if keep or i not in axes))
@@ -91,21 +91,21 @@ def _make_reduce_converter(
     reduction: str, layer_before: Layer | None = None, layer_after: Layer | None = None
 ) -> Converter:
     def convert_node(r: GraphReader, op: Operator) -> None:
-        x, axes = r.value(op), r.integers(op, "axes")
-        x = x if layer_before is None else r.tensors.layer(layer_before, x)
+        x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes")
+        x = x if layer_before is None else r.tensors.apply_layer(layer_before, x)
         if not axes and op.get_attribute("noop_with_empty_axes"):
             chosen: list[int] = []
         else:
             chosen = sorted({axis % len(x.axes) for axis in axes or range(len(x.axes))})
         y = _reduce_axes(r, x, reduction, chosen, bool(op.get_attribute("keepdims")))
-        r.set_output(op, y if layer_after is None else r.tensors.layer(layer_after, y))
+        r.set_output(op, y if layer_after is None else r.tensors.apply_layer(layer_after, y))
 
     return convert_node
 
 
 def _make_global_pool_converter(reduction: str) -> Converter:
     return lambda r, op: r.set_output(
-        op, _reduce_axes(r, r.value(op), reduction, [*range(2, len(r.value(op).axes))], keep=True)
+        op, _reduce_axes(r, r.get_tensor_input(op), reduction, [*range(2, len(r.get_tensor_input(op).axes))], keep=True)
     )
 
 

@@ -10,7 +10,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.activation import LogSigmoid, SiLU
 from sparkdl.nn.layers.attention import MultiHeadAttention
-from sparkdl.nn.onnx.common import LAYOUTS, GateLayout
+from sparkdl.nn.onnx.common import LAYOUTS, RecurrentGateLayout
 from sparkdl.nn.onnx.convert_shape import select_indices
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.reader import Converter, GraphReader
@@ -25,16 +25,20 @@ LENGTHS, STATES = 4, (5, 6)  # input positions of sequence_lens and of the initi
 def _convert_recurrent(r: GraphReader, op: Operator) -> None:
     cls: Any = {layout.op: cls for cls, layout in LAYOUTS.items()}[op.kind]
     layout, direction = LAYOUTS[cls], op.get_attribute("direction")
-    x, batch_first, directions = r.value(op), bool(op.get_attribute("layout")), 2 if direction == "bidirectional" else 1
+    x, batch_first, directions = (
+        r.get_tensor_input(op),
+        bool(op.get_attribute("layout")),
+        2 if direction == "bidirectional" else 1,
+    )
     x = r.tensors.move_axes_last(x, [1 if batch_first else 0, 2], alone=True)
     _check_recurrent_options(r, op, layout, x.shape[0], directions)
-    W, U = r.constant(op, 1), r.constant(op, 2)
+    W, U = r.get_constant_input(op, 1), r.get_constant_input(op, 2)
     hidden_size = U.shape[-1]
     if op.get_attribute("hidden_size") not in (None, hidden_size):
         raise InvalidValueError(
             f"hidden_size must match the weights ({hidden_size}); got {op.get_attribute('hidden_size')}"
         )
-    B = r.constant(op, 3) if op.has_input(3) else None
+    B = r.get_constant_input(op, 3) if op.has_input(3) else None
     params: dict[str, Array] = {}
     for k in range(directions):
         weights = _convert_rnn_weights(W[k], U[k], None if B is None else B[k], layout, hidden_size)
@@ -45,7 +49,7 @@ def _convert_recurrent(r: GraphReader, op: Operator) -> None:
     rows = x.axes[0 if batch_first else 1]
     options: dict[str, Any] = {"bidirectional": directions == 2, "bias": B is not None}
     if r.is_output_used(op, 0):
-        y = r.net.layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
+        y = r.net.add_layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
         sequence = r.tensors.reshape(
             Tensor(*y, ((1,), rows, (2,))), (len(time_steps), r.tensors.rows if rows else 1, directions, hidden_size)
         )
@@ -53,7 +57,7 @@ def _convert_recurrent(r: GraphReader, op: Operator) -> None:
             sequence = select_indices(r, sequence, 0, time_steps[::-1])
         r.set_output(op, _reorder_axes(sequence, (1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
     if r.is_output_used(op, 1):
-        y = r.net.layer(cls(hidden_size, **options), x.node_output, params)
+        y = r.net.add_layer(cls(hidden_size, **options), x.node_output, params)
         last = r.tensors.reshape(Tensor(*y, (rows, (1,))), (r.tensors.rows if rows else 1, directions, hidden_size))
         r.set_output(op, _reorder_axes(last, (0, 1, 2) if batch_first else (1, 0, 2)), 1)
 
@@ -63,13 +67,13 @@ def _reorder_axes(x: Tensor, order: tuple[int, ...]) -> Tensor:
 
 
 def _check_recurrent_options(
-    r: GraphReader, op: Operator, layout: GateLayout, time_steps: int, directions: int
+    r: GraphReader, op: Operator, layout: RecurrentGateLayout, time_steps: int, directions: int
 ) -> None:
     """Raise ValueError for variable sequence lengths, nonzero initial states or non-default activations."""
-    if op.has_input(LENGTHS) and (r.constant(op, LENGTHS) != time_steps).any():
+    if op.has_input(LENGTHS) and (r.get_constant_input(op, LENGTHS) != time_steps).any():
         raise InvalidValueError(f"variable sequence lengths are not supported; all must be {time_steps}")
     for i in STATES:
-        if op.has_input(i) and np.any(r.constant(op, i)):
+        if op.has_input(i) and np.any(r.get_constant_input(op, i)):
             raise InvalidValueError(
                 "a recurrent operator is supported only without a starting state: "
                 f"the initial state (input {i}) must be zero"
@@ -85,7 +89,9 @@ def _check_recurrent_options(
             raise InvalidValueError(f"attribute {name} must be {value}; got {op.get_attribute(name)}")
 
 
-def _convert_rnn_weights(W: Array, U: Array, B: Array | None, layout: GateLayout, hidden_size: int) -> dict[str, Array]:
+def _convert_rnn_weights(
+    W: Array, U: Array, B: Array | None, layout: RecurrentGateLayout, hidden_size: int
+) -> dict[str, Array]:
     """Convert an ONNX RNN's input weights W, recurrent weights U and biases B, for one direction, to parameters."""
     places = [layout.gates.index(k) for k in range(len(layout.gates))]
 
@@ -107,10 +113,10 @@ def _convert_attention(r: GraphReader, op: Operator) -> None:
     layer = MultiHeadAttention(
         op.get_attribute("heads"), bool(op.get_attribute("causal")), bias=bool(op.get_attribute("bias"))
     )
-    params = {name: r.constant(op, i) for i, name in enumerate(("W", "b", "Wo", "bo"), 1)}
+    params = {name: r.get_constant_input(op, i) for i, name in enumerate(("W", "b", "Wo", "bo"), 1)}
     op.seen.add(5)  # the mask of causal attention, which follows from the option
     used = {name: a for name, a in params.items() if layer.bias or not name.startswith("b")}
-    r.set_output(op, r.tensors.layer(layer, r.tensors.to_onnx_order(r.value(op)), used))
+    r.set_output(op, r.tensors.apply_layer(layer, r.tensors.to_onnx_order(r.get_tensor_input(op)), used))
 
 
 def find_function_converter(name: str) -> Converter | None:
@@ -118,7 +124,9 @@ def find_function_converter(name: str) -> Converter | None:
     if name.startswith("MultiHeadAttention"):
         return _convert_attention
     layer = {"SiLU": SiLU(), "LogSigmoid": LogSigmoid()}.get(name)
-    return None if layer is None else lambda r, op: r.set_output(op, r.tensors.layer(layer, r.value(op)))
+    return (
+        None if layer is None else lambda r, op: r.set_output(op, r.tensors.apply_layer(layer, r.get_tensor_input(op)))
+    )
 
 
 RECURRENT: dict[str, Converter] = dict.fromkeys(ACTIVATIONS, _convert_recurrent)

@@ -14,7 +14,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.resize import UpSample2D
-from sparkdl.nn.onnx.common import import_onnx, shorten_float32
+from sparkdl.nn.onnx.common import import_onnx, to_shortest_decimal
 from sparkdl.nn.onnx.convert_linear import add_matmul, to_channels_last
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.convert_shape import select_indices
@@ -49,17 +49,17 @@ class _AxisResize(NamedTuple):
 
 
 def _convert_resize(r: GraphReader, op: Operator) -> None:
-    x, mode = r.value(op), op.get_attribute("mode")
+    x, mode = r.get_tensor_input(op), op.get_attribute("mode")
     attributes = {name: op.get_attribute(name) for name in (*RESIZE_ATTRIBUTES, "nearest_mode")}
     if op.version < 11:
         attributes = {"coordinate_transformation_mode": "asymmetric", "nearest_mode": "floor"}
-    changes = _read_axis_resizes(r, op, r.tensors.sizes(x))
+    changes = _read_axis_resizes(r, op, r.tensors.get_shape(x))
     if layer := _find_equivalent_upsample_layer(
         mode, str(attributes["coordinate_transformation_mode"]), changes, len(x.axes)
     ):
         x = to_channels_last(r, x)
         if mode != "nearest" or _is_uniform_pixel_repetition(mode, attributes, changes):
-            r.set_output(op, r.tensors.layer(layer, x))
+            r.set_output(op, r.tensors.apply_layer(layer, x))
             return
     for axis, change in changes.items():
         M, shift = _compute_resize_matrix(mode, attributes, change)
@@ -77,10 +77,10 @@ def _read_axis_resizes(r: GraphReader, op: Operator, sizes: Sequence[int]) -> di
     """Read an ONNX Resize node's input and output lengths for each axis that it changes."""
     chosen: list[int] | None = op.get_attribute("axes")
     axes = [axis % len(sizes) for axis in chosen or range(len(sizes))]
-    old, scales = [sizes[axis] for axis in axes], r.get_setting(op, "scales")
-    wanted, roi = (r.get_setting(op, name) for name in ("sizes", "roi"))
+    old, scales = [sizes[axis] for axis in axes], r.get_attribute_or_input(op, "scales")
+    wanted, roi = (r.get_attribute_or_input(op, name) for name in ("sizes", "roi"))
     if scales is not None and np.size(scales):
-        factors = [shorten_float32(s) for s in scales]
+        factors = [to_shortest_decimal(s) for s in scales]
         new = [math.floor(n * s) for n, s in zip(old, factors, strict=True)]
     else:
         new = [int(m) for m in np.ravel(wanted)]

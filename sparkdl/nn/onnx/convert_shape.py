@@ -15,7 +15,7 @@ from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
 from sparkdl.nn.layers.shape import Pad, Slice, Take
 from sparkdl.nn.onnx.operator import Operator
-from sparkdl.nn.onnx.reader import Converter, GraphReader, PendingPad
+from sparkdl.nn.onnx.reader import Converter, FusablePadNode, GraphReader
 from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
 
 __all__ = ["SHAPE_CONVERTERS", "select_indices"]
@@ -36,7 +36,7 @@ def _map_onnx_axis_to_array_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[
 
 def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -> Tensor:
     """Add a layer that selects the given indices along an axis. Evenly spaced indices use a Slice layer."""
-    n = r.tensors.sizes(x)[axis]
+    n = r.tensors.get_shape(x)[axis]
     if list(which) == list(range(n)):
         return x
     if not len(which):
@@ -47,27 +47,29 @@ def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -
     step = which[1] - which[0] if len(which) > 1 else 1
     if step and list(which) == list(range(which[0], which[-1] + (1 if step > 0 else -1), step)):
         stop = which[-1] + (1 if step > 0 else -1)
-        return r.tensors.layer(Slice(place, which[0] or None, None if stop in (n, -1) else stop, step), x)
-    return r.tensors.layer(Take(place, which), x)
+        return r.tensors.apply_layer(Slice(place, which[0] or None, None if stop in (n, -1) else stop, step), x)
+    return r.tensors.apply_layer(Take(place, which), x)
 
 
 def _convert_concat(r: GraphReader, op: Operator) -> None:
-    traced = [r.value(op, i) for i in range(len(op.inputs)) if r.is_input_dynamic(op, i)]
+    traced = [r.get_tensor_input(op, i) for i in range(len(op.inputs)) if r.is_input_dynamic(op, i)]
     parts = [
-        r.value(op, i)
+        r.get_tensor_input(op, i)
         if r.is_input_dynamic(op, i)
-        else r.tensors.constant(r.constant(op, i), traced[0], op.inputs[i] in r.learned)
+        else r.tensors.add_constant(r.get_constant_input(op, i), traced[0], op.inputs[i] in r.learned)
         for i in range(len(op.inputs))
     ]
     axis = op.get_attribute("axis")
-    r.set_output(op, r.tensors.merge("concat", r.tensors.broadcast(parts, own=[axis])) if len(parts) > 1 else parts[0])
+    r.set_output(
+        op, r.tensors.add_merge_node("concat", r.tensors.broadcast(parts, own=[axis])) if len(parts) > 1 else parts[0]
+    )
 
 
 def _convert_split(r: GraphReader, op: Operator) -> None:
-    x, widths = r.value(op), r.integers(op, "split")
+    x, widths = r.get_tensor_input(op), r.get_int_list_option(op, "split")
     axis = op.get_attribute("axis") % len(x.axes)
     if widths is None:
-        n = r.tensors.sizes(x)[axis]
+        n = r.tensors.get_shape(x)[axis]
         each = math.ceil(n / (op.get_attribute("num_outputs") or len(op.outputs)))
         widths = [min(each, n - i * each) for i in range(len(op.outputs))]
     if x.name == DEFAULT_INPUT and x.axes == ((0,), (1,)) and axis == 1 and r.uses[op.inputs[0]] == 1 and not r.inputs:
@@ -83,20 +85,20 @@ def _convert_split(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_transpose(r: GraphReader, op: Operator) -> None:
-    x, perm = r.value(op), op.get_attribute("perm")
+    x, perm = r.get_tensor_input(op), op.get_attribute("perm")
     r.set_output(op, x._replace(axes=tuple(x.axes[i] for i in perm) if perm else x.axes[::-1]))
 
 
 def _convert_flatten(r: GraphReader, op: Operator) -> None:
-    x, axis = r.value(op), op.get_attribute("axis")
-    sizes = r.tensors.sizes(x)
+    x, axis = r.get_tensor_input(op), op.get_attribute("axis")
+    sizes = r.tensors.get_shape(x)
     r.set_output(op, r.tensors.reshape(x, (math.prod(sizes[:axis]), math.prod(sizes[axis:]))))
 
 
 def _convert_reshape(r: GraphReader, op: Operator) -> None:
-    x, sizes = r.value(op), r.integers(op, "shape")
+    x, sizes = r.get_tensor_input(op), r.get_int_list_option(op, "shape")
     assert sizes is not None
-    old = r.tensors.sizes(x)
+    old = r.tensors.get_shape(x)
     if not op.get_attribute("allowzero"):
         sizes = [old[i] if n == 0 else n for i, n in enumerate(sizes)]
     known = math.prod(n for n in sizes if n != -1)
@@ -106,13 +108,15 @@ def _convert_reshape(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_squeeze(r: GraphReader, op: Operator) -> None:
-    x, axes = r.value(op), r.integers(op, "axes")
-    squeezed = {i for i, n in enumerate(r.tensors.sizes(x)) if n == 1} if not axes else {a % len(x.axes) for a in axes}
+    x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes")
+    squeezed = (
+        {i for i, n in enumerate(r.tensors.get_shape(x)) if n == 1} if not axes else {a % len(x.axes) for a in axes}
+    )
     r.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
 
 
 def _convert_unsqueeze(r: GraphReader, op: Operator) -> None:
-    x, axes = r.value(op), r.integers(op, "axes") or []
+    x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes") or []
     groups = list(x.axes)
     for axis in sorted(axis % (len(x.axes) + len(axes)) for axis in axes):
         groups.insert(axis, ())
@@ -120,14 +124,14 @@ def _convert_unsqueeze(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_expand(r: GraphReader, op: Operator) -> None:
-    x, shape = r.value(op), r.integers(op, "shape")
-    wide = np.broadcast_shapes(r.tensors.sizes(x), tuple(shape or ()))
-    r.set_output(op, r.tensors.expand(x, wide) if wide != r.tensors.sizes(x) else x)
+    x, shape = r.get_tensor_input(op), r.get_int_list_option(op, "shape")
+    wide = np.broadcast_shapes(r.tensors.get_shape(x), tuple(shape or ()))
+    r.set_output(op, r.tensors.expand(x, wide) if wide != r.tensors.get_shape(x) else x)
 
 
 def _convert_pixel_shuffle(r: GraphReader, op: Operator) -> None:
     """Convert DepthToSpace (pixel shuffle) or SpaceToDepth."""
-    x, n, sizes = r.value(op), op.get_attribute("blocksize"), r.tensors.sizes(r.value(op))
+    x, n, sizes = r.get_tensor_input(op), op.get_attribute("blocksize"), r.tensors.get_shape(r.get_tensor_input(op))
     rows, c, h, w = sizes
     if op.kind == "SpaceToDepth":
         x = r.tensors.reshape(x, (rows, c, h // n, n, w // n, n))
@@ -140,8 +144,8 @@ def _convert_pixel_shuffle(r: GraphReader, op: Operator) -> None:
 
 
 def _convert_tile(r: GraphReader, op: Operator) -> None:
-    x, repeats = r.value(op), r.integers(op, "repeats") or []
-    for axis, (n, times) in enumerate(zip(r.tensors.sizes(x), repeats, strict=True)):
+    x, repeats = r.get_tensor_input(op), r.get_int_list_option(op, "repeats") or []
+    for axis, (n, times) in enumerate(zip(r.tensors.get_shape(x), repeats, strict=True)):
         x = select_indices(r, x, axis, [*range(n)] * times)
     r.set_output(op, x)
 
@@ -150,8 +154,8 @@ def _convert_gather(r: GraphReader, op: Operator) -> None:
     if not r.is_input_dynamic(op, 0):
         _convert_embedding(r, op)
         return
-    x, which = r.value(op), r.constant(op, 1)
-    axis, sizes = op.get_attribute("axis") % len(x.axes), r.tensors.sizes(x)
+    x, which = r.get_tensor_input(op), r.get_constant_input(op, 1)
+    axis, sizes = op.get_attribute("axis") % len(x.axes), r.tensors.get_shape(x)
     if which.size and not -sizes[axis] <= which.min() <= which.max() < sizes[axis]:
         raise InvalidValueError(
             f"indices {which.min()} to {which.max()} are out of range for axis {axis} of length {sizes[axis]}"
@@ -159,7 +163,7 @@ def _convert_gather(r: GraphReader, op: Operator) -> None:
     which = np.where(which < 0, which + sizes[axis], which)
     y = select_indices(r, x, axis, [int(i) for i in which.ravel()])
     if which.ndim == 0 and 0 not in y.axes[axis]:  # a scalar index removes the axis
-        y = r.tensors.rearrange(y, [(k,) for k in range(1, len(y.shape) + 1) if k not in y.axes[axis]])
+        y = r.tensors.permute_and_merge_axes(y, [(k,) for k in range(1, len(y.shape) + 1) if k not in y.axes[axis]])
     r.set_output(op, r.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
 
 
@@ -168,28 +172,32 @@ def _convert_embedding(r: GraphReader, op: Operator) -> None:
 
     Embedding validates its own indices, so they need no cast to integers.
     """
-    E, x = r.constant(op, 0), r.value(op, 1)
+    E, x = r.get_constant_input(op, 0), r.get_tensor_input(op, 1)
     x = x._replace(name=r.before_rounding.get(x.name, x.name))
     if op.get_attribute("axis") % E.ndim:
         raise InvalidValueError(f"gathering from a constant requires axis 0; got {op.get_attribute('axis')}")
     width = math.prod(E.shape[1:])
-    y = r.net.layer(Embedding(len(E), width), x.node_output, {"E": E.reshape(len(E), width)})
+    y = r.net.add_layer(Embedding(len(E), width), x.node_output, {"E": E.reshape(len(E), width)})
     wide = Tensor(*y, (*x.axes, (len(y.shape),)))
-    r.set_output(op, r.tensors.reshape(wide, (*r.tensors.sizes(x), *E.shape[1:])))
+    r.set_output(op, r.tensors.reshape(wide, (*r.tensors.get_shape(x), *E.shape[1:])))
 
 
 def _convert_slice(r: GraphReader, op: Operator) -> None:
-    x, starts, ends = r.value(op), r.integers(op, "starts") or [], r.integers(op, "ends") or []
-    axes = [axis % len(x.axes) for axis in r.integers(op, "axes") or range(len(starts))]
-    steps = (r.integers(op, "steps") if "steps" in op.places else None) or [1] * len(starts)
-    sizes = r.tensors.sizes(x)
+    x, starts, ends = (
+        r.get_tensor_input(op),
+        r.get_int_list_option(op, "starts") or [],
+        r.get_int_list_option(op, "ends") or [],
+    )
+    axes = [axis % len(x.axes) for axis in r.get_int_list_option(op, "axes") or range(len(starts))]
+    steps = (r.get_int_list_option(op, "steps") if "steps" in op.places else None) or [1] * len(starts)
+    sizes = r.tensors.get_shape(x)
     which = {
         axis: _compute_slice_indices(sizes[axis], *ends) for axis, *ends in zip(axes, starts, ends, steps, strict=True)
     }
     sides = {x.axes[a]: (i.start, sizes[a] - i.stop) for a, i in which.items() if i.step == 1 and len(i) < sizes[a]}
     parts = [i for a, i in which.items() if len(i) < sizes[a] or i.step != 1]
     if len(x.shape) == 3 and len(sides) == len(parts) > 0 and set(sides) <= {(1,), (2,)}:
-        r.set_output(op, r.tensors.layer(Crop2D((sides.get((1,), (0, 0)), sides.get((2,), (0, 0)))), x))
+        r.set_output(op, r.tensors.apply_layer(Crop2D((sides.get((1,), (0, 0)), sides.get((2,), (0, 0)))), x))
         return
     for axis, entries in which.items():
         x = select_indices(r, x, axis, entries)
@@ -202,10 +210,10 @@ def _compute_slice_indices(n: int, start: int, end: int, step: int) -> range:
 
 
 def _convert_pad(r: GraphReader, op: Operator) -> None:
-    x, mode, early = r.value(op), op.get_attribute("mode"), op.version < 2
-    pads = r.integers(op, "paddings" if early else "pads") or []
-    value = r.number(op, "value" if op.version < 11 else "constant_value", 0.0)
-    chosen = r.integers(op, "axes") if "axes" in op.places else None
+    x, mode, early = r.get_tensor_input(op), op.get_attribute("mode"), op.version < 2
+    pads = r.get_int_list_option(op, "paddings" if early else "pads") or []
+    value = r.get_float_option(op, "value" if op.version < 11 else "constant_value", 0.0)
+    chosen = r.get_int_list_option(op, "axes") if "axes" in op.places else None
     axes = [axis % len(x.axes) for axis in chosen or range(len(x.axes))]
     sides = {axis: (pads[i], pads[len(axes) + i]) for i, axis in enumerate(axes) if pads[i] or pads[len(axes) + i]}
     if any(0 in x.axes[axis] for axis in sides):
@@ -213,13 +221,13 @@ def _convert_pad(r: GraphReader, op: Operator) -> None:
     if mode != "constant":
         y = x
         for axis, (before, after) in sides.items():
-            entries: Array = np.pad(np.arange(r.tensors.sizes(x)[axis]), (before, after), mode=mode)
+            entries: Array = np.pad(np.arange(r.tensors.get_shape(x)[axis]), (before, after), mode=mode)
             y = select_indices(r, y, axis, entries.tolist())
         r.set_output(op, y)
-        r.paddings[op.outputs[0]] = PendingPad(x, sides, PAD_MODES[mode])
+        r.paddings[op.outputs[0]] = FusablePadNode(x, sides, PAD_MODES[mode])
         return
     for axis, (before, after) in sides.items():  # negative padding crops
-        n = r.tensors.sizes(x)[axis]
+        n = r.tensors.get_shape(x)[axis]
         x = select_indices(r, x, axis, range(max(-before, 0), n - max(-after, 0)))
     r.set_output(
         op, _add_constant_padding(r, x, {axis: (max(lo, 0), max(hi, 0)) for axis, (lo, hi) in sides.items()}, value)
@@ -232,23 +240,23 @@ def _add_constant_padding(r: GraphReader, x: Tensor, sides: dict[int, tuple[int,
     by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
     last = len(x.shape) - 1
     if value == 0 and last in by_sample_axis:
-        x = r.tensors.layer(PadChannels(*by_sample_axis.pop(last)), x)
+        x = r.tensors.apply_layer(PadChannels(*by_sample_axis.pop(last)), x)
     if value == 0 and last == 2 and by_sample_axis:
-        return r.tensors.layer(ZeroPad2D((by_sample_axis.get(0, (0, 0)), by_sample_axis.get(1, (0, 0)))), x)
+        return r.tensors.apply_layer(ZeroPad2D((by_sample_axis.get(0, (0, 0)), by_sample_axis.get(1, (0, 0)))), x)
     for place, (before, after) in by_sample_axis.items():
-        x = r.tensors.layer(Pad(place, before, after, value), x)
+        x = r.tensors.apply_layer(Pad(place, before, after, value), x)
     return x
 
 
 def _convert_shape_operator(r: GraphReader, op: Operator) -> None:
-    x, start, end = r.value(op), op.get_attribute("start") or 0, op.get_attribute("end")
+    x, start, end = r.get_tensor_input(op), op.get_attribute("start") or 0, op.get_attribute("end")
     r.row_count_used |= any(0 in group for group in x.axes[start:end])
-    r.constants[op.outputs[0]] = np.array(r.tensors.sizes(x)[start:end], np.int64)
+    r.constants[op.outputs[0]] = np.array(r.tensors.get_shape(x)[start:end], np.int64)
 
 
 def _convert_size_operator(r: GraphReader, op: Operator) -> None:
     r.row_count_used = True
-    r.constants[op.outputs[0]] = np.array(math.prod(r.tensors.sizes(r.value(op))), np.int64)
+    r.constants[op.outputs[0]] = np.array(math.prod(r.tensors.get_shape(r.get_tensor_input(op))), np.int64)
 
 
 SHAPE_CONVERTERS: dict[str, Converter] = {

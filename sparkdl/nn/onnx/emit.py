@@ -40,7 +40,7 @@ def emit_padding(
     """Add an ONNX Pad node. `sides` gives the padding (before, after) by axis of the channels-last batch."""
     pads = [[sides.get(axis, (0, 0))[end] for axis in x.order] for end in (0, 1)]
     shape = tuple(n + sum(sides.get(axis, (0, 0))) for axis, n in enumerate(x.shape, 1))
-    return w.node("Pad", [x.name, w.integers(*pads[0], *pads[1])], shape, x.order, mode=mode)
+    return w.add_node("Pad", [x.name, w.add_int_constant(*pads[0], *pads[1])], shape, x.order, mode=mode)
 
 
 def _to_onnx_pads(pads: Pads) -> list[int]:
@@ -48,13 +48,13 @@ def _to_onnx_pads(pads: Pads) -> list[int]:
 
 
 def _emit_dense(w: GraphWriter, layer: Dense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    x, shape = w.restore_order(x), layer.out_shape(x.shape)
-    W = w.weight(f"{path}/W", p["W"])
-    bias = [w.weight(f"{path}/b", p["b"])] if layer.bias else []
+    x, shape = w.restore_axis_order(x), layer.out_shape(x.shape)
+    W = w.add_weight(f"{path}/W", p["W"])
+    bias = [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     if len(x.shape) == 1:
-        return w.node("Gemm", [x.name, W, *bias], shape)
-    y = w.node("MatMul", [x.name, W], shape)
-    return w.node("Add", [y.name, *bias], shape) if bias else y
+        return w.add_node("Gemm", [x.name, W, *bias], shape)
+    y = w.add_node("MatMul", [x.name, W], shape)
+    return w.add_node("Add", [y.name, *bias], shape) if bias else y
 
 
 def _emit_conv(w: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -63,10 +63,10 @@ def _emit_conv(w: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path
     x = w.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(pads):
         x, pads = emit_padding(w, x, {1: win.pads[0], 2: win.pads[1]}, PAD_MODES[layer.padding_mode]), [0] * 4
-    inputs = [x.name, w.weight(f"{path}/W", p["W"].transpose(3, 2, 0, 1))]
-    inputs += [w.weight(f"{path}/b", p["b"])] if layer.bias else []
+    inputs = [x.name, w.add_weight(f"{path}/W", p["W"].transpose(3, 2, 0, 1))]
+    inputs += [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     options = {"strides": win.stride, "dilations": win.dilation, "pads": pads, "group": layer.groups}
-    return w.node("Conv", inputs, y_shape, x.order, kernel_shape=win.kernel, **options)
+    return w.add_node("Conv", inputs, y_shape, x.order, kernel_shape=win.kernel, **options)
 
 
 def _emit_conv1d(w: GraphWriter, layer: Conv1D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -79,10 +79,10 @@ def _emit_conv1d(w: GraphWriter, layer: Conv1D, p: Params, x: ExportedTensor, pa
     x = w.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(sides):
         x, sides = emit_padding(w, x, {1: sides}, PAD_MODES[layer.padding_mode]), (0, 0)
-    inputs = [x.name, w.weight(f"{path}/W", p["W"].transpose(2, 1, 0))]
-    inputs += [w.weight(f"{path}/b", p["b"])] if layer.bias else []
+    inputs = [x.name, w.add_weight(f"{path}/W", p["W"].transpose(2, 1, 0))]
+    inputs += [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     options = {"strides": [layer.stride], "dilations": [layer.dilation], "pads": sides, "group": layer.groups}
-    return w.node("Conv", inputs, y_shape, x.order, kernel_shape=[layer.kernel], **options)
+    return w.add_node("Conv", inputs, y_shape, x.order, kernel_shape=[layer.kernel], **options)
 
 
 def _emit_conv_transpose(
@@ -97,10 +97,12 @@ def _emit_conv_transpose(
     kh, kw, c, f = p["W"].shape
     W = p["W"].reshape(kh, kw, c, layer.groups, f // layer.groups).transpose(3, 2, 4, 0, 1)
     x = w.transpose(x, channels_first_order(x.shape))
-    inputs = [x.name, w.weight(f"{path}/W", W.reshape(c * layer.groups, f // layer.groups, kh, kw))]
-    inputs += [w.weight(f"{path}/b", p["b"])] if layer.bias else []
+    inputs = [x.name, w.add_weight(f"{path}/W", W.reshape(c * layer.groups, f // layer.groups, kh, kw))]
+    inputs += [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     options = {"strides": win.stride, "dilations": win.dilation, "pads": _to_onnx_pads(win.pads), "group": layer.groups}
-    return w.node("ConvTranspose", inputs, y_shape, x.order, kernel_shape=win.kernel, output_padding=extra, **options)
+    return w.add_node(
+        "ConvTranspose", inputs, y_shape, x.order, kernel_shape=win.kernel, output_padding=extra, **options
+    )
 
 
 def _emit_batch_norm(w: GraphWriter, layer: BatchNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -108,22 +110,22 @@ def _emit_batch_norm(w: GraphWriter, layer: BatchNorm, p: Params, x: ExportedTen
     gamma = p["gamma"] if layer.affine else np.ones_like(p["mean"])
     beta = p["beta"] if layer.affine else np.zeros_like(p["mean"])
     values = {"gamma": gamma, "beta": beta, "mean": p["mean"], "var": p["var"]}
-    names = [w.weight(f"{path}/{name}", value) for name, value in values.items()]
+    names = [w.add_weight(f"{path}/{name}", value) for name, value in values.items()]
     options = {"epsilon": layer.eps, "momentum": layer.momentum}
-    return w.node("BatchNormalization", [x.name, *names], x.shape, x.order, **options)
+    return w.add_node("BatchNormalization", [x.name, *names], x.shape, x.order, **options)
 
 
 def _add_norm_scale_and_bias(
     w: GraphWriter, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str
 ) -> list[str]:
     values = (p["gamma"], p["beta"]) if layer.affine else (np.ones(width), np.zeros(width))
-    return [w.weight(f"{path}/{name}", value) for name, value in zip(("gamma", "beta"), values, strict=True)]
+    return [w.add_weight(f"{path}/{name}", value) for name, value in zip(("gamma", "beta"), values, strict=True)]
 
 
 def _emit_layer_norm(w: GraphWriter, layer: LayerNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    x = w.restore_order(x)
+    x = w.restore_axis_order(x)
     inputs = [x.name, *_add_norm_scale_and_bias(w, layer, p, x.shape[-1], path)]
-    return w.node("LayerNormalization", inputs, x.shape, axis=-1, epsilon=layer.eps)
+    return w.add_node("LayerNormalization", inputs, x.shape, axis=-1, epsilon=layer.eps)
 
 
 def _emit_group_norm(w: GraphWriter, layer: GroupNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -132,38 +134,38 @@ def _emit_group_norm(w: GraphWriter, layer: GroupNorm, p: Params, x: ExportedTen
         x = w.reshape(x, (1, *shape))  # GroupNormalization requires a spatial axis
     x = w.transpose(x, channels_first_order(x.shape))
     inputs = [x.name, *_add_norm_scale_and_bias(w, layer, p, shape[-1], path)]
-    y = w.node("GroupNormalization", inputs, x.shape, x.order, num_groups=layer.groups, epsilon=layer.eps)
+    y = w.add_node("GroupNormalization", inputs, x.shape, x.order, num_groups=layer.groups, epsilon=layer.eps)
     return w.reshape(y, shape) if len(shape) == 1 else y
 
 
 def _emit_elementwise(w: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.node(ELEMENTWISE[type(layer)], [x.name], x.shape, x.order)
+    return w.add_node(ELEMENTWISE[type(layer)], [x.name], x.shape, x.order)
 
 
 def _emit_leaky_relu(w: GraphWriter, layer: LeakyReLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.node("LeakyRelu", [x.name], x.shape, x.order, alpha=float(layer.slope))
+    return w.add_node("LeakyRelu", [x.name], x.shape, x.order, alpha=float(layer.slope))
 
 
 def _emit_elu(w: GraphWriter, layer: ELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.node("Elu", [x.name], x.shape, x.order, alpha=float(layer.alpha))
+    return w.add_node("Elu", [x.name], x.shape, x.order, alpha=float(layer.alpha))
 
 
 def _emit_gelu(w: GraphWriter, layer: GELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.node("Gelu", [x.name], x.shape, x.order, approximate="tanh" if layer.tanh else "none")
+    return w.add_node("Gelu", [x.name], x.shape, x.order, approximate="tanh" if layer.tanh else "none")
 
 
 def _emit_silu(w: GraphWriter, layer: SiLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.call("SiLU", [x.name], x, build_silu_function())
+    return w.add_function_call("SiLU", [x.name], x, build_silu_function())
 
 
 def _emit_log_sigmoid(w: GraphWriter, layer: LogSigmoid, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.call("LogSigmoid", [x.name], x, build_log_sigmoid_function())
+    return w.add_function_call("LogSigmoid", [x.name], x, build_log_sigmoid_function())
 
 
 def _emit_softmax(
     w: GraphWriter, layer: Softmax | LogSoftmax, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
-    return w.node(type(layer).__name__, [x.name], x.shape, x.order, axis=x.axis(-1))
+    return w.add_node(type(layer).__name__, [x.name], x.shape, x.order, axis=x.to_onnx_axis(-1))
 
 
 def _emit_reshape(w: GraphWriter, layer: Flatten | Reshape, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -193,18 +195,18 @@ def _emit_crop(w: GraphWriter, layer: Crop2D, p: Params, x: ExportedTensor, path
     shape: Shape = layer.out_shape(x.shape)
     starts = [lo for lo, _ in _resolve_padding_sides(layer.crop)]
     ends = [lo + n for lo, n in zip(starts, shape, strict=False)]
-    inputs = [x.name, *(w.integers(*v) for v in (starts, ends, (x.axis(1), x.axis(2))))]
-    return w.node("Slice", inputs, shape, x.order)
+    inputs = [x.name, *(w.add_int_constant(*v) for v in (starts, ends, (x.to_onnx_axis(1), x.to_onnx_axis(2))))]
+    return w.add_node("Slice", inputs, shape, x.order)
 
 
 def _emit_up_sample(w: GraphWriter, layer: UpSample2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x, shape = w.transpose(x, channels_first_order(x.shape)), layer.out_shape(x.shape)
     factors = to_height_width("UpSample2D: scale", layer.scale)
-    scales = w.weight(f"scales_{factors[0]}_{factors[1]}", np.array([1, 1, *factors], np.float32))
+    scales = w.add_weight(f"scales_{factors[0]}_{factors[1]}", np.array([1, 1, *factors], np.float32))
     options = {"mode": "linear", "coordinate_transformation_mode": "half_pixel"}
     if layer.mode == "nearest":
         options = {"mode": "nearest", "coordinate_transformation_mode": "asymmetric", "nearest_mode": "floor"}
-    return w.node("Resize", [x.name, "", scales], shape, x.order, **options)
+    return w.add_node("Resize", [x.name, "", scales], shape, x.order, **options)
 
 
 def _resolve_padding_sides(padding: Any) -> Pads:

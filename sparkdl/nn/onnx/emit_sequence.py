@@ -14,7 +14,7 @@ from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
-from sparkdl.nn.onnx.common import LAYOUTS, ExportedTensor, GateLayout, channels_first_order, time_major_order
+from sparkdl.nn.onnx.common import LAYOUTS, ExportedTensor, RecurrentGateLayout, channels_first_order, time_major_order
 from sparkdl.nn.onnx.emit import Emitter, emit_padding
 from sparkdl.nn.onnx.functions import build_attention_function, name_attention_function
 from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
@@ -49,7 +49,7 @@ def _emit_pool(w: GraphWriter, layer: Pool, p: Params, x: ExportedTensor, path: 
     if op == "MaxPool":
         options["dilations"] = win.dilation[is_1d:]
     options |= {"kernel_shape": kernel, "strides": strides, "pads": [side[end] for end in (0, 1) for side in pads]}
-    return w.node(op, [x.name], shape, x.order, **options)
+    return w.add_node(op, [x.name], shape, x.order, **options)
 
 
 def _to_2d_pool_options(layer: Pool, in_shape: Shape) -> tuple[Any, Any, Any, Shape]:
@@ -64,17 +64,17 @@ def _emit_global_avg_pool(
     w: GraphWriter, layer: GlobalAvgPool, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
-    axes = [x.axis(axis) for axis in range(1, len(x.shape))]
-    return w.node("ReduceMean", [x.name, w.integers(*sorted(axes))], x.shape[-1:], keepdims=0)
+    axes = [x.to_onnx_axis(axis) for axis in range(1, len(x.shape))]
+    return w.add_node("ReduceMean", [x.name, w.add_int_constant(*sorted(axes))], x.shape[-1:], keepdims=0)
 
 
 def _emit_embedding(w: GraphWriter, layer: Embedding, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     E = p["E"].copy()
     if layer.padding_idx is not None:
         E[layer.padding_idx] = 0
-    x = w.restore_order(x)
-    at = w.node("Cast", [x.name], x.shape, to=7)  # int64
-    return w.node("Gather", [w.weight(f"{path}/E", E), at.name], layer.out_shape(x.shape), axis=0)
+    x = w.restore_axis_order(x)
+    at = w.add_node("Cast", [x.name], x.shape, to=7)  # int64
+    return w.add_node("Gather", [w.add_weight(f"{path}/E", E), at.name], layer.out_shape(x.shape), axis=0)
 
 
 def _emit_positional_encoding(
@@ -82,24 +82,24 @@ def _emit_positional_encoding(
 ) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
     P = p["P"] if layer.learned else build_sinusoidal_encodings(*x.shape)
-    x = w.restore_order(x)
-    return w.node("Add", [x.name, w.weight(f"{path}/P", P)], x.shape)
+    x = w.restore_axis_order(x)
+    return w.add_node("Add", [x.name, w.add_weight(f"{path}/P", P)], x.shape)
 
 
 def _emit_attention(
     w: GraphWriter, layer: MultiHeadAttention, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
-    x = w.restore_order(x)
+    x = w.restore_axis_order(x)
     t, d = x.shape
     biases = {"b": p["b"], "bo": p["bo"]} if layer.bias else {"b": np.zeros(3 * d), "bo": np.zeros(d)}
     values = {"W": p["W"], "b": biases["b"], "Wo": p["Wo"], "bo": biases["bo"]}
-    inputs = [x.name, *(w.weight(f"{path}/{name}", value) for name, value in values.items())]
+    inputs = [x.name, *(w.add_weight(f"{path}/{name}", value) for name, value in values.items())]
     if layer.causal:
-        inputs.append(w.weight(f"later_{t}", np.triu(np.full((t, t), -np.inf, np.float32), 1)))
+        inputs.append(w.add_weight(f"later_{t}", np.triu(np.full((t, t), -np.inf, np.float32), 1)))
     name = name_attention_function(layer.heads, d, layer.causal)
     options = {"heads": layer.heads, "causal": int(layer.causal), "bias": int(layer.bias)}
-    return w.call(name, inputs, x, build_attention_function(layer.heads, d, layer.causal), **options)
+    return w.add_function_call(name, inputs, x, build_attention_function(layer.heads, d, layer.causal), **options)
 
 
 def _emit_recurrent(
@@ -113,35 +113,39 @@ def _emit_recurrent(
         direction_params = [p[name] for name in (f"l{i}", f"l{i}_reverse")[:directions]]
         inputs = [x.name]
         inputs += [
-            w.weight(f"{path}/l{i}/{k}", np.stack([_reorder_rnn_gates(q[k], layout, h) for q in direction_params]))
+            w.add_weight(f"{path}/l{i}/{k}", np.stack([_reorder_rnn_gates(q[k], layout, h) for q in direction_params]))
             for k in ("W", "U")
         ]
         if layer.bias:
             inputs.append(
-                w.weight(f"{path}/l{i}/b", np.stack([_concatenate_rnn_biases(q, layout, h) for q in direction_params]))
+                w.add_weight(
+                    f"{path}/l{i}/b", np.stack([_concatenate_rnn_biases(q, layout, h) for q in direction_params])
+                )
             )
         last = i == layer.layers - 1 and not layer.return_sequences
         steps = x.shape[0]
         all_steps = ((steps, directions, h), (1, 2, 0, 3))
         layouts = [None, ((directions, h), (1, 0, 2))] if last else [all_steps]
         options = {"hidden_size": h, "direction": direction, **layout.options}
-        (y,) = w.outputs(layout.op, inputs, layouts, **options)
+        (y,) = w.add_multi_output_node(layout.op, inputs, layouts, **options)
         if last:
             return w.reshape(y, (directions * h,))
         if directions == 1:
-            x = w.node("Squeeze", [y.name, w.integers(1)], (steps, h), (1, 0, 2))
+            x = w.add_node("Squeeze", [y.name, w.add_int_constant(1)], (steps, h), (1, 0, 2))
         else:
             y = w.transpose(y, (1, 0, 2, 3))
-            x = w.node("Reshape", [y.name, w.integers(0, 0, directions * h)], (steps, directions * h), (1, 0, 2))
+            x = w.add_node(
+                "Reshape", [y.name, w.add_int_constant(0, 0, directions * h)], (steps, directions * h), (1, 0, 2)
+            )
     return x
 
 
-def _reorder_rnn_gates(weight: Array, layout: GateLayout, hidden_size: int) -> Array:
+def _reorder_rnn_gates(weight: Array, layout: RecurrentGateLayout, hidden_size: int) -> Array:
     """Transpose an RNN weight from (inputs, gates * hidden) to (gates * hidden, inputs), in ONNX's gate order."""
     return np.concatenate([weight[:, k * hidden_size : (k + 1) * hidden_size].T for k in layout.gates])
 
 
-def _concatenate_rnn_biases(p: Params, layout: GateLayout, hidden_size: int) -> Array:
+def _concatenate_rnn_biases(p: Params, layout: RecurrentGateLayout, hidden_size: int) -> Array:
     """Concatenate the input and recurrent biases in ONNX gate order.
 
     The recurrent bias is zero, except for the candidate gate of a GRU.

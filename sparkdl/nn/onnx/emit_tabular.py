@@ -25,11 +25,11 @@ def emit_tabular_input(w: GraphWriter, shape: Inputs) -> ExportedTensor:
     """
     for part in shape.parts:
         if part.name not in w.parts:
-            w.parts[part.name] = w.input(part.name, part.shape, INT64 if part.size else FLOAT)
+            w.parts[part.name] = w.add_input(part.name, part.shape, INT64 if part.size else FLOAT)
     pieces = []
     for part in shape.parts:
         x = w.parts[part.name]
-        x = w.node("Cast", [x.name], x.shape, to=FLOAT) if part.size else x
+        x = w.add_node("Cast", [x.name], x.shape, to=FLOAT) if part.size else x
         pieces.append(w.reshape(x, (part.width,)))
     return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
 
@@ -44,11 +44,11 @@ def _emit_embedding(w: GraphWriter, layer: TableEmbedding, p: Params, x: Exporte
             table = p[escape_column_name(part)]["E"]
             if part.width > 1:  # index 0 is padding
                 table = np.concatenate([np.zeros_like(table[:1]), table[1:]])
-            at = w.node("Cast", [w.reshape(parts[part.name], (part.width,)).name], (part.width,), to=INT64)
-            weight = w.weight(f"{path}/{escape_column_name(part)}", table)
-            y = w.node("Gather", [weight, at.name], (part.width, table.shape[1]), axis=0)
+            at = w.add_node("Cast", [w.reshape(parts[part.name], (part.width,)).name], (part.width,), to=INT64)
+            weight = w.add_weight(f"{path}/{escape_column_name(part)}", table)
+            y = w.add_node("Gather", [weight, at.name], (part.width, table.shape[1]), axis=0)
             if part.width > 1:
-                y = w.node("ReduceSum", [y.name, w.integers(1)], (table.shape[1],), keepdims=0)
+                y = w.add_node("ReduceSum", [y.name, w.add_int_constant(1)], (table.shape[1],), keepdims=0)
             embedded[part.name] = w.reshape(y, (table.shape[1],))
         elif not part.bins:
             embedded[part.name] = w.reshape(parts[part.name], (part.width,))
@@ -64,7 +64,9 @@ def _split_features(w: GraphWriter, layer: TableEmbedding, x: ExportedTensor) ->
     pieces = [x]
     if len(widths) > 1:
         layouts = [((width,), (0, 1)) for width in widths]
-        pieces = w.outputs("Split", [w.restore_order(x).name, w.integers(*widths)], layouts, axis=1)
+        pieces = w.add_multi_output_node(
+            "Split", [w.restore_axis_order(x).name, w.add_int_constant(*widths)], layouts, axis=1
+        )
     return {part.name: piece for part, piece in zip(layer.inputs, pieces, strict=True)}
 
 
@@ -86,21 +88,21 @@ def _emit_piecewise_embeddings(
     )
     both = w.reshape(both, (numbers, 2))
     column = (numbers, 1), identity_axis_order((numbers, 1))
-    position, z = w.outputs("Split", [both.name], [column, column], axis=2, num_outputs=2)
-    low = w.node("Floor", [position.name], position.shape)
-    f = w.node("Sub", [position.name, low.name], position.shape)
-    first = w.weight(f"{path}/first_rows", 1.0 + np.arange(numbers)[:, None] * (rows + 1))
-    at = w.reshape(w.node("Add", [low.name, first], position.shape), (numbers,))
-    at = w.node("Cast", [at.name], at.shape, to=INT64)
+    position, z = w.add_multi_output_node("Split", [both.name], [column, column], axis=2, num_outputs=2)
+    low = w.add_node("Floor", [position.name], position.shape)
+    f = w.add_node("Sub", [position.name, low.name], position.shape)
+    first = w.add_weight(f"{path}/first_rows", 1.0 + np.arange(numbers)[:, None] * (rows + 1))
+    at = w.reshape(w.add_node("Add", [low.name, first], position.shape), (numbers,))
+    at = w.add_node("Cast", [at.name], at.shape, to=INT64)
     shape, flat = (numbers, dim), (numbers * (rows + 1), dim)
     y, slope = (
-        w.node("Gather", [w.weight(f"{path}/{name}", table.reshape(flat)), at.name], shape, axis=0)
+        w.add_node("Gather", [w.add_weight(f"{path}/{name}", table.reshape(flat)), at.name], shape, axis=0)
         for name, table in (("reached", bin_starts + p["v"][:, None]), ("slopes", slopes))
     )
-    for factor, vector in ((f, slope.name), (z, w.weight(f"{path}/l", p["l"]))):
-        y = w.node("Add", [y.name, w.node("Mul", [factor.name, vector], shape).name], shape)
+    for factor, vector in ((f, slope.name), (z, w.add_weight(f"{path}/l", p["l"]))):
+        y = w.add_node("Add", [y.name, w.add_node("Mul", [factor.name, vector], shape).name], shape)
     layouts = [((1, dim), identity_axis_order((1, dim)))] * numbers
-    pieces = w.outputs("Split", [y.name], layouts, axis=1, num_outputs=numbers) if numbers > 1 else [y]
+    pieces = w.add_multi_output_node("Split", [y.name], layouts, axis=1, num_outputs=numbers) if numbers > 1 else [y]
     return {name: w.reshape(piece, (dim,)) for name, piece in zip(names, pieces, strict=True)}
 
 
@@ -108,13 +110,13 @@ def _emit_ensemble_input_scaling(
     w: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     x = w.reshape(x, (1, *x.shape))
-    return w.node("Mul", [x.name, w.weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
+    return w.add_node("Mul", [x.name, w.add_weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
 
 
 def _emit_ensemble_dense(w: GraphWriter, layer: MemberDense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x = w.transpose(x, (1, 0, 2))
-    y = w.node("MatMul", [x.name, w.weight(f"{path}/W", p["W"])], layer.out_shape(x.shape), x.order)
-    return w.node("Add", [y.name, w.weight(f"{path}/b", p["b"][:, None])], y.shape, y.order)
+    y = w.add_node("MatMul", [x.name, w.add_weight(f"{path}/W", p["W"])], layer.out_shape(x.shape), x.order)
+    return w.add_node("Add", [y.name, w.add_weight(f"{path}/b", p["b"][:, None])], y.shape, y.order)
 
 
 TABLE_EMITTERS: dict[type[Layer], Emitter] = {

@@ -39,7 +39,7 @@ class ConstantFolder:
     def __init__(self, opset: int) -> None:
         self.opset, self.entries, self.products = opset, 0, 0
 
-    def outputs(
+    def compute_outputs(
         self, op: Operator, constants: Mapping[str, Array], shapes: Mapping[str, tuple[int, ...] | None]
     ) -> Any:
         """Compute the outputs of an ONNX node whose inputs are all constants.

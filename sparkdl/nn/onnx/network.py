@@ -39,7 +39,7 @@ class NetworkBuilder:
         self._cache: dict[tuple[str, object], NodeOutput] = {}  # reuses identical permutes and reshapes
         self._kinds: Counter[str] = Counter()
 
-    def layer(self, layer: Layer, x: NodeOutput, params: Mapping[str, Array] | None = None) -> NodeOutput:
+    def add_layer(self, layer: Layer, x: NodeOutput, params: Mapping[str, Array] | None = None) -> NodeOutput:
         """Add a node that applies `layer` to x. Raise ValueError if the input or parameter shapes do not match."""
         shape, weights = tuple(layer.out_shape(x.shape)), dict(params or {})
         for name, spec in layer.specs(x.shape).items():
@@ -54,9 +54,9 @@ class NetworkBuilder:
     def add_parameter(self, array: Array, learned: bool) -> NodeOutput:
         """Add a node that outputs `array` for every sample. It is trainable if `learned` is true."""
         array = np.clip(array.astype(np.float32), -MAX_CONSTANT, MAX_CONSTANT)
-        return self.layer(Parameter(array.shape, learned), self.input, {"value": array})
+        return self.add_layer(Parameter(array.shape, learned), self.input, {"value": array})
 
-    def merge(self, how: Merge, xs: Sequence[NodeOutput]) -> NodeOutput:
+    def add_merge_node(self, how: Merge, xs: Sequence[NodeOutput]) -> NodeOutput:
         """Add a node that combines several inputs, for example by addition or concatenation."""
         y = NodeOutput(self._make_node_name(how), infer_merged_shape(how, [x.shape for x in xs]))
         self.nodes[y.name] = Node(y.name, tuple(x.name for x in xs), merge=how)
@@ -69,7 +69,7 @@ class NetworkBuilder:
         if composed == tuple(range(len(composed))):
             return source
         if (source.name, composed) not in self._cache:
-            y = self._cache[source.name, composed] = self.layer(Permute(composed), source)
+            y = self._cache[source.name, composed] = self.add_layer(Permute(composed), source)
             self._permuted[y.name] = source, composed
         return self._cache[source.name, composed]
 
@@ -79,7 +79,7 @@ class NetworkBuilder:
         if source.shape == shape:
             return source
         if (source.name, ("shape", shape)) not in self._cache:
-            y = self._cache[source.name, ("shape", shape)] = self.layer(_build_reshape_layer(shape), source)
+            y = self._cache[source.name, ("shape", shape)] = self.add_layer(_build_reshape_layer(shape), source)
             self._reshaped[y.name] = source
         return self._cache[source.name, ("shape", shape)]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import DOMAIN, import_onnx, shorten_float32
+from sparkdl.nn.onnx.common import DOMAIN, import_onnx, to_shortest_decimal
 
 __all__ = ["STANDARD", "Operator"]
 
@@ -29,11 +29,11 @@ class Operator:
         if self.domain == DOMAIN:
             return
         if self.domain not in STANDARD:
-            raise self.build_error(f"operators of the domain {self.domain!r} are not supported")
+            raise self.build_import_error(f"operators of the domain {self.domain!r} are not supported")
         try:
             self.schema = onnx.defs.get_schema(self.kind, opset, "")
         except onnx.defs.SchemaError:
-            raise self.build_error(f"the operator does not exist in opset {opset}") from None
+            raise self.build_import_error(f"the operator does not exist in opset {opset}") from None
         self.places = {spec.name: i for i, spec in enumerate(self.schema.inputs)}
         for name, spec in self.schema.attributes.items():
             if spec.default_value.type:
@@ -49,14 +49,14 @@ class Operator:
         self.seen.add(name)
         value = self.attribute_values.get(name, self.defaults.get(name))
         if isinstance(value, float):
-            return shorten_float32(value)
+            return to_shortest_decimal(value)
         return value.decode() if isinstance(value, bytes) else value
 
     def has_input(self, i: int) -> bool:
         """Return whether input i is present."""
         return i < len(self.inputs) and bool(self.inputs[i])
 
-    def describe_unread(self) -> str:
+    def describe_ignored_argument(self) -> str:
         """Name the first input or non-default attribute of this ONNX node that the import did not use, or return ""."""
         for name, value in self.attribute_values.items():
             if name not in self.seen and value != self.defaults.get(name):
@@ -67,6 +67,6 @@ class Operator:
                 return f"input {i} ({input_name or name})"
         return ""
 
-    def build_error(self, why: str) -> ValueError:
+    def build_import_error(self, why: str) -> ValueError:
         """Build the error for a node that cannot be imported."""
         return InvalidValueError(f"from_onnx: {self.kind} ({self.name}) cannot be read: {why.rstrip('.')}.")

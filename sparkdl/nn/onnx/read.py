@@ -124,9 +124,9 @@ def _convert_graph_for_batch_size(
     for proto in source.graph.node:
         op = Operator(proto, source.opset)
         try:
-            reader.read(op, _find_converter(op))
+            reader.convert_node(op, _find_converter(op))
         except (ArithmeticError, LookupError, TypeError, ValueError) as e:  # a damaged model may cause any of these
-            raise op.build_error(str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}") from e
+            raise op.build_import_error(str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}") from e
     return _assemble_network(
         reader, [_get_batch_first_output(reader, o.name, batch_axis) for o in source.graph.output]
     ), reader.row_count_used
@@ -212,7 +212,7 @@ def _assemble_network(reader: GraphReader, ys: Sequence[Tensor]) -> ImportedNetw
     layout = Layout(network.specs(x.shape))
     vec = np.empty(layout.size, np.float32)
     weights = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
-    for name, view in layout.views(vec).items():
+    for name, view in layout.view_by_name(vec).items():
         view[...] = weights[name]
     return ImportedNetwork(network, x.shape, vec)
 

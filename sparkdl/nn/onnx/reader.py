@@ -12,14 +12,14 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
-from sparkdl.nn.onnx.common import DOMAIN, import_onnx, shorten_float32
+from sparkdl.nn.onnx.common import DOMAIN, import_onnx, to_shortest_decimal
 from sparkdl.nn.onnx.fold import FOLDABLE_OPS, ConstantFolder
 from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
 from sparkdl.nn.onnx.operator import Operator
 from sparkdl.nn.onnx.source import MAX_SAMPLE_ELEMENTS
 from sparkdl.nn.onnx.tensors import Tensor, TensorOps
 
-__all__ = ["Converter", "GraphReader", "Operand", "PendingPad"]
+__all__ = ["Converter", "FusablePadNode", "GraphReader", "Operand"]
 
 BOOL = 9  # ONNX element type
 MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size, which covers shapes, axes and bounds
@@ -28,7 +28,7 @@ MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size,
 Operand = Tensor | Array
 
 
-class PendingPad(NamedTuple):
+class FusablePadNode(NamedTuple):
     """An ONNX Pad node that can be merged into the padding of a following convolution.
 
     `sides` maps each axis to the number of elements added (before, after).
@@ -53,12 +53,12 @@ class GraphReader:
         self.values: dict[str, Tensor] = {}
         self.types: dict[str, Any] = {}  # ONNX types of the non-constant tensors
         self.inputs: list[Input] = []  # empty unless the model has several inputs
-        self.paddings: dict[str, PendingPad] = {}
+        self.paddings: dict[str, FusablePadNode] = {}
         self.before_rounding: dict[str, str] = {}  # output of an integer Cast -> its input
         self.row_count_used = False  # whether a node has read the batch size
         self._view_counts: Counter[str] = Counter()  # number of ONNX tensors that are views of each node
 
-    def read(self, op: Operator, converter: Converter) -> None:
+    def convert_node(self, op: Operator, converter: Converter) -> None:
         """Convert one ONNX node to layers, or evaluate it now if its inputs are constants.
 
         The outputs are recorded for later nodes. Raise ValueError if the node is unsupported.
@@ -71,7 +71,7 @@ class GraphReader:
         output_types = self._infer_types(op)
         shapes = {name: _get_static_shape(output_types.get(name)) for name in op.outputs if name}
         if op.domain != DOMAIN and op.kind in FOLDABLE_OPS and not any(name in self.values for name in op.inputs):
-            self.constants |= self.folder.outputs(op, self.constants, shapes)
+            self.constants |= self.folder.compute_outputs(op, self.constants, shapes)
             if any(name in self.learned for name in op.inputs):
                 self.learned |= {name for name in op.outputs if self.constants[name].dtype.kind == "f"}
             return
@@ -79,10 +79,10 @@ class GraphReader:
         for shape in shapes.values():
             self._check_output_size(shape)
         converter(self, op)
-        if ignored_argument := op.describe_unread():
+        if ignored_argument := op.describe_ignored_argument():
             raise InvalidValueError(f"the ONNX node's {ignored_argument} is not supported")
         for i, name in enumerate(op.outputs):
-            sizes = self.tensors.sizes(self.values[name]) if name in self.values else None
+            sizes = self.tensors.get_shape(self.values[name]) if name in self.values else None
             if sizes and shapes[name] not in (None, sizes):
                 raise InvalidValueError(f"the converted output has shape {sizes}, but ONNX infers {shapes[name]}")
             self._check_output_size(sizes)
@@ -92,7 +92,7 @@ class GraphReader:
                     "Export the model without that optional output"
                 )
 
-    def value(self, op: Operator, i: int = 0) -> Tensor:
+    def get_tensor_input(self, op: Operator, i: int = 0) -> Tensor:
         """Return an ONNX node's i-th input, which must be computed from the model's input and not be a constant."""
         op.seen.add(i)
         name = op.inputs[i] if op.has_input(i) else ""
@@ -101,7 +101,7 @@ class GraphReader:
             raise InvalidValueError(f"the ONNX node's input {i} {problem}; it must be computed from the model's input")
         return self.values[name]
 
-    def constant(self, op: Operator, i: int) -> Array:
+    def get_constant_input(self, op: Operator, i: int) -> Array:
         """Return the node's input i, which must be a constant."""
         op.seen.add(i)
         name = op.inputs[i] if op.has_input(i) else ""
@@ -112,9 +112,9 @@ class GraphReader:
 
     def get_operand(self, op: Operator, i: int) -> Operand:
         """Return an ONNX node's i-th input: a NumPy array if it is constant, and otherwise a symbolic tensor."""
-        return self.value(op, i) if self.is_input_dynamic(op, i) else self.constant(op, i)
+        return self.get_tensor_input(op, i) if self.is_input_dynamic(op, i) else self.get_constant_input(op, i)
 
-    def get_setting(self, op: Operator, name: str) -> Any:
+    def get_attribute_or_input(self, op: Operator, name: str) -> Any:
         """Return an ONNX node's option by name, or None if absent.
 
         Depending on the opset, the option is stored as an attribute or as a constant input.
@@ -122,18 +122,18 @@ class GraphReader:
         if name in op.places:
             i = op.places[name]
             op.seen.add(i)
-            return self.constant(op, i) if op.has_input(i) else None
+            return self.get_constant_input(op, i) if op.has_input(i) else None
         return op.get_attribute(name)
 
-    def integers(self, op: Operator, name: str) -> list[int] | None:
+    def get_int_list_option(self, op: Operator, name: str) -> list[int] | None:
         """Return an attribute or constant input as a list of integers, or None if it is absent."""
-        value = self.get_setting(op, name)
+        value = self.get_attribute_or_input(op, name)
         return None if value is None else [int(n) for n in np.ravel(value)]
 
-    def number(self, op: Operator, name: str, default: float) -> float:
+    def get_float_option(self, op: Operator, name: str, default: float) -> float:
         """Return an attribute or constant input as a float, or `default` if it is absent."""
-        value = self.get_setting(op, name)
-        return default if value is None else shorten_float32(np.ravel(value)[0])
+        value = self.get_attribute_or_input(op, name)
+        return default if value is None else to_shortest_decimal(np.ravel(value)[0])
 
     def is_input_dynamic(self, op: Operator, i: int) -> bool:
         """Return whether the node's input i depends on the model's input."""
@@ -150,9 +150,9 @@ class GraphReader:
 
     def is_sole_consumer(self, op: Operator, i: int) -> bool:
         """Return whether this node is the only consumer of its input i."""
-        return self._view_counts[self.value(op, i).name] == 1 and self.uses[op.inputs[i]] == 1
+        return self._view_counts[self.get_tensor_input(op, i).name] == 1 and self.uses[op.inputs[i]] == 1
 
-    def is_integer(self, op: Operator, i: int = 0) -> bool:
+    def is_input_integer(self, op: Operator, i: int = 0) -> bool:
         """Return whether the node's input i has an integer or boolean type."""
         onnx = import_onnx()
         dtype = onnx.helper.tensor_dtype_to_np_dtype(self.types[op.inputs[i]].tensor_type.elem_type)
@@ -171,7 +171,7 @@ class GraphReader:
         for name in filter(None, op.inputs):
             if name in self.values:
                 elem = self.types[name].tensor_type.elem_type
-                types[name] = onnx.helper.make_tensor_type_proto(elem, self.tensors.sizes(self.values[name]))
+                types[name] = onnx.helper.make_tensor_type_proto(elem, self.tensors.get_shape(self.values[name]))
                 continue
             array = self.constants[name]
             elem = onnx.helper.np_dtype_to_tensor_dtype(array.dtype)

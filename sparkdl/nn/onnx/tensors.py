@@ -54,20 +54,20 @@ class TensorOps:
     def __init__(self, net: NetworkBuilder, rows: int) -> None:
         self.net, self.rows = net, rows
 
-    def length(self, x: Tensor, axis: int) -> int:
+    def get_axis_length(self, x: Tensor, axis: int) -> int:
         """Return the length of one axis of the array that stores the tensor x. Axis 0 is the batch axis."""
         return x.shape[axis - 1] if axis else self.rows
 
-    def sizes(self, x: Tensor) -> Shape:
+    def get_shape(self, x: Tensor) -> Shape:
         """Return the tensor's ONNX shape."""
-        return tuple(math.prod(self.length(x, axis) for axis in group) for group in x.axes)
+        return tuple(math.prod(self.get_axis_length(x, axis) for axis in group) for group in x.axes)
 
-    def layer(self, layer: Layer, x: Tensor, params: Mapping[str, Array] | None = None) -> Tensor:
+    def apply_layer(self, layer: Layer, x: Tensor, params: Mapping[str, Array] | None = None) -> Tensor:
         """Add a layer with input x to the imported network; return its output. The layer must keep the axis order."""
-        y = self.net.layer(layer, x.node_output, params)
+        y = self.net.add_layer(layer, x.node_output, params)
         return Tensor(*y, x.axes)
 
-    def rearrange(self, x: Tensor, parts: Sequence[tuple[int, ...]]) -> Tensor:
+    def permute_and_merge_axes(self, x: Tensor, parts: Sequence[tuple[int, ...]]) -> Tensor:
         """Permute and merge the axes of the array that stores an ONNX tensor, without changing its ONNX shape.
 
         `parts` lists, for each new non-batch axis, the current axes to merge into it. For example, `[(3,), (1, 2)]`
@@ -103,10 +103,11 @@ class TensorOps:
         if alone:
             if any(x.shape[axis - 1] != 1 for axis in others):
                 raise InvalidValueError(
-                    f"the operator's input must only have a batch axis and the axes {axes}; got shape {self.sizes(x)}."
+                    f"the operator's input must only have a batch axis and the axes {axes}; "
+                    f"got shape {self.get_shape(x)}."
                 )
             others = []
-        y = self.rearrange(x, [*((axis,) for axis in others), *parts])
+        y = self.permute_and_merge_axes(x, [*((axis,) for axis in others), *parts])
         groups = list(y.axes)
         for place, axis in enumerate(axes, len(others) + 1):
             groups[axis] = (place,)  # even for length 1, because a layer may change the length
@@ -117,7 +118,7 @@ class TensorOps:
         if any(0 in group[1:-1] for group in x.axes):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is merged between two other axes.")
         kept = [i for i, group in enumerate(x.axes) if group != (0,)]
-        y = self.rearrange(x, [tuple(axis for axis in x.axes[i] if axis) for i in kept])
+        y = self.permute_and_merge_axes(x, [tuple(axis for axis in x.axes[i] if axis) for i in kept])
         groups = list(y.axes)
         for place, i in enumerate(kept, 1):
             groups[i] = groups[i] or (place,)
@@ -128,12 +129,12 @@ class TensorOps:
 
         A layer is added to the network only if an axis of the underlying array must be split.
         """
-        factors = [axis for group in x.axes for axis in group if self.length(x, axis) != 1]
+        factors = [axis for group in x.axes for axis in group if self.get_axis_length(x, axis) != 1]
         x, groups = x._replace(axes=(tuple(factors),)), list[tuple[int, ...]]()
         for n in sizes:
             group, at = list[int](), factors
             while n > 1 and at:
-                axis, size = at[0], self.length(x, at[0])
+                axis, size = at[0], self.get_axis_length(x, at[0])
                 if n % size:
                     return self.reshape(self._split_axis(x, axis, n, at[1:]), sizes)
                 group, at, n = [*group, axis], at[1:], n // size
@@ -157,7 +158,7 @@ class TensorOps:
         """
         rank = max(len(x.axes) for x in xs)
         xs, own = [x._replace(axes=((),) * (rank - len(x.axes)) + x.axes) for x in xs], [axis % rank for axis in own]
-        sizes = [self.sizes(x) for x in xs]
+        sizes = [self.get_shape(x) for x in xs]
         wide = [max(column) for column in zip(*sizes, strict=True)]
         whole = [x for x, s in zip(xs, sizes, strict=True) if all(i in own or s[i] == n for i, n in enumerate(wide))]
         if whole:
@@ -173,20 +174,20 @@ class TensorOps:
 
         A value that is already a tensor is returned unchanged.
         """
-        return x if isinstance(x, Tensor) else self.constant(x, other, learned=False)
+        return x if isinstance(x, Tensor) else self.add_constant(x, other, learned=False)
 
-    def merge(self, how: Merge, xs: Sequence[Tensor]) -> Tensor:
+    def add_merge_node(self, how: Merge, xs: Sequence[Tensor]) -> Tensor:
         """Combine tensors with the same storage layout, for example by addition or concatenation."""
-        return Tensor(*self.net.merge(how, [x.node_output for x in xs]), xs[0].axes)
+        return Tensor(*self.net.add_merge_node(how, [x.node_output for x in xs]), xs[0].axes)
 
-    def align_constant(self, array: Array, x: Tensor) -> Array:
+    def align_constant_axes(self, array: Array, x: Tensor) -> Array:
         """Convert a constant from ONNX axis order to the axis order in which x is stored, for broadcasting."""
-        sizes, whole = (1,) * (len(x.axes) - array.ndim) + array.shape, self.sizes(x)
+        sizes, whole = (1,) * (len(x.axes) - array.ndim) + array.shape, self.get_shape(x)
         if len(sizes) != len(whole) or any(n not in (1, m) for n, m in zip(sizes, whole, strict=True)):
             raise InvalidValueError(f"a constant of shape {array.shape} cannot be broadcast to {whole}")
         factors = [axis for group in x.axes for axis in group]
         each = zip(sizes, x.axes, strict=True)
-        array = array.reshape([1 if n == 1 else self.length(x, axis) for n, group in each for axis in group])
+        array = array.reshape([1 if n == 1 else self.get_axis_length(x, axis) for n, group in each for axis in group])
         if 0 in factors:
             rows = factors.index(0)
             if (array != array.take([0], axis=rows)).any():
@@ -197,7 +198,7 @@ class TensorOps:
         lengths = dict(zip(sorted(factors), array.shape, strict=True))
         return array.reshape([lengths.get(axis, 1) for axis in range(1, len(x.shape) + 1)])
 
-    def add_aligned_constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
+    def add_broadcast_constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
         """Add a constant to the network as a tensor with the shape and memory layout of x.
 
         The constant must already be in the axis order in which x is stored.
@@ -206,7 +207,7 @@ class TensorOps:
         y = self.net.add_parameter(array.reshape(array.shape[first:]), learned)
         return Tensor(*self._broadcast_to_sample_shape(y, x.shape), x.axes)
 
-    def constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
+    def add_constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
         """Add a constant array to the imported network and return it as a tensor.
 
         The constant will be broadcast against the tensor x. Raise ValueError if it differs between the samples of x.
@@ -222,14 +223,14 @@ class TensorOps:
         return Tensor(*self.net.add_parameter(array.reshape(lengths), learned), axes)
 
     def _broadcast_to_sample_shape(self, x: NodeOutput, shape: Shape) -> NodeOutput:
-        return x if x.shape == shape else self.net.layer(Expand(shape), x)
+        return x if x.shape == shape else self.net.add_layer(Expand(shape), x)
 
     def _split_axis(self, x: Tensor, axis: int, n: int, following_axes: Sequence[int]) -> Tensor:
         """Split an array axis of length L into two axes of lengths n and L / n.
 
         If n does not divide L, merge the axis with the next axis.
         """
-        size = self.length(x, axis)
+        size = self.get_axis_length(x, axis)
         if axis == 0 or (size % n and (not following_axes or following_axes[0] == 0)):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this reshape moves values between samples.")
         if size % n:
@@ -238,7 +239,7 @@ class TensorOps:
                 for k in range(1, len(x.shape) + 1)
                 if k != following_axes[0]
             ]
-            return self.rearrange(x, parts)
+            return self.permute_and_merge_axes(x, parts)
         shape = (*x.shape[: axis - 1], n, size // n, *x.shape[axis:])
         groups = [[(k, k + 1) if k == axis else (k + (k > axis),) for k in group] for group in x.axes]
         axes = tuple(tuple(k for part in group for k in part) for group in groups)
@@ -249,18 +250,18 @@ class TensorOps:
         x, k = self.move_axes_last(x, excluded_axes), len(excluded_axes)
         if x.axes == reference.axes and x.shape[: len(x.shape) - k] == reference.shape[: len(reference.shape) - k]:
             return x
-        whole, sizes, targets = self.sizes(x), list[int](), list[int]()
+        whole, sizes, targets = self.get_shape(x), list[int](), list[int]()
         for i, group in enumerate(reference.axes):
             targets += group
             sizes += (
                 [whole[i]]
                 if i in excluded_axes
-                else [1 if whole[i] == 1 else self.length(reference, axis) for axis in group]
+                else [1 if whole[i] == 1 else self.get_axis_length(reference, axis) for axis in group]
             )
         fine = self.reshape(x, sizes)
         parts = {target: group for target, group in zip(targets, fine.axes, strict=True) if group}
         if parts.pop(0, (0,)) != (0,) or any(0 in part for part in parts.values()):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is broadcast against another axis.")
-        y = self.rearrange(fine, [parts.get(axis, ()) for axis in range(1, len(reference.shape) + 1)])
+        y = self.permute_and_merge_axes(fine, [parts.get(axis, ()) for axis in range(1, len(reference.shape) + 1)])
         shape = (*reference.shape[: len(reference.shape) - k], *y.shape[len(y.shape) - k :])
         return Tensor(*self._broadcast_to_sample_shape(y.node_output, shape), reference.axes)

@@ -59,15 +59,15 @@ def to_onnx(model: Model, params: Array) -> ModelProto:
         (3,)
     """
     writer, shape = GraphWriter(), model.in_shape
-    x = emit_tabular_input(writer, shape) if isinstance(shape, Inputs) else writer.input("input", shape)
-    proto: ModelProto = writer.model(emit_network(writer, model, params, x))
+    x = emit_tabular_input(writer, shape) if isinstance(shape, Inputs) else writer.add_input("input", shape)
+    proto: ModelProto = writer.build_model_proto(emit_network(writer, model, params, x))
     return proto
 
 
 def emit_network(writer: GraphWriter, model: Model, params: Array, x: ExportedTensor) -> ExportedTensor:
     """Add the ONNX nodes of a whole network to `writer`, starting from the tensor x. Return the output tensor."""
     writer.whole = x.name if writer.parts else ""
-    return _emit_layer(writer, model.net, model.layout.tree(params), x, "")
+    return _emit_layer(writer, model.net, model.layout.view_by_layer(params), x, "")
 
 
 def _emit_layer(w: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -89,7 +89,7 @@ def _emit_sequential(w: GraphWriter, layer: Sequential, p: Params, x: ExportedTe
 
 def _emit_residual(w: GraphWriter, layer: Residual, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     ys = [_emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
-    return w.combine("Add", ys if layer.shortcut is not None else [*ys, x])
+    return w.combine_elementwise("Add", ys if layer.shortcut is not None else [*ys, x])
 
 
 def _emit_concat(w: GraphWriter, layer: Concat, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
@@ -107,9 +107,13 @@ def _emit_graph(w: GraphWriter, layer: Graph, p: Params, x: ExportedTensor, path
     layers = {node.name: node.layer for node in layer.nodes}
     values = {DEFAULT_INPUT: x}
     if layer.inputs:
-        x, widths = w.restore_order(x), [math.prod(i.shape) for i in layer.inputs]
+        x, widths = w.restore_axis_order(x), [math.prod(i.shape) for i in layer.inputs]
         layouts = [((width,), (0, 1)) for width in widths]
-        parts = w.outputs("Split", [x.name, w.integers(*widths)], layouts, axis=1) if len(layouts) > 1 else [x]
+        parts = (
+            w.add_multi_output_node("Split", [x.name, w.add_int_constant(*widths)], layouts, axis=1)
+            if len(layouts) > 1
+            else [x]
+        )
         values = {i.name: w.reshape(part, i.shape) for i, part in zip(layer.inputs, parts, strict=True)}
     for node in layer.nodes:
         ys = [values[name] for name in node.inputs]
@@ -129,14 +133,14 @@ def _emit_branch_merge(w: GraphWriter, how: Merge, ys: list[ExportedTensor]) -> 
     if how == "concat":
         return w.concatenate(ys)
     if how == "matmul":
-        a, b = map(w.restore_order, ys)
-        return w.node("MatMul", [a.name, b.name], (*a.shape[:-1], b.shape[-1]))
+        a, b = map(w.restore_axis_order, ys)
+        return w.add_node("MatMul", [a.name, b.name], (*a.shape[:-1], b.shape[-1]))
     if how == "select":
         order = ys[1].order
         condition, a, b = (w.transpose(y, order) for y in ys)
-        condition = w.node("Cast", [condition.name], a.shape, order, to=BOOL)
-        return w.node("Where", [condition.name, a.name, b.name], a.shape, order)
-    return w.combine(MERGES[how], ys)
+        condition = w.add_node("Cast", [condition.name], a.shape, order, to=BOOL)
+        return w.add_node("Where", [condition.name, a.name, b.name], a.shape, order)
+    return w.combine_elementwise(MERGES[how], ys)
 
 
 def _emit_transformer(
@@ -152,9 +156,9 @@ def _emit_transformer(
 
     for norm, body, _ in STAGES:
         if layer.pre_norm:
-            x = w.combine("Add", [x, emit_sublayer(body, emit_sublayer(norm, x))])
+            x = w.combine_elementwise("Add", [x, emit_sublayer(body, emit_sublayer(norm, x))])
         else:
-            x = emit_sublayer(norm, w.combine("Add", [x, emit_sublayer(body, x)]))
+            x = emit_sublayer(norm, w.combine_elementwise("Add", [x, emit_sublayer(body, x)]))
     return x
 
 

@@ -38,18 +38,18 @@ class GraphWriter:
         self._transposes: dict[tuple[str, Order], str] = {}  # (tensor, permutation) -> existing Transpose output
         self._names: Counter[str] = Counter()
 
-    def input(self, name: str, shape: Shape, kind: int = 1) -> ExportedTensor:
+    def add_input(self, name: str, shape: Shape, kind: int = 1) -> ExportedTensor:
         """Add a graph input of shape (N, *shape). `kind` is its ONNX element type, float32 by default."""
         self.inputs.append(import_onnx().helper.make_tensor_value_info(name, kind, ["N", *shape]))
         return ExportedTensor(name, shape, identity_axis_order(shape))
 
-    def node(
+    def add_node(
         self, op: str, inputs: Sequence[str], shape: Shape, order: Order | None = None, **options: Any
     ) -> ExportedTensor:
         """Add a node with one output and return that output."""
-        return self.outputs(op, inputs, [(shape, order or identity_axis_order(shape))], **options)[0]
+        return self.add_multi_output_node(op, inputs, [(shape, order or identity_axis_order(shape))], **options)[0]
 
-    def outputs(
+    def add_multi_output_node(
         self, op: str, inputs: Sequence[str], kinds: Sequence[tuple[Shape, Order] | None], **options: Any
     ) -> list[ExportedTensor]:
         """Add an ONNX node with several outputs.
@@ -62,14 +62,14 @@ class GraphWriter:
         self.nodes.append(import_onnx().helper.make_node(op, list(inputs), names, name=base, **options))
         return [ExportedTensor(name, *kind) for name, kind in zip(names, kinds, strict=True) if kind]
 
-    def call(
+    def add_function_call(
         self, name: str, inputs: Sequence[str], x: ExportedTensor, function: Any, **attributes: Any
     ) -> ExportedTensor:
         """Add a node that calls a function defined in the ONNX model. The output has the shape and axis order of x."""
         self.functions.setdefault(name, function)
-        return self.node(name, inputs, x.shape, x.order, domain=DOMAIN, **attributes)
+        return self.add_node(name, inputs, x.shape, x.order, domain=DOMAIN, **attributes)
 
-    def weight(self, name: str, array: Array, exact: bool = False) -> str:
+    def add_weight(self, name: str, array: Array, exact: bool = False) -> str:
         """Add a constant tensor (an ONNX initializer) to the graph and return its name.
 
         An existing tensor of that name is reused. Values are cast to float32 or int64 unless `exact` is true.
@@ -80,9 +80,11 @@ class GraphWriter:
             self.weights[name] = import_onnx().numpy_helper.from_array(np.ascontiguousarray(array), name)
         return name
 
-    def integers(self, *values: int) -> str:
+    def add_int_constant(self, *values: int) -> str:
         """Add a constant int64 vector and return its name."""
-        return self.weight("integers_" + "_".join(map(str, values)).replace("-", "minus"), np.array(values, np.int64))
+        return self.add_weight(
+            "integers_" + "_".join(map(str, values)).replace("-", "minus"), np.array(values, np.int64)
+        )
 
     def transpose(self, x: ExportedTensor, order: Order) -> ExportedTensor:
         """Return x in the given axis order, adding a Transpose if necessary."""
@@ -90,30 +92,30 @@ class GraphWriter:
             return x
         perm = tuple(x.order.index(axis) for axis in order)
         if (x.name, perm) not in self._transposes:
-            self._transposes[x.name, perm] = self.node("Transpose", [x.name], x.shape, order, perm=perm).name
+            self._transposes[x.name, perm] = self.add_node("Transpose", [x.name], x.shape, order, perm=perm).name
         return ExportedTensor(self._transposes[x.name, perm], x.shape, order)
 
-    def restore_order(self, x: ExportedTensor) -> ExportedTensor:
+    def restore_axis_order(self, x: ExportedTensor) -> ExportedTensor:
         """Return x in sparkdl's batch-first, channels-last axis order."""
         return self.transpose(x, identity_axis_order(x.shape))
 
     def reshape(self, x: ExportedTensor, shape: Shape) -> ExportedTensor:
         """Add ONNX nodes that reshape each sample of x to `shape`, taking the elements in channels-last order."""
-        x = x if x.has_native_order else self.restore_order(x)
+        x = x if x.has_sparkdl_axis_order else self.restore_axis_order(x)
         if x.shape == shape and x.order == identity_axis_order(shape):
             return x
         if x.order[0] != 0:  # an axis of length 1 precedes the batch axis
-            return self.node("Reshape", [x.name, self.integers(-1, *shape)], shape)
+            return self.add_node("Reshape", [x.name, self.add_int_constant(-1, *shape)], shape)
         if len(shape) == 1:
-            return self.node("Flatten", [x.name], shape, axis=1)
-        return self.node("Reshape", [x.name, self.integers(0, *shape)], shape)
+            return self.add_node("Flatten", [x.name], shape, axis=1)
+        return self.add_node("Reshape", [x.name, self.add_int_constant(0, *shape)], shape)
 
-    def combine(self, op: str, xs: Sequence[ExportedTensor]) -> ExportedTensor:
+    def combine_elementwise(self, op: str, xs: Sequence[ExportedTensor]) -> ExportedTensor:
         """Add ONNX nodes that combine tensors of equal shape with an operator such as "Add", from left to right."""
         order = _find_common_axis_order(xs)
         y, *others = (self.transpose(x, order) for x in xs)
         for x in others:
-            y = self.node(op, [y.name, x.name], y.shape, order)
+            y = self.add_node(op, [y.name, x.name], y.shape, order)
         return y
 
     def concatenate(self, xs: Sequence[ExportedTensor]) -> ExportedTensor:
@@ -121,13 +123,13 @@ class GraphWriter:
         order = _find_common_axis_order(xs)
         names = [self.transpose(x, order).name for x in xs]
         shape = (*xs[0].shape[:-1], sum(x.shape[-1] for x in xs))
-        return self.node("Concat", names, shape, order, axis=order.index(len(shape)))
+        return self.add_node("Concat", names, shape, order, axis=order.index(len(shape)))
 
-    def model(self, y: ExportedTensor, kind: int = 1) -> Any:
+    def build_model_proto(self, y: ExportedTensor, kind: int = 1) -> Any:
         """Build and validate the ModelProto with the output y, whose ONNX element type is `kind`."""
         onnx = import_onnx()
         name = "output_" if any(x.name == "output" for x in self.inputs) else "output"
-        self.nodes.append(onnx.helper.make_node("Identity", [self.restore_order(y).name], [name]))
+        self.nodes.append(onnx.helper.make_node("Identity", [self.restore_axis_order(y).name], [name]))
         info = onnx.helper.make_tensor_value_info(name, kind, ["N", *y.shape])
         nodes, used = self._prune_nodes(name)
         weights = [weight for name, weight in self.weights.items() if name in used]

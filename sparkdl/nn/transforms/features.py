@@ -15,7 +15,7 @@ from sparkdl.nn.layer import Layer, config_name_of
 from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.shape import Flatten
-from sparkdl.nn.layout import Constants
+from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.losses.basic import MSE
 from sparkdl.nn.model import Model
 
@@ -32,9 +32,9 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
     body = _remove_final_dense(model.net, model.in_shape)
     prefix, kept = f"{config_name_of(type(body))}_0/", body.specs(model.in_shape)
     constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
-    extractor = Model(Sequential([body, Flatten()]), MSE(), model.in_shape, Constants(constants) or None)
-    views, vec = model.layout.views(params), np.empty(extractor.layout.size, params.dtype)
-    for name, view in extractor.layout.views(vec).items():
+    extractor = Model(Sequential([body, Flatten()]), MSE(), model.in_shape, FrozenParameters(constants) or None)
+    views, vec = model.layout.view_by_name(params), np.empty(extractor.layout.size, params.dtype)
+    for name, view in extractor.layout.view_by_name(vec).items():
         view[...] = views[name.removeprefix(prefix)]
     return extractor, vec
 

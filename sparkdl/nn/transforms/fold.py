@@ -49,10 +49,10 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     if model.constants is not None and any(isinstance(value, Int8Matrix) for value in model.constants.values()):
         return model, params
     model, params = thaw(model, params)
-    net, tree = _fuse_sublayers(model.net, model.layout.tree(params))
+    net, tree = _fuse_sublayers(model.net, model.layout.view_by_layer(params))
     folded = replace(model, net=net)
     values, vec = dict(_flatten_params(tree)), np.empty(folded.layout.size, params.dtype)
-    for name, view in folded.layout.views(vec).items():
+    for name, view in folded.layout.view_by_name(vec).items():
         view[...] = values[name]
     return folded, vec
 

@@ -32,7 +32,7 @@ def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
     Matrices with fewer than 64 rows or columns stay in floating point.
     """
     model, params = for_inference(model, params)
-    chosen = quantize_weights(model.net, model.in_shape, model.layout.views(params))
+    chosen = quantize_weights(model.net, model.in_shape, model.layout.view_by_name(params))
     return freeze_at_values(model, params, chosen) if chosen else (model, params)
 
 
@@ -77,7 +77,7 @@ def _find_quantizable_weights(layer: Layer, in_shape: Shape, path: str = "") -> 
             yield from _find_quantizable_weights(child.layer, child.in_shape, f"{path}{child.name}/")
         return
     specs = layer.specs(in_shape)
-    projections = layer.projections if isinstance(layer, PackedTransformer) else ()
+    projections = layer.dense_weight_shapes if isinstance(layer, PackedTransformer) else ()
     for name in (*PRODUCTS.get(type(layer), ()), *(f"{prefix}/W" for prefix in projections)):
         if min(specs[name].shape) >= MIN_DIM:
             yield path + name

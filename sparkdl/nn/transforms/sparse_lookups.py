@@ -75,7 +75,9 @@ class _EmbeddingIndexTracer:
             self.values.update(() if group is None else group.reshape(-1).tolist())
 
     def _trace_graph(self, graph: Graph, input_positions: Array, path: str) -> Array | None:
-        known: dict[str, Array | None] = {name: x[0] for name, x in graph.split(input_positions[None]).items()}
+        known: dict[str, Array | None] = {
+            name: x[0] for name, x in graph.split_named_inputs(input_positions[None]).items()
+        }
         layers = {node.name: node.layer for node in graph.nodes}
         for node in graph.nodes:
             x, *others = (known[name] for name in node.inputs)

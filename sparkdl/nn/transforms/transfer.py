@@ -16,7 +16,7 @@ from sparkdl.nn.containers.sequential import Sequential
 from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.batch_ensemble import MemberDense
 from sparkdl.nn.layers.dense import Dense
-from sparkdl.nn.layout import Constants, Layout
+from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.model import Model
 from sparkdl.nn.transforms.torchvision import from_torchvision, is_torchvision_state_dict
 from sparkdl.ops.int8 import Int8Matrix
@@ -72,7 +72,7 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
         ValueError: If a pattern matches nothing, or no trainable parameter remains.
     """
     model, params = thaw(model, params)
-    views = model.layout.views(params)
+    views = model.layout.view_by_name(params)
     chosen = match_parameters(views, patterns)
     frozen, rest = freeze_at_values(model, params, {name: views[name] for name in chosen})
     if not frozen.layout.num_trainable:
@@ -84,9 +84,12 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
 
 def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | Int8Matrix]) -> tuple[Model, Array]:
     """Freeze the named parameters at the given values. Return the new model and its remaining parameters."""
-    views, frozen_model = model.layout.views(params), replace(model, constants=Constants(values) if values else None)
+    views, frozen_model = (
+        model.layout.view_by_name(params),
+        replace(model, constants=FrozenParameters(values) if values else None),
+    )
     vec = np.empty(frozen_model.layout.size, params.dtype)
-    for name, view in frozen_model.layout.views(vec).items():
+    for name, view in frozen_model.layout.view_by_name(vec).items():
         view[...] = views[name]
     return frozen_model, vec
 
@@ -103,9 +106,9 @@ def thaw(model: Model, params: Array) -> tuple[Model, Array]:
     """
     if model.constants is None:
         return model, params
-    unfrozen, values = replace(model, constants=None), {**model.layout.views(params), **model.constants}
+    unfrozen, values = replace(model, constants=None), {**model.layout.view_by_name(params), **model.constants}
     vec = np.empty(unfrozen.layout.size, params.dtype)
-    for name, view in unfrozen.layout.views(vec).items():
+    for name, view in unfrozen.layout.view_by_name(vec).items():
         view[...] = values[name]
     return unfrozen, vec
 
@@ -203,7 +206,7 @@ def copy_matching_weights(
             f"The weights do not fit the network, even when its output layer {head} is ignored: {report}. "
             "Use weights from the same architecture."
         )
-    for name, view in layout.views(params).items():
+    for name, view in layout.view_by_name(params).items():
         if name in report.taken:
             view[...] = tensors[name]
     return report

@@ -29,7 +29,7 @@ def list_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
     For reproducibility, the gradients of `count` fixed parts of a minibatch are added along a binary tree. Each partial
     sum is a subtree whose leaves are all on one rank.
     """
-    placement = Placement.of(size, ranges=count)
+    placement = Placement.from_rank_count(size, ranges=count)
     return [find_covered_subtrees(count, placement.get_hash_ranges(rank)) for rank in range(size)]
 
 
@@ -51,15 +51,15 @@ class VirtualWorkerSteps(WorkerSteps):
     def step(self, epoch: int, index: int) -> Step:
         context, started = self.context, time.perf_counter()
         layout = context.task.model.layout
-        part = self._virtual.sums(context.run.params, epoch, index)
+        part = self._virtual.compute_gradient_sums(context.run.params, epoch, index)
         assert part.virtual is not None
         if context.stop_request is not None:
             vec = next(iter(part.virtual.found.values()))[0]
-            StepVector.over(layout, vec).request_stop(True)
+            StepVector.wrap_array(layout, vec).request_stop(True)
         computed = time.perf_counter()
         vec, metrics = self._reduce_gradients_and_metrics(part.virtual)
         exposed_s = time.perf_counter() - computed
-        sums = StepVector.over(layout, vec)
+        sums = StepVector.wrap_array(layout, vec)
         summary = apply_update(context.task, context.run, sums)
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(sums.stop_requests)

@@ -32,12 +32,12 @@ class EmbeddingShards:
     size: int
     divided: bool = False
 
-    def parts(self) -> StatePartitioning:
+    def build_state_partitioning(self) -> StatePartitioning:
         """Return the mapping from ranks to the parameters that they hold."""
         ranks = range(self.size)
         return StatePartitioning(tuple(map(self._build_rank_partition, ranks)), tuple(ranks))
 
-    def create_shard_working_set(self, rank: int) -> WorkingSet:
+    def create_empty_row_selection(self, rank: int) -> WorkingSet:
         """Describe a rank's shard of the embedding tables as a `WorkingSet` (row subset) with no rows selected."""
         tables = SparseEmbeddings(
             tuple(
@@ -64,7 +64,7 @@ class EmbeddingShards:
     def get_dense_partition(self, rank: int) -> ModelPart:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
         nothing = WorkingSet(self.model, self.tables, np.empty(0, np.int64))
-        return ModelPart(self.create_shard_working_set(rank).layout, nothing.layout, self._get_parameter_slices(rank))
+        return ModelPart(self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank))
 
     def _build_rank_partition(self, rank: int) -> ModelPart:
         layout = self.model.layout
@@ -104,9 +104,9 @@ class ShardedEmbeddingLookup:
         self.held = held.union_with_rows([reduce(np.union1d, wanted)])
         self._wanted = [np.searchsorted(self.held.rows, rows) for rows in wanted]
 
-    def params(self, held: Array) -> Array:
+    def fetch_batch_parameters(self, held: Array) -> Array:
         """Exchange embedding rows with the other ranks, and return the parameters needed for the local batch."""
-        asked, counts = self._asked, [self._asked.count(at) for at in self._places]
+        asked, counts = self._asked, [self._asked.count_values_in_rows(at) for at in self._places]
         params = np.zeros(asked.layout.size, held.dtype)
         asked.set_dense_entries(params, self.held.copy_dense_entries(held))
         received = alltoallv(self._comm, [self.held.gather_row_values(held, at) for at in self._wanted], counts)
@@ -120,12 +120,12 @@ class ShardedEmbeddingLookup:
         Return the summed gradients of the dense parameters and of the requested rows that this rank stores. Row
         gradients are added in rank order.
         """
-        asked, held, counts = self._asked, self.held, [self.held.count(at) for at in self._wanted]
+        asked, held, counts = self._asked, self.held, [self.held.count_values_in_rows(at) for at in self._wanted]
         received = alltoallv(self._comm, [asked.gather_row_values(own.values, at) for at in self._places], counts)
-        total = np.zeros(StepVector.length(held.layout), own.values.dtype)
+        total = np.zeros(StepVector.compute_buffer_length(held.layout), own.values.dtype)
         for at, values in zip(self._wanted, received, strict=True):
             held.add_row_values(total, at, values)
         common = asked.copy_dense_entries(own.values)
         allreduce(common)
         held.set_dense_entries(total, common)
-        return StepVector.over(held.layout, total)
+        return StepVector.wrap_array(held.layout, total)

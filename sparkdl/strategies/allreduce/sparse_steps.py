@@ -55,12 +55,14 @@ class SparseEmbeddingSteps(_BaseEmbeddingSteps):
         working = own.union_with_rows(allgatherv(context.comm, own.rows))
         exposed_s = time.perf_counter() - asked
         sums = StepVector.empty(working.layout, run.params.dtype)
-        part = context.worker.gradient(context.worker.gather(working, run.params), epoch, index, sums, working)
+        part = context.worker.gradient(
+            context.worker.gather_used_parameters(working, run.params), epoch, index, sums, working
+        )
         sums.request_stop(context.stop_request is not None)
         sent = time.perf_counter()
         self.allreduce(sums.values)
         exposed_s += time.perf_counter() - sent
-        summary = working.update(context.task, run, sums)
+        summary = working.apply_optimizer_step(context.task, run, sums)
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(sums.stop_requests)
         return Step(summary, part.metrics, part.profile, changed=working.rows)
@@ -75,9 +77,9 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
         task, comm = context.task, context.comm
-        assert task.tables is not None
-        self._shards = EmbeddingShards(task.model, task.tables, comm.size)
-        self._held = self._shards.create_shard_working_set(comm.rank)
+        assert task.sparse_embeddings is not None
+        self._shards = EmbeddingShards(task.model, task.sparse_embeddings, comm.size)
+        self._held = self._shards.create_empty_row_selection(comm.rank)
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
@@ -85,8 +87,8 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
         assert needed_rows is not None
         lookup_started = time.perf_counter()
         lookup = self._create_embedding_lookup(needed_rows)
-        held = lookup.held.take(run.params)
-        params = lookup.params(held)
+        held = lookup.held.gather_from_full_vector(run.params)
+        params = lookup.fetch_batch_parameters(held)
         exposed_s = time.perf_counter() - lookup_started
         sums = StepVector.empty(needed_rows.layout, params.dtype)
         part = context.worker.gradient(params, epoch, index, sums, needed_rows)
@@ -95,7 +97,9 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
         total = lookup.reduce_gradients(sums, self.allreduce)
         stop_requests = total.stop_requests
         exposed_s += time.perf_counter() - sent
-        summary = lookup.held.update(context.task, run, total, held, self._build_gradient_norm_function(lookup.held))
+        summary = lookup.held.apply_optimizer_step(
+            context.task, run, total, held, self._build_gradient_norm_function(lookup.held)
+        )
         context.record_time(started, part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
         return Step(summary, part.metrics, part.profile)
@@ -103,17 +107,17 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
     def evaluate(self, params: Array) -> Array:
         """Compute validation metrics. A rank that runs out of data keeps sending embedding rows to the others."""
         worker, task = self.context.worker, self.context.task
-        assert task.tables is not None
+        assert task.sparse_embeddings is not None
 
         def predict_batch(x: Array) -> Array:
             self._count_active_ranks(1)
-            needed_rows = WorkingSet.of(task.model, self._shards.tables, [x])
-            return worker.threads.outputs(
-                needed_rows.model, self._fetch_params(needed_rows), needed_rows.remap_sample_indices(x)
+            needed_rows = WorkingSet.from_samples(task.model, self._shards.tables, [x])
+            return worker.threads.compute_model_outputs(
+                needed_rows.reduced_model, self._fetch_params(needed_rows), needed_rows.remap_sample_indices(x)
             )
 
         sums = worker.evaluate(params, predict_batch).metrics
-        nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
+        nothing = WorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
         while self._count_active_ranks(0):
             self._fetch_params(nothing)
         self.allreduce(sums)
@@ -121,7 +125,7 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
 
     def _fetch_params(self, needed_rows: WorkingSet) -> Array:
         lookup = self._create_embedding_lookup(needed_rows)
-        return lookup.params(lookup.held.take(self.context.run.params))
+        return lookup.fetch_batch_parameters(lookup.held.gather_from_full_vector(self.context.run.params))
 
     def _create_embedding_lookup(self, needed_rows: WorkingSet) -> ShardedEmbeddingLookup:
         return ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, needed_rows)

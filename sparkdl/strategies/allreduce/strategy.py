@@ -14,7 +14,7 @@ import numpy as np
 from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.backends.base import Slots
-from sparkdl.comm.compress import Compressor, Uncompressed, break_even
+from sparkdl.comm.compress import Compressor, Uncompressed, estimate_compression_traffic
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.overlap import MIB, Buckets, BucketSizeTuner, ReductionThread
 from sparkdl.distributed.reduce.reduction import (
@@ -109,14 +109,16 @@ class AllReduce(PeerStrategy):
             ConfigError: If the strategy does not support the training options or the optimizer.
         """
         check_fit_compatibility(self, task)
-        if self.shard_tables and task.tables is None:  # only a warning: table sizes depend on the data
+        if self.shard_tables and task.sparse_embeddings is None:  # only a warning: table sizes depend on the data
             log.warning(
                 "strategy.shard_tables has no effect, so each worker holds the whole model. Embedding tables must hold "
                 "most of the parameters and 4 times as many rows as one step looks up."
             )
         layout = task.model.layout
         itemsize = np.dtype(task.training.dtype).itemsize
-        warning = break_even(self.compressor, layout.num_trainable, itemsize, workers, layout.trainable_segments)[2]
+        warning = estimate_compression_traffic(
+            self.compressor, layout.num_trainable, itemsize, workers, layout.trainable_segments
+        )[2]
         if warning:
             log.warning("strategy.compressor: %s", warning)
 
@@ -130,9 +132,9 @@ class AllReduce(PeerStrategy):
         Returns:
             The parameters that each rank stores, if the model is split across ranks.
         """
-        if not self.shard_tables or task.tables is None:
+        if not self.shard_tables or task.sparse_embeddings is None:
             return None
-        return EmbeddingShards(task.model, task.tables, workers).parts()
+        return EmbeddingShards(task.model, task.sparse_embeddings, workers).build_state_partitioning()
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the object that computes, allreduces and applies the gradients on one rank.
@@ -145,7 +147,11 @@ class AllReduce(PeerStrategy):
         """
         if context.task.training.virtual_workers is not None:
             return VirtualWorkerSteps(context)
-        if context.task.tables is not None and self.compressor == Uncompressed() and not self.shard_optimizer:
+        if (
+            context.task.sparse_embeddings is not None
+            and self.compressor == Uncompressed()
+            and not self.shard_optimizer
+        ):
             return (ShardedEmbeddingSteps if self.shard_tables else SparseEmbeddingSteps)(
                 self.algorithm, self.sync_batch_norm, context
             )
@@ -177,7 +183,7 @@ class _AllReduceSteps(WorkerSteps):
         task, dtype = context.task, context.run.params.dtype
         layout = task.model.layout
         self._reducer = create_reducer(strategy.algorithm, context)
-        self._sums = StepVector.over(layout, self._reducer.zeros(StepVector.length(layout), dtype))
+        self._sums = StepVector.wrap_array(layout, self._reducer.zeros(StepVector.compute_buffer_length(layout), dtype))
         self._reductions = ReductionThread(self.allreduce, context.comm.interrupt)
         self._sharded: ShardedOptimizerStep | None = None
         self._compressed: CompressedSum | None = None
@@ -232,9 +238,9 @@ class _AllReduceSteps(WorkerSteps):
             return self._sharded.apply(sums), time.perf_counter() - started
         if self._compressed is not None:
             self.allreduce(sums.buffers_and_totals)  # compression needs the total sample weight first
-            mean = self._compressed.mean(sums, context.run.step)
+            mean = self._compressed.average_gradients(sums, context.run.step)
         elif self._buckets is not None:
-            self._buckets.finish()
+            self._buckets.flush_and_wait()
         else:
             self.allreduce(sums.values)
         exposed_s = time.perf_counter() - started

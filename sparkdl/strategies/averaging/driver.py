@@ -32,7 +32,7 @@ from sparkdl.train import (
 )
 from sparkdl.train.update import learning_rate
 
-__all__ = ["OUTER_SLOTS", "RoundConfig", "RoundSteps", "get_outer_optimizer_state"]
+__all__ = ["OUTER_SLOTS", "DriverAveragingSteps", "RoundConfig", "get_outer_optimizer_state"]
 
 OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strategy state
 
@@ -81,8 +81,8 @@ class _LocalSgdUpdateVector:
     @classmethod
     def from_flat_array(cls, layout: Layout, optimizer_state_names: list[str], values: Array) -> Self:
         """Wrap a flat array, with views of its parameter changes and of each named optimizer state vector."""
-        head, m = StepVector.length(layout), layout.num_trainable
-        step = StepVector.over(layout, values[:head])
+        head, m = StepVector.compute_buffer_length(layout), layout.num_trainable
+        step = StepVector.wrap_array(layout, values[:head])
         return cls(
             values, step, {n: values[head + i * m : head + (i + 1) * m] for i, n in enumerate(optimizer_state_names)}
         )
@@ -93,7 +93,7 @@ class _LocalSgdUpdateVector:
 
         The vector holds parameter changes, loss totals, optimizer state and a count of skipped steps.
         """
-        return StepVector.length(layout) + len(optimizer_state_names) * layout.num_trainable + 1
+        return StepVector.compute_buffer_length(layout) + len(optimizer_state_names) * layout.num_trainable + 1
 
 
 def _list_float_optimizer_states(run: TrainState) -> list[str]:
@@ -101,7 +101,7 @@ def _list_float_optimizer_states(run: TrainState) -> list[str]:
     return sorted(name for name, slot in run.opt_state.items() if slot.dtype.kind == "f")
 
 
-class RoundSteps(Steps):
+class DriverAveragingSteps(Steps):
     """Runs local SGD from the driver, with one Spark job per averaging round.
 
     In a round, each worker takes up to `period` steps independently. The driver then averages their weights and updates
@@ -125,7 +125,7 @@ class RoundSteps(Steps):
         count = 1 if run.step < self._rounds.start_step else self._rounds.period
         count = min(count, loop.task.steps_per_epoch - index)
         started = time.perf_counter()
-        with ExitStack() as stack, loop.span("job"):
+        with ExitStack() as stack, loop.time_phase("job"):
             params = stack.enter_context(self._backend.share(run.params))
             slots = {n: stack.enter_context(self._backend.share(a)) for n, a in sorted(run.opt_state.items())}
             state = {"run": run.get_progress_counters(), "schedule": run.schedule_state}
@@ -134,7 +134,7 @@ class RoundSteps(Steps):
             )
             part = self._backend.tree_aggregate(self._shards, fn, PartialResult.plus, self._depth, self._pace)
         run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
-        with loop.span("update"):
+        with loop.time_phase("update"):
             sums = self._apply_averaged_update(
                 _LocalSgdUpdateVector.from_flat_array(loop.task.model.layout, self._slots, part.vec), count
             )
@@ -154,10 +154,12 @@ class RoundSteps(Steps):
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
         if sums.weight > 0:
             lr = learning_rate(self._loop.task, run)
-            rounds.outer.step(weights, weights + sums.mean(), self._outer, lr, len(self._shards.handles))
-            statistics += sums.mean(sums.buffers)
+            rounds.outer.step(
+                weights, weights + sums.average_gradient_in_place(), self._outer, lr, len(self._shards.handles)
+            )
+            statistics += sums.average_gradient_in_place(sums.buffers)
             for name, slot in reduced.slots.items():
-                run.opt_state[name][...] = sums.mean(slot) if rounds.average_slots else 0
+                run.opt_state[name][...] = sums.average_gradient_in_place(slot) if rounds.average_slots else 0
         if "t" in run.opt_state:
             run.opt_state["t"] += count if rounds.average_slots else 0
         run.step += count
@@ -187,7 +189,7 @@ def _run_local_sgd_steps(
     run.schedule_state = dict(state["schedule"])
     run.restore_counters(state["run"])
     sums, loss, weight, rows = StepVector.empty(layout, run.params.dtype), 0.0, 0.0, 0
-    metrics, data_s, profile = spec.metrics.zeros(), 0.0, None
+    metrics, data_s, profile = spec.metrics.create_accumulator(), 0.0, None
     for i in range(index, index + count):
         part = worker.gradient(run.params, epoch, i, sums)
         metrics += part.metrics

@@ -14,10 +14,10 @@ from sparkdl.nn import Model
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import WorkingSet
 
-__all__ = ["ChangedRows", "RoundWeights"]
+__all__ = ["AveragingRoundState", "ChangedEmbeddingRowTracker"]
 
 
-class RoundWeights(NamedTuple):
+class AveragingRoundState(NamedTuple):
     """The weights and optimizer state that change when local SGD averages the workers' models, as flat vectors.
 
     Attributes:
@@ -40,25 +40,31 @@ class RoundWeights(NamedTuple):
         return [self.params, self.shared, *slots]
 
     @contextmanager
-    def part(self, working: WorkingSet) -> Iterator[RoundWeights]:
+    def restrict_to_embedding_rows(self, working: WorkingSet) -> Iterator[AveragingRoundState]:
         """Yield a copy of the weights and optimizer state with only the embedding rows selected by `working`.
 
         Changes to the copy are written back when the context exits.
         """
 
         def select_embedding_rows(state: Mapping[str, Array]) -> dict[str, Array]:
-            return {name: slot if name == "t" else working.take(slot) for name, slot in state.items()}
+            return {
+                name: slot if name == "t" else working.gather_from_full_vector(slot) for name, slot in state.items()
+            }
 
-        params, shared, trainable = working.take(self.params), working.take(self.shared), working.layout.num_trainable
-        part = RoundWeights(
+        params, shared, trainable = (
+            working.gather_from_full_vector(self.params),
+            working.gather_from_full_vector(self.shared),
+            working.layout.num_trainable,
+        )
+        part = AveragingRoundState(
             params, shared, select_embedding_rows(self.outer), select_embedding_rows(self.slots), trainable
         )
         yield part
         for own, whole in zip(part.list_parameter_vectors(), self.list_parameter_vectors(), strict=True):
-            working.put(own, whole)
+            working.scatter_into_full_vector(own, whole)
 
 
-class ChangedRows:
+class ChangedEmbeddingRowTracker:
     """Tracks the embedding rows that this worker modified since the workers last averaged their weights.
 
     All other rows are equal on every worker, so averaging only the modified rows equals a full average. Any momentum on
@@ -89,7 +95,7 @@ class ChangedRows:
 
 def _find_differing_embedding_rows(model: Model, tables: SparseEmbeddings, a: Array, b: Array) -> Array:
     """Find the embedding rows in which two parameter vectors differ."""
-    ours, theirs, indices = model.layout.views(a), model.layout.views(b), []
+    ours, theirs, indices = model.layout.view_by_name(a), model.layout.view_by_name(b), []
     for table, first in zip(tables.tables, tables.table_row_boundaries, strict=False):
         differ = np.zeros(table.size, np.bool_)
         for name in table.names:

@@ -29,8 +29,8 @@ from sparkdl.distributed.reduce.reduction import (
 )
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
-from sparkdl.strategies.averaging.driver import RoundConfig, RoundSteps, get_outer_optimizer_state
-from sparkdl.strategies.averaging.rounds import ChangedRows, RoundWeights
+from sparkdl.strategies.averaging.driver import DriverAveragingSteps, RoundConfig, get_outer_optimizer_state
+from sparkdl.strategies.averaging.rounds import AveragingRoundState, ChangedEmbeddingRowTracker
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.peer import PeerStrategy
@@ -109,7 +109,7 @@ class ModelAveraging(PeerStrategy):
         with backend.share(loop.task) as task:
             average_slots, timeout_s = self.optimizer_state == "average", self.network.operation_timeout_s
             rounds = RoundConfig(self.period, self.outer, self.start_step, average_slots, timeout_s)
-            loop.fit(RoundSteps(rounds, loop, shards, backend, task))
+            loop.fit(DriverAveragingSteps(rounds, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the local SGD step implementation for one rank.
@@ -160,9 +160,11 @@ class _AveragingSteps(WorkerSteps):
         self._rounds, self._rounds_made, self._distance = 0, False, 0.0
         if not context.restore_rank_state(self._get_local_state_arrays()) and strategy.elastic is None:
             self._shared[...] = run.params  # the number of ranks has changed: restart from the average
-        self._changed: ChangedRows | None = None
-        if context.task.tables is not None and strategy.elastic is None and self._compressed is None:
-            self._changed = ChangedRows(context.task.model, context.task.tables, run.params, self._shared)
+        self._changed: ChangedEmbeddingRowTracker | None = None
+        if context.task.sparse_embeddings is not None and strategy.elastic is None and self._compressed is None:
+            self._changed = ChangedEmbeddingRowTracker(
+                context.task.model, context.task.sparse_embeddings, run.params, self._shared
+            )
 
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
@@ -240,10 +242,13 @@ class _AveragingSteps(WorkerSteps):
             self._weight += sums.weight
             summary = apply_update(context.task, run, sums)
         else:
-            params, sums = working.take(run.params), StepVector.empty(working.layout, run.params.dtype)
+            params, sums = (
+                working.gather_from_full_vector(run.params),
+                StepVector.empty(working.layout, run.params.dtype),
+            )
             part = context.worker.gradient(params, epoch, index, sums, working)
             self._weight += sums.weight
-            summary = working.update(context.task, run, sums, params)
+            summary = working.apply_optimizer_step(context.task, run, sums, params)
             self._changed.add(working)
         return part, summary._replace(rows=context.task.rows_in_update(index))
 
@@ -271,17 +276,17 @@ class _AveragingSteps(WorkerSteps):
         return stop_requests, time.perf_counter() - started
 
     @contextmanager
-    def _select_vectors_to_average(self, shared: Array) -> Iterator[RoundWeights]:
+    def _select_vectors_to_average(self, shared: Array) -> Iterator[AveragingRoundState]:
         """Yield the weights to average, leaving out embedding rows that no rank changed. All ranks must call this."""
         run = self.context.run
         slots = {} if self._strategy.optimizer_state == "keep" else run.opt_state
-        whole = RoundWeights(run.params, shared, self._outer, slots, self._m)
+        whole = AveragingRoundState(run.params, shared, self._outer, slots, self._m)
         if self._changed is None:
             yield whole
             return
         working = self._changed.gather_union(self.context.comm)
         run.mark_rows_changed(working.rows)
-        with whole.part(working) as part:
+        with whole.restrict_to_embedding_rows(working) as part:
             yield part
 
     def _compute_averaging_coefficient(self) -> tuple[float, float]:
@@ -294,7 +299,7 @@ class _AveragingSteps(WorkerSteps):
         total, stop_requests = totals.tolist()
         return (float(self._weight[0]) / total if total else 0.0), stop_requests
 
-    def _average_weights(self, weights: RoundWeights, sample_fraction: float) -> None:
+    def _average_weights(self, weights: AveragingRoundState, sample_fraction: float) -> None:
         """Average the weights of all workers, in place."""
         strategy, m = self._strategy, weights.trainable
         params, shared = weights.params, weights.shared

@@ -11,17 +11,23 @@ from typing import Any
 from sparkdl._typing import Array
 from sparkdl.backends.base import Endpoint
 from sparkdl.comm import CommError, Transport
-from sparkdl.comm.gossip import Bipartite, consensus_distance, end_requests, request_average, serve_average
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.gossip import (
+    Bipartite,
+    consensus_distance,
+    finish_averaging_requests,
+    request_average,
+    serve_averaging_request,
+)
+from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.distributed.worker.work_queue import AsyncSteps, ServiceThread
 from sparkdl.train import PartialResult, StepSums, StepVector, apply_update
 
-__all__ = ["PairwiseSteps"]
+__all__ = ["AsyncGossipSteps"]
 
 
-class PairwiseSteps(AsyncSteps):
+class AsyncGossipSteps(AsyncSteps):
     """Runs asynchronous decentralized SGD (AD-PSGD) on one rank, averaging its weights with random peers.
 
     Each gradient is computed on a copy of the weights, because a peer may change them during the computation.
@@ -35,13 +41,13 @@ class PairwiseSteps(AsyncSteps):
         self._sums = StepVector.empty(context.task.model.layout, run.params.dtype)
         self._lock = threading.Lock()
         self._updates = self._sent = 0
-        self._active, self._passive = pairs.active(rank), list(pairs.peers(rank, size))
+        self._active, self._passive = pairs.initiates_exchanges(rank), list(pairs.peers(rank, size))
         context.restore_rank_state(self.per_rank_state())  # otherwise start from the mean in run.params
-        self._pair_comm: Metered | None = None
+        self._pair_comm: MeteredTransport | None = None
         self._answering: ServiceThread | None = None
         if size > 1:
             peers = tuple(self._passive) if self._active else ()
-            self._pair_comm = Metered(context.new_group("pairs", [Endpoint(rank, size, peers)])[0])
+            self._pair_comm = MeteredTransport(context.new_group("pairs", [Endpoint(rank, size, peers)])[0])
         if self._pair_comm is not None and not self._active:
             self._answering = ServiceThread(self._serve_requests, self._pair_comm, "answers")
 
@@ -94,7 +100,7 @@ class PairwiseSteps(AsyncSteps):
         if self._pair_comm is not None and self._active:
             with suppress(CommError), self._pair_comm:  # the rank that failed has reported it
                 for passive in self._passive:
-                    end_requests(self._pair_comm, passive)
+                    finish_averaging_requests(self._pair_comm, passive)
         if self._answering is not None:
             self._answering.close()
         super().close(error)
@@ -107,7 +113,7 @@ class PairwiseSteps(AsyncSteps):
         if not self._active or not self._passive or self._pair_comm is None:
             return 0.0
         started, turn = time.perf_counter(), self._updates // self._period
-        passive = self._pairs.peer(turn, self.context.comm.rank, self.context.comm.size)
+        passive = self._pairs.draw_partner(turn, self.context.comm.rank, self.context.comm.size)
         assert passive is not None
         request_average(self._pair_comm, passive, self.context.run.params, self._lock)
         return time.perf_counter() - started
@@ -119,5 +125,5 @@ class PairwiseSteps(AsyncSteps):
             rank = transport.wait_any(present)
             assert rank is not None
             present.remove(rank)
-            if serve_average(transport, rank, self.context.run.params, self._lock):
+            if serve_averaging_request(transport, rank, self.context.run.params, self._lock):
                 present.append(rank)  # round-robin for fairness

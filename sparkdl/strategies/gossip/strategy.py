@@ -22,19 +22,19 @@ from sparkdl.comm.gossip import (
     Topology,
     check_topology,
     compressed_mix,
-    compressed_mix_init,
     consensus_distance,
+    init_compressed_gossip_state,
     mix,
     push_sum_mix,
 )
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import create_reducer, export_compressor_states, restore_compressor_states
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.strategies.compatibility import check_compatibility
-from sparkdl.strategies.gossip.asynchronous import PairwiseSteps
+from sparkdl.strategies.gossip.asynchronous import AsyncGossipSteps
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, Step, StepVector, TrainState, apply_update
 
@@ -120,9 +120,9 @@ class Gossip(PeerStrategy):
         Returns:
             Whether the training state was restored.
         """
-        survivors.count(run)
-        for name in survivors.names():
-            run.strategy_state[f"{BY_RANK}{name}"] = survivors.rows(name)
+        survivors.restore_training_progress(run)
+        for name in survivors.list_array_names():
+            run.strategy_state[f"{BY_RANK}{name}"] = survivors.stack_rank_arrays(name)
         run.params[...] = run.strategy_state[f"{BY_RANK}params"].mean(axis=0)
         return True
 
@@ -136,7 +136,7 @@ class Gossip(PeerStrategy):
             The object that runs this rank's training steps.
         """
         return (
-            PairwiseSteps(self.period, Bipartite(self.seed), context)
+            AsyncGossipSteps(self.period, Bipartite(self.seed), context)
             if self.asynchronous
             else _GossipSteps(self, context)
         )
@@ -153,14 +153,14 @@ class _GossipSteps(WorkerSteps):
         super().__init__(context)
         run, layout = context.run, context.task.model.layout
         self._strategy = strategy
-        self._meter = Metered(context.comm)
+        self._meter = MeteredTransport(context.comm)
         self._reducer = create_reducer("auto", context)
         self._sums = StepVector.empty(layout, run.params.dtype)
         self._weight = np.ones(1)
         self._memory: dict[str, Array] = {}
         if strategy.compressor != Uncompressed():
             segments = layout.trainable_segments
-            self._memory = compressed_mix_init(strategy.compressor, run.params, segments)
+            self._memory = init_compressed_gossip_state(strategy.compressor, run.params, segments)
         self._sent = 0
         if context.restore_rank_state(self._get_local_state_arrays()):  # otherwise start from the mean in run.params
             restore_compressor_states([self._memory], context)

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
-from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, deterministic_dot, search_strong_wolfe
+from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, deterministic_dot, search_strong_wolfe
 from sparkdl.train import FitSpec, PartialResult, ShardWorker, Step, StepSums, StepVector, TrainState
 
 STATE_KEYS = ("lbfgs/s", "lbfgs/y", "lbfgs/rho")
@@ -21,14 +21,14 @@ MAX_CHUNK_ROWS = 1024  # enough for fast matrix products, with activations that 
 def compute_full_gradient(worker: ShardWorker, params: Array) -> PartialResult:
     """Sum the loss, the gradient and the metrics over all training rows of a shard, in float64."""
     model, metrics = worker.task.model, worker.task.metrics
-    total = StepVector.over(model.layout, np.zeros(StepVector.length(model.layout)))
-    grad, metric_sums, totals = np.empty_like(params), metrics.zeros(), np.zeros(3)
+    total = StepVector.wrap_array(model.layout, np.zeros(StepVector.compute_buffer_length(model.layout)))
+    grad, metric_sums, totals = np.empty_like(params), metrics.create_accumulator(), np.zeros(3)
     chunk = min(MAX_CHUNK_ROWS * worker.threads.count, model.inference_chunk_rows(params.dtype))
     ctx = worker.create_layer_context(0, 0, None)
     with np.errstate(all="ignore"):  # the line search backs off from non-finite values
         for start in range(0, worker.rows.stop, chunk):
-            x, y, w, objective = worker.batch(np.arange(start, min(start + chunk, worker.rows.stop)), 0)
-            sums, z = worker.threads.accumulate(model, params, grad, x, y, w, ctx, objective, first=True)
+            x, y, w, objective = worker.load_training_batch(np.arange(start, min(start + chunk, worker.rows.stop)), 0)
+            sums, z = worker.threads.accumulate_gradients(model, params, grad, x, y, w, ctx, objective, first=True)
             metrics.update(metric_sums, z, y, w, known=(sums.loss, sums.weight))
             total.gradient_and_buffer_sums[...] += grad
             totals += sums.loss, sums.weight, sums.rows
@@ -111,12 +111,12 @@ class Solver:
         direction = history.compute_direction(origin.gradient)
         latest = 0.0, origin
 
-        def evaluate_step_size(step: float) -> LinePoint:
+        def evaluate_step_size(step: float) -> LineSearchTrial:
             nonlocal latest
             latest = step, self._evaluate_objective(origin.params + step * direction)
-            return LinePoint(step, latest[1].value, deterministic_dot(latest[1].gradient, direction))
+            return LineSearchTrial(step, latest[1].value, deterministic_dot(latest[1].gradient, direction))
 
-        start = LinePoint(0.0, origin.value, deterministic_dot(origin.gradient, direction))
+        start = LineSearchTrial(0.0, origin.value, deterministic_dot(origin.gradient, direction))
         with np.errstate(all="ignore"):
             accepted = (
                 search_strong_wolfe(evaluate_step_size, start, self.max_evaluations).step if start.slope < 0 else 0.0
@@ -127,8 +127,8 @@ class Solver:
 
     def _evaluate_objective(self, params: Array) -> _ObjectiveEvaluation:
         layout, part = self.task.model.layout, self.reduce(params)
-        sums = StepVector.over(layout, part.vec)
-        value, gradient = sums.loss / (sums.weight or 1.0), sums.mean().astype(params.dtype)
+        sums = StepVector.wrap_array(layout, part.vec)
+        value, gradient = sums.loss / (sums.weight or 1.0), sums.average_gradient_in_place().astype(params.dtype)
         for segment in layout.trainable_segments if self.l2 else ():
             if len(segment.shape) > 1:
                 weights = params[segment.start : segment.stop]

@@ -108,7 +108,7 @@ class LBFGS(PeerStrategy):
         if self.through == "peers":
             super().train(loop, shards, backend)
             return
-        with loop.fit_context():
+        with loop.manage_fit_lifecycle():
             self.continue_training(loop, shards, backend)
 
     def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
@@ -120,7 +120,7 @@ class LBFGS(PeerStrategy):
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
         with backend.share(loop.task) as task:
-            loop.train(_DriverLbfgsSteps(self, loop, shards, backend, task))
+            loop.run_remaining_epochs(_DriverLbfgsSteps(self, loop, shards, backend, task))
 
     def steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the object that runs L-BFGS iterations on one rank, with gradients summed by allreduce.
@@ -207,7 +207,7 @@ class _DriverLbfgsSteps(Steps):
         self, options: LBFGS, loop: Loop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
         self._run, self._shards, self._backend, self._task = loop.run, shards, backend, task
-        nbytes = 8 * StepVector.length(loop.task.model.layout)
+        nbytes = 8 * StepVector.compute_buffer_length(loop.task.model.layout)
         self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
         self._pace, self._validation_pace = (AdaptiveTimeout(options.network.operation_timeout_s) for _ in range(2))
         self._solver = Solver(

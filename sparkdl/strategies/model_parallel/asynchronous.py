@@ -14,10 +14,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.strategies.model_parallel.channels import ExpectedArray
-from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
+from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, PipelineStageRunner
 from sparkdl.strategies.model_parallel.schedule import PipelinePass
 
-__all__ = ["AsynchronousPasses"]
+__all__ = ["AsyncPipelineRunner"]
 
 TOTALS = ExpectedArray((3,), np.dtype(np.float64))  # loss, weight and row count, sent after the gradients
 IS_LAST = ExpectedArray((1,), np.dtype(np.uint8))  # sent before a minibatch: whether the pipeline drains after it
@@ -28,7 +28,7 @@ class _InFlightMinibatch:
     """An in-flight minibatch, with the number of microbatches that have run forward and backward."""
 
     index: int
-    passes: UpdatePasses
+    passes: MinibatchForwardBackward
     is_last: Future[list[Array]] | None  # None on the first stage
     totals: Future[list[Array]] | None  # None on the last stage
     started: bool = False
@@ -36,7 +36,7 @@ class _InFlightMinibatch:
     back: int = 0
 
 
-class AsynchronousPasses:
+class AsyncPipelineRunner:
     """Runs one stage of an asynchronous pipeline, which starts new minibatches before earlier ones finish.
 
     A stage runs one microbatch ahead per later stage before it waits for a gradient. Minibatches therefore use weights
@@ -44,7 +44,7 @@ class AsynchronousPasses:
     end of an epoch, before a checkpoint and on a stop request.
     """
 
-    def __init__(self, stage: StagePasses, grad: Array, recompute: bool) -> None:
+    def __init__(self, stage: PipelineStageRunner, grad: Array, recompute: bool) -> None:
         self._stage, self._grad, self._recompute = stage, grad, recompute
         self._ahead = stage.division.grid.pipeline - 1 - stage.place.stage
         self._staleness = stage.division.weight_staleness(stage.place.stage)
@@ -52,7 +52,7 @@ class AsynchronousPasses:
         self._in_flight = deque[_InFlightMinibatch]()
         self._first = self._last = 0  # minibatches of the epoch between which the pipeline is not drained
 
-    def run(self, epoch: int, index: int) -> UpdatePasses:
+    def run(self, epoch: int, index: int) -> MinibatchForwardBackward:
         """Run forward and backward passes until the gradient and the loss of minibatch `index` are complete."""
         if not self._in_flight:
             self._first, self._last = index, self._find_next_pipeline_flush_step(index)
@@ -117,7 +117,7 @@ class AsynchronousPasses:
     def _post_receives(self, epoch: int, index: int) -> None:
         links = self._stage.links
         is_last = None if links.outputs_in is None else links.outputs_in.post_receive([IS_LAST])
-        passes = UpdatePasses(self._stage, self._grad, epoch, index, self._recompute)
+        passes = MinibatchForwardBackward(self._stage, self._grad, epoch, index, self._recompute)
         totals = None if links.gradients_in is None else links.gradients_in.post_receive([TOTALS])
         self._in_flight.append(_InFlightMinibatch(index, passes, is_last, totals))
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.backends.base import Endpoint
-from sparkdl.comm import CommError, Metered, Transport
+from sparkdl.comm import CommError, MeteredTransport, Transport
 from sparkdl.distributed.worker.groups import NewGroup
 from sparkdl.strategies.model_parallel.grid import Grid
 
@@ -33,7 +33,7 @@ class StageChannel:
     """An ordered channel to or from one rank, served by a background thread."""
 
     def __init__(self, comm: Transport, peer: int) -> None:
-        self._comm, self._peer = Metered(comm), peer
+        self._comm, self._peer = MeteredTransport(comm), peer
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="sparkdl-channel")
         self._pending: deque[Future[None]] = deque()
 
@@ -117,6 +117,6 @@ class StageChannels(NamedTuple):
                 comm.close()
         return cls(*channels)
 
-    def all(self) -> list[StageChannel]:
+    def list_channels(self) -> list[StageChannel]:
         """List this rank's connections to its adjacent pipeline stages."""
         return [channel for channel in self if channel is not None]

@@ -38,7 +38,7 @@ class ShardedLossResult(NamedTuple):
     weights: Array
 
     @property
-    def rank_metric_inputs(self) -> tuple[float, float, Array, Array]:
+    def top_k_metric_inputs(self) -> tuple[float, float, Array, Array]:
         """The inputs for loss and top-k accuracy: (loss sum, weight sum, true-class positions, sample weights)."""
         return self.loss, self.weight, self.ranks, self.weights
 

@@ -41,12 +41,12 @@ class StageCompression:
         self._leftover: Array | None = None  # restored residual of parameters that are no longer replicated
         self._restore_compressor_state(context)
 
-    def mean(self, sums: StepVector, step: int) -> Array:
+    def average_gradients(self, sums: StepVector, step: int) -> Array:
         """Compute the mean gradient over all ranks, with compression.
 
         After a restart with a different worker layout, the saved error-feedback residual is added once.
         """
-        mean = self._sum.mean(sums, step)
+        mean = self._sum.average_gradients(sums, step)
         if self._leftover is not None and sums.weight > 0 and is_finite(mean):
             mean += self._leftover
             self._leftover = None

@@ -66,22 +66,22 @@ class Partitioning:
         for at in range(stage, len(self._stage_boundaries) - 1, self.grid.pipeline):
             children = self._top_level_layers[self._stage_boundaries[at] : self._stage_boundaries[at + 1]]
             splitter = TensorParallelBuilder(number, self.grid.tensor)
-            splitter.add(children, self._sharded_layer_names)
+            splitter.add_layers(children, self._sharded_layer_names)
             sliced = (
                 at + 2 == len(self._stage_boundaries) and splitter.is_output_sharded and self._supports_sharded_logits
             )
             if not sliced:
-                splitter.finish("output")
+                splitter.gather_sharded_output("output")
             chunks.append((LayerRange(tuple(splitter.named)), children[0].in_shape))
             slices |= splitter.slices
         return Stage(tuple(chunks), self.task.model, slices, sliced)
 
     @property
-    def counted(self) -> dict[str, float]:
+    def flops_by_layer(self) -> dict[str, float]:
         """Forward FLOPs per sample, by layer name."""
         return {child.name: cost.work for child, cost in zip(self._top_level_layers, self._layer_costs, strict=True)}
 
-    def loads(self, seconds: Mapping[str, float]) -> tuple[float, ...]:
+    def sum_layer_times_by_stage(self, seconds: Mapping[str, float]) -> tuple[float, ...]:
         """Sum per-layer times into per-stage times."""
         each = [seconds.get(child.name, 0.0) for child in self._top_level_layers]
         parts = [sum(each[start:stop]) for start, stop in pairwise(self._stage_boundaries)]
@@ -117,7 +117,7 @@ class Partitioning:
         """Number of microbatches per replica and optimizer step."""
         return self.choose_microbatch_count(self._batch_rows_per_worker) * self.task.training.accumulate
 
-    def parts(self) -> StatePartitioning:
+    def build_state_partitioning(self) -> StatePartitioning:
         """Return the mapping from ranks to the parameters that they hold."""
         whole, grid = self.task.model.layout, self.grid
         held = [self.build_stage(s, t) for s in range(grid.pipeline) for t in range(grid.tensor)]
@@ -254,7 +254,7 @@ class Partitioning:
 
     def _estimate_stage_bytes(self, stage: int, start: int, stop: int) -> float:
         """Estimate the bytes of weights, gradients, optimizer state and activations of layers start..stop."""
-        return self._memory_model.of(
+        return self._memory_model.estimate_stage_bytes(
             start, stop, self._stage_memory_footprints[stage % self.grid.pipeline], self.chunks
         )
 

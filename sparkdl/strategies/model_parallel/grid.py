@@ -36,7 +36,7 @@ class Grid:
         check_fields(self)
 
     @classmethod
-    def over(cls, workers: int, pipeline: int, tensor: int) -> Grid:
+    def from_worker_count(cls, workers: int, pipeline: int, tensor: int) -> Grid:
         """Build the grid for `workers` ranks; raise ConfigError unless pipeline * tensor divides that number."""
         model = pipeline * tensor
         if workers < 1 or workers % model:
@@ -73,7 +73,7 @@ class Grid:
         d, s, _ = self.get_coordinates(rank)
         return tuple(self.rank(d, s, t) for t in range(self.tensor))
 
-    def reader(self, rank: int) -> int:
+    def get_data_loading_rank(self, rank: int) -> int:
         """Return the rank in the first pipeline stage that loads the samples which `rank` later processes."""
         d, _, t = self.get_coordinates(rank)
         return self.rank(d, 0, t)
@@ -83,11 +83,11 @@ class Grid:
         s = self.get_coordinates(rank).stage
         return tuple(self.rank(d, s, t) for d in range(self.data) for t in range(self.tensor))
 
-    def placement(self) -> Placement:
+    def assign_data_shards(self) -> Placement:
         """Assign one data shard to each first-stage rank."""
         parts, shard_ids = 0, list[int | None]()
         for rank in range(self.size):
-            reads = self.reader(rank) == rank
+            reads = self.get_data_loading_rank(rank) == rank
             shard_ids.append(parts if reads else None)
             parts += reads
         return Placement(tuple(shard_ids))

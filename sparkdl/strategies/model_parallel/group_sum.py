@@ -45,7 +45,7 @@ class GroupGradientReducer:
     def sum_over_ranks(self, vec: Array) -> None:
         """Complete the allreduce of the gradients and non-trainable buffers in `vec`, in place."""
         if self._buckets is not None:
-            self._buckets.finish()
+            self._buckets.flush_and_wait()
         elif self._gradient.stop == self._buffers.start:
             self.reducer.allreduce(vec[self._gradient.start : self._buffers.stop])
         else:

@@ -36,25 +36,25 @@ class Microbatches:
     def __init__(self, task: FitSpec, grid: Grid, rank: int, cut: Callable[[int], int]) -> None:
         """Store the configuration. `cut` is a function from a worker's row count to its number of microbatches."""
         self._cut, self._own = cut, grid.get_coordinates(rank).slice
-        self._readers = [grid.reader(r) for r in grid.get_tensor_parallel_ranks(rank)]
+        self._readers = [grid.get_data_loading_rank(r) for r in grid.get_tensor_parallel_ranks(rank)]
         self._parts = [ShardBatchIndex(task, reader) for reader in self._readers]
         self._valid = [task.info.valid_counts[reader] for reader in self._readers]
         self.rows = self._parts[self._own]
 
-    def of(self, epoch: int, step: int) -> list[Microbatch]:
+    def list_for_step(self, epoch: int, step: int) -> list[Microbatch]:
         """List the microbatches of a step. A microbatch may be empty on this rank, but not on all ranks."""
         microbatches: list[Microbatch] = []
-        for minibatch in zip(*(part.of(epoch, step) for part in self._parts), strict=True):
+        for minibatch in zip(*(part.get_minibatch_indices(epoch, step) for part in self._parts), strict=True):
             if most := max(map(len, minibatch)):
                 pieces = [np.array_split(index, self._cut(most)) for index in minibatch]
                 counts = [tuple(map(len, each)) for each in zip(*pieces, strict=True)]
                 microbatches += map(Microbatch, pieces[self._own], counts)
         return microbatches
 
-    def valid(self, most: int) -> list[tuple[int, ...]]:
+    def list_validation_batch_sizes(self, most: int) -> list[tuple[int, ...]]:
         """Split the validation data into batches, and list each batch's row count per rank (up to `most`)."""
         return [tuple(max(0, min(most, n - at)) for n in self._valid) for at in range(0, max(self._valid), most)]
 
-    def count(self, counts: tuple[int, ...]) -> int:
+    def get_local_sample_count(self, counts: tuple[int, ...]) -> int:
         """Select this rank's entry from per-rank row counts."""
         return counts[self._own]

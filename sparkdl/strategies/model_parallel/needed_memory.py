@@ -44,7 +44,7 @@ class MemoryEstimator:
     parameters: Sequence[float]
     remembered: Sequence[float]
 
-    def of(self, start: int, stop: int, kept: StageFootprint, chunks: int = 1) -> float:
+    def estimate_stage_bytes(self, start: int, stop: int, kept: StageFootprint, chunks: int = 1) -> float:
         """Estimate the bytes that a pipeline stage needs to train the layers with indices [start, stop).
 
         With an interleaved schedule, the stage is assumed to hold `chunks` layer ranges of this size.

@@ -27,7 +27,7 @@ from sparkdl.strategies.model_parallel.stage import Stage
 from sparkdl.train import Profile
 from sparkdl.train.step.gradient import DROPOUT
 
-__all__ = ["StagePasses", "UpdatePasses"]
+__all__ = ["MinibatchForwardBackward", "PipelineStageRunner"]
 
 Batch = tuple[Array, Array, Array | None]
 
@@ -40,7 +40,7 @@ class _SavedForBackward(NamedTuple):
     dz: Array | None  # set on the last stage only
 
 
-class StagePasses:
+class PipelineStageRunner:
     """Moves microbatches through one pipeline stage.
 
     The first stage reads the rows. Targets and sample weights are forwarded with the activations.
@@ -60,7 +60,7 @@ class StagePasses:
     ) -> None:
         grid, rank = division.grid, context.comm.rank
         self.division, self.context, self.links = division, context, links
-        self.place, self.reader = grid.get_coordinates(rank), grid.reader(rank)
+        self.place, self.reader = grid.get_coordinates(rank), grid.get_data_loading_rank(rank)
         self.stage, self._ready = stage, ready
         self.microbatches = Microbatches(context.task, grid, rank, division.choose_microbatch_count)
         self.waited_s = self.data_s = 0.0
@@ -82,7 +82,7 @@ class StagePasses:
         """Total seconds spent in tensor-parallel communication."""
         return 0.0 if self.sharing is None else self.sharing.seconds
 
-    def order(self, name: str, microbatches: int) -> list[PipelinePass]:
+    def list_scheduled_passes(self, name: str, microbatches: int) -> list[PipelinePass]:
         """List this rank's forward and backward passes in the order of the named pipeline schedule."""
         division = self.division
         return PIPELINE_SCHEDULES[name](self.place.stage, division.grid.pipeline, microbatches, division.chunks)
@@ -95,28 +95,28 @@ class StagePasses:
         """Return whether a forward or backward pass includes the network's last layer, which feeds the loss."""
         return self.place.stage + 1 == self.division.grid.pipeline and work.chunk + 1 == self.division.chunks
 
-    def exchange(self, counts: Sequence[int], last: bool = False) -> CommunicationHooks:
+    def build_communication_hooks(self, counts: Sequence[int], last: bool = False) -> CommunicationHooks:
         """Build the callbacks through which layers communicate with other ranks while processing a microbatch.
 
         `counts` holds each tensor-parallel rank's number of samples. `last` marks the step's final backward pass, in
         which finished gradients can already be allreduced.
         """
         if self.sharing is not None:
-            self.sharing.begin(counts)
+            self.sharing.begin_microbatch(counts)
         return CommunicationHooks(ready=self._ready if last else None, rows=self.sharing)
 
     def evaluate(self) -> Array:
         """Compute validation metric sums on the last stage; other stages return zeros."""
         task, params = self.context.task, self.context.run.params
-        sums, most = task.metrics.zeros(), task.model.inference_chunk_rows(params.dtype)
-        pieces = self.microbatches.valid(most)
-        order = [work for work in self.order("gpipe", len(pieces)) if work.kind == "forward"]
+        sums, most = task.metrics.create_accumulator(), task.model.inference_chunk_rows(params.dtype)
+        pieces = self.microbatches.list_validation_batch_sizes(most)
+        order = [work for work in self.list_scheduled_passes("gpipe", len(pieces)) if work.kind == "forward"]
         with np.errstate(all="ignore"):
             for work, (x, y, w) in zip(order, self._iter_validation_batches(order, pieces, most), strict=True):
-                ctx = Ctx(keep=False, exchange=self.exchange(pieces[work.microbatch]))
+                ctx = Ctx(keep=False, exchange=self.build_communication_hooks(pieces[work.microbatch]))
                 z = self.stage.forward(params, work.chunk, x, ctx)[0]
                 if self.is_last_chunk(work) and self.classes is not None:
-                    task.metrics.update_ranks(sums, *self.classes(z, y, w).rank_metric_inputs)
+                    task.metrics.update_ranks(sums, *self.classes(z, y, w).top_k_metric_inputs)
                 elif self.is_last_chunk(work):
                     task.metrics.update(sums, z, y, w)
                 else:
@@ -152,7 +152,7 @@ class StagePasses:
     def flush(self) -> None:
         """Wait for all pending sends."""
         started = time.perf_counter()
-        for channel in self.links.all():
+        for channel in self.links.list_channels():
             channel.flush()
         self.waited_s += time.perf_counter() - started
 
@@ -165,8 +165,8 @@ class StagePasses:
         self, order: Sequence[PipelinePass], batch_sizes: Sequence[tuple[int, ...]], max_rows: int
     ) -> Iterator[Batch]:
         worker, model, dtype = self.context.worker, self.context.task.model, self.context.run.params.dtype
-        counts = [self.microbatches.count(piece) for piece in batch_sizes]
-        read = worker.reader.valid_chunks(max_rows)
+        counts = [self.microbatches.get_local_sample_count(piece) for piece in batch_sizes]
+        read = worker.reader.iter_validation_batches(max_rows)
         rest = (
             self.post_activation_receive(work, counts[work.microbatch])
             for work in order
@@ -183,7 +183,7 @@ class StagePasses:
                 yield message[0], message[1], message[2] if len(message) > 2 else None
 
 
-class UpdatePasses:
+class MinibatchForwardBackward:
     """Runs all forward and backward passes of one training step through this rank's layers.
 
     Gradients are summed into `grad`. On the last stage, `loss`, `weight` (the total sample weight), `rows` and
@@ -191,17 +191,17 @@ class UpdatePasses:
     next pass uses.
     """
 
-    def __init__(self, stage: StagePasses, grad: Array, epoch: int, step: int, recompute: bool) -> None:
+    def __init__(self, stage: PipelineStageRunner, grad: Array, epoch: int, step: int, recompute: bool) -> None:
         task = stage.context.task
         self._stage, self._grad, self._recompute, self._at = stage, grad, recompute, (epoch, step)
         self._saved, self._started = (
             dict[tuple[int, int], _SavedForBackward](),
             set[int](),
         )  # chunks that have gradients
-        self.loss, self.weight, self.rows, self.metrics = 0.0, 0.0, 0, task.metrics.zeros()
+        self.loss, self.weight, self.rows, self.metrics = 0.0, 0.0, 0, task.metrics.create_accumulator()
         self.profile, self.params = Profile() if task.training.profile else None, stage.context.run.params
-        self._microbatches = stage.microbatches.of(epoch, step)
-        self._order = stage.order(stage.division.schedule, len(self._microbatches))
+        self._microbatches = stage.microbatches.list_for_step(epoch, step)
+        self._order = stage.list_scheduled_passes(stage.division.schedule, len(self._microbatches))
         self._inputs, self._gradients = deque[Future[list[Array]]](), deque[Future[list[Array]]]()
         for work in self._order:
             rows = len(self._microbatches[work.microbatch].places)
@@ -252,7 +252,7 @@ class UpdatePasses:
         if classes is not None:
             with ctx.span("loss"):
                 result = classes(z, y, w)
-            task.metrics.update_ranks(self.metrics, *result.rank_metric_inputs)
+            task.metrics.update_ranks(self.metrics, *result.top_k_metric_inputs)
             self.loss, self.weight, self.rows = self.loss + result.loss, self.weight + result.weight, self.rows + len(y)
             return result.dz
         mixed = self._stage.microbatches.rows.draw_mixup_coefficients(
@@ -290,7 +290,7 @@ class UpdatePasses:
             return message[0], message[1], message[2] if len(message) > 2 else None
         started = time.perf_counter()
         with ctx.span("data"):
-            x, y, w, _ = worker.batch(self._microbatches[work.microbatch].places, self._at[0])
+            x, y, w, _ = worker.load_training_batch(self._microbatches[work.microbatch].places, self._at[0])
         stage.data_s += time.perf_counter() - started
         return stage.context.task.model.cast_input(x, stage.context.run.params.dtype), y, w
 
@@ -299,5 +299,5 @@ class UpdatePasses:
         place = work.chunk * stage.division.grid.pipeline + stage.place.stage
         seeds = (stage.context.task.training.seed, DROPOUT, *self._at, stage.reader, i, place)
         last = work.kind == "backward" and i + 1 == len(self._microbatches)  # the chunk's last backward pass
-        exchange = stage.exchange(self._microbatches[i].counts, last)
+        exchange = stage.build_communication_hooks(self._microbatches[i].counts, last)
         return Ctx(True, np.random.default_rng(seeds), self.profile, exchange=exchange, dx=place > 0)

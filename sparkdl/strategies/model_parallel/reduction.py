@@ -22,10 +22,10 @@ from sparkdl.strategies.model_parallel.grid import Grid
 from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer
 from sparkdl.train import StepVector
 
-__all__ = ["StageReduction"]
+__all__ = ["StageGradientReducer"]
 
 
-class StageReduction:
+class StageGradientReducer:
     """Allreduces the gradients of one pipeline stage.
 
     Gradients of tensor-parallel parameters are summed over the data-parallel replicas. Other gradients are summed over
@@ -45,15 +45,15 @@ class StageReduction:
         grid, dtype = division.grid, context.run.params.dtype
         replica, number, own = grid.get_coordinates(context.comm.rank)
         stages = [division.build_stage(number, t) for t in range(grid.tensor)]
-        layout, parts = stages[own].layout, stages[own].parts
+        layout, parts = stages[own].layout, stages[own].replicated_and_sharded_tensors
         compresses = compressor != Uncompressed()
         self._size = BucketSizeTuner(0 if compresses or grid.data * grid.tensor == 1 else bucket_mb, context, together)
         shared = zip(_create_gradient_process_groups(grid, context, self._size.may_overlap), parts, strict=False)
         self._groups = [GroupGradientReducer(context, ranks, comm, part) for (ranks, comm), part in shared if part]
 
-        length = max(StepVector.length(stage.layout) for stage in stages)  # shared buffers must be equal
+        length = max(StepVector.compute_buffer_length(stage.layout) for stage in stages)  # shared buffers must be equal
         values = self._groups[0].reducer.zeros(length, dtype) if self._groups else np.zeros(length, dtype)
-        self.sums = StepVector.over(layout, values[: StepVector.length(layout)])
+        self.sums = StepVector.wrap_array(layout, values[: StepVector.compute_buffer_length(layout)])
         self._compression: StageCompression | None = None
         if compresses:
             self._compression = StageCompression(compressor, self._groups, layout.num_trainable, context)
@@ -86,7 +86,7 @@ class StageReduction:
         if spoilt:
             self.sums.gradient.fill(np.nan)
             return self.sums.gradient
-        return self._compression.mean(self.sums, step)
+        return self._compression.average_gradients(self.sums, step)
 
     def record_step_time(self, seconds: float) -> None:
         """Record a step time for bucket size tuning. All ranks must call this."""

@@ -26,7 +26,7 @@ class TensorParallelExchange:
         self._comm, self._ends = comm, (0,) * (comm.size + 1)
         self.seconds = 0.0
 
-    def begin(self, counts: Sequence[int]) -> None:
+    def begin_microbatch(self, counts: Sequence[int]) -> None:
         """Start a microbatch with the given number of rows on each worker."""
         self._ends = (0, *accumulate(counts))
 
@@ -39,7 +39,7 @@ class TensorParallelExchange:
         self.seconds += time.perf_counter() - started
         return whole
 
-    def sum_rows(self, terms: Array) -> Array:
+    def reduce_scatter_samples(self, terms: Array) -> Array:
         """Sum `terms` over the tensor-parallel workers and return this worker's samples (a reduce-scatter).
 
         The input covers all N samples, shape (N, ...), and is overwritten. The output has shape (n, ...).
@@ -65,7 +65,7 @@ class TensorParallelExchange:
         """Return this worker's shard of `width` features."""
         return self._list_feature_shards(width)[self._comm.rank]
 
-    def to_rows(self, y: Array, width: int) -> Array:
+    def reshard_by_sample(self, y: Array, width: int) -> Array:
         """Reshard activations from a split by feature to a split by sample, with an all-to-all.
 
         k features of all N samples (N, ..., k) -> all features of this worker's n samples (n, ..., width).
@@ -78,7 +78,7 @@ class TensorParallelExchange:
         )
         return whole
 
-    def to_slices(self, y: Array) -> Array:
+    def reshard_by_feature(self, y: Array) -> Array:
         """Reshard activations from a split by sample to a split by feature, with an all-to-all.
 
         All K features of this worker's n samples (n, ..., K) -> k features of all N samples (N, ..., k).

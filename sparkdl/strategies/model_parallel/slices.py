@@ -56,7 +56,7 @@ class ColumnParallel(Layer):
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
         assert ctx.exchange.rows is not None
         dx = self.layer.backward(p, cache, dy, g, ctx)
-        return ctx.exchange.rows.sum_rows(dx) if ctx.dx else dy
+        return ctx.exchange.rows.reduce_scatter_samples(dx) if ctx.dx else dy
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class RowParallel(Layer):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         assert ctx.exchange.rows is not None
         terms, cache = self.layer.forward(p, x, ctx)
-        y = ctx.exchange.rows.sum_rows(terms)
+        y = ctx.exchange.rows.reduce_scatter_samples(terms)
         if self.bias:
             y += p["b"]
         return y, cache
@@ -107,11 +107,11 @@ class GatherFeatures(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         assert ctx.exchange.rows is not None
-        return ctx.exchange.rows.to_rows(x, self.width), None
+        return ctx.exchange.rows.reshard_by_sample(x, self.width), None
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
         assert ctx.exchange.rows is not None
-        return ctx.exchange.rows.to_slices(dy)
+        return ctx.exchange.rows.reshard_by_feature(dy)
 
 
 class _AttentionBackwardCache(NamedTuple):
@@ -150,7 +150,7 @@ class HeadParallelAttention(Layer):
         assert ctx.exchange.rows is not None
         steps = None if keep is None else ctx.exchange.rows.gather(keep.astype(np.uint8)).astype(bool)
         terms, cache = self._local_attention.attend(_drop_output_bias(p), ctx.exchange.rows.gather(x), steps, ctx)
-        y = ctx.exchange.rows.sum_rows(terms)
+        y = ctx.exchange.rows.reduce_scatter_samples(terms)
         if self.whole.bias:
             y += p["bo"]
         return y, _AttentionBackwardCache(cache, keep)
@@ -160,7 +160,7 @@ class HeadParallelAttention(Layer):
         if self.whole.bias:
             g["bo"] += fill_masked_steps(dy, cache.keep, 0).sum(axis=(0, 1))
         dx = self._local_attention.backward(_drop_output_bias(p), cache.inner, ctx.exchange.rows.gather(dy), g, ctx)
-        return ctx.exchange.rows.sum_rows(dx) if ctx.dx else dy
+        return ctx.exchange.rows.reduce_scatter_samples(dx) if ctx.dx else dy
 
     @property
     def _local_attention(self) -> MultiHeadAttention:

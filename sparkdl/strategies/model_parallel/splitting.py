@@ -100,7 +100,7 @@ class TensorParallelBuilder:
     slices: dict[str, ParameterSlice] = field(default_factory=dict)
     _width: int = 0  # full width of the currently sharded features, or 0 if they are not sharded
 
-    def add(self, children: Iterable[Child], names: frozenset[str]) -> None:
+    def add_layers(self, children: Iterable[Child], names: frozenset[str]) -> None:
         """Append layers, sharding those listed in `names`."""
         for name, layer, in_shape in children:
             widens = name in names and layer.out_shape(in_shape)[-1] > self._width
@@ -112,7 +112,7 @@ class TensorParallelBuilder:
                     name, layer.specs(in_shape), (..., self._get_local_shard_slice(self._width))
                 )
             else:
-                self.finish(name)
+                self.gather_sharded_output(name)
                 if name not in names:
                     self.named.append((name, layer))
                 elif isinstance(layer, HEADS):
@@ -125,7 +125,7 @@ class TensorParallelBuilder:
         """Whether the output of the last appended layer is sharded by feature."""
         return self._width > 0
 
-    def finish(self, name: str) -> None:
+    def gather_sharded_output(self, name: str) -> None:
         """Append a layer that gathers sharded features, if needed, before the layer called `name`."""
         if self._width:
             self.named.append((f"{name} input", GatherFeatures(self._width)))
@@ -147,12 +147,12 @@ class TensorParallelBuilder:
     def _add_head_parallel_attention(self, name: str, layer: Layer, in_shape: Shape) -> None:
         width = in_shape[1]
         if isinstance(layer, TransformerBlock):
-            parts = layer.parts(width)
+            parts = layer.build_sublayers(width)
             inner = TensorParallelBuilder(self.number, self.count, f"{self.prefix}{name}/")
             inner._add_head_parallel_attention("attention", parts["attention"], in_shape)
             mlp = TensorParallelBuilder(self.number, self.count, f"{self.prefix}{name}/mlp/")
-            mlp.add(parts["mlp"].children(in_shape), frozenset({"dense_0"}))
-            mlp.finish("mlp")
+            mlp.add_layers(parts["mlp"].children(in_shape), frozenset({"dense_0"}))
+            mlp.gather_sharded_output("mlp")
             parts |= {"attention": inner.named[0][1], "mlp": LayerRange(tuple(mlp.named))}
             self.named.append((name, TensorParallelBlock(layer, tuple(parts.items()))))
             self.slices |= inner.slices | mlp.slices

@@ -12,7 +12,7 @@ from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.nn import Container, Ctx, Grads, Layer, Layout, Model, Params
 from sparkdl.nn.containers.sequential import Child, FusedLayerChain, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
-from sparkdl.nn.layout import Constants, Segment
+from sparkdl.nn.layout import FrozenParameters, Segment
 
 __all__ = ["LayerRange", "Stage"]
 
@@ -71,11 +71,11 @@ class Stage:
         known: Mapping[str, Array] = self.model.constants or {}
         frozen = {name: known[name] for name in specs if name in known}
         for name in frozen.keys() & self.slices.keys():
-            frozen[name] = self.slices[name].of(frozen[name]).reshape(specs[name].shape)
-        return Layout(specs, Constants(frozen))
+            frozen[name] = self.slices[name].slice_tensor(frozen[name]).reshape(specs[name].shape)
+        return Layout(specs, FrozenParameters(frozen))
 
     @property
-    def parts(self) -> tuple[list[Segment], list[Segment]]:
+    def replicated_and_sharded_tensors(self) -> tuple[list[Segment], list[Segment]]:
         """Two lists of tensor locations in the flat parameter vector: replicated tensors, then sharded tensors."""
         segments = self.layout.segments
         return [s for s in segments if s.name not in self.slices], [s for s in segments if s.name in self.slices]
@@ -91,7 +91,7 @@ class Stage:
 
     def forward(self, params: Array, chunk: int, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         """Run one of this stage's layer ranges forward. Return the output and the values saved for backward."""
-        return run_forward(self.chunks[chunk][0], self.layout.tree(params), x, ctx)
+        return run_forward(self.chunks[chunk][0], self.layout.view_by_layer(params), x, ctx)
 
     def backward(self, params: Array, chunk: int, cache: Any, dy: Array, grad: Array, ctx: Ctx, first: bool) -> Array:
         """Backpropagate through one of this stage's layer ranges, and return the gradient of its input.
@@ -99,8 +99,8 @@ class Stage:
         Parameter gradients are added to `grad` in place, or overwrite the previous values if `first` is true.
         """
         net = self.chunks[chunk][0]
-        tree = self.layout.tree(grad)
+        tree = self.layout.view_by_layer(grad)
         g = Gradients({name: tree[name] for name, _ in net.named if name in tree}, fresh=first)
-        dx = run_backward(net, self.layout.tree(params), cache, dy, g, ctx)
+        dx = run_backward(net, self.layout.view_by_layer(params), cache, dy, g, ctx)
         zero_untouched_gradients(g)
         return dx

@@ -11,7 +11,7 @@ from typing import Literal
 import numpy as np
 
 from sparkdl.backends.base import Backend, Shards, Slots
-from sparkdl.comm.compress import Compressor, Uncompressed, break_even
+from sparkdl.comm.compress import Compressor, Uncompressed, estimate_compression_traffic
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.overlap import MIB
@@ -141,7 +141,7 @@ class ModelParallel(PeerStrategy):
         Raises:
             ConfigError: If the worker count is not a multiple of `pipeline * tensor`.
         """
-        return self._build_process_grid(workers).placement()
+        return self._build_process_grid(workers).assign_data_shards()
 
     def check(self, task: FitSpec, workers: int) -> None:
         """Raise ConfigError unless the network can be partitioned within the memory limit.
@@ -168,7 +168,7 @@ class ModelParallel(PeerStrategy):
         Returns:
             The parameters that each rank stores, if the model is split across ranks.
         """
-        return self._partition_model(task, workers).parts()
+        return self._partition_model(task, workers).build_state_partitioning()
 
     def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
         """Train the partitioned model, first choosing the number of stages if `pipeline="auto"`.
@@ -219,7 +219,7 @@ class ModelParallel(PeerStrategy):
                 workers % (stages * self.tensor) == 0
                 and (partitioning := strategy._partition_model(task, workers)).fits_in_memory
             ):
-                mode = strategy._build_simulated_pipeline(partitioning, workers, rows, partitioning.counted)
+                mode = strategy._build_simulated_pipeline(partitioning, workers, rows, partitioning.flops_by_layer)
                 by_step_time.setdefault(
                     estimate_step_seconds(partitioning, mode), replace(strategy, cuts=partitioning.stage_start_layers)
                 )
@@ -275,7 +275,8 @@ class ModelParallel(PeerStrategy):
     ) -> SimulatedMode:
         task, mode = partitioning.task, self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
-        count, loads = partitioning.microbatches_per_update, partitioning.loads(seconds) if seconds else ()
+        count = partitioning.microbatches_per_update
+        loads = partitioning.sum_layer_times_by_stage(seconds) if seconds else ()
         message_bytes = (
             partitioning.max_boundary_activation_size
             * rows
@@ -297,10 +298,12 @@ class ModelParallel(PeerStrategy):
             )
         itemsize = np.dtype(training.dtype).itemsize
         for stage in map(partitioning.build_stage, range(grid.pipeline)):
-            for part, ranks in zip(stage.parts, (grid.data * grid.tensor, grid.data), strict=True):
+            for part, ranks in zip(
+                stage.replicated_and_sharded_tensors, (grid.data * grid.tensor, grid.data), strict=True
+            ):
                 trainable = rebase_segments([s for s in part if s.trainable])
                 size = trainable[-1].stop if trainable else 0
-                if warning := break_even(self.compressor, size, itemsize, ranks, trainable).warning:
+                if warning := estimate_compression_traffic(self.compressor, size, itemsize, ranks, trainable).warning:
                     log.warning("strategy.compressor: %s", warning)
                     return
 
@@ -322,7 +325,7 @@ class ModelParallel(PeerStrategy):
         )
 
     def _build_process_grid(self, workers: int) -> Grid:
-        return Grid.over(workers, self.stages, self.tensor)
+        return Grid.from_worker_count(workers, self.stages, self.tensor)
 
     def _partition_model(self, task: FitSpec, workers: int) -> Partitioning:
         partitioning = Partitioning(

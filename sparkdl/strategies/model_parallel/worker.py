@@ -13,11 +13,11 @@ from sparkdl.comm import Transport, recursive_doubling_allreduce
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.strategies.model_parallel.asynchronous import AsynchronousPasses
+from sparkdl.strategies.model_parallel.asynchronous import AsyncPipelineRunner
 from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Partitioning
-from sparkdl.strategies.model_parallel.passes import StagePasses, UpdatePasses
-from sparkdl.strategies.model_parallel.reduction import StageReduction
+from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, PipelineStageRunner
+from sparkdl.strategies.model_parallel.reduction import StageGradientReducer
 from sparkdl.train import Step, apply_update
 from sparkdl.train.update import ParameterShard
 
@@ -48,16 +48,16 @@ class ModelParallelSteps(WorkerSteps):
         self._sync_group: Transport = (
             Subgroup(context.comm, grid.get_stage_ranks(rank)) if division.asynchronous else context.comm
         )
-        self._reduction = StageReduction(division, context, self._sync_group, bucket_mb, compressor)
+        self._reduction = StageGradientReducer(division, context, self._sync_group, bucket_mb, compressor)
         context.own = {}  # free the restored compressor state of the whole stage
         self._sums = self._reduction.sums
         self._own = ParameterShard(
             slice(0, self._sums.trainable), stage.layout.trainable_segments, self._compute_global_gradient_norm
         )
         links = StageChannels.connect(grid, rank, context.new_group, ring=division.chunks > 1)
-        self._passes = StagePasses(division, stage, context, links, self._reduction.mark_gradients_ready)
+        self._passes = PipelineStageRunner(division, stage, context, links, self._reduction.mark_gradients_ready)
         self._async_passes = (
-            AsynchronousPasses(self._passes, self._sums.gradient_and_buffer_sums, recompute)
+            AsyncPipelineRunner(self._passes, self._sums.gradient_and_buffer_sums, recompute)
             if division.asynchronous
             else None
         )
@@ -71,7 +71,7 @@ class ModelParallelSteps(WorkerSteps):
         passes.waited_s = passes.data_s = 0.0
         shared_s = passes.tensor_parallel_seconds
         if self._async_passes is None:
-            update = UpdatePasses(passes, sums.gradient_and_buffer_sums, epoch, index, self._recompute)
+            update = MinibatchForwardBackward(passes, sums.gradient_and_buffer_sums, epoch, index, self._recompute)
             update.run()
         else:
             update = self._async_passes.run(epoch, index)
@@ -115,7 +115,7 @@ class ModelParallelSteps(WorkerSteps):
         return record
 
     def close(self, error: BaseException | None = None) -> None:
-        for channel in self._passes.links.all():
+        for channel in self._passes.links.list_channels():
             channel.close(error)
         self._reduction.close()
 

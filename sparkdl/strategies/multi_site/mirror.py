@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import CommError, Transport, allreduce
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.weights import WeightSlice
 
 TAG = 0
@@ -46,7 +46,7 @@ class CrossSiteWeightShard(WeightSlice):
 
     def __init__(self, shard: WeightSlice, mirrors: Transport, share: float, threshold: float, staleness: int) -> None:
         super().__init__(shard.params, shard.buffers, shard.slots, shard.update)
-        self.mirrors, self.epoch = Metered(mirrors), 1
+        self.mirrors, self.epoch = MeteredTransport(mirrors), 1
         self._share, self._threshold, self._staleness = share, threshold, staleness
         self._peers = [site for site in range(mirrors.size) if site != mirrors.rank]
         self._pending, self._in_flight = np.zeros_like(shard.params), 0

@@ -140,13 +140,13 @@ class _MultiSiteTrainer(WorkerSteps):
         group = self._server_group
         if self._synchronized_at != group.pusher.clock:
             self._synchronized_at = group.pusher.clock
-            group.pull_all()
+            group.pull_all_weights()
             barrier(group.comm)  # the site's servers are idle from here
             if self._mirror is not None and group.node.shard is not None:
                 self._mirror.synchronize()
                 group.node.shard.discard_snapshot()
             barrier(group.comm)
-            group.pull_all()
+            group.pull_all_weights()
         return self.context.run.params
 
     def optimizer_state(self) -> Mapping[str, Array]:

@@ -54,7 +54,7 @@ class ParameterServerGroup:
         self.node = ServerNode(self._settings, self._context, group)
         self.pusher = GradientPusher(self._settings, self._context, self.node, group, gradient=gradient)
 
-    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Pull weights within the staleness bound, compute the gradient of one minibatch and push it."""
         self._context.spent_s = self._outer.spent_s  # replaced after every epoch
         clock, bound, started = self.pusher.clock, self._settings.lead, time.perf_counter()
@@ -64,17 +64,17 @@ class ParameterServerGroup:
 
     def step(self, steps: WorkerSteps, epoch: int, index: int) -> Step:
         """Run one training step on every rank of the job, and periodically check for stop requests."""
-        part, sums = self.update(epoch, index)
+        part, sums = self.train_minibatch(epoch, index)
         if self._context.run.step % STOP_CHECK_STEPS == 0:
             steps.sync_stop_decision()
         return Step(sums._replace(rows=self._context.task.rows_in_update(index)), part.metrics, part.profile)
 
-    def pull_all(self) -> Array:
+    def pull_all_weights(self) -> Array:
         """Pull the weights once the servers have applied all gradients. All ranks of the group must call this."""
         progress = np.array([self.pusher.clock])
         if self._settings.lead is None:
             allreduce(self.comm, progress, algorithm="tree")
-        return self.node.pull_all(self.pusher.clock, int(progress[0]), None)
+        return self.node.pull_all_weights(self.pusher.clock, int(progress[0]), None)
 
 
 def _create_subgroup_factory(new_group: NewGroup, rank_groups: Sequence[Sequence[int]], index: int) -> NewGroup:

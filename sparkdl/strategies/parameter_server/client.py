@@ -12,9 +12,9 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
-from sparkdl.comm.compress import Compressor, Forgetful, Uncompressed, create_message_rng
+from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.factors import GradientFactors
 from sparkdl.train import WorkingSet
 
@@ -69,7 +69,7 @@ class Request(NamedTuple):
     stop_request: int = 0
     nbytes: int = 0
 
-    def array(self) -> Array:
+    def to_array(self) -> Array:
         return np.array(self, np.int64)
 
 
@@ -82,14 +82,14 @@ class PullReply(NamedTuple):
 
 def uses_error_feedback(compressor: Compressor) -> bool:
     """Return whether a compressor uses error feedback."""
-    return compressor.memory != Forgetful()
+    return compressor.memory != NoErrorFeedback()
 
 
 class ServerClient(ABC):
     """A worker's connection to all parameter servers, which are the `count` consecutive ranks from `first`."""
 
     def __init__(self, transport: Transport, first: int, count: int) -> None:
-        self.meter = Metered(transport)
+        self.meter = MeteredTransport(transport)
         self._ranks = range(first, first + count)
         self._sequence = 0
 
@@ -109,7 +109,7 @@ class ServerClient(ABC):
         Block until every server has completed `need` steps (updates, if fully asynchronous). `clock` is this worker's
         push count, and `begins` says whether the worker starts a training step next.
         """
-        request = Request(RequestKind.PULL, clock=clock, need=need, begins=begins, stop_request=stop_request).array()
+        request = Request(RequestKind.PULL, clock=clock, need=need, begins=begins, stop_request=stop_request).to_array()
         pending = [self.meter.isend(rank, TAG, request) for rank in self._ranks]
         answers = []
         for k, rank in enumerate(self._ranks):
@@ -125,7 +125,7 @@ class ServerClient(ABC):
         """Receive the shard of server k into `params`."""
 
     @abstractmethod
-    def slots(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
+    def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
         """Gather the optimizer state from all servers. Entries named in `whole` are not sharded.
 
         If `rows` is given, all other embedding rows are returned as zeros.
@@ -137,7 +137,7 @@ class ServerClient(ABC):
         Return the server's reply and the cumulative loss and sample weight, shape (2,).
         """
         rank, request = self._ranks[0], Request(RequestKind.WATCH, clock=clock, need=need, stop_request=stop_request)
-        self.meter.isend(rank, TAG, request.array()).wait()
+        self.meter.isend(rank, TAG, request.to_array()).wait()
         self.meter.recv(rank, TAG, reply := np.empty(2, np.int64))
         self.meter.recv(rank, TAG, losses := np.empty(2))
         return PullReply(int(reply[0]), bool(reply[1])), losses
@@ -145,7 +145,7 @@ class ServerClient(ABC):
     def disconnect(self) -> None:
         """Tell all servers that this worker is disconnecting."""
         for rank in self._ranks:
-            self.meter.isend(rank, TAG, Request(RequestKind.LEAVE).array()).wait()
+            self.meter.isend(rank, TAG, Request(RequestKind.LEAVE).to_array()).wait()
 
 
 class ContiguousShardClient(ServerClient):
@@ -187,7 +187,7 @@ class ContiguousShardClient(ServerClient):
             body = vec[part] if self._plain else self._encode_payload(k, vec[part], divisors[k])
             rest = np.append(vec[self._n :] if k == 0 else vec[:0], np.array([weight, rows, loss], vec.dtype))
             header = Request(RequestKind.PUSH, self._sequence, clock, nbytes=0 if self._plain else body.nbytes)
-            pending += [self.meter.isend(rank, TAG, each) for each in (header.array(), body, rest)]
+            pending += [self.meter.isend(rank, TAG, each) for each in (header.to_array(), body, rest)]
         for each in pending:
             each.wait()
 
@@ -196,10 +196,10 @@ class ContiguousShardClient(ServerClient):
         if k == 0 and params.size > self._n:
             self.meter.recv(self._ranks[k], TAG, params[self._n :])
 
-    def slots(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
+    def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
         shards: dict[str, list[Array]] = {name: [] for name in like}
         for rank, part in zip(self._ranks, self._parts, strict=True):
-            self.meter.isend(rank, TAG, Request(RequestKind.SLOTS).array()).wait()
+            self.meter.isend(rank, TAG, Request(RequestKind.SLOTS).to_array()).wait()
             for name in sorted(like):
                 size = 1 if name in whole else part.stop - part.start
                 self.meter.recv(rank, TAG, slot := np.empty(size, like[name]))
@@ -213,7 +213,7 @@ class ContiguousShardClient(ServerClient):
         """
         if not self._asks_weight:
             return [float(weight > 0 or not self._error_feedback)] * len(self._ranks)
-        request, own = Request(RequestKind.WEIGHT, clock=clock).array(), np.array([weight])
+        request, own = Request(RequestKind.WEIGHT, clock=clock).to_array(), np.array([weight])
         pending = [self.meter.isend(rank, TAG, each) for rank in self._ranks for each in (request, own)]
         totals = np.empty((len(self._ranks), 1))
         for rank, total in zip(self._ranks, totals, strict=True):
@@ -229,7 +229,7 @@ class ContiguousShardClient(ServerClient):
         the error-feedback residual does not change.
         """
         if self._factors is not None:
-            return self._factors.message(k, vec)
+            return self._factors.encode_for_server(k, vec)
         if not divisor:
             return np.empty(0, np.uint8)
         rng = create_message_rng(self._compressor, self._seed, self._sequence, self.meter.rank + k * self.meter.size)

@@ -58,7 +58,7 @@ class SynchronousShard(WeightShard):
         return self.version
 
     @property
-    def first_open_clock(self) -> int:
+    def oldest_step_accepting_gradients(self) -> int:
         return self.version + (self._pending_update is not None)
 
     def register_upcoming_push(self, worker: int, clock: int, weight: float) -> None:
@@ -66,7 +66,7 @@ class SynchronousShard(WeightShard):
 
         In each step, only the first `quorum` workers are recorded.
         """
-        if clock >= self.first_open_clock:
+        if clock >= self.oldest_step_accepting_gradients:
             known = self._expected.setdefault(clock, {})
             if len(known) < self._required_push_count:
                 known[worker] = weight
@@ -77,13 +77,13 @@ class SynchronousShard(WeightShard):
         Return 0 if the worker's gradient is too late to count in that step.
         """
         known = self._expected.get(clock, {})
-        if clock >= self.first_open_clock and len(known) < self._required_push_count:
+        if clock >= self.oldest_step_accepting_gradients and len(known) < self._required_push_count:
             return None
         return sum(known[each] for each in sorted(known)) if worker in known else 0.0
 
-    def take(self, c: WorkerPush) -> bool:
+    def accept_push(self, c: WorkerPush) -> bool:
         expected = self._expected.get(c.clock)
-        if c.clock < self.first_open_clock or (expected and c.worker not in expected):
+        if c.clock < self.oldest_step_accepting_gradients or (expected and c.worker not in expected):
             return False
         self._pushes_by_step.setdefault(c.clock, []).append(c)
         self._apply_updates_with_quorum()

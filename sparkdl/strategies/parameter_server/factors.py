@@ -18,7 +18,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.gradients import LazyAccumulator, add_product_to_gradient
 from sparkdl.nn.layout import Layout
 
-__all__ = ["FactorCodec", "GradientFactors", "align_bounds_to_rows"]
+__all__ = ["GradientFactors", "LowRankGradientCodec", "align_bounds_to_rows"]
 
 DENSE = -1
 
@@ -72,7 +72,7 @@ def align_bounds_to_rows(bounds: Sequence[int], layout: Layout) -> tuple[int, ..
 
 
 @dataclass(frozen=True)
-class FactorCodec:
+class LowRankGradientCodec:
     """Encodes gradients for one parameter server, sending dense layers' gradients as two low-rank factors.
 
     A weight gradient is x^T delta, for the layer's input x and output gradient delta. A message has one int64 per
@@ -133,7 +133,7 @@ class GradientFactors:
         self._formed: set[int] = set()
         self._vec: Array = np.empty(0)
 
-    def begin(self, vec: Array) -> None:
+    def start_collecting(self, vec: Array) -> None:
         """Start collecting a new minibatch's layer inputs and output gradients, for the flat gradient vector `vec`."""
         self._vec, self._pairs, self._formed = vec, {}, set()
 
@@ -144,7 +144,7 @@ class GradientFactors:
             at: _GradientFactorPair(*(np.empty((0, n), dtype) for n in self._shapes[at])) for at in self._parts
         }
 
-    def take(self, into: Any, x: Array, dy: Array) -> bool:
+    def try_store_factors(self, into: Any, x: Array, dy: Array) -> bool:
         """Store a layer's input x and output gradient dy instead of computing its weight gradient x^T dy.
 
         Return False if the layer must add the product to `into` itself, for example because the product is smaller.
@@ -174,12 +174,12 @@ class GradientFactors:
         for pair in self._pairs.values():
             np.multiply(pair.delta, factor, out=pair.delta)
 
-    def message(self, k: int, vec: Array) -> Array:
+    def encode_for_server(self, k: int, vec: Array) -> Array:
         """Serialize server k's part of the gradient, `vec`, using low-rank factors for the matrices that have them."""
         return self.codecs[k].encode(vec, self._pairs)
 
 
-def _build_low_rank_gradient_codec(layout: Layout, part: slice) -> FactorCodec:
+def _build_low_rank_gradient_codec(layout: Layout, part: slice) -> LowRankGradientCodec:
     pieces = []
     for s in layout.trainable_segments:
         start, stop = max(s.start, part.start), min(s.stop, part.stop)
@@ -187,4 +187,4 @@ def _build_low_rank_gradient_codec(layout: Layout, part: slice) -> FactorCodec:
         if start < stop:
             row = (start - s.start) // columns if columns else 0
             pieces.append(_TensorRange(s.start, start - part.start, stop - part.start, row, columns))
-    return FactorCodec(tuple(pieces))
+    return LowRankGradientCodec(tuple(pieces))

@@ -93,10 +93,12 @@ class ServerNode:
     def _start_server(self, comm: Transport, first_server_rank: int) -> ServiceThread:
         """Start this rank's server."""
         settings, rank, m = self._settings, self._context.comm.rank, self._settings.servers
-        self.shard = self._create_shard(self._slices.take(rank))
+        self.shard = self._create_shard(self._slices.extract_server_shard(rank))
         if settings.replicate:
             before, after = (first_server_rank + (rank + shift) % m for shift in (-1, 1))
-            self._neighbours = ReplicaNeighbours(before, after, Replica(self._slices.take((rank - 1) % m)))
+            self._neighbours = ReplicaNeighbours(
+                before, after, Replica(self._slices.extract_server_shard((rank - 1) % m))
+            )
         others = [first_server_rank + k for k in range(m) if k != rank] if self._exchanges_gradient_norms else []
         return ServiceThread(
             self._slices.create_server(rank, first_server_rank, self.shard, self._neighbours, others).serve,
@@ -105,7 +107,7 @@ class ServerNode:
         )
 
     @property
-    def tables(self) -> RowWiseSharding | None:
+    def embedding_sharding(self) -> RowWiseSharding | None:
         """The row-wise sharding if embedding tables are updated sparsely, and otherwise None."""
         return self._slices if isinstance(self._slices, RowWiseSharding) else None
 
@@ -132,15 +134,17 @@ class ServerNode:
         """Copy all parameters except the sparse embedding tables from `params` to `into`."""
         self._slices.copy_pulled_weights(self._slices.get_pull_buffer(params), into)
 
-    def pull_all(self, clock: int, need: int, rows: Array | None) -> Array:
+    def pull_all_weights(self, clock: int, need: int, rows: Array | None) -> Array:
         """Fetch all weights, including embedding tables, once every parameter server has completed `need` steps.
 
         Ranks that act as one worker must call this together. `rows` limits the embedding rows to transfer.
         """
         params = self._context.run.params
         self.pull(params, clock, need, begins=False)
-        if self.tables is not None:
-            self.tables.fetch_embedding_rows(self.tables.whole.rows if rows is None else rows, params)
+        if self.embedding_sharding is not None:
+            self.embedding_sharding.fetch_embedding_rows(
+                self.embedding_sharding.whole.rows if rows is None else rows, params
+            )
         return params
 
     def optimizer_state(self, rows: Array | None = None) -> Mapping[str, Array]:
@@ -152,7 +156,7 @@ class ServerNode:
                 broadcast(self._context.comm, slot.reshape(-1), root=self._group.dedicated)
         if self._settings.local or self._context.comm.rank:
             return state
-        return self.client.slots(self._state_dtypes, WHOLE, rows)
+        return self.client.fetch_optimizer_state(self._state_dtypes, WHOLE, rows)
 
     def per_rank_state(self) -> Mapping[str, Array]:
         """Return the per-rank state: error-feedback residuals and any local optimizer state."""
@@ -183,7 +187,7 @@ class ServerNode:
         self._sent = sent
         return metrics
 
-    def survivor_state(self) -> dict[str, Array]:
+    def stop_and_export_recovery_state(self) -> dict[str, Array]:
         """Stop this rank's parameter server after another worker failed, and return the arrays needed to recover.
 
         These are the server's weight shard, its backup of another server's shard, and the worker's local state.
@@ -211,7 +215,7 @@ class ServerNode:
         if self._service is not None:
             self._service.close()
             if error is None:
-                self._service.check()
+                self._service.raise_if_failed()
 
     def _create_shard(self, part: WeightSlice) -> WeightShard:
         settings, workers = self._settings, self._group.count

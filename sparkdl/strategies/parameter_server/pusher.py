@@ -44,7 +44,7 @@ class GradientPusher:
         self._sums = StepVector.empty(self._layout, context.run.params.dtype)
         self._factors = node.factors
         if self._factors is not None:
-            context.worker.exchange = CommunicationHooks(outer=self._factors.take)
+            context.worker.exchange = CommunicationHooks(outer=self._factors.try_store_factors)
         self._working: WorkingSet | None = None  # the working set that `_sums` covers in a sparse step
         self._fetched = np.empty(0, np.int64)  # embedding rows fetched since the last pull
         self.rows = self._fetched  # embedding rows of the last minibatch
@@ -56,7 +56,7 @@ class GradientPusher:
         self.recent = np.zeros_like(context.run.epoch_metrics)  # metric sums since the last pull
         self.exposed_s = 0.0
 
-    def begin(self) -> None:
+    def begin_local_steps(self) -> None:
         """Start a new sequence of local steps from the weights just pulled from the servers."""
         self.made = 0
         self.begun = (self.clock, self.context.run.step)
@@ -70,14 +70,17 @@ class GradientPusher:
         """Train on one minibatch, push to the servers if a push is due, and increment `run.step`."""
         context, params, started = self.context, self.context.run.params, time.perf_counter()
         self.exposed_s = 0.0
-        if self.node.tables is not None:
-            self._working = self._fetch_embedding_rows(self.node.tables, epoch, index)
-            self._sums, params = StepVector.empty(self._working.layout, params.dtype), self._working.take(params)
+        if self.node.embedding_sharding is not None:
+            self._working = self._fetch_embedding_rows(self.node.embedding_sharding, epoch, index)
+            self._sums, params = (
+                StepVector.empty(self._working.layout, params.dtype),
+                self._working.gather_from_full_vector(params),
+            )
         if self._factors is not None:
-            self._factors.begin(self._sums.values)
+            self._factors.start_collecting(self._sums.values)
         part = self._gradient(params, epoch, index, self._sums, self._working)
         wait_started = time.perf_counter()
-        self.group.add(self._sums.values, everywhere=self.settings.local)
+        self.group.sum_over_members(self._sums.values, everywhere=self.settings.local)
         self.exposed_s += time.perf_counter() - wait_started
         summary = self._apply_local_update() if self.settings.local else self._push_gradient()
         self.made += 1
@@ -92,9 +95,13 @@ class GradientPusher:
             return
         now, before, window = self.context.run.params, self._from, self._window
         layout = self._layout
-        if self._working is not None and self.node.tables is not None:
-            self._working = self.node.tables.nothing.union_with_rows([self._fetched])
-            now, before, layout = self._working.take(now), self._working.take(before), self._working.layout
+        if self._working is not None and self.node.embedding_sharding is not None:
+            self._working = self.node.embedding_sharding.nothing.union_with_rows([self._fetched])
+            now, before, layout = (
+                self._working.gather_from_full_vector(now),
+                self._working.gather_from_full_vector(before),
+                self._working.layout,
+            )
         change, n = now - before, layout.num_trainable
         if self.settings.quorum:
             change[:n] *= window.weight
@@ -118,7 +125,11 @@ class GradientPusher:
         """Apply an optimizer step to the local weights."""
         task, run, before = self.context.task, self.context.run, self._window
         working = self._working
-        summary = apply_update(task, run, self._sums) if working is None else working.update(task, run, self._sums)
+        summary = (
+            apply_update(task, run, self._sums)
+            if working is None
+            else working.apply_optimizer_step(task, run, self._sums)
+        )
         loss, weight, rows = before.loss + summary.loss, before.weight + summary.weight, before.rows + summary.rows
         self._window = summary._replace(loss=loss, weight=weight, rows=rows)
         return summary
@@ -151,7 +162,7 @@ class GradientPusher:
         clip, factors = self.context.task.training.clip, self._factors
         if factors is not None:
             factors.scale(1 / self._sums.weight)
-        grad_norm = clip.apply(self._sums.mean(), self._compute_gradient_norm)
+        grad_norm = clip.apply(self._sums.average_gradient_in_place(), self._compute_gradient_norm)
         if factors is not None and clip.norm is not None and clip.norm < grad_norm < math.inf:
             factors.scale(clip.norm / grad_norm)
         return grad_norm

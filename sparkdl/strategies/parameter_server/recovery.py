@@ -48,7 +48,7 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
         return False
     arrays = [part.before if whole_clocks and part.version > clock else part.now for part in available]
     epoch_start = run.step - run.step_in_epoch
-    survivors.count(run)
+    survivors.restore_training_progress(run)
     if whole_clocks:
         run.step = _get_step_at_weight_version(survivors, clock, run.step)
         run.step_in_epoch = run.step - epoch_start
@@ -60,9 +60,11 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
             run.opt_state[name][...] = (pieces[0] if name in WHOLE else np.concatenate(pieces)).reshape(
                 run.opt_state[name].shape
             )
-    for name in survivors.names():
+    for name in survivors.list_array_names():
         if name.startswith((MEMORY, "opt/")):
-            run.strategy_state[f"{BY_RANK}{name}"] = survivors.rows(name, 0.0 if name.startswith(MEMORY) else 1.0)
+            run.strategy_state[f"{BY_RANK}{name}"] = survivors.stack_rank_arrays(
+                name, 0.0 if name.startswith(MEMORY) else 1.0
+            )
     return True
 
 

@@ -13,7 +13,7 @@ from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
 from sparkdl.strategies.parameter_server.clocks import SynchronousShard
-from sparkdl.strategies.parameter_server.factors import FactorCodec
+from sparkdl.strategies.parameter_server.factors import LowRankGradientCodec
 from sparkdl.strategies.parameter_server.weights import AppliedUpdate, Replica, WeightShard, WorkerPush
 
 __all__ = ["ReplicaNeighbours", "Server"]
@@ -74,7 +74,7 @@ class Server:
         self,
         clients: int,
         shard: WeightShard,
-        codec: Compressor | FactorCodec,
+        codec: Compressor | LowRankGradientCodec,
         neighbours: ReplicaNeighbours | None = None,
         others: Sequence[int] = (),
     ) -> None:
@@ -140,7 +140,7 @@ class Server:
             return
         (clock, squares), self._shard.squares = self._shard.squares, None
         for rank in self._others:
-            for each in (Request(RequestKind.SQUARES, clock=clock).array(), np.array([squares])):
+            for each in (Request(RequestKind.SQUARES, clock=clock).to_array(), np.array([squares])):
                 self._t.isend(rank, TAG, each)
 
     def _forward_updates_to_replica(self) -> None:
@@ -150,7 +150,7 @@ class Server:
         made, self._shard.made = self._shard.made, []
         for version, step, factor, mean, buffers in made:
             header = Request(RequestKind.COPY, version, clock=step, need=int(mean.size > 0))
-            for each in (header.array(), np.array([factor]), mean, buffers):
+            for each in (header.to_array(), np.array([factor]), mean, buffers):
                 self._t.isend(self._neighbours.after, TAG, each)
 
     def _send_total_sample_weights(self) -> None:
@@ -175,7 +175,7 @@ class Server:
 
     def _answer_pull(self, rank: int, request: Request) -> None:
         t, shard = self._t, self._shard
-        stops = self._stop.should_stop_worker(request, max(request.clock, shard.first_open_clock))
+        stops = self._stop.should_stop_worker(request, max(request.clock, shard.oldest_step_accepting_gradients))
         t.isend(rank, TAG, np.array([shard.progress, stops]))
         self._send_weights(rank, shard.read(rank, request.clock) if rank < shard.workers else shard.weights())
 
@@ -205,12 +205,12 @@ class Server:
         t.recv(rank, TAG, mean := np.empty(replica.part.params.size if request.need else 0, replica.part.params.dtype))
         t.recv(rank, TAG, buffers := np.empty_like(replica.part.buffers))
         replica.replay_update(AppliedUpdate(request.sequence, request.clock, float(factor[0]), mean, buffers))
-        t.isend(rank, TAG, Request(RequestKind.COPIED, request.sequence).array())
+        t.isend(rank, TAG, Request(RequestKind.COPIED, request.sequence).to_array())
 
     def _disconnect(self, connected_ranks: list[int]) -> None:
         with suppress(CommError):  # another server may have left meanwhile
             for rank in connected_ranks:
-                self._t.isend(rank, TAG, Request(RequestKind.LEAVE).array())  # no wait: the peer may be leaving too
+                self._t.isend(rank, TAG, Request(RequestKind.LEAVE).to_array())  # no wait: the peer may be leaving too
 
     def _receive_push(self, rank: int, request: Request) -> WorkerPush:
         """Receive a worker's gradient or weight change."""

@@ -99,7 +99,7 @@ class ContiguousSharding:
         codec = self._settings.compressor if self.factors is None else self.factors.codecs[k]
         return Server(clients, shard, codec, neighbours, others)
 
-    def take(self, k: int) -> WeightSlice:
+    def extract_server_shard(self, k: int) -> WeightSlice:
         """Copy the weights and optimizer state that parameter server k will own out of the training state."""
         settings, run, part, n = self._settings, self._context.run, self._places[k], self._bounds[-1]
         params, buffers = run.params[part].copy(), run.params[n:].copy() if k == 0 else run.params[:0].copy()

@@ -102,7 +102,7 @@ class ParameterServer(PeerStrategy):
                 f"strategy.servers = {self.servers} must be less than the worker count, {workers}. Raise "
                 "training.workers, which includes dedicated servers, or lower strategy.servers."
             )
-        return Placement.of(workers, self._num_dedicated_servers)
+        return Placement.from_rank_count(workers, self._num_dedicated_servers)
 
     @property
     def _num_dedicated_servers(self) -> int:

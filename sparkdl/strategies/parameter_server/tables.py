@@ -40,16 +40,18 @@ class RowWiseSharding(ContiguousSharding):
         self._settings, self._context, self._group, self._base = settings, context, group, context.run.step
         self.factors, self.memories = None, []
         task = context.task
-        assert task.tables is not None
-        self._shards = EmbeddingShards(task.model, task.tables, settings.servers, divided=True)
-        self.whole = WorkingSet(task.model, task.tables, np.arange(task.tables.table_row_boundaries[-1]))
-        self.nothing = WorkingSet(task.model, task.tables, np.empty(0, np.int64))
+        assert task.sparse_embeddings is not None
+        self._shards = EmbeddingShards(task.model, task.sparse_embeddings, settings.servers, divided=True)
+        self.whole = WorkingSet(
+            task.model, task.sparse_embeddings, np.arange(task.sparse_embeddings.table_row_boundaries[-1])
+        )
+        self.nothing = WorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
 
     @staticmethod
     def is_applicable(settings: ServerSettings, context: WorkerContext) -> bool:
         """Return whether embedding rows can be sent individually, which compression and replication prevent."""
         plain = settings.compressor == Uncompressed() and not settings.replicate
-        return plain and context.task.tables is not None
+        return plain and context.task.sparse_embeddings is not None
 
     def create_client(self, comm: Transport, first: int) -> ServerClient:
         self._client = EmbeddingClient(comm, first, self._shards, self.whole)
@@ -62,11 +64,11 @@ class RowWiseSharding(ContiguousSharding):
         """
         places, numbers = zip(*self._shards.split_rows_by_rank(rows), strict=True)
         held = [rows[at] for at in places]
-        ends = np.cumsum([self.whole.count(of_server) for of_server in held])
+        ends = np.cumsum([self.whole.count_values_in_rows(of_server) for of_server in held])
         values = np.empty(ends[-1], into[0].dtype)
         pieces = np.split(values, ends[:-1])
         if self._group.is_client:
-            self._client.fetch(numbers, pieces)
+            self._client.fetch_rows(numbers, pieces)
         self._group.broadcast(values)
         for vec in into:
             for of_server, piece in zip(held, pieces, strict=True):
@@ -83,12 +85,15 @@ class RowWiseSharding(ContiguousSharding):
     ) -> Server:
         return EmbeddingServer(clients, shard, Uncompressed(), neighbours, others)
 
-    def take(self, k: int) -> WeightSlice:
-        run, part = self._context.run, self._shards.parts().parts[k]
+    def extract_server_shard(self, k: int) -> WeightSlice:
+        run, part = self._context.run, self._shards.build_state_partitioning().parts[k]
         held = {} if self._settings.local else run.opt_state
-        slots = {name: a.copy() if name in WHOLE else part.take(a) for name, a in held.items()}
+        slots = {name: a.copy() if name in WHOLE else part.extract_from_full_vector(a) for name, a in held.items()}
         return EmbeddingServerShard(
-            self._shards.create_shard_working_set(k), part.take(run.params), slots, self._build_update_function
+            self._shards.create_empty_row_selection(k),
+            part.extract_from_full_vector(run.params),
+            slots,
+            self._build_update_function,
         )
 
 
@@ -97,7 +102,7 @@ class EmbeddingClient(ServerClient):
 
     def __init__(self, transport: Transport, first: int, shards: EmbeddingShards, whole: WorkingSet) -> None:
         super().__init__(transport, first, shards.size)
-        self._shards, self._parts = shards, shards.parts().parts
+        self._shards, self._parts = shards, shards.build_state_partitioning().parts
         self._common = [shards.get_dense_partition(k) for k in range(shards.size)]
         self._whole = whole
 
@@ -109,22 +114,22 @@ class EmbeddingClient(ServerClient):
         pending, common = [], working.copy_dense_entries(vec)
         pieces = zip(self._ranks, self._common, self._shards.split_rows_by_rank(working.rows), strict=True)
         for rank, part, (at, numbers) in pieces:
-            own, n = part.take(common), part.own.num_trainable
+            own, n = part.extract_from_full_vector(common), part.own.num_trainable
             body = np.concatenate([own[:n], working.gather_row_values(vec, at)])
             rest = np.append(own[n:], np.array([weight, rows, loss], vec.dtype))
             header = Request(RequestKind.PUSH, self._sequence, clock, nbytes=numbers.nbytes)
-            pending += [self.meter.isend(rank, TAG, each) for each in (header.array(), numbers, body, rest)]
+            pending += [self.meter.isend(rank, TAG, each) for each in (header.to_array(), numbers, body, rest)]
         for each in pending:
             each.wait()
 
-    def fetch(self, numbers: Sequence[Array], into: Sequence[Array]) -> None:
+    def fetch_rows(self, numbers: Sequence[Array], into: Sequence[Array]) -> None:
         """Fetch the embedding rows with indices `numbers[k]` from each parameter server k into `into[k]`."""
         for rank, wanted in zip(self._ranks, numbers, strict=True):
             self._request_rows(rank, wanted)
         for rank, values in zip(self._ranks, into, strict=True):
             self.meter.recv(rank, TAG, values)
 
-    def slots(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
+    def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
         rows = self._whole.rows if rows is None else rows
         state = {}
         for number, name in enumerate(sorted(like), 1):
@@ -139,8 +144,8 @@ class EmbeddingClient(ServerClient):
                     self.meter.recv(rank, TAG, slot)
                     continue
                 n = part.own.num_trainable
-                self.meter.recv(rank, TAG, own := np.empty(n + self._whole.count(rows[at]), slot.dtype))
-                part.put(own[:n], common)
+                self.meter.recv(rank, TAG, own := np.empty(n + self._whole.count_values_in_rows(rows[at]), slot.dtype))
+                part.write_into_full_vector(own[:n], common)
                 self._whole.set_row_values(slot, rows[at], own[n:])
             if name not in whole:
                 self._whole.set_dense_entries(slot, common)
@@ -148,13 +153,13 @@ class EmbeddingClient(ServerClient):
 
     def _request_rows(self, rank: int, row_indices: Array, state_index: int = 0) -> None:
         """Request embedding rows, or their optimizer state, from one server."""
-        for each in (Request(RequestKind.ROWS, state_index, nbytes=row_indices.nbytes).array(), row_indices):
+        for each in (Request(RequestKind.ROWS, state_index, nbytes=row_indices.nbytes).to_array(), row_indices):
             self.meter.isend(rank, TAG, each).wait()
 
     def _receive_weight_shard(self, k: int, params: Array) -> None:
         part = self._common[k]
         self.meter.recv(self._ranks[k], TAG, own := np.empty(part.own.size, params.dtype))
-        part.put(own, params)
+        part.write_into_full_vector(own, params)
 
 
 class EmbeddingServerShard(WeightSlice):
@@ -174,7 +179,7 @@ class EmbeddingServerShard(WeightSlice):
     def weights(self) -> Array:
         return self.whole.copy_dense_entries(self._vec)
 
-    def rows(self, numbers: Array, slot: int = 0) -> Array:
+    def read_embedding_rows(self, numbers: Array, slot: int = 0) -> Array:
         """Return the weights or the optimizer state of the given embedding rows.
 
         `slot=0` selects the weights. `slot=n` selects the n-th optimizer state vector, and the result then includes
@@ -204,12 +209,14 @@ class EmbeddingServerShard(WeightSlice):
         if numbers is None or not mean.size:
             return
         working = self._held.union_with_rows([numbers])
-        params = working.take(self.params)
-        slots = {name: slot if name in WHOLE else working.take(slot) for name, slot in self.slots.items()}
+        params = working.gather_from_full_vector(self.params)
+        slots = {
+            name: slot if name in WHOLE else working.gather_from_full_vector(slot) for name, slot in self.slots.items()
+        }
         self._update_of(params, slots, working.layout.trainable_segments)(mean, factor, step)
-        working.put(params, self.params)
+        working.scatter_into_full_vector(params, self.params)
         for name in slots.keys() - set(WHOLE):
-            working.put(slots[name], self.slots[name])
+            working.scatter_into_full_vector(slots[name], self.slots[name])
 
 
 class EmbeddingServer(Server):
@@ -218,7 +225,9 @@ class EmbeddingServer(Server):
     def _handle_request(self, rank: int, request: Request) -> None:
         if request.kind == RequestKind.ROWS:
             self._t.isend(
-                rank, TAG, self._embedding_shard.rows(self._receive_row_indices(rank, request), request.sequence)
+                rank,
+                TAG,
+                self._embedding_shard.read_embedding_rows(self._receive_row_indices(rank, request), request.sequence),
             )
         else:
             super()._handle_request(rank, request)
@@ -228,7 +237,7 @@ class EmbeddingServer(Server):
 
     def _receive_push(self, rank: int, request: Request) -> WorkerPush:
         part, numbers = self._embedding_shard, self._receive_row_indices(rank, request)
-        length = part.common + part.whole.count(numbers)
+        length = part.common + part.whole.count_values_in_rows(numbers)
         self._t.recv(rank, TAG, vec := np.empty(length, part.params.dtype))
         return self._receive_push_metadata(rank, request, vec, numbers)
 

@@ -149,12 +149,12 @@ class WeightShard(ABC):
         """The number of completed steps or updates. Weight requests wait on this counter to limit their staleness."""
 
     @property
-    def first_open_clock(self) -> int:
+    def oldest_step_accepting_gradients(self) -> int:
         """The earliest step for which the server still accepts gradients."""
         return 0
 
     @abstractmethod
-    def take(self, c: WorkerPush) -> bool:
+    def accept_push(self, c: WorkerPush) -> bool:
         """Apply or queue a worker's gradient or parameter change. Return False if it arrived too late to be used."""
 
     def push(self, c: WorkerPush) -> bool:
@@ -164,7 +164,7 @@ class WeightShard(ABC):
         self._last[c.worker] = c.sequence
         staleness = self.version - self._seen[c.worker]
         self.clocks[c.worker] = max(self.clocks[c.worker], c.clock + 1)
-        accepted = self.take(c)
+        accepted = self.accept_push(c)
         self.losses += accepted * np.array([c.loss, c.weight])
         self._record_staleness(staleness, accepted)
         self._record_trace_event("push", c.worker, c.clock, counted=accepted, staleness=staleness)
@@ -234,7 +234,7 @@ class AsynchronousShard(WeightShard):
         """The slowest worker's step count if staleness is bounded, otherwise the total number of pushes."""
         return min(self.clocks) if self.bounded else self.version
 
-    def take(self, c: WorkerPush) -> bool:
+    def accept_push(self, c: WorkerPush) -> bool:
         stale = self.version - self._seen[c.worker]
         factor = {"staleness": 1 / (1 + stale), "workers": 1 / self.workers, "none": 1.0}[self.damping]
         mean, numbers = self.part.sum_pushes([c]) if c.weight > 0 else (c.vec[:0], None)

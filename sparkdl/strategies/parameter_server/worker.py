@@ -52,7 +52,7 @@ class _ParameterServerTrainer(WorkerSteps):
         return self._pusher.group.leads
 
     def changed_rows(self) -> EmbeddingRowSelection | None:
-        return None if self.node.tables is None else self.context.run.changed_rows()
+        return None if self.node.embedding_sharding is None else self.context.run.changed_rows()
 
     def per_rank_state(self) -> Mapping[str, Array]:
         return self.node.per_rank_state()
@@ -62,7 +62,7 @@ class _ParameterServerTrainer(WorkerSteps):
         if not self._settings.replicate:
             return None
         at = np.array([*pusher.begun, pusher.clock, self.context.run.step])
-        return self.node.survivor_state() | {AT: at, RECENT: pusher.recent}
+        return self.node.stop_and_export_recovery_state() | {AT: at, RECENT: pusher.recent}
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
         return super().collect_epoch_metrics() | self.node.collect_push_metrics()
@@ -73,16 +73,18 @@ class _ParameterServerTrainer(WorkerSteps):
         All ranks must call this together.
         """
         run, changed = self.context.run, self.changed_rows()
-        if self.node.tables is not None:
+        if self.node.embedding_sharding is not None:
             own = np.array([UNKNOWN]) if changed is None else changed.rows
             rows = reduce(np.union1d, allgatherv(self.context.comm, own))
             run.mark_rows_changed(None if UNKNOWN in rows[:1] else rows)
             changed = run.changed_rows()
-        return self.node.pull_all(self._pusher.clock, min_server_progress, None if changed is None else changed.rows)
+        return self.node.pull_all_weights(
+            self._pusher.clock, min_server_progress, None if changed is None else changed.rows
+        )
 
     def _attach_changed_embedding_rows(self, step: Step) -> Step:
         """Attach the modified embedding rows to a step result."""
-        return step if self.node.tables is None else step._replace(changed=self._pusher.rows)
+        return step if self.node.embedding_sharding is None else step._replace(changed=self._pusher.rows)
 
 
 class BoundedStalenessSteps(_ParameterServerTrainer):
@@ -122,7 +124,7 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
                     run.stop(context.stop_request or "the driver asked for it")
                 return self._build_skipped_step_result(run.step - at, index)
             index += behind
-            pusher.begin()
+            pusher.begin_local_steps()
         part, sums = pusher.train_minibatch(epoch, index)
         if index + 1 == context.task.steps_per_epoch or self._is_checkpoint_due():
             pusher.push_weight_delta()
@@ -201,7 +203,7 @@ class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
         if pusher.made == 0 or not self._settings.local:
             self.node.pull(context.run.params, pusher.clock, 0, begins=False)
             context.spent_s["exposed"] += time.perf_counter() - wait_started
-            pusher.begin()
+            pusher.begin_local_steps()
         return pusher.train_minibatch(epoch, index)
 
     def build_idle_step_stats(self) -> StepSums:

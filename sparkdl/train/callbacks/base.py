@@ -161,7 +161,7 @@ class Callbacks(Callback):
             except Exception as e:
                 log.warning("%s: %s", type(callback).__name__, e)
 
-    def collect(self, run: TrainState) -> None:
+    def store_callback_states(self, run: TrainState) -> None:
         """Copy each callback's state to `run.callback_state`, in preparation for a checkpoint.
 
         Args:
@@ -215,7 +215,7 @@ class EarlyStopping(Callback):
             run: The current training state.
         """
         self._reset()
-        self._monitor.begin(run)
+        self._monitor.check_metric_available(run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Compare the metric with its best value, and stop training if patience has run out.
@@ -224,7 +224,7 @@ class EarlyStopping(Callback):
             run: The current training state.
             logs: The epoch's metrics by name.
         """
-        value = self._monitor.read(run, logs)
+        value = self._monitor.read_metric_value(run, logs)
         if value is None:
             return
         if self._best.record_if_best(value, run, self.min_delta, self.restore_best):
@@ -253,7 +253,7 @@ class EarlyStopping(Callback):
 
     def state(self) -> dict[str, Any]:
         """Return the state to checkpoint: the best metric value, its epoch and weights, and the patience counter."""
-        return {"monitor": self.monitor, "waited": self._waited, **self._best.state()}
+        return {"monitor": self.monitor, "waited": self._waited, **self._best.state_dict()}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the checkpointed state, unless it was recorded for a different metric.
@@ -263,7 +263,7 @@ class EarlyStopping(Callback):
         """
         if state.get("monitor", self.monitor) == self.monitor:
             self._waited = state["waited"]
-            self._best.load(state)
+            self._best.load_state_dict(state)
 
 
 @dataclass
@@ -289,7 +289,7 @@ class BestModel(Callback):
             run: The current training state.
         """
         self._best = BestTracker(self._monitor.sign)
-        self._monitor.begin(run)
+        self._monitor.check_metric_available(run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Copy the weights if this epoch is the best so far.
@@ -298,7 +298,7 @@ class BestModel(Callback):
             run: The current training state.
             logs: The epoch's metrics by name.
         """
-        value = self._monitor.read(run, logs)
+        value = self._monitor.read_metric_value(run, logs)
         if value is not None:
             self._best.record_if_best(value, run)
 
@@ -312,7 +312,7 @@ class BestModel(Callback):
 
     def state(self) -> dict[str, Any]:
         """Return the best metric value with its epoch and weights."""
-        best = self._best.state()
+        best = self._best.state_dict()
         return best and {"monitor": self.monitor, **best}
 
     def load(self, state: Mapping[str, Any]) -> None:
@@ -322,7 +322,7 @@ class BestModel(Callback):
             state: The dict that this callback's `state` method returned for the checkpoint.
         """
         if state.get("monitor", self.monitor) == self.monitor:
-            self._best.load(state)
+            self._best.load_state_dict(state)
 
 
 @dataclass
@@ -348,7 +348,7 @@ class StopAtValue(Callback):
         Args:
             run: The current training state.
         """
-        self._monitor.begin(run)
+        self._monitor.check_metric_available(run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
         """Stop training if the metric has reached the target value.
@@ -357,7 +357,7 @@ class StopAtValue(Callback):
             run: The current training state.
             logs: The epoch's metrics by name.
         """
-        value = self._monitor.read(run, logs)
+        value = self._monitor.read_metric_value(run, logs)
         if value is not None and self._monitor.sign * (value - self.value) >= 0:
             run.stop(f"{self.monitor} {value:.4g} has reached {self.value:.4g}")
 

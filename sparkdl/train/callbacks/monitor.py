@@ -52,7 +52,7 @@ class Monitor:
     def __post_init__(self) -> None:
         self.sign = improvement_sign(self.name, self.mode)
 
-    def begin(self, run: TrainState) -> None:
+    def check_metric_available(self, run: TrainState) -> None:
         """Raise ConfigError if the fit is known not to compute the monitored metric."""
         if run.figures:
             self._check_metric_name(run.figures)
@@ -64,7 +64,7 @@ class Monitor:
                 + (" Metrics that start with val_ require validation data." if self.name.startswith("val_") else "")
             )
 
-    def read(self, run: TrainState, logs: Mapping[str, Any]) -> float | None:
+    def read_metric_value(self, run: TrainState, logs: Mapping[str, Any]) -> float | None:
         """Return the metric's value, or None if the epoch lacks it, for example because validation was skipped."""
         if self.name not in logs:
             self._check_metric_name(run.figures or tuple(logs))
@@ -104,12 +104,12 @@ class BestTracker:
         if self.params is not None:
             np.copyto(run.params, self.params)
 
-    def state(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the best value, epoch and weights, to be stored in a checkpoint."""
         state: dict[str, Any] = {} if self.value is None else {"value": self.value, "epoch": self.epoch}
         return state if self.params is None else state | {"params": self.params}
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the best value, epoch and weights from a checkpoint."""
         self.value, self.epoch = state.get("value"), state.get("epoch", 0)
         self.params = state.get("params")

@@ -39,9 +39,9 @@ class ThrottledWriter:
     def __init__(self, stream: TextIO | None = None, interval_s: float = 10.0, rare: bool = False) -> None:
         self.stream, self.interval_s, self.rare = stream, interval_s, rare
         self.first: Callable[[], str] | None = None
-        self.begin()
+        self.reset_stream_and_timer()
 
-    def begin(self) -> None:
+    def reset_stream_and_timer(self) -> None:
         """Select the output stream and reset the timer."""
         self.out: TextIO = self.stream or (sys.stdout if in_notebook() else sys.stderr)
         self.count = 0
@@ -261,7 +261,7 @@ class Progress(Callback):
 
     def _reset_output(self) -> None:
         """Reset the output stream and timer at the start of a fit."""
-        self._lines.begin()
+        self._lines.reset_stream_and_timer()
         self._in_main_thread = threading.current_thread() is threading.main_thread()
 
     def _write_phase_elapsed_time(self, phase: str, began: float) -> None:

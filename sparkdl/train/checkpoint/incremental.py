@@ -45,7 +45,9 @@ class FullCheckpoint:
         """Build an incremental checkpoint of the changed embedding rows. Return None if a full one is due."""
         hashes = hash_callback_arrays(arrays)
         unchanged = [name for name, digest in hashes.items() if self.known.get(name) == digest]
-        changed = rows.take({name: a for name, a in arrays.items() if name not in hashes}) | {ROWS: rows.rows}
+        changed = rows.extract_selected_rows({name: a for name, a in arrays.items() if name not in hashes}) | {
+            ROWS: rows.rows
+        }
         changed |= {name: arrays[name] for name in hashes if name not in unchanged}
         size = sum(a.nbytes for a in changed.values())
         if self._written + size > self.seal["size"]:
@@ -66,7 +68,7 @@ def merge_increment(
     """
     builds_on = state["builds_on"]
     rows = EmbeddingRowSelection(state["layout"], builds_on["tables"], increment[ROWS])
-    return {name: base[name] for name in builds_on["same"]} | rows.put(increment, base)
+    return {name: base[name] for name in builds_on["same"]} | rows.merge_into_full_state(increment, base)
 
 
 def hash_callback_arrays(arrays: Mapping[str, Array]) -> dict[str, str]:

@@ -27,12 +27,12 @@ from sparkdl.errors import ConfigError, InvalidValueError, ModelFormatError, Tra
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
-from sparkdl.nn.layout import Constants
+from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.quantize import export_int8_tensors, split_int8_tensors
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import find_published_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
-from sparkdl.storage.tensors import compute_checksum, pack, unpack, verify_checksum
+from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
 from sparkdl.train.checkpoint.warm_start import (
     ENCODERS,
     FORMAT_VERSION,
@@ -111,7 +111,7 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     """Serialize a model to a mapping from file name to contents, in the order in which to write the files."""
     model, params = state.model, state.params
     assert params.shape == (model.layout.size,), (params.shape, model.layout.size)
-    weights = pack(model.layout.views(params) | export_int8_tensors(model))
+    weights = to_safetensors(model.layout.view_by_name(params) | export_int8_tensors(model))
     history = (state.history.to_json() + "\n").encode()
     description = {
         "format_version": FORMAT_VERSION if model.constants else FLOATS_VERSION,
@@ -129,7 +129,7 @@ def serialize_model_files(state: ModelState) -> dict[str, bytes]:
     }
     contents = {WEIGHTS: weights, HISTORY: history}
     if state.encoders:
-        contents[ENCODERS] = pack(state.encoders)
+        contents[ENCODERS] = to_safetensors(state.encoders)
         description["encoders"] = compute_checksum(contents[ENCODERS])
     return contents | {MODEL: encode_checksummed_json(description)}
 
@@ -181,14 +181,14 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     max_bytes = model.layout.size * np.dtype(record["dtype"]).itemsize + HEADER_BYTES
     weights = _read_checksummed_file(files, posixpath.join(path, WEIGHTS), record["weights"], max_bytes)
     history = _read_checksummed_file(files, posixpath.join(path, HISTORY), record.get("history"), MAX_HISTORY_BYTES)
-    tensors, matrices = split_int8_tensors(unpack(weights))
+    tensors, matrices = split_int8_tensors(from_safetensors(weights))
     if matrices:
         if any(model.layout.shapes().get(name) != matrix.shape for name, matrix in matrices.items()):
             raise InvalidValueError(
                 f"the int8 weights {', '.join(matrices)} do not match the network's parameter names and shapes in "
                 f"{MODEL}. Quantize and save the model again."
             )
-        model = replace(model, constants=Constants(matrices))
+        model = replace(model, constants=FrozenParameters(matrices))
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     copy_tensors_into(params, path, tensors, model.layout)
     metrics = tuple(decode_metric(m) for m in record["metrics"])

@@ -14,7 +14,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.folders import find_published_folder
 from sparkdl.storage.records import read_checksummed_json
-from sparkdl.storage.tensors import unpack, verify_checksum
+from sparkdl.storage.tensors import from_safetensors, verify_checksum
 from sparkdl.train.checkpoint.incremental import merge_increment
 
 __all__ = [
@@ -112,7 +112,7 @@ def _merge_with_full_checkpoint(
 def _read_tensors(files: Files, location: str, checksum: Mapping[str, Any]) -> dict[str, Array]:
     data = files.read_bytes(posixpath.join(location, TENSORS))
     verify_checksum(data, checksum)
-    return unpack(data)
+    return from_safetensors(data)
 
 
 def parse_step(name: str) -> int:

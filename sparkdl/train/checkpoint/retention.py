@@ -54,7 +54,7 @@ class CheckpointFolder:
     mode: MonitorMode
     _summaries: dict[str, _CheckpointSummary] = field(default_factory=dict, init=False, repr=False)
 
-    def names(self) -> list[str]:
+    def list_checkpoints(self) -> list[str]:
         """List the checkpoints in the folder, newest first."""
         return list_checkpoint_names(self.files, self.folder)
 
@@ -62,9 +62,9 @@ class CheckpointFolder:
         """Return the path of a checkpoint, or of a file in it."""
         return posixpath.join(self.folder, name, *file)
 
-    def begin(self, step: int) -> None:
+    def mark_later_checkpoints_stale(self, step: int) -> None:
         """Mark checkpoints after the starting `step` as disposable: they are corrupt or from another run."""
-        for name in self.names():
+        for name in self.list_checkpoints():
             if parse_step(name) > step:
                 self._summaries[name] = self._read_checkpoint_summary(name)._replace(score=-math.inf, own=False)
 
@@ -117,7 +117,7 @@ class CheckpointFolder:
         depends on is never chosen. Return None if there is no candidate, or if deleting the last resumable checkpoint
         would free fewer than `missing` bytes.
         """
-        existing = [name for name in self.names() if name != base]
+        existing = [name for name in self.list_checkpoints() if name != base]
         existing.sort(
             key=lambda name: parse_step(name) > parse_step(new) or not self._read_checkpoint_summary(name).own
         )

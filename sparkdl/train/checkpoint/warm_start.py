@@ -17,7 +17,7 @@ from sparkdl.nn import Layout, copy_matching_weights
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import find_published_folder
 from sparkdl.storage.records import read_checksummed_json
-from sparkdl.storage.tensors import compute_checksum, unpack, verify_checksum
+from sparkdl.storage.tensors import compute_checksum, from_safetensors, verify_checksum
 
 __all__ = [
     "ENCODERS",
@@ -26,7 +26,7 @@ __all__ = [
     "WEIGHTS",
     "SavedWeights",
     "VocabularyGrowth",
-    "check_layout",
+    "check_parameter_shapes",
     "copy_tensors_into",
     "load_weights",
     "read_encoders",
@@ -79,7 +79,7 @@ class SavedWeights(NamedTuple):
     net: dict[str, Any] | None = None
     encoders: dict[str, Array] | None = None
 
-    def fill(self, layout: Layout, params: Array, grown: VocabularyGrowth = NO_GROWTH) -> None:
+    def copy_into_params(self, layout: Layout, params: Array, grown: VocabularyGrowth = NO_GROWTH) -> None:
         """Copy the saved weights into the model's flat parameter vector `params`, in place.
 
         Entries for new classes and category values keep their initial values. So does the output layer if a standalone
@@ -116,7 +116,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
             verify_checksum(raw, record["weights"])
             data, net, encoders = record["data"], record["net"], read_encoders(files, folder, record)
-        tensors = unpack(raw)
+        tensors = from_safetensors(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
         return SavedWeights(name, tensors, compute_checksum(raw)["crc32"], data, net, encoders)
@@ -135,7 +135,7 @@ def read_encoders(files: Files, folder: str, record: Mapping[str, Any]) -> dict[
         raise InvalidValueError(f"{ENCODERS} is missing or incomplete. Copy the whole model folder.")
     data = files.read_bytes(path)
     verify_checksum(data, record["encoders"], "encoders")
-    return unpack(data)
+    return from_safetensors(data)
 
 
 def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None:
@@ -150,7 +150,7 @@ def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None
     Raises:
         ModelFormatError: If the weights cannot be read or belong to a different network.
     """
-    read_weights(files, path).fill(layout, params)
+    read_weights(files, path).copy_into_params(layout, params)
 
 
 def copy_tensors_into(
@@ -163,9 +163,9 @@ def copy_tensors_into(
         name: shape for name, shape in expected.items() if grown.explains_shape_change(name, shapes[name], shape)
     }
     names = [*layout.shapes(), *sorted(tensors)]
-    check_layout(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)
+    check_parameter_shapes(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)
     _check_float_dtypes(path, tensors)
-    for name, view in layout.views(params).items():
+    for name, view in layout.view_by_name(params).items():
         view[tuple(map(slice, tensors[name].shape))] = tensors[name]
 
 
@@ -176,7 +176,7 @@ def _check_float_dtypes(path: str, tensors: Mapping[str, Array]) -> None:
             raise ModelFormatError(f"{path}: weights must be floating-point numbers; {name} holds {tensor.dtype}.")
 
 
-def check_layout(path: str, shapes: Mapping[str, Iterable[int]], layout: Layout) -> None:
+def check_parameter_shapes(path: str, shapes: Mapping[str, Iterable[int]], layout: Layout) -> None:
     """Raise ModelFormatError naming the first stored parameter whose name or shape differs from the model's."""
     stored_shapes = [(name, tuple(shape)) for name, shape in shapes.items()]
     for stored, expected in zip_longest(stored_shapes, layout.shapes().items()):

@@ -24,7 +24,7 @@ from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json
-from sparkdl.storage.tensors import compute_checksum, pack, select_by_prefix
+from sparkdl.storage.tensors import compute_checksum, select_by_prefix, to_safetensors
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 from sparkdl.train.checkpoint.incremental import CheckpointDelta, FullCheckpoint, hash_callback_arrays
 from sparkdl.train.checkpoint.reader import (
@@ -36,7 +36,7 @@ from sparkdl.train.checkpoint.reader import (
     newest_checkpoint,
 )
 from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder
-from sparkdl.train.checkpoint.warm_start import check_layout
+from sparkdl.train.checkpoint.warm_start import check_parameter_shapes
 from sparkdl.train.history import History
 from sparkdl.train.state import StateSnapshot, TrainState, split_arrays_from_state
 
@@ -89,7 +89,7 @@ class Checkpoints:
             improvement_sign(self.keep_best, self.mode)
         self._retention = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
 
-    def step_end(self, run: TrainState, updates: int = 1) -> None:
+    def save_after_step_if_due(self, run: TrainState, updates: int = 1) -> None:
         """Save a mid-epoch checkpoint if the step count has just reached or passed a multiple of `every_steps`.
 
         Args:
@@ -99,7 +99,7 @@ class Checkpoints:
         if self._is_step_checkpoint_due(run, updates):
             self.save(run)
 
-    def epoch_end(self, run: TrainState, updates: int = 1) -> None:
+    def save_after_epoch_if_due(self, run: TrainState, updates: int = 1) -> None:
         """Save a checkpoint at the end of an epoch if `every_epochs` or `every_steps` calls for one.
 
         Args:
@@ -111,7 +111,7 @@ class Checkpoints:
         ):
             self.save(run)
 
-    def finish(self, run: TrainState) -> None:
+    def save_final(self, run: TrainState) -> None:
         """Save the final checkpoint, unless this step has already been saved.
 
         Args:
@@ -170,13 +170,13 @@ class Checkpoints:
         self, name: str, arrays: Mapping[str, Array], state: Mapping[str, Any]
     ) -> dict[str, int]:
         """Write a checkpoint's two files, and return the size and checksum of its tensor file."""
-        data = pack(arrays)
+        data = to_safetensors(arrays)
         checksum = compute_checksum(data)
         state = {**state, "tensors": checksum}
         self._retention.write(name, {TENSORS: data, STATE: encode_checksummed_json(state, nan=True)}, state)
         return checksum
 
-    def begin(self, run: TrainState) -> None:
+    def prepare_folder(self, run: TrainState) -> None:
         """Scan the folder for existing checkpoints before the first step.
 
         Args:
@@ -185,9 +185,9 @@ class Checkpoints:
         Raises:
             ConfigError: If there is not enough disk space for one checkpoint of `run`.
         """
-        self._retention.begin(-1 if self._last_saved is None else run.step)
+        self._retention.mark_later_checkpoints_stale(-1 if self._last_saved is None else run.step)
         needed = SLACK_BYTES + sum(array.nbytes for array in _collect_tensors(run).values())
-        older = [self._retention.path(name, TENSORS) for name in self._retention.names()]
+        older = [self._retention.path(name, TENSORS) for name in self._retention.list_checkpoints()]
         room = self.files.room(self.folder) + sum(self.files.size(path) for path in older if self.files.exists(path))
         if room < needed:
             raise ConfigError(
@@ -218,7 +218,7 @@ class Checkpoints:
         if found is None:
             return False
         state, tensors = found.state, found.tensors
-        check_layout(found.path, state["layout"], self.layout)
+        check_parameter_shapes(found.path, state["layout"], self.layout)
         opt_state = select_by_prefix("opt/", tensors)
         if not same and opt_state.keys() != run.opt_state.keys():
             opt_state = run.opt_state

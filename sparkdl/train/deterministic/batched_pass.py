@@ -61,11 +61,11 @@ class BatchedPass:
     def __init__(self, model: Model, count: int, rows: int) -> None:
         assert isinstance(model.net, Sequential)
         self.model, self.count, self._rows = model, count, rows
-        self.named = list(model.net.chain.named)
+        self.named = list(model.net.fused_layers.named)
         self._batch_invariant: dict[int, bool] = {}  # by layer index
 
     @staticmethod
-    def is_worthwhile(model: Model, dtype: str) -> bool:
+    def is_batching_faster(model: Model, dtype: str) -> bool:
         """Return whether it is faster to process several slices of a minibatch in one pass than separately.
 
         That requires compiled kernels and a Sequential network dominated by Dense and Conv2D layers.
@@ -77,7 +77,7 @@ class BatchedPass:
             work for _, work in works
         )
 
-    def run(
+    def compute_gradient_sums(
         self, params: Array, parts: Sequence[VirtualWorkerBatch], held: Sequence[int], sums: Mapping[Subtree, Array]
     ) -> None:
         """Run the forward and backward pass of this process's virtual workers, and write out their gradient sums.
@@ -96,10 +96,10 @@ class BatchedPass:
                 vec[: layout.size] = 0
             return
         _ForwardBackwardPass(
-            self, params, parts, held, {subtree: layout.tree(vec) for subtree, vec in sums.items()}
+            self, params, parts, held, {subtree: layout.view_by_layer(vec) for subtree, vec in sums.items()}
         ).run()
 
-    def layer(self, place: int, shape: Shape, dtype: str) -> Layer:
+    def get_layer_with_fixed_algorithm(self, place: int, shape: Shape, dtype: str) -> Layer:
         """Return the network's layer at index `place`. A convolution is pinned to one algorithm.
 
         Pinning keeps floating-point rounding independent of how many rows are processed together.
@@ -140,7 +140,11 @@ class _ForwardBackwardPass:
         sums: Mapping[Subtree, Any],
     ) -> None:
         self.batched_pass, self.parts, self.held = batched_pass, parts, held
-        self.count, self.p, self.dtype = batched_pass.count, batched_pass.model.layout.tree(params), params.dtype
+        self.count, self.p, self.dtype = (
+            batched_pass.count,
+            batched_pass.model.layout.view_by_layer(params),
+            params.dtype,
+        )
         ends = np.cumsum([0, *(len(part.x) for part in parts)]).tolist()
         self.rows = [slice(*pair) for pair in pairwise(ends)]
         self.sums = {index << level: tree for (level, index), tree in sums.items()}  # by first virtual worker
@@ -155,7 +159,7 @@ class _ForwardBackwardPass:
 
     def _forward(self, x: Array) -> Array:
         for place, (name, _) in enumerate(self.batched_pass.named):
-            layer = self.batched_pass.layer(place, x.shape[1:], self.dtype.str)
+            layer = self.batched_pass.get_layer_with_fixed_algorithm(place, x.shape[1:], self.dtype.str)
             p, by_rows = self.p.get(name, {}), isinstance(layer, ROW_WISE_LAYERS)
             with batch_invariant_matmul() if by_rows else nullcontext():
                 if isinstance(layer, EXACT) or (

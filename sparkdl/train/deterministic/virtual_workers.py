@@ -65,7 +65,7 @@ class VirtualWorkers:
                 'timing-based selection is not deterministic. Use algorithm="auto".'
             )
         self.count, self._task, self._threads = task.training.virtual_workers or 1, task, shard.threads
-        placement = Placement.of(len(task.info.train_counts), ranges=self.count)
+        placement = Placement.from_rank_count(len(task.info.train_counts), ranges=self.count)
         ranges = reader.slice_by_hash_range(self.count)
         self._workers = [
             ShardWorker(task, reader, RowAssignment(i, *ranges[i]))
@@ -74,10 +74,10 @@ class VirtualWorkers:
         if not is_blas_single_threaded():
             limit_blas_threads()
         self._batched_pass: BatchedPass | None = None
-        if task.training.accumulate == 1 and BatchedPass.is_worthwhile(task.model, task.training.dtype):
+        if task.training.accumulate == 1 and BatchedPass.is_batching_faster(task.model, task.training.dtype):
             self._batched_pass = BatchedPass(task.model, self.count, -(-task.training.batch_size // self.count))
 
-    def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
+    def compute_gradient_sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient sums for the virtual workers of this data shard.
 
         A virtual worker is a fixed slice of each minibatch that does not depend on the number of real workers.
@@ -111,12 +111,14 @@ class VirtualWorkers:
         assert self._batched_pass is not None
         begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].create_profile_if_due()
         held = [worker.share.number for worker in workers]
-        length = StepVector.length(layout)
+        length = StepVector.compute_buffer_length(layout)
         vecs = {subtree: np.empty(length, params.dtype) for subtree in find_covered_subtrees(self.count, held)}
-        totals = {i: (np.zeros(length - layout.size, params.dtype), self._task.metrics.zeros()) for i in held}
+        totals = {
+            i: (np.zeros(length - layout.size, params.dtype), self._task.metrics.create_accumulator()) for i in held
+        }
         rows = list[VirtualWorkerBatch]()
         for worker in workers:
-            for index in worker.rows.of(epoch, step):
+            for index in worker.rows.get_minibatch_indices(epoch, step):
                 if len(index):
                     x, loss_gradient = self._load_batch_and_loss_function(
                         worker, index, epoch, totals[worker.share.number]
@@ -128,7 +130,7 @@ class VirtualWorkers:
                     )
         data_s = time.perf_counter() - begun
         with np.errstate(all="ignore"):  # non-finite values are checked once, after the reduction
-            self._batched_pass.run(params, rows, held, vecs)
+            self._batched_pass.compute_gradient_sums(params, rows, held, vecs)
         metric_sums = TreeSum(self.count, {(0, number): values for number, values in totals.items()})
         terms = TreeSum(self.count)
         for subtree, (tail, metrics) in metric_sums.found.items():
@@ -140,7 +142,7 @@ class VirtualWorkers:
         self, worker: ShardWorker, index: Array, epoch: int, totals: Arrays
     ) -> tuple[Array, Callable[[Array], Array]]:
         """Load a minibatch and build its loss gradient function, which also records the metrics."""
-        x, y, w, objective = worker.batch(index, epoch)
+        x, y, w, objective = worker.load_training_batch(index, epoch)
 
         def loss_gradient(z: Array) -> Array:
             loss, weight, dz = (objective or self._task.model.loss)(z, y, w)

@@ -187,7 +187,7 @@ class MetricSet:
         """Number of running sums needed to compute the loss and all metrics."""
         return self._accumulator_end_offsets[-1]
 
-    def zeros(self) -> Array:
+    def create_accumulator(self) -> Array:
         """Create a vector of zeros in which `update` accumulates the running sums of the loss and metrics."""
         return np.zeros(self.size)
 

@@ -47,7 +47,11 @@ def remap_embedding_indices(tables: SparseEmbeddings, rows: Array, x: Array) -> 
             positions = np.empty(table.size, np.intp)
             positions[kept] = np.arange(len(kept))
             indices = positions[bags.indices]
-        cells = bags._replace(indices=indices).to_cells() if Bags.is_sparse_column(x[:, table.entries[0]]) else indices
+        cells = (
+            bags._replace(indices=indices).serialize_vectors()
+            if Bags.is_sparse_column(x[:, table.entries[0]])
+            else indices
+        )
         result[:, table.entries] = cells.reshape(len(x), len(table.entries))
     return result
 
@@ -55,6 +59,6 @@ def remap_embedding_indices(tables: SparseEmbeddings, rows: Array, x: Array) -> 
 def _iter_lookup_indices(tables: SparseEmbeddings, x: Array) -> Iterator[tuple[int, Bags]]:
     """For each embedding table, yield its position and the validated row indices that x (N, width) looks up."""
     for number, table in enumerate(tables.tables):
-        bags = Bags.from_cells(x[:, table.entries].reshape(-1))
+        bags = Bags.deserialize_vectors(x[:, table.entries].reshape(-1))
         bags.check_indices(table.size)
         yield number, bags

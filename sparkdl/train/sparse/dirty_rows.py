@@ -42,7 +42,7 @@ class EmbeddingRowSelection:
     rows: Array
     lengths: tuple[int, ...] = ()
 
-    def take(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
+    def extract_selected_rows(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         """Return a training state's arrays with the unselected embedding rows removed.
 
         Only arrays with one value per model parameter, such as weights and optimizer state, are reduced.
@@ -56,7 +56,7 @@ class EmbeddingRowSelection:
                 result[name] = a
         return result
 
-    def put(self, own: Mapping[str, Array], whole: Mapping[str, Array]) -> dict[str, Array]:
+    def merge_into_full_state(self, own: Mapping[str, Array], whole: Mapping[str, Array]) -> dict[str, Array]:
         """Apply a partial training state (`own`) to an earlier full state (`whole`) in place, and return the arrays.
 
         The partial state holds the selected embedding rows and all non-embedding values.
@@ -142,11 +142,11 @@ class DirtyRowTracker:
         self._marks.fill(False)
         self._known = True
 
-    def changed(self) -> EmbeddingRowSelection | None:
+    def get_changed_rows(self) -> EmbeddingRowSelection | None:
         """Return the embedding rows modified since `clear`, or None if over half of all rows may have changed."""
         known = self._known and np.count_nonzero(self._marks) <= MAX_DIRTY_FRACTION * len(self._marks)
-        return self.of(np.flatnonzero(self._marks)) if known else None
+        return self.build_row_selection(np.flatnonzero(self._marks)) if known else None
 
-    def of(self, rows: Array) -> EmbeddingRowSelection:
+    def build_row_selection(self, rows: Array) -> EmbeddingRowSelection:
         """Build an `EmbeddingRowSelection` from row indices that run across all embedding tables."""
         return replace(self._empty, rows=rows)

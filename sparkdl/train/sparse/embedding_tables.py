@@ -43,7 +43,7 @@ class SparseEmbeddings:
     tables: tuple[SparseEmbedding, ...]
 
     @classmethod
-    def of(cls, model: Model, rows: int) -> Self | None:
+    def find_in_model(cls, model: Model, rows: int) -> Self | None:
         """Find the embedding tables worth updating sparsely at a global batch size of `rows`.
 
         Return None if they hold under half of the trainable parameters. The large token table of a text
@@ -83,13 +83,14 @@ class SparseEmbeddings:
         if invalid.any():
             row, at = np.argwhere(invalid)[0]
             raise InvalidValueError(
-                f"{self.names[at]} has rows 0..{self._table_size_by_input[at] - 1}; got index {values[row, at]:g}. "
+                f"{self.table_name_by_input[at]} has rows 0..{self._table_size_by_input[at] - 1}; "
+                f"got index {values[row, at]:g}. "
                 "Embedding indices must be integers in that range. Encode the values or enlarge the embedding table."
             )
         indices += self.row_offset_by_input
         return indices
 
-    def rows(self, samples: Iterable[Array]) -> Array:
+    def find_used_rows(self, samples: Iterable[Array]) -> Array:
         """Return the sorted numbers of the embedding rows that the samples look up, plus row 0 of each table.
 
         Rows are numbered as if all embedding tables were concatenated.
@@ -119,7 +120,7 @@ class SparseEmbeddings:
         return self.table_row_boundaries[:-1][self.table_number_by_input]
 
     @cached_property
-    def names(self) -> tuple[str, ...]:
+    def table_name_by_input(self) -> tuple[str, ...]:
         """For each embedding index column of the input, the parameter name to use in error messages."""
         return tuple(self.tables[i].names[0] for i in self.table_number_by_input)
 

@@ -47,7 +47,7 @@ class WorkingSet:
     rows: Array
 
     @classmethod
-    def of(cls, whole: Model, tables: SparseEmbeddings, samples: Iterable[Array]) -> WorkingSet:
+    def from_samples(cls, whole: Model, tables: SparseEmbeddings, samples: Iterable[Array]) -> WorkingSet:
         """Build a reduced model that keeps only the embedding rows that the samples look up.
 
         Args:
@@ -57,7 +57,9 @@ class WorkingSet:
         """
         samples = list(samples)
         has_bags = any(x.dtype == object for x in samples)
-        return cls(whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.rows(samples))
+        return cls(
+            whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.find_used_rows(samples)
+        )
 
     def union_with_rows(self, rows: Sequence[Array]) -> WorkingSet:
         """Return a copy of this selection of embedding rows, extended with the given rows.
@@ -68,7 +70,7 @@ class WorkingSet:
         return WorkingSet(self.whole, self.tables, reduce(np.union1d, rows, self.rows))
 
     @cached_property
-    def model(self) -> Model:
+    def reduced_model(self) -> Model:
         """The model with only the selected embedding rows. Pass its inputs through `remap_sample_indices` first."""
         return self.whole.with_embedding_rows(
             {name: len(rows) for name, rows in self._embedding_rows_by_parameter.items()}
@@ -77,7 +79,7 @@ class WorkingSet:
     @property
     def layout(self) -> Layout:
         """Parameter names, shapes and offsets of the model that has only the selected embedding rows."""
-        return self.model.layout
+        return self.reduced_model.layout
 
     def remap_sample_indices(self, x: Array) -> Array:
         """Renumber the embedding indices in x (N, ...) to refer to the selected rows instead of the full tables.
@@ -98,7 +100,7 @@ class WorkingSet:
         )
         return flat.reshape(x.shape)
 
-    def take(self, whole: Array, *, out: Array | None = None) -> Array:
+    def gather_from_full_vector(self, whole: Array, *, out: Array | None = None) -> Array:
         """Copy the selected embedding rows and all non-embedding values out of a full-model vector.
 
         Args:
@@ -118,7 +120,7 @@ class WorkingSet:
                 np.take(full, rows, axis=0, out=local, mode="clip")  # "clip" avoids a buffered copy
         return own
 
-    def put(self, own: Array, whole: Array) -> None:
+    def scatter_into_full_vector(self, own: Array, whole: Array) -> None:
         """Write the selected embedding rows and all non-embedding values back into a full-model vector, in place.
 
         Args:
@@ -128,7 +130,7 @@ class WorkingSet:
         for local, full, rows in self._iter_reduced_and_full_views(own, whole):
             full[... if rows is None else rows] = local
 
-    def update(
+    def apply_optimizer_step(
         self,
         task: FitSpec,
         run: TrainState,
@@ -155,14 +157,16 @@ class WorkingSet:
             return apply_update(
                 task, run, sums, own=replace(own, step=partial(self._run_optimizer_in_place, task, run))
             )
-        run.params = self.take(params) if taken is None else taken
-        run.opt_state = {name: slot if name == "t" else self.take(slot) for name, slot in slots.items()}  # t is a count
+        run.params = self.gather_from_full_vector(params) if taken is None else taken
+        run.opt_state = {
+            name: slot if name == "t" else self.gather_from_full_vector(slot) for name, slot in slots.items()
+        }  # t is a count
         try:
             return apply_update(task, run, sums, own=own)
         finally:
-            self.put(run.params, params)
+            self.scatter_into_full_vector(run.params, params)
             for name in slots.keys() - {"t"}:
-                self.put(run.opt_state[name], slots[name])
+                self.scatter_into_full_vector(run.opt_state[name], slots[name])
             run.params, run.opt_state = params, slots
 
     def _run_optimizer_in_place(self, task: FitSpec, run: TrainState, mean_grad: Array, lr: float) -> None:
@@ -216,7 +220,7 @@ class WorkingSet:
             [table[places].reshape(-1) for table, places in self._iter_embedding_table_views(vec, at)]
         )
 
-    def count(self, at: Array) -> int:
+    def count_values_in_rows(self, at: Array) -> int:
         """Count the scalar values in some of the selected embedding rows.
 
         Args:
@@ -260,7 +264,7 @@ class WorkingSet:
             yield table, places, values[start : start + count].reshape(-1, *table.shape[1:])
             start += count
 
-    def sum(self, a: PartialResult, b: PartialResult) -> PartialResult:
+    def add_sparse_gradients(self, a: PartialResult, b: PartialResult) -> PartialResult:
         """Add two workers' sparse gradients, each of which covers a subset of the selected embedding rows.
 
         Args:
@@ -278,7 +282,7 @@ class WorkingSet:
         if len(part.rows) == len(self.rows):
             return part
         own = WorkingSet(self.whole, self.tables, part.rows)
-        values = np.zeros(StepVector.length(self.layout), part.vec.dtype)
+        values = np.zeros(StepVector.compute_buffer_length(self.layout), part.vec.dtype)
         for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
             place = _view_parameter_range(values, target)
             if target.name in self._embedding_rows_by_parameter:

@@ -36,7 +36,7 @@ class Teacher:
     def __post_init__(self) -> None:
         check_fields(self)
 
-    def targets(self, x: Array) -> Array:
+    def compute_soft_targets(self, x: Array) -> Array:
         """Compute soft targets for x (N, *in_shape): softened probabilities (N, K) or regression values."""
         p = self.model.predict(self.params, x)
         if self.model.loss.target == "values":

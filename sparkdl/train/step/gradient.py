@@ -51,15 +51,15 @@ class ShardBatchIndex:
         self.start, self.stop, _ = among.indices(task.info.train_counts[part])
         self._batches: Sequence[Array] = ()
 
-    def of(self, epoch: int, step: int) -> Sequence[Array]:
+    def get_minibatch_indices(self, epoch: int, step: int) -> Sequence[Array]:
         """Return the shard's row indices for one optimizer step, as one array per accumulated minibatch."""
         task = self._task
         if epoch != self._epoch:
-            batches = task.plan.batches(self.offset + self.start, self.offset + self.stop, epoch)
+            batches = task.batch_plan.batches(self.offset + self.start, self.offset + self.stop, epoch)
             self._batches = [self.start + index for index in batches]
             self._epoch = epoch
         k = task.training.accumulate
-        return self._batches[step * k : min((step + 1) * k, task.plan.steps)]
+        return self._batches[step * k : min((step + 1) * k, task.batch_plan.steps)]
 
     def draw_mixup_coefficients(self, index: Array, epoch: int) -> MixupCoefficients | None:
         """Draw an epoch's mixup coefficients for the given row indices. Return None if mixup is off."""
@@ -115,11 +115,15 @@ class ShardWorker:
             A `WorkingSet` that selects those rows, to pass to `gradient`. The caller may add rows first. The result is
                 None if the model has no sparse embedding tables.
         """
-        if self.task.tables is None:
+        if self.task.sparse_embeddings is None:
             return None
         started = time.perf_counter()
-        self._prefetched = [self.batch(index, epoch) for index in self.rows.of(epoch, step)]
-        working = WorkingSet.of(self.task.model, self.task.tables, [x for x, *_ in self._prefetched])
+        self._prefetched = [
+            self.load_training_batch(index, epoch) for index in self.rows.get_minibatch_indices(epoch, step)
+        ]
+        working = WorkingSet.from_samples(
+            self.task.model, self.task.sparse_embeddings, [x for x, *_ in self._prefetched]
+        )
         self._prefetch_s = time.perf_counter() - started
         return working
 
@@ -144,13 +148,13 @@ class ShardWorker:
             The sums, which are zero if the update uses no rows of this shard.
         """
         step_started, task, profile = time.perf_counter(), self.task, self.create_profile_if_due()
-        model, prefetched = (task.model, None) if working is None else (working.model, iter(self._prefetched))
+        model, prefetched = (task.model, None) if working is None else (working.reduced_model, iter(self._prefetched))
         vec = out or StepVector.empty(model.layout, params.dtype)
         grad = vec.gradient_and_buffer_sums
-        acc = task.metrics.zeros()
+        acc = task.metrics.create_accumulator()
         ctx = replace(self.create_layer_context(epoch, step, profile), exchange=replace(self.exchange, ready=None))
         loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._prefetch_s
-        minibatches = self.rows.of(epoch, step)
+        minibatches = self.rows.get_minibatch_indices(epoch, step)
         if not minibatches:
             grad[:] = 0
         with np.errstate(all="ignore"):  # non-finite values are detected after the reduction
@@ -159,11 +163,15 @@ class ShardWorker:
                     ctx = replace(ctx, exchange=self.exchange)
                 started = time.perf_counter()
                 with ctx.span("data"):
-                    x, y, w, objective = self.batch(index, epoch) if prefetched is None else next(prefetched)
+                    x, y, w, objective = (
+                        self.load_training_batch(index, epoch) if prefetched is None else next(prefetched)
+                    )
                     x = x if working is None else working.remap_sample_indices(x)
                 data_s += time.perf_counter() - started
                 with ctx.span("compute"):
-                    sums, z = self.threads.accumulate(model, params, grad, x, y, w, ctx, objective, first=i == 1)
+                    sums, z = self.threads.accumulate_gradients(
+                        model, params, grad, x, y, w, ctx, objective, first=i == 1
+                    )
                 with ctx.span("metrics"):
                     task.metrics.update(acc, z, y, w, known=(sums.loss, sums.weight))
                 loss, weight, rows = loss + sums.loss, weight + sums.weight, rows + sums.rows
@@ -191,7 +199,7 @@ class ShardWorker:
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
         return Ctx(train=True, rng=rng, clock=profile)
 
-    def gather(self, working: WorkingSet, params: Array) -> Array:
+    def gather_used_parameters(self, working: WorkingSet, params: Array) -> Array:
         """Copy the embedding rows that a step uses, and all non-embedding parameters, into a reused buffer.
 
         Args:
@@ -203,9 +211,9 @@ class ShardWorker:
         """
         if self._gathered.size < working.layout.size:
             self._gathered = np.empty(working.layout.size * 5 // 4, params.dtype)  # the size varies between steps
-        return working.take(params, out=self._gathered)
+        return working.gather_from_full_vector(params, out=self._gathered)
 
-    def sums(self, params: Array, epoch: int, step: int) -> PartialResult:
+    def compute_gradient_sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient and metric sums, keeping only the embedding rows that the step looks up.
 
         Args:
@@ -214,7 +222,9 @@ class ShardWorker:
             step: Position of the optimizer step in the epoch, counted from 0.
         """
         working = self.prefetch_minibatches(epoch, step)
-        return self.gradient(params if working is None else self.gather(working, params), epoch, step, working=working)
+        return self.gradient(
+            params if working is None else self.gather_used_parameters(working, params), epoch, step, working=working
+        )
 
     def evaluate(self, params: Array, outputs: Callable[[Array], Array] | None = None) -> PartialResult:
         """Compute the metric sums over this shard's validation rows.
@@ -224,10 +234,12 @@ class ShardWorker:
             outputs: Replacement forward pass, for workers that hold only part of the model.
         """
         metrics, model = self.task.metrics, self.task.model
-        acc = metrics.zeros()
-        outputs = outputs or partial(self.threads.outputs, model, params)
+        acc = metrics.create_accumulator()
+        outputs = outputs or partial(self.threads.compute_model_outputs, model, params)
         with np.errstate(all="ignore"):
-            for x, y, w in self.reader.valid_chunks(model.inference_chunk_rows(params.dtype), self.share.valid):
+            for x, y, w in self.reader.iter_validation_batches(
+                model.inference_chunk_rows(params.dtype), self.share.valid
+            ):
                 metrics.update(acc, outputs(x), y, w)
         return PartialResult(np.zeros(0, params.dtype), acc)
 
@@ -236,7 +248,7 @@ class ShardWorker:
         self.threads.close()
         self.reader.close()
 
-    def batch(self, index: Array, epoch: int) -> _Batch:
+    def load_training_batch(self, index: Array, epoch: int) -> _Batch:
         """Read training rows from the data shard and apply data augmentation.
 
         Args:
@@ -251,7 +263,7 @@ class ShardWorker:
             self._category_dropout.apply(x, self.rows.offset + index, epoch)
         mixed = self.rows.draw_mixup_coefficients(index, epoch)
         if mixed is not None:
-            return mixed.inputs(x), y, w, partial(mixed.loss, self.task.model.loss)
+            return mixed.mix_inputs(x), y, w, partial(mixed.loss, self.task.model.loss)
         return x, y, w, self._build_distillation_loss(x, index)
 
     def _build_augmenter(self, index: Array, epoch: int) -> Callable[[Array], Array] | None:
@@ -268,7 +280,7 @@ class ShardWorker:
         if teacher is None:
             return None
         if self.task.training.augment or not len(x):
-            targets = teacher.targets(x)
+            targets = teacher.compute_soft_targets(x)
         else:
             if self._targets is None:
                 shape = teacher.model.loss.predicted(teacher.model.out_shape)
@@ -277,7 +289,7 @@ class ShardWorker:
             positions = index - self.rows.start
             uncached = np.isnan(self._targets[positions]).reshape(len(positions), -1).any(axis=1)
             if uncached.any():
-                self._targets[positions[uncached]] = teacher.targets(x[uncached])
+                self._targets[positions[uncached]] = teacher.compute_soft_targets(x[uncached])
             targets = self._targets[positions]
         return partial(teacher.loss, self.task.model.loss, targets)
 

@@ -21,7 +21,7 @@ class MixupCoefficients:
     share: Array
     partner: Array
 
-    def inputs(self, x: Array) -> Array:
+    def mix_inputs(self, x: Array) -> Array:
         """Apply mixup to x (N, ...): replace each row with a weighted average of itself and its randomly paired row."""
         share = self.share.astype(x.dtype).reshape(-1, *[1] * (x.ndim - 1))
         mixed: Array = share * x + (1 - share) * x[self.partner]

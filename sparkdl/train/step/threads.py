@@ -59,7 +59,7 @@ class Threads:
             start_barrier = Barrier(count)
             wait([self._pool.submit(_warm_up_blas_buffers, start_barrier) for _ in range(count)])
 
-    def accumulate(
+    def accumulate_gradients(
         self,
         model: Model,
         params: Array,
@@ -89,7 +89,7 @@ class Threads:
             model, params, grads, first, x, ctx, lambda z: (objective or model.loss)(z, y, w)
         ).run(self._pool)
 
-    def outputs(self, model: Model, params: Array, x: Array) -> Array:
+    def compute_model_outputs(self, model: Model, params: Array, x: Array) -> Array:
         """Compute the network's outputs for x in inference mode, with the rows split across threads."""
         if self._pool is None or not self._should_split_batch(model, len(x), passes=1):
             return model.outputs(params, x)

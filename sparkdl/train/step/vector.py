@@ -32,14 +32,14 @@ class StepVector:
     size: int
 
     @classmethod
-    def over(cls, layout: Layout, values: Array) -> Self:
+    def wrap_array(cls, layout: Layout, values: Array) -> Self:
         """Wrap an existing array of gradient and loss sums without copying it.
 
         Args:
             layout: Names and shapes of the model's parameters.
             values: Flat array with `compute_buffer_length(layout)` elements.
         """
-        assert values.shape == (cls.length(layout),), (values.shape, layout.size)
+        assert values.shape == (cls.compute_buffer_length(layout),), (values.shape, layout.size)
         return cls(values, layout.num_trainable, layout.size)
 
     @classmethod
@@ -50,10 +50,10 @@ class StepVector:
             layout: Names and shapes of the model's parameters.
             dtype: Floating-point type of the parameters.
         """
-        return cls.over(layout, np.empty(cls.length(layout), dtype))
+        return cls.wrap_array(layout, np.empty(cls.compute_buffer_length(layout), dtype))
 
     @staticmethod
-    def length(layout: Layout) -> int:
+    def compute_buffer_length(layout: Layout) -> int:
         """Return the number of array elements needed for one step's gradient, BatchNorm and loss sums.
 
         Args:
@@ -119,7 +119,7 @@ class StepVector:
         """
         self.values[self.size + STOP_REQUESTS] = requested
 
-    def mean(self, sums: Array | None = None) -> Array:
+    def average_gradient_in_place(self, sums: Array | None = None) -> Array:
         """Divide the summed gradient by the total sample weight, in place.
 
         Args:

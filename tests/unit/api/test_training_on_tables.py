@@ -46,7 +46,7 @@ def people(rows: int = 400, jobs: str = "abc", seed: int = 0, rare: float = 0.5)
 
 def vectors(model: sparkdl.TrainedModel, name: str = "job") -> Any:
     """Return the learned embedding of each category value."""
-    return model.model.layout.views(model.params)[f"table_embedding_0/{name}/E"]
+    return model.model.layout.view_by_name(model.params)[f"table_embedding_0/{name}/E"]
 
 
 def test_a_table_trains_scores_and_is_saved(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sparkdl.backends.spark.allocation import describe_slots
+from sparkdl.backends.spark.allocation import estimate_task_capacity
 
 MAX = "dynamicAllocation.maxExecutors"
 
@@ -25,5 +25,5 @@ MAX = "dynamicAllocation.maxExecutors"
 )
 def test_slots_follow_the_allocation_settings(current: int, settings: dict, default: int, limit: int | None) -> None:
     settings = {"master": "yarn", "dynamicAllocation.enabled": True} | settings
-    slots = describe_slots(current, {f"spark.{key}": str(value) for key, value in settings.items()}.get)
+    slots = estimate_task_capacity(current, {f"spark.{key}": str(value) for key, value in settings.items()}.get)
     assert (slots.tasks, slots.default, slots.capacity) == (current, default, limit)

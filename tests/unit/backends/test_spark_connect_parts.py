@@ -12,17 +12,22 @@ from pyspark.sql import SparkSession
 
 from sparkdl.backends.spark.connect import values as spark_connect_values
 from sparkdl.backends.spark.connect.backend import _compute_shard_results, _is_local_host, _sum_tree_node, parse_size
-from sparkdl.backends.spark.connect.values import ConnectValue, broadcast_via_connect, decode_values, encode_value
+from sparkdl.backends.spark.connect.values import (
+    ConnectBroadcastValue,
+    broadcast_via_connect,
+    pickle_to_arrow_batches,
+    unpickle_from_arrow_batches,
+)
 from sparkdl.data import ShardHandle
-from sparkdl.data.spark.handles import NOWHERE, encode_handle
+from sparkdl.data.spark.handles import NOWHERE, shard_handle_to_arrow
 
 
 @pytest.mark.parametrize("row_bytes", [7, 4 << 20])
 def test_values_are_reassembled_from_unordered_rows(monkeypatch: pytest.MonkeyPatch, row_bytes: int) -> None:
     monkeypatch.setattr(spark_connect_values, "ROW_BYTES", row_bytes)
     values = {source: np.arange(source * 5.0) for source in (3, 0, 12)}
-    rows = [row for source, value in values.items() for row in encode_value(1, source, value)]
-    decoded = list(decode_values(reversed(rows)))
+    rows = [row for source, value in values.items() for row in pickle_to_arrow_batches(1, source, value)]
+    decoded = list(unpickle_from_arrow_batches(reversed(rows)))
     assert [source for source, _ in decoded] == [0, 3, 12]
     assert all(np.array_equal(value, values[source]) for source, value in decoded)
     assert (len(rows) > 3) == (row_bytes == 7)
@@ -35,20 +40,23 @@ def test_a_tree_adds_in_the_order_of_the_shards(fan_in: int) -> None:
         row
         for part in range(9)
         for row in _compute_shard_results(
-            lambda handle: f"{handle.part} ", fan_in, iter([encode_handle(NOWHERE._replace(part=part))])
+            lambda handle: f"{handle.part} ", fan_in, iter([shard_handle_to_arrow(NOWHERE._replace(part=part))])
         )
     ]
     while len(rows) > fan_in:
         nodes = {row["node"][0].as_py() for row in rows}
         grouped = [[row for row in rows if row["node"][0].as_py() == node] for node in sorted(nodes, reverse=True)]
         rows = [row for group in grouped for row in _sum_tree_node(operator.add, fan_in, iter(group))]
-    assert functools.reduce(operator.add, (value for _, value in decode_values(rows))) == "0 1 2 3 4 5 6 7 8 "
+    assert (
+        functools.reduce(operator.add, (value for _, value in unpickle_from_arrow_batches(rows)))
+        == "0 1 2 3 4 5 6 7 8 "
+    )
 
 
 def test_small_values_are_embedded_in_the_reference() -> None:
     session: SparkSession = None  # type: ignore[assignment]  # it would be asked to take a file
     for value in (np.arange(4), {"a": ShardHandle}):
-        shared: ConnectValue[object] = broadcast_via_connect(session, value, 1000)
+        shared: ConnectBroadcastValue[object] = broadcast_via_connect(session, value, 1000)
         assert 0 < shared.embedded_bytes <= 1000
         assert str(shared.value) == str(value)
         shared.destroy()

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from sparkdl.cli.command import add_mapping_option, create_parser, parse_columns
+from sparkdl.cli.command import add_key_value_option, create_parser, parse_columns
 
 
 def test_mapping_option_collects_key_value_pairs(capsys: pytest.CaptureFixture[str]) -> None:
     parser = create_parser("a job")
-    add_mapping_option(parser, "--option", "of the reader")
+    add_key_value_option(parser, "--option", "of the reader")
     parser.add_argument("--keep", type=parse_columns)
     args = parser.parse_args(["--option", "sep=;", "--option", "filter=a=b", "--keep", "id, day"])
     assert args.option == {"sep": ";", "filter": "a=b"}

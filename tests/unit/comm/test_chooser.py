@@ -15,15 +15,15 @@ from sparkdl.comm.chooser import (
     TIMED,
     AlgorithmChoice,
     AllReducer,
-    MeasuredLinks,
+    NetworkMeasurements,
     available_algorithms,
-    build_choice_table,
+    choose_algorithms_by_size,
     select_benchmark_candidates,
     sort_algorithms_by_cost,
 )
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, LinkCost, simulate_schedule_seconds
-from sparkdl.comm.measure import TIMED_BYTES, measure_link
+from sparkdl.comm.measure import TIMED_BYTES, measure_latency_and_bandwidth
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.topology import Hosts
 from tests.support.ranks import group
@@ -34,7 +34,7 @@ LOCAL = LinkCost(alpha=5e-6, beta=2e-10, gamma=1e-10)
 
 
 def one_host(size):
-    return Hosts.of([0] * size)
+    return Hosts.from_host_names([0] * size)
 
 
 def pick(table, nbytes):
@@ -52,13 +52,13 @@ def run(size, work):
 @pytest.mark.parametrize("size", [2, 3, 4, 6, 8])
 @pytest.mark.parametrize("link", [ETHERNET, LOCAL], ids=["ethernet", "local"])
 def test_cost_model_choice_is_within_10_percent_of_the_best(size, link):
-    table = build_choice_table(one_host(size), MeasuredLinks(link), {})
+    table = choose_algorithms_by_size(one_host(size), NetworkMeasurements(link), {})
     for nbytes in (100, 3000, 40_000, 500_000, 10**7):
         simulated = {}
         for name, schedule in ALLREDUCE.items():
             segment = next(
                 e.segment_bytes
-                for e in sort_algorithms_by_cost(one_host(size), MeasuredLinks(link), nbytes)
+                for e in sort_algorithms_by_cost(one_host(size), NetworkMeasurements(link), nbytes)
                 if e.name == name
             )
             count = nbytes // 4
@@ -69,7 +69,7 @@ def test_cost_model_choice_is_within_10_percent_of_the_best(size, link):
 
 
 def test_short_vectors_favor_latency_and_long_vectors_bandwidth():
-    table = build_choice_table(one_host(8), MeasuredLinks(ETHERNET), {})
+    table = choose_algorithms_by_size(one_host(8), NetworkMeasurements(ETHERNET), {})
     assert pick(table, 64).algorithm == "recursive_doubling"
     assert pick(table, 10**8).algorithm in ("rabenseifner", "ring")
     assert [choice.limit for choice in table] == sorted({choice.limit for choice in table})
@@ -77,43 +77,46 @@ def test_short_vectors_favor_latency_and_long_vectors_bandwidth():
 
 
 def test_slow_links_between_hosts_select_hierarchical_allreduce():
-    hosts = Hosts.of("aaaabbbb")
+    hosts = Hosts.from_host_names("aaaabbbb")
     assert list(available_algorithms(hosts)) == [*ALLREDUCE_ALGORITHMS, "hierarchical", "hierarchical_sliced"]
-    assert list(available_algorithms(Hosts.of("aaab"))) == [*ALLREDUCE_ALGORITHMS, "hierarchical"]
+    assert list(available_algorithms(Hosts.from_host_names("aaab"))) == [*ALLREDUCE_ALGORITHMS, "hierarchical"]
     assert (
         list(available_algorithms(one_host(4)))
         == list(ALLREDUCE_ALGORITHMS)
-        == list(available_algorithms(Hosts.of("abcd")))
+        == list(available_algorithms(Hosts.from_host_names("abcd")))
     )
     # Eight ranks that all use the link between the hosts at once get a fraction of it each.
     flat = ETHERNET._replace(beta=4 * ETHERNET.beta)
-    table = build_choice_table(hosts, MeasuredLinks(flat, within=LOCAL, between=ETHERNET), {})
+    table = choose_algorithms_by_size(hosts, NetworkMeasurements(flat, within=LOCAL, between=ETHERNET), {})
     assert {pick(table, nbytes).algorithm for nbytes in (10**6, 10**8)} <= {"hierarchical", "hierarchical_sliced"}
-    assert not {choice.algorithm for choice in build_choice_table(hosts, MeasuredLinks(flat), {})} - COSTS.keys()
+    assert (
+        not {choice.algorithm for choice in choose_algorithms_by_size(hosts, NetworkMeasurements(flat), {})}
+        - COSTS.keys()
+    )
 
 
 def test_shared_memory_is_selected_where_available():
     hosts = one_host(4)
-    for links, known in ((MeasuredLinks(LOCAL), False), (MeasuredLinks(LOCAL, arenas=hosts), True)):
+    for links, known in ((NetworkMeasurements(LOCAL), False), (NetworkMeasurements(LOCAL, arenas=hosts), True)):
         for nbytes in (1 << 9, 1 << 22):
             assert ("shared" in {e.name for e in sort_algorithms_by_cost(hosts, links, nbytes)}) == known
-    table = build_choice_table(hosts, MeasuredLinks(LOCAL, arenas=hosts), {})
+    table = choose_algorithms_by_size(hosts, NetworkMeasurements(LOCAL, arenas=hosts), {})
     assert {pick(table, nbytes).algorithm for nbytes in (1 << 12, 1 << 24)} == {"shared"}
-    pairs = Hosts.of("aabb")
-    slow = MeasuredLinks(ETHERNET._replace(beta=4 * ETHERNET.beta), within=LOCAL, between=ETHERNET, arenas=pairs)
+    pairs = Hosts.from_host_names("aabb")
+    slow = NetworkMeasurements(ETHERNET._replace(beta=4 * ETHERNET.beta), within=LOCAL, between=ETHERNET, arenas=pairs)
     seconds = {e.name: e.predicted_s for e in sort_algorithms_by_cost(pairs, slow, 1 << 22)}
     assert seconds["shared"] < 1.1 * seconds["hierarchical_sliced"] < seconds["ring"]
 
 
 def test_benchmarks_override_the_model_near_measured_sizes():
-    hosts, links = one_host(4), MeasuredLinks(ETHERNET)
+    hosts, links = one_host(4), NetworkMeasurements(ETHERNET)
     names = ("star", "ring", "recursive_doubling")
     predicted = {
         n: {e.name: e.predicted_s for e in sort_algorithms_by_cost(hosts, links, n)} for n in (1 << 12, 1 << 20)
     }
     # All take twice the time that the model says, but the star a tenth of it.
     times = {name: {n: (0.1 if name == "star" else 2) * predicted[n][name] for n in predicted} for name in names}
-    table, model = build_choice_table(hosts, links, times), build_choice_table(hosts, links, {})
+    table, model = choose_algorithms_by_size(hosts, links, times), choose_algorithms_by_size(hosts, links, {})
     assert {pick(table, nbytes).algorithm for nbytes in (64, 1 << 12, 1 << 16, 1 << 20)} == {"star"}
     assert "star" not in {choice.algorithm for choice in model}
     assert pick(table, 1 << 30) == pick(model, 1 << 30)  # far above the measured sizes, the model decides
@@ -122,7 +125,7 @@ def test_benchmarks_override_the_model_near_measured_sizes():
 def test_low_cpu_algorithms_are_benchmarked_on_oversubscribed_cores():
     hosts = one_host(8)
     for pair, more in ((None, set()), (ETHERNET, set()), (LOCAL, {"star", "tree"})):
-        links = MeasuredLinks(ETHERNET, pair)
+        links = NetworkMeasurements(ETHERNET, pair)
         for nbytes in (1 << 9, 1 << 20):
             assert {e.name for e in select_benchmark_candidates(hosts, links, nbytes)} == {
                 e.name
@@ -133,22 +136,24 @@ def test_low_cpu_algorithms_are_benchmarked_on_oversubscribed_cores():
 
 
 def test_timing_noise_does_not_change_the_choice():
-    hosts, links = one_host(4), MeasuredLinks(ETHERNET)
+    hosts, links = one_host(4), NetworkMeasurements(ETHERNET)
     predicted = {e.name: e.predicted_s for e in sort_algorithms_by_cost(hosts, links, 1 << 16)}
     factors = {"ring": 3.0 * 1.09, "rabenseifner": 3.0, "recursive_doubling": 3.0 / 1.09}
     times = {name: {1 << 16: factor * predicted[name]} for name, factor in factors.items()}
-    table = build_choice_table(hosts, links, times)
+    table = choose_algorithms_by_size(hosts, links, times)
     for nbytes in LENGTHS[: LENGTHS.index(1 << 20)]:
         assert pick(table, nbytes).algorithm == sort_algorithms_by_cost(hosts, links, nbytes)[0].name
 
 
 def test_ring_wins_ties_without_benchmarks():
     even = LinkCost(alpha=1e-9, beta=1e-9, gamma=1e-10)  # only bandwidth matters
-    assert {choice.algorithm for choice in build_choice_table(one_host(8), MeasuredLinks(even), {})} == {"ring"}
+    assert {choice.algorithm for choice in choose_algorithms_by_size(one_host(8), NetworkMeasurements(even), {})} == {
+        "ring"
+    }
 
 
 def test_unmeasured_algorithms_get_the_worst_correction():
-    hosts, links = one_host(4), MeasuredLinks(ETHERNET)
+    hosts, links = one_host(4), NetworkMeasurements(ETHERNET)
     predicted = {
         n: {e.name: e.predicted_s for e in sort_algorithms_by_cost(hosts, links, n)} for n in (1 << 12, 1 << 20)
     }
@@ -157,8 +162,8 @@ def test_unmeasured_algorithms_get_the_worst_correction():
         "star": {n: predicted[n]["star"] for n in predicted},
         "ring": {n: 100 * predicted[n]["ring"] for n in predicted},
     }
-    assert pick(build_choice_table(hosts, links, slow), 1 << 12).algorithm == "star"
-    assert pick(build_choice_table(hosts, links, {}), 1 << 12).algorithm != "star"
+    assert pick(choose_algorithms_by_size(hosts, links, slow), 1 << 12).algorithm == "star"
+    assert pick(choose_algorithms_by_size(hosts, links, {}), 1 << 12).algorithm != "star"
 
 
 @pytest.mark.parametrize("size", [2, 3, 4])
@@ -213,7 +218,7 @@ def test_all_ranks_agree_over_shared_memory():
 def test_named_algorithm_skips_measurement():
     group = in_process_group(3)  # nobody receives: any message would wait for ever
     reducers = [AllReducer(t, algorithm="tree") for t in group]
-    assert {reducer.choice(nbytes).algorithm for reducer in reducers for nbytes in (0, 1, 10**9)} == {"tree"}
+    assert {reducer.select_algorithm(nbytes).algorithm for reducer in reducers for nbytes in (0, 1, 10**9)} == {"tree"}
     assert AllReducer(in_process_group(1)[0]).table == (AlgorithmChoice(1 << 62, "ring", SEGMENT_BYTES),)
     with pytest.raises(ValueError, match="Did you mean 'ring'"):
         AllReducer(group[0], algorithm="rings")
@@ -273,7 +278,7 @@ class SlowTransport(Transport):
 
 def test_measurement_recovers_latency_and_bandwidth(clock):
     alpha, beta = 4e-3, 2e-7
-    links = run(3, lambda t: measure_link(SlowTransport(t, clock, alpha, beta), [range(3)]))
+    links = run(3, lambda t: measure_latency_and_bandwidth(SlowTransport(t, clock, alpha, beta), [range(3)]))
     assert len(set(links)) == 1
     assert links[0].alpha == pytest.approx(alpha, rel=1e-3)  # 8 bytes are sent to find it
     assert links[0].beta == pytest.approx(beta, rel=1e-3)
@@ -287,6 +292,8 @@ def test_benchmark_skips_sizes_that_exceed_the_budget(clock, budget_s, sizes):
         def propose(nbytes):
             return [measure.AlgorithmCandidate("ring", SEGMENT_BYTES, nbytes * 1e-6)]
 
-        return measure.time_candidates(SlowTransport(t, clock, 0, 1e-6), ALLREDUCE_ALGORITHMS, propose, budget_s)
+        return measure.benchmark_allreduce_algorithms(
+            SlowTransport(t, clock, 0, 1e-6), ALLREDUCE_ALGORITHMS, propose, budget_s
+        )
 
     assert [tuple(times.get("ring", ())) for times in run(2, work)] == [TIMED_BYTES[:sizes]] * 2

@@ -31,9 +31,9 @@ from sparkdl.comm.schedules import (
     chain_reduce,
     chunk_bounds,
     dissemination_schedule,
-    group_schedule,
-    materialize_steps,
+    list_schedule_steps,
     rabenseifner_schedule,
+    restrict_schedule_to_ranks,
     ring_schedule,
     split_range,
     tree_broadcast,
@@ -45,7 +45,9 @@ by_name = pytest.mark.parametrize("name", ALLREDUCE)
 
 
 def bytes_sent(schedule, rank, size, count, segment=1):
-    return sum(s.stop - s.start for step in materialize_steps(schedule, rank, size, count, segment) for s in step.sends)
+    return sum(
+        s.stop - s.start for step in list_schedule_steps(schedule, rank, size, count, segment) for s in step.sends
+    )
 
 
 # ---- what the schedules do
@@ -84,7 +86,7 @@ def test_rooted_and_scattered_collectives_for_all_sizes(size):
 def test_hierarchical_allreduce_is_correct_for_any_host_layout(size):
     rng = random.Random(size)
     for count_hosts in {1, 2, 3, size}:
-        hosts = Hosts.of([rng.randrange(count_hosts) for _ in range(size)])
+        hosts = Hosts.from_host_names([rng.randrange(count_hosts) for _ in range(size)])
         for leaders in {1, hosts.max_leaders_per_host}:
             for between in (rabenseifner_schedule, ring_schedule):
                 check_allreduce(HierarchicalSchedule(hosts, leaders, between), size, size + 3, 1)
@@ -95,7 +97,7 @@ def test_barrier_depends_on_every_rank(size):
     run_symbolically(dissemination_schedule, size, 2, 1)
     # Track which ranks each rank has heard from, directly or indirectly.
     known = [{rank} for rank in range(size)]
-    plans = [materialize_steps(dissemination_schedule, rank, size, 2, 1) for rank in range(size)]
+    plans = [list_schedule_steps(dissemination_schedule, rank, size, 2, 1) for rank in range(size)]
     for steps in zip(*plans, strict=True):
         known = [known[rank] | known[step.recvs[0].peer] for rank, step in enumerate(steps)]
     assert known == [set(range(size))] * size
@@ -117,14 +119,14 @@ def test_bytes_sent_match_the_formulas(size):
 
 @pytest.mark.parametrize("leaders", [1, 3])
 def test_hierarchical_crosses_between_hosts_once_per_host(leaders):
-    hosts = Hosts.of("abcdabcdabcd")
+    hosts = Hosts.from_host_names("abcdabcdabcd")
     schedule, count = HierarchicalSchedule(hosts, leaders), 1200
     assert schedule.hosts.ranks_by_host == ((0, 4, 8), (1, 5, 9), (2, 6, 10), (3, 7, 11))
     for host in hosts.ranks_by_host:
         crossing = [
             s.stop - s.start
             for rank in host
-            for step in materialize_steps(schedule, rank, 12, count, 1)
+            for step in list_schedule_steps(schedule, rank, 12, count, 1)
             for s in step.sends
             if s.peer not in host
         ]
@@ -132,12 +134,12 @@ def test_hierarchical_crosses_between_hosts_once_per_host(leaders):
 
 
 def test_hosts_groups_ranks_by_name():
-    hosts = Hosts.of(["x", "y", "x", "x", "y"])
+    hosts = Hosts.from_host_names(["x", "y", "x", "x", "y"])
     assert hosts.ranks_by_host == ((0, 2, 3), (1, 4))
-    assert (hosts.max_leaders_per_host, hosts.nested, hosts.get_colocated_ranks(4)) == (2, True, (1, 4))
-    assert hosts == Hosts.of([7, 3, 7, 7, 3])
-    assert not Hosts.of("xxx").nested
-    assert not Hosts.of("xyz").nested
+    assert (hosts.max_leaders_per_host, hosts.is_hierarchical, hosts.get_colocated_ranks(4)) == (2, True, (1, 4))
+    assert hosts == Hosts.from_host_names([7, 3, 7, 7, 3])
+    assert not Hosts.from_host_names("xxx").is_hierarchical
+    assert not Hosts.from_host_names("xyz").is_hierarchical
     with pytest.raises(ValueError, match=r"between 1 and 2, .* got 3"):
         HierarchicalSchedule(hosts, 3)
     with pytest.raises(ValueError, match="must describe all 4 ranks; got 5"):
@@ -292,7 +294,7 @@ def test_the_ring_waits_only_where_it_must():
 
 
 def test_group_schedule_uses_global_ranks():
-    steps = list(group_schedule([5, 2, 9], ring_schedule, 2, 30, 1))
+    steps = list(restrict_schedule_to_ranks([5, 2, 9], ring_schedule, 2, 30, 1))
     assert {s.peer for step in steps for s in step.sends} == {9}
     assert {r.peer for step in steps for r in step.recvs} == {5}
-    assert not list(group_schedule([5, 2, 9], ring_schedule, 3, 30, 1))
+    assert not list(restrict_schedule_to_ranks([5, 2, 9], ring_schedule, 3, 30, 1))

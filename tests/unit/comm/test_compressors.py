@@ -10,9 +10,9 @@ import pytest
 
 from sparkdl.comm import compress
 from sparkdl.comm.collectives import allreduce
-from sparkdl.comm.compress import break_even, compressed_allreduce, powersgd
-from sparkdl.comm.compress.packing import pack_codes, packed_bytes, reshape_to_blocks, unpack_codes
-from sparkdl.comm.transport.metered import Metered
+from sparkdl.comm.compress import compressed_allreduce, estimate_compression_traffic, powersgd
+from sparkdl.comm.compress.packing import count_packed_bytes, pack_codes, reshape_to_blocks, unpack_codes
+from sparkdl.comm.transport.metered import MeteredTransport
 from tests.support.ranks import group, run
 
 
@@ -40,7 +40,7 @@ def round_trip(c, v, state=None, seed=0):
 def test_codes_survive_packing(bits, count):
     codes = np.random.default_rng(count).integers(1 << bits, size=count).astype(np.uint8)
     packed = pack_codes(codes, bits)
-    assert packed.size == packed_bytes(count, bits) == -(-count * bits // 8)
+    assert packed.size == count_packed_bytes(count, bits) == -(-count * bits // 8)
     np.testing.assert_array_equal(unpack_codes(packed, bits, count), codes)
 
 
@@ -259,35 +259,35 @@ def test_power_sgd_skips_matrices_that_would_not_shrink():
 @pytest.mark.parametrize("ranks", [2, 8, 64, 100])
 def test_top_k_saves_traffic_only_below_1_over_ranks(ranks):
     for factor, pays in ((0.9, True), (1.1, False)):
-        result = break_even(compress.TopK(factor / ranks), 10**6, 4, ranks)
+        result = estimate_compression_traffic(compress.TopK(factor / ranks), 10**6, 4, ranks)
         assert (result.warning is None) is pays
         assert result.ratio == pytest.approx(factor, rel=1e-3)
 
 
 def test_one_bit_saves_traffic_unless_gathered_on_64_ranks():
     c, n = compress.OneBit(block=1 << 20), 1 << 24
-    assert break_even(c, n, 4, 63, route="gather").warning is None
-    assert "64 ranks" in break_even(c, n, 4, 66, route="gather").warning.replace("66", "64")
+    assert estimate_compression_traffic(c, n, 4, 63, route="gather").warning is None
+    assert "64 ranks" in estimate_compression_traffic(c, n, 4, 66, route="gather").warning.replace("66", "64")
     for ranks in (2, 64, 1000):
-        result = break_even(c, n, 4, ranks)
+        result = estimate_compression_traffic(c, n, 4, ranks)
         assert result.warning is None
         assert result.sent == pytest.approx(2 * 4 * n / 32 * (ranks - 1) / ranks, rel=0.01)
 
 
 def test_traffic_warning_gives_byte_counts_and_a_fix():
-    result = break_even(compress.TopK(0.5), 1000, 4, 8)
+    result = estimate_compression_traffic(compress.TopK(0.5), 1000, 4, 8)
     assert result.sent == 7 * 500 * 8
     assert result.dense == 2 * 7 / 8 * 4000
     assert "TopK(ratio=0.5, feedback=True) sends 28,000 bytes" in result.warning
     assert "among 8 ranks, versus 7,000 uncompressed" in result.warning
     assert "Lower the ratio" in result.warning
-    assert "fewer bits" in break_even(compress.Int8(block=1), 1000, 4, 8).warning
-    assert break_even(compress.Uncompressed(), 1000, 4, 1).ratio == 1
+    assert "fewer bits" in estimate_compression_traffic(compress.Int8(block=1), 1000, 4, 8).warning
+    assert estimate_compression_traffic(compress.Uncompressed(), 1000, 4, 1).ratio == 1
 
 
 def test_metered_counts_what_is_sent():
     def work(t):
-        meter = Metered(t)
+        meter = MeteredTransport(t)
         assert (meter.rank, meter.size, meter.hosts) == (t.rank, t.size, t.hosts)
         vec = np.arange(30.0)
         allreduce(meter, vec)

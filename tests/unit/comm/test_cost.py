@@ -9,11 +9,11 @@ import pytest
 from sparkdl.comm.cost import (
     COSTS,
     LinkCost,
-    chain_cost,
+    chain_allreduce_cost,
     choose_best_segment_bytes,
-    hierarchical_cost,
+    hierarchical_allreduce_cost,
     rabenseifner_cost,
-    shared_cost,
+    shared_memory_allreduce_cost,
     simulate_schedule_seconds,
 )
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, Recv, ScheduleStep, Send
@@ -37,7 +37,7 @@ def test_formula_equals_simulation(name):
 def test_hierarchical_formula_equals_simulation(hosts, per_host):
     within, between = LinkCost(5e-6, 1e-10, 1e-10), LinkCost(1e-4, 1e-9, 1e-10)
     size = hosts * per_host
-    layout = Hosts.of([rank // per_host for rank in range(size)])
+    layout = Hosts.from_host_names([rank // per_host for rank in range(size)])
     for leaders in {1, per_host}:
         shared = between._replace(beta=leaders * between.beta)  # the simulation gives each pair a link of its own
         simulated = simulate_schedule_seconds(
@@ -48,7 +48,9 @@ def test_hierarchical_formula_equals_simulation(hosts, per_host):
             4,
             lambda a, b, shared=shared: within if a // per_host == b // per_host else shared,
         )
-        assert hierarchical_cost(layout, 4 * 64 * size, within, between, leaders) == pytest.approx(simulated, rel=1e-9)
+        assert hierarchical_allreduce_cost(layout, 4 * 64 * size, within, between, leaders) == pytest.approx(
+            simulated, rel=1e-9
+        )
 
 
 def test_shared_memory_synchronises_three_times_with_fewer_copies_than_a_ring():
@@ -56,14 +58,14 @@ def test_shared_memory_synchronises_three_times_with_fewer_copies_than_a_ring():
     # Copied at 0.8 beta: the others' slices in, the own one, the others' out. Added: a slice, k - 1 times.
     inner = {2: 15e-6 + 1.5e6 * 0.8e-10 + 0.5e6 * 2e-10, 4: 15e-6 + 1.75e6 * 0.8e-10 + 0.75e6 * 2e-10}
     for size, seconds in inner.items():
-        layout = Hosts.of([0] * size)
-        assert shared_cost(layout, n, within, between) == pytest.approx(seconds)
-        assert shared_cost(layout, 100, within, between, short=True) == pytest.approx(
+        layout = Hosts.from_host_names([0] * size)
+        assert shared_memory_allreduce_cost(layout, n, within, between) == pytest.approx(seconds)
+        assert shared_memory_allreduce_cost(layout, 100, within, between, short=True) == pytest.approx(
             5e-6 + 100 * (0.8e-10 + (size - 1) * 2e-10)
         )
     link = between._replace(gamma=between.gamma / 2)
     for short in (False, True):
-        seconds = shared_cost(Hosts.of("aabb"), n, within, between, short)
+        seconds = shared_memory_allreduce_cost(Hosts.from_host_names("aabb"), n, within, between, short)
         assert seconds == pytest.approx(inner[2] + rabenseifner_cost(2, n, link))
 
 
@@ -95,7 +97,10 @@ def test_crossover_of_recursive_doubling_and_rabenseifner():
 def test_best_segment_minimizes_chain_cost():
     nbytes = 1 << 26
     best = choose_best_segment_bytes(8, nbytes, ETHERNET)
-    costs = {scale: chain_cost(8, nbytes, ETHERNET, nbytes / (round(nbytes / best) * scale)) for scale in (0.5, 1, 2)}
+    costs = {
+        scale: chain_allreduce_cost(8, nbytes, ETHERNET, nbytes / (round(nbytes / best) * scale))
+        for scale in (0.5, 1, 2)
+    }
     assert min(costs, key=costs.get) == 1
     assert choose_best_segment_bytes(2, nbytes, ETHERNET) == nbytes
     assert choose_best_segment_bytes(8, 100, ETHERNET) == 4096

@@ -14,18 +14,18 @@ from sparkdl.comm.gossip import (
     Bipartite,
     Neighbours,
     Topology,
-    check_agreement,
+    check_ranks_agree_on_topology,
     check_topology,
     compressed_mix,
-    compressed_mix_init,
     consensus_distance,
-    end_requests,
+    finish_averaging_requests,
+    init_compressed_gossip_state,
     mix,
     mixing_matrix,
     mixing_weights,
     push_sum_mix,
     request_average,
-    serve_average,
+    serve_averaging_request,
     spectral_gap,
 )
 from tests.support.ranks import group, on_ranks, run
@@ -140,10 +140,12 @@ def test_invalid_graphs_are_rejected(rows, message):
 def test_mismatched_seeds_are_detected_before_mixing():
     def work(t):
         with pytest.raises(ValueError, match=r"rank \d, step 0: RandomPairs\(seed=\d\) expects messages from"):
-            check_agreement(t, gossip.RandomPairs(seed=t.rank), 0)
+            check_ranks_agree_on_topology(t, gossip.RandomPairs(seed=t.rank), 0)
 
     with group("inproc", 2) as transports:
-        run(transports, lambda t: check_agreement(t, gossip.RandomPairs(seed=t.rank), 0))  # two are always a pair
+        run(
+            transports, lambda t: check_ranks_agree_on_topology(t, gossip.RandomPairs(seed=t.rank), 0)
+        )  # two are always a pair
     with group("inproc", 3) as transports:
         seeds = (0, 1, 0)
         partners = [gossip.RandomPairs(seed)(0, rank, 3).targets for rank, seed in enumerate(seeds)]
@@ -154,7 +156,7 @@ def test_mismatched_seeds_are_detected_before_mixing():
 
 def _outcome(t, topology):
     try:
-        check_agreement(t, topology, 0)
+        check_ranks_agree_on_topology(t, topology, 0)
     except ValueError as error:
         return str(error)
     return ""
@@ -185,7 +187,7 @@ def test_network_transports_match_in_process_transport(kind):
 
     def work(t):
         vec, weight = np.random.default_rng(t.rank).standard_normal(300_000), 1.0
-        state = compressed_mix_init(compress.TopK(), vec)
+        state = init_compressed_gossip_state(compress.TopK(), vec)
         for topology in (gossip.Full(), gossip.Exponential(), gossip.RandomPairs(), gossip.Star()):
             mix(t, topology, vec, 0)
             weight = push_sum_mix(t, topology, vec, weight, 0)
@@ -217,7 +219,7 @@ def test_compressed_mixing_reaches_the_mean(compressor, rate, steps):
 
     def work(t):
         vec, seen = start[t.rank].copy(), []
-        state = compressed_mix_init(compressor, vec, [Segment()])
+        state = init_compressed_gossip_state(compressor, vec, [Segment()])
         for step in range(steps):
             traffic = compressed_mix(t, gossip.Ring(), compressor, vec, state, 0, step, rate)
             seen.append(vec.copy())
@@ -237,7 +239,7 @@ class Segment:
 
 def test_compressed_mixing_needs_a_static_graph():
     (t,) = in_process_group(1)
-    state = compressed_mix_init(compress.TopK(), np.zeros(3))
+    state = init_compressed_gossip_state(compress.TopK(), np.zeros(3))
     with pytest.raises(ValueError, match="same neighbours in every step; RandomPairs"):
         compressed_mix(t, gossip.RandomPairs(), compress.TopK(), np.zeros(3), state, 0, 0)
 
@@ -247,25 +249,27 @@ def test_compressed_mixing_needs_a_static_graph():
 
 def test_even_ranks_are_active():
     roles = Bipartite(seed=2)
-    assert [roles.active(rank) for rank in range(4)] == [True, False, True, False]
+    assert [roles.initiates_exchanges(rank) for rank in range(4)] == [True, False, True, False]
     assert list(roles.peers(2, 6)) == [1, 3, 5]
     assert list(roles.peers(3, 5)) == [0, 2, 4]
-    assert {roles.peer(step, 0, 6) for step in range(50)} == {1, 3, 5}
-    assert roles.peer(0, 0, 1) is None
+    assert {roles.draw_partner(step, 0, 6) for step in range(50)} == {1, 3, 5}
+    assert roles.draw_partner(0, 0, 1) is None
 
 
 @pytest.mark.parametrize("size", [2, 5, 6])
 def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
     """Each rank also applies local updates during the exchanges."""
     roles, steps = Bipartite(), 150
-    edges = {(a, b): in_process_group(2) for a in range(size) if roles.active(a) for b in roles.peers(a, size)}
+    edges = {
+        (a, b): in_process_group(2) for a in range(size) if roles.initiates_exchanges(a) for b in roles.peers(a, size)
+    }
     vecs = np.random.default_rng(size).standard_normal((size, 200))
     locks = [threading.Lock() for _ in range(size)]
     whole, updated = vecs.sum(axis=0), []
     barrier = threading.Barrier(size, action=lambda: updated.append(np.ptp(vecs, axis=0)))
 
     def work(rank):
-        if not roles.active(rank):
+        if not roles.initiates_exchanges(rank):
             threads = [
                 threading.Thread(target=serve, args=(edges[peer, rank][1], rank)) for peer in roles.peers(rank, size)
             ]
@@ -277,18 +281,18 @@ def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
             if step < 100:
                 with locks[rank]:
                     vecs[rank] += 0.25  # exact, so that the sum stays comparable
-            if roles.active(rank):
-                peer = roles.peer(step, rank, size)
+            if roles.initiates_exchanges(rank):
+                peer = roles.draw_partner(step, rank, size)
                 request_average(edges[rank, peer][0], 1, vecs[rank], locks[rank])
-        if roles.active(rank):
+        if roles.initiates_exchanges(rank):
             for peer in roles.peers(rank, size):
-                end_requests(edges[rank, peer][0], 1)
+                finish_averaging_requests(edges[rank, peer][0], 1)
         else:
             for thread in threads:
                 thread.join()
 
     def serve(t, rank):
-        while serve_average(t, 0, vecs[rank], locks[rank]):
+        while serve_averaging_request(t, 0, vecs[rank], locks[rank]):
             pass
 
     on_ranks(size, work)

@@ -9,7 +9,7 @@ import re
 
 import pytest
 
-from sparkdl._compat import resolve_key
+from sparkdl._compat import translate_deprecated_key
 from tests.support import api_snapshot
 from tests.support.releases import GOLDEN, RELEASES
 
@@ -74,7 +74,7 @@ def test_module_level_names_still_resolve(release):
 @pytest.mark.parametrize("release", RELEASES)
 def test_configuration_keys_are_still_accepted(release):
     def normalize(key):
-        return resolve_key(re.sub(r"\[\w+\]", "", key)), *re.findall(r"\[\w+\]", key)
+        return translate_deprecated_key(re.sub(r"\[\w+\]", "", key)), *re.findall(r"\[\w+\]", key)
 
     current = set(map(normalize, api_snapshot.list_config_keys()))
     assert [key for key in read_snapshot(release)["keys"] if normalize(key) not in current] == []

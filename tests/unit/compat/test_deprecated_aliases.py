@@ -17,7 +17,7 @@ import pytest
 
 import sparkdl
 from sparkdl import nn, optim
-from sparkdl._compat import aliases, check_format_version, resolve_key, upgrade_keys
+from sparkdl._compat import aliases, check_format_version, translate_deprecated_key, upgrade_keys
 from sparkdl._compat.deprecation import alias_arguments, alias_member
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from tests.support import api_snapshot, releases
@@ -120,7 +120,7 @@ def test_old_configuration_keys_are_translated(monkeypatch):
     monkeypatch.setitem(aliases.RENAMED_KEYS, "section.old", "new")
     with pytest.warns(DeprecationWarning, match="section.old is deprecated; use section.new"):
         assert upgrade_keys({"section": {"old": 1}, "old": 2}) == {"section": {"new": 1}, "old": 2}
-    assert resolve_key("section.old.x", warn=False) == "section.new.x"
+    assert translate_deprecated_key("section.old.x", warn=False) == "section.new.x"
     with pytest.raises(ConfigError, match="both are set"):
         upgrade_keys({"old": 1, "new": 2}, "section")
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.measure import save_link_costs
-from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load_links, to_dict
+from sparkdl.config import SCHEMA, Config, ConfigLocation, from_dict, load, load_network_speeds, to_dict
 from sparkdl.data import Category, Flip, Number, RandomCrop, Time
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
@@ -444,7 +444,7 @@ def test_bare_name_is_shorthand_for_section(write) -> None:
     config = load(path, ["model.hidden=[8]", "loss.delta=2", "strategy=tree_aggregate", "optimizer=sgd"])
     assert (config.model.name, config.model.args) == ("mlp", {"hidden": (8,)})
     assert (config.loss, config.strategy, config.optimizer) == (Huber(2.0), TreeAggregate(), SGD())
-    assert config.chosen("optimizer") == SGD()
+    assert config.get_user_specified_section("optimizer") == SGD()
 
 
 def test_later_overrides_win(write) -> None:
@@ -710,7 +710,7 @@ def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
     between, within = LinkCost(40e-6, 1e-9, 2e-10), LinkCost(3e-6, 1e-10, 2e-10)
     for inner in (None, within):
         save_link_costs(tmp_path / name, between, inner)
-        found = load_links(tmp_path / name)
+        found = load_network_speeds(tmp_path / name)
         assert found.between.link == pytest.approx(between, rel=1e-5)
         assert (found.within and found.within.link) == (inner and pytest.approx(inner, rel=1e-5))
 
@@ -728,7 +728,7 @@ def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
 def test_invalid_link_file_is_rejected(tmp_path: Path, name: str, text: str, message: str) -> None:
     (tmp_path / name).write_text(text)
     with pytest.raises(ConfigError) as error:
-        load_links(tmp_path / name)
+        load_network_speeds(tmp_path / name)
     assert str(error.value) == f"{tmp_path / name}: {message}"
 
 
@@ -755,17 +755,17 @@ def test_columns_of_a_table_are_described_by_kind() -> None:
 
 def test_explicit_default_is_distinguished_from_unset() -> None:
     data = {"data": {"train": "t", "features": ["a"], "label": "y"}}
-    assert from_dict(data).chosen("optimizer") is None
-    assert from_dict(data | {"optimizer": "adam"}).chosen("optimizer") == Adam()
-    assert replace(from_dict(data), optimizer=SGD(0.5)).chosen("optimizer") == SGD(0.5)
+    assert from_dict(data).get_user_specified_section("optimizer") is None
+    assert from_dict(data | {"optimizer": "adam"}).get_user_specified_section("optimizer") == Adam()
+    assert replace(from_dict(data), optimizer=SGD(0.5)).get_user_specified_section("optimizer") == SGD(0.5)
 
 
 def test_keys_without_name_override_the_preset() -> None:
     config = from_dict(table(optimizer={"lr": 0.5}, schedule={"warmup_epochs": 2}, loss={"label_smoothing": 0.1}))
     assert (config.optimizer, config.loss) == (Adam(0.5), SoftmaxCrossEntropy(label_smoothing=0.1))
-    assert config.chosen("optimizer") == {"lr": 0.5}
-    assert config.chosen("schedule") == {"warmup_epochs": 2}
-    assert config.chosen("loss") == config.loss
+    assert config.get_user_specified_section("optimizer") == {"lr": 0.5}
+    assert config.get_user_specified_section("schedule") == {"warmup_epochs": 2}
+    assert config.get_user_specified_section("loss") == config.loss
 
 
 def test_lr_override_works_without_optimizer_section(write) -> None:

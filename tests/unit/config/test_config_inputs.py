@@ -19,7 +19,7 @@ from sparkdl.config import (
     from_dict,
     from_python,
     load,
-    load_links,
+    load_network_speeds,
 )
 from sparkdl.data import Number
 from sparkdl.errors import ConfigError
@@ -182,7 +182,7 @@ def test_integer_layers_is_a_builder_argument() -> None:
 def test_link_file_version_is_checked(tmp_path: Path) -> None:
     path = tmp_path / "links.toml"
     path.write_text("format_version = 1\n[between]\ngbit_s = 3")
-    assert load_links(path).between.gbit_s == 3
+    assert load_network_speeds(path).between.gbit_s == 3
     path.write_text("format_version = 2\n[between]")
     with pytest.raises(ConfigError, match="version 2"):
-        load_links(path)
+        load_network_speeds(path)

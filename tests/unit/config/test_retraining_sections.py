@@ -25,8 +25,8 @@ def test_lake_section_replaces_data_train() -> None:
     assert read.checks.drift == Limits(0.2, 1.0)
     assert (read.registry.path, read.registry.keep) == ("/f/out", 30)
     assert from_dict(to_dict(read)) == read
-    assert read.chosen("checkpoint") is None
-    assert config(checkpoint={}).chosen("checkpoint") == CheckpointConfig()
+    assert read.get_user_specified_section("checkpoint") is None
+    assert config(checkpoint={}).get_user_specified_section("checkpoint") == CheckpointConfig()
 
 
 @pytest.mark.parametrize(

@@ -83,13 +83,13 @@ def test_selected_fit_is_complete_and_others_are_summarized(board: DashboardRegi
     for seed in (1, 2, 3):
         fit(Progress(io.StringIO()), seed=seed)
     second = [*board.fits][1]
-    response = board.data({"fit": str(second)})
+    response = board.build_page_data({"fit": str(second)})
     assert response["differing"] == ["training.seed"]
     chosen, *others = response["fits"]
     assert (chosen["number"], chosen["about"]["settings"]["training.seed"]) == (second, "2")
     assert [other["about"]["settings"] for other in others] == [{"training.seed": "3"}, {"training.seed": "1"}]
     assert [len(other["records"]) for other in others] == [3, 3]
-    assert "about" not in board.data({"fit": str(second), "known": str(second)})["fits"][0]
+    assert "about" not in board.build_page_data({"fit": str(second), "known": str(second)})["fits"][0]
 
 
 def test_no_port_is_opened_unless_the_url_is_printed(board: DashboardRegistry) -> None:

@@ -37,8 +37,8 @@ def test_timeline_tracks_utilization_per_worker() -> None:
         late = second > 20
         table.record_usage(0, Usage(0, second, 0))
         table.record_usage(1, Usage(0, min(second, 20), second - 20 if late else 0))
-        timeline.sample(table, 100.0 + second)
-        timeline.sample(table, 100.5 + second)  # too early for another mark
+        timeline.record_usage_snapshot(table, 100.0 + second)
+        timeline.record_usage_snapshot(table, 100.5 + second)  # too early for another mark
     summary = timeline.to_json(140.0, began=100.0)
     assert summary is not None
     assert summary["course"] == ["9" * 40, "9" * 20 + "0" * 20]
@@ -51,7 +51,7 @@ def test_timeline_size_is_bounded() -> None:
     table, timeline = make_usage((0, 1, 0)), WorkerTimeline(capacity=10)
     for second in range(1, 5000):
         table.record_usage(0, Usage(0, second, 0))
-        timeline.sample(table, 100.0 + second)
+        timeline.record_usage_snapshot(table, 100.0 + second)
         summary = timeline.to_json(100.0 + second, 100.0)
         assert summary is not None
         assert len(summary["course_times"]) <= 10
@@ -60,10 +60,10 @@ def test_timeline_size_is_bounded() -> None:
 
 def test_restart_resets_the_timeline() -> None:
     timeline = WorkerTimeline()
-    timeline.sample(make_usage((0, 50, 0)), 150.0)
+    timeline.record_usage_snapshot(make_usage((0, 50, 0)), 150.0)
     table = make_usage((0, 3, 0), (0, 3, 0))
     table.began = 160.0
-    timeline.sample(table, 163.0)
+    timeline.record_usage_snapshot(table, 163.0)
     summary = timeline.to_json(163.0, 100.0)
     assert summary is not None
     assert summary["recent"]["compute"] == [3, 3]
@@ -75,7 +75,7 @@ def run_diagnostics(table: WorkerUsage, *, seconds: int = 20, warmup: WorkerUsag
     timeline, rate = WorkerTimeline(), table.spent / 10
     for second in range(1, seconds + 1):
         table.spent = rate * second + (0 if warmup is None else warmup.spent)
-        timeline.sample(table, 100.0 + second)
+        timeline.record_usage_snapshot(table, 100.0 + second)
     return [diagnostic.text for diagnostic in diagnose({"workers": timeline.to_json(100.0 + seconds, 100.0)})]
 
 
@@ -128,7 +128,7 @@ def test_communication_and_input_bottlenecks_are_reported() -> None:
 def test_warnings_are_routed_by_thread() -> None:
     listener, log = WarningHandler(), logging.getLogger("sparkdl.train.somewhere")
     received: dict[str, list[LogEntry]] = {"here": [], "there": []}
-    listener.add(received["here"].append)
+    listener.subscribe(received["here"].append)
     listener._subscribers[received["there"].append] = -1  # another thread's fit
     try:
         log.warning("slow %s", "disk")
@@ -138,7 +138,7 @@ def test_warnings_are_routed_by_thread() -> None:
         helper.join()
     finally:
         for summary in received.values():
-            listener.remove(summary.append)
+            listener.unsubscribe(summary.append)
     log.warning("nobody listens")
     assert [message[1:] for message in received["here"]] == [("warning", "slow disk"), ("error", "lost")]
     assert [message[2] for message in received["there"]] == ["lost"]
@@ -149,7 +149,7 @@ def test_warnings_are_still_shown_where_nobody_has_set_up_logging(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     listener = WarningHandler()
-    listener.add(lambda message: None)
+    listener.subscribe(lambda message: None)
     try:
         monkeypatch.setattr(logging.getLogger(), "handlers", [])
         logging.getLogger("sparkdl.x").warning("look at this")

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Number, resolve
-from sparkdl.data.schema import align_packing
+from sparkdl.data import DataSpec, Number, resolve_column_storage
+from sparkdl.data.schema import match_training_storage_types
 from sparkdl.errors import ConfigError, DataError
 
 SPEC = DataSpec(("x",), "y")
@@ -114,13 +114,13 @@ def test_invalid_spec_arguments_are_rejected(options, words):
 )
 def test_wrong_columns_are_named_with_a_remedy(options, words):
     with pytest.raises(DataError, match=words):
-        resolve(replace(SPEC, **options), SCHEMA)
+        resolve_column_storage(replace(SPEC, **options), SCHEMA)
 
 
 def test_duplicate_column_name_is_rejected():
     schema = pa.schema([("x", pa.float64()), ("x", pa.float64()), ("y", pa.int32())])
     with pytest.raises(DataError, match="2 columns are called 'x'"):
-        resolve(SPEC, schema)
+        resolve_column_storage(SPEC, schema)
 
 
 def test_columns_are_read_once():
@@ -145,12 +145,12 @@ def test_columns_are_read_once():
     ],
 )
 def test_storage_follows_the_type(features, options, kind, dtype, shape):
-    field = resolve(replace(SPEC, features=features, **options), SCHEMA).features
+    field = resolve_column_storage(replace(SPEC, features=features, **options), SCHEMA).features
     assert (field.kind, field.dtype, field.shape) == (kind, dtype, shape)
 
 
 def test_packings_pickle_small():
-    packing = resolve(SPEC, SCHEMA)
+    packing = resolve_column_storage(SPEC, SCHEMA)
     assert pickle.loads(pickle.dumps(packing)) == packing
     assert len(pickle.dumps(packing)) < 2000
 
@@ -159,19 +159,22 @@ def test_validation_types_must_match_training_types():
     spec = DataSpec(("x",), "y")
 
     def packing(x, y):
-        return resolve(spec, pa.schema({"x": pa.list_(x), "y": y}))
+        return resolve_column_storage(spec, pa.schema({"x": pa.list_(x), "y": y}))
 
     train = packing(pa.int32(), pa.int32())
-    assert align_packing(packing(pa.int16(), pa.int64()), train).features.dtype == "int32"
-    mixed = resolve(DataSpec(("a", "b"), "y"), SCHEMA)
+    assert match_training_storage_types(packing(pa.int16(), pa.int64()), train).features.dtype == "int32"
+    mixed = resolve_column_storage(DataSpec(("a", "b"), "y"), SCHEMA)
     narrow = pa.schema({"a": pa.float32(), "b": pa.int16(), "y": pa.int32()})
-    assert align_packing(resolve(DataSpec(("a", "b"), "y"), narrow), mixed).features.dtype == "float64,int64"
+    assert (
+        match_training_storage_types(resolve_column_storage(DataSpec(("a", "b"), "y"), narrow), mixed).features.dtype
+        == "float64,int64"
+    )
     with pytest.raises(DataError, match="'a' is float64 in the validation data but float32 in the training data"):
-        align_packing(mixed, resolve(DataSpec(("a", "b"), "y"), narrow))
+        match_training_storage_types(mixed, resolve_column_storage(DataSpec(("a", "b"), "y"), narrow))
     with pytest.raises(DataError, match="column 'x' is float32 in the validation data"):
-        align_packing(packing(pa.float64(), pa.int32()), train)
+        match_training_storage_types(packing(pa.float64(), pa.int32()), train)
     with pytest.raises(DataError, match="column 'y' is string in the validation data but int64 in the training data"):
-        align_packing(packing(pa.int32(), pa.string()), train)
+        match_training_storage_types(packing(pa.int32(), pa.string()), train)
 
 
 @pytest.mark.parametrize(

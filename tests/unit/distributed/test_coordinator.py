@@ -58,7 +58,7 @@ GOOD = {  # what each kind of report must hold
 
 def identity(rank: int, **changes: Any) -> Identity:
     given = {"size": SIZE + 1, "job_id": "job", "attempt": 2, "secret": SECRET} | changes
-    return Identity.of(rank, **given)
+    return Identity.from_job_credentials(rank, **given)
 
 
 def options(timeout_s: float = 30.0, **settings: Any) -> TransportOptions:
@@ -67,7 +67,7 @@ def options(timeout_s: float = 30.0, **settings: Any) -> TransportOptions:
 
 def links(driver: Coordinator, count: int = SIZE, timeout_s: float = 30.0, **settings: Any) -> list[DriverConnection]:
     chosen = options(timeout_s, connect_timeout_s=30.0, **settings)
-    return on_ranks(count, lambda rank: DriverConnection.to(("127.0.0.1", driver.port), identity(rank), chosen))
+    return on_ranks(count, lambda rank: DriverConnection.connect(("127.0.0.1", driver.port), identity(rank), chosen))
 
 
 def next_report(driver: Coordinator, timeout_s: float = 30.0) -> coordinator.RankMessage:
@@ -235,7 +235,9 @@ class TestRefusals:
             for rank, link in enumerate(ends):
                 link.send("end", END)
                 assert next_report(driver) == (rank, ("end", END, {}))
-            (third,) = [DriverConnection.to(("127.0.0.1", driver.port), identity(2), options(connect_timeout_s=30.0))]
+            (third,) = [
+                DriverConnection.connect(("127.0.0.1", driver.port), identity(2), options(connect_timeout_s=30.0))
+            ]
             with third:
                 assert on_ranks(3, lambda rank: [*ends, third][rank].allgather(str(rank))) == [["0", "1", "2"]] * 3
 
@@ -274,7 +276,9 @@ class TestRefusals:
     ) -> None:
         rank = changes.pop("rank", 2)
         with pytest.raises(TrainingError, match=f"rank {rank} cannot reach the driver at 127.0.0.1 port {driver.port}"):
-            DriverConnection.to(("127.0.0.1", driver.port), identity(rank, **changes), options(connect_timeout_s=0.1))
+            DriverConnection.connect(
+                ("127.0.0.1", driver.port), identity(rank, **changes), options(connect_timeout_s=0.1)
+            )
         self.refused(caplog, why)
 
     def test_replayed_handshake_is_rejected(self, driver: Coordinator, caplog: pytest.LogCaptureFixture) -> None:
@@ -315,7 +319,9 @@ def test_idle_connections_do_not_lock_ranks_out(driver: Coordinator) -> None:
     """More than may be open at once, each of which connects again as soon as it is closed."""
     with SilentConnections(("127.0.0.1", driver.port), 2 * MIN_UNKNOWN), ExitStack() as stack:
         patient = options(connect_timeout_s=100.0)
-        ends = on_ranks(SIZE, lambda rank: DriverConnection.to(("127.0.0.1", driver.port), identity(rank), patient))
+        ends = on_ranks(
+            SIZE, lambda rank: DriverConnection.connect(("127.0.0.1", driver.port), identity(rank), patient)
+        )
         for link in ends:
             stack.enter_context(link)
         assert on_ranks(SIZE, lambda rank: ends[rank].allgather(str(rank))) == [["0", "1", "2"]] * SIZE
@@ -494,14 +500,14 @@ class TestTimeouts:
             sock.bind(("127.0.0.1", 0))
             port = sock.getsockname()[1]
             with pytest.raises(TrainingError, match=f"cannot reach the driver at 127.0.0.1 port {port}.*driver.host"):
-                DriverConnection.to(("127.0.0.1", port), identity(0), options(connect_timeout_s=0.7))
+                DriverConnection.connect(("127.0.0.1", port), identity(0), options(connect_timeout_s=0.7))
 
     def test_rank_retries_until_the_driver_listens(self) -> None:
         with socket.socket() as sock:
             sock.bind(("127.0.0.1", 0))
             port = sock.getsockname()[1]
         found = in_thread(
-            lambda: DriverConnection.to(("127.0.0.1", port), identity(0), options(connect_timeout_s=30.0))
+            lambda: DriverConnection.connect(("127.0.0.1", port), identity(0), options(connect_timeout_s=30.0))
         )
         time.sleep(0.5)
         with Coordinator(identity(SIZE), options(port_range=(port, port)), MAX_BYTES):

@@ -107,7 +107,7 @@ def test_each_gradient_is_sent_once_in_any_layer_order(bucket_bytes: int, order:
         for path in paths:
             write(LAYOUT, vec, path)
             buckets.mark_gradients_ready(path)
-        buckets.finish()
+        buckets.flush_and_wait()
         np.testing.assert_array_equal(vec, expected(LAYOUT))
         assert everywhere in (None, reductions.sent)
         everywhere = list(reductions.sent)
@@ -122,7 +122,7 @@ def test_message_order_matches_a_rank_without_rows(bucket_bytes: int) -> None:
         vec[:] = np.arange(vec.size) + 1
         for path in paths:
             buckets.mark_gradients_ready(path)
-        buckets.finish()
+        buckets.flush_and_wait()
         np.testing.assert_array_equal(vec, expected(LAYOUT))
         sent.append(reductions.sent)
     bounds = bucket_bounds(LAYOUT.trainable_segments, 8, bucket_bytes)
@@ -150,7 +150,7 @@ def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -
 
     def pass_into(grad: nn.Array, ready: Callable[[str], None] | None) -> None:
         ctx = nn.Ctx(train=True, rng=np.random.default_rng(2), exchange=nn.CommunicationHooks(ready=ready))
-        p, g = layout.tree(params), layout.tree(grad)
+        p, g = layout.view_by_layer(params), layout.view_by_layer(grad)
         y, cache = run_forward(case.layer, p, x, ctx)
         run_backward(case.layer, p, cache, np.ones_like(y), g, ctx)
 
@@ -160,7 +160,7 @@ def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -
     if layout.num_trainable:
         left = len(bucket_bounds(layout.trainable_segments, 8, bucket_bytes)) - 2 - len(reductions.sent)
         assert left == 0  # every layer has reported
-    buckets.finish()
+    buckets.flush_and_wait()
     np.testing.assert_array_equal(vec[: layout.size], 2 * plain)
 
 
@@ -191,7 +191,7 @@ class TestReductionThread:
                     vec[:] = (rank + 1) * np.arange(vec.size)
                     for path in paths if rank else ():
                         buckets.mark_gradients_ready(path)
-                    buckets.finish()
+                    buckets.flush_and_wait()
                 reductions.close()
                 return vec
 

@@ -6,7 +6,7 @@ RELAYED = RankFailure("PeerAborted", "the server of rank 0 failed", own=True)
 
 
 def test_original_exception_outranks_an_earlier_relayed_abort():
-    evidence = FailureEvidence(failed={0: RELAYED, 2: RankFailure.of(OSError("disk"), 4)})
+    evidence = FailureEvidence(failed={0: RELAYED, 2: RankFailure.from_exception(OSError("disk"), 4)})
     failure = evidence.find_root_cause(RuntimeError())
     assert (str(failure.error), failure.transient) == ("rank 2 failed: OSError: disk", True)
 

@@ -38,7 +38,7 @@ def run(value: float) -> TrainState:
 
 
 def held(state: TrainState, part: int) -> dict[str, np.ndarray]:
-    return {name: a for name, a in PARTS.take(part, state.state().arrays) if name != "metrics"}
+    return {name: a for name, a in PARTS.iter_partition_arrays(part, state.state().arrays) if name != "metrics"}
 
 
 def test_each_rank_gets_its_partition() -> None:
@@ -51,7 +51,7 @@ def test_each_rank_gets_its_partition() -> None:
 
 def test_residuals_are_partitioned_like_parameters() -> None:
     rows = {MEMORY: np.arange(30.0).reshape(2, 15), "strategy/own/memory/0/q": np.ones((2, 7))}
-    (_, left), (_, other) = PARTS.take(0, rows)
+    (_, left), (_, other) = PARTS.iter_partition_arrays(0, rows)
     assert left.tolist() == [[0, 3, 6, 9], [15, 18, 21, 24]]
     assert other is rows["strategy/own/memory/0/q"]
 
@@ -66,9 +66,9 @@ def test_state_is_reported_once_all_partitions_arrive(order: tuple[int, ...]) ->
     reports += [RankMessage(k + 2, Message(MessageKind.PART, {}, memories[k])) for k in range(count - 2)]
     reports.append(RankMessage(0, Message(MessageKind.STATE, {"run": {}}, {"metrics": np.ones(3)})))
     for k in order[:-1]:
-        assert collector.take(reports[k]) is None
+        assert collector.collect_rank_report(reports[k]) is None
         assert here.params.tolist() == run(1).params.tolist()  # to go on from, if the rest never comes
-    whole = collector.take(reports[order[-1]])
+    whole = collector.collect_rank_report(reports[order[-1]])
     assert whole is not None
     assert (whole.rank, whole.message.kind) == (0, MessageKind.STATE)
     assert {name: a.tolist() for name, a in whole.message.arrays.items()} == {
@@ -77,14 +77,14 @@ def test_state_is_reported_once_all_partitions_arrive(order: tuple[int, ...]) ->
         "opt/m": there.opt_state["m"].tolist(),
         "opt/t": [2],
     } | ({MEMORY: [[0.0] * 15, [1, 5, 6, 2, 7, 8, 3, 9, 10, 4, 11, 12, 13, 14, 15]]} if count == 4 else {})
-    assert collector.take(reports[0]) is None  # the next state begins anew
+    assert collector.collect_rank_report(reports[0]) is None  # the next state begins anew
 
 
 def test_other_reports_pass_through_and_wrong_sizes_are_rejected() -> None:
     collector = StatePartitionCollector(StatePartitioning(PARTS.parts, (0, 1)), run(1))
     steps = RankMessage(0, Message(MessageKind.STEPS, {"steps": []}))
-    assert collector.take(steps) is steps
-    collector.take(RankMessage(0, Message(MessageKind.PART, {}, held(run(1), 1))))
-    collector.take(RankMessage(1, Message(MessageKind.PART, {}, held(run(1), 1))))
+    assert collector.collect_rank_report(steps) is steps
+    collector.collect_rank_report(RankMessage(0, Message(MessageKind.PART, {}, held(run(1), 1))))
+    collector.collect_rank_report(RankMessage(1, Message(MessageKind.PART, {}, held(run(1), 1))))
     with pytest.raises(TrainingError, match=r"must have 6 float64 values; got float64 of shape \(11,\)"):
-        collector.take(RankMessage(0, Message(MessageKind.STATE)))
+        collector.collect_rank_report(RankMessage(0, Message(MessageKind.STATE)))

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from sparkdl.backends.base import StartProgress
+from sparkdl.backends.base import WorkerStartupProgress
 from sparkdl.backends.errors import DriverUnreachableError, InsufficientSlotsError
 from sparkdl.comm import CommError, PeerAborted, PeerLost, RendezvousError
 from sparkdl.data import ShardMissing
@@ -38,17 +38,17 @@ class SimulatedLaunch:
         assert self.tick() == []
 
     def report(self, rank: int, kind: str, /, **data: Any) -> None:
-        self.supervisor.report(rank, Message(kind, data))
+        self.supervisor.record_rank_message(rank, Message(kind, data))
 
     def failed(self, rank: int, error: BaseException) -> None:
-        self.report(rank, MessageKind.FAILED, **RankFailure.of(error, 3).to_dict())
+        self.report(rank, MessageKind.FAILED, **RankFailure.from_exception(error, 3).to_dict())
 
     def gone(self, rank: int, reason: str = "connection closed by the peer") -> None:
         self.report(rank, GONE, reason=reason)
 
     def tick(self, passed_s: float = 0.0, stop: str | None = None) -> list[Any]:
         self.now += passed_s
-        return self.supervisor.tick(self.now, stop)
+        return self.supervisor.decide_next_actions(self.now, stop)
 
     def failure(self, job_error: Exception = JOB_ERROR) -> Failure:
         """All connections end, and the job with an error."""
@@ -255,16 +255,16 @@ class TestCutBetweenRanks:
 class TestStaggeredStart:
     """Ranks that get their slots one by one, with the default start timeout of 180 s."""
 
-    def start(self, progress: StartProgress, connected: int = 1) -> SimulatedLaunch:
+    def start(self, progress: WorkerStartupProgress, connected: int = 1) -> SimulatedLaunch:
         launch = SimulatedLaunch(here=connected)
         launch.supervisor.record_progress(progress)
         assert launch.tick() == []
         return launch
 
     def test_partial_start_is_cancelled_after_the_last_progress(self) -> None:
-        launch = self.start(StartProgress(1))
+        launch = self.start(WorkerStartupProgress(1))
         assert launch.tick(179) == []
-        launch.supervisor.record_progress(StartProgress(2))
+        launch.supervisor.record_progress(WorkerStartupProgress(2))
         assert launch.tick() == launch.tick(179) == []
         assert list(map(type, launch.tick(2))) == [AbortRanks, CancelJob]
         error = launch.failure().error
@@ -272,17 +272,17 @@ class TestStaggeredStart:
         assert error.started == 2
 
     def test_waiting_for_another_fit_to_start_does_not_count(self) -> None:
-        assert self.start(StartProgress(0, queued=True), connected=0).tick(1000) == []
+        assert self.start(WorkerStartupProgress(0, queued=True), connected=0).tick(1000) == []
 
     @pytest.mark.parametrize(("writes_shards", "limit_s"), [(False, 120), (True, 3600)])
     def test_started_rank_that_never_connects_is_lost(self, writes_shards: bool, limit_s: int) -> None:
-        launch = self.start(StartProgress(3, writes_shards=writes_shards), connected=2)
+        launch = self.start(WorkerStartupProgress(3, writes_shards=writes_shards), connected=2)
         assert launch.tick(limit_s - 1) == []
         assert [action.rank for action in launch.tick(2)] == [2]
         assert launch.failure().transient
 
     def test_stop_request_cancels_the_wait(self) -> None:
-        assert list(map(type, self.start(StartProgress(1)).tick(stop="interrupted"))) == [AbortRanks, CancelJob]
+        assert list(map(type, self.start(WorkerStartupProgress(1)).tick(stop="interrupted"))) == [AbortRanks, CancelJob]
 
 
 class TestSilentStart:

@@ -79,5 +79,5 @@ def test_connection_check_reports_link_speed_or_error() -> None:
 def test_diagnosis_prints_one_line_per_check() -> None:
     results = Diagnosis((CheckResult("Java", "ok", "21"), CheckResult("task slots", "warning", "1", "add some")))
     assert str(results) == "ok       Java        21\nwarning  task slots  1 -> add some"
-    assert results.fit
-    assert not Diagnosis((CheckResult("Java", "error", "8"),)).fit
+    assert results.is_ready_for_training
+    assert not Diagnosis((CheckResult("Java", "error", "8"),)).is_ready_for_training

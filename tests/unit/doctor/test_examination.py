@@ -46,7 +46,7 @@ def test_broken_executor_python_is_reported(
         python.chmod(0o755)
     monkeypatch.setattr(spark.sparkContext, "pythonExec", str(python))
     results = examine(spark)
-    assert not results.fit
+    assert not results.is_ready_for_training
     (finding,) = [f for f in results.findings if f.status == "error"]
     assert finding.check == check
     assert expected in finding.value

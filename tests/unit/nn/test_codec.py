@@ -185,10 +185,10 @@ def test_undefined_custom_class_is_reported(data: dict[str, object], message: st
 @pytest.mark.parametrize(
     ("obj", "message"),
     [
-        (Dense(2, init=lambda rng, shape: np.zeros(shape)), r"Dense\.init: <function .* cannot be written"),
+        (Dense(2, init=lambda rng, shape: np.zeros(shape)), r"Dense\.init: <function .* cannot be serialized"),
         (Sequential([Scale(np.ones(2))]), r"Scale\.factor: array"),  # type: ignore[arg-type]
-        (object(), r"builtins\.object cannot be written as data: it is not a dataclass"),
-        (3, r"builtins\.int cannot be written"),
+        (object(), r"builtins\.object cannot be serialized: it is not a dataclass"),
+        (3, r"builtins\.int cannot be serialized"),
     ],
     ids=["function", "array", "object", "number"],
 )

@@ -380,8 +380,10 @@ def test_operations_and_depth_match_a_plain_loop(layer: nn.Layer, in_shape: Any,
     layout = Layout(layer.specs(in_shape))
     vec = 0.5 + rng.random(layout.size)
     x = rng.standard_normal((1, *in_shape))
-    y = loop(layer, trees(layout.tree(vec), counter), numbers(x[0], counter))
-    np.testing.assert_allclose(values(y), layer.forward(layout.tree(vec), x, Ctx())[0][0], rtol=1e-10, atol=1e-12)
+    y = loop(layer, trees(layout.view_by_layer(vec), counter), numbers(x[0], counter))
+    np.testing.assert_allclose(
+        values(y), layer.forward(layout.view_by_layer(vec), x, Ctx())[0][0], rtol=1e-10, atol=1e-12
+    )
     cost = layer.cost(in_shape)
     assert (cost.work, cost.depth) == (counter.work, max(n.depth for n in y.ravel()))
 

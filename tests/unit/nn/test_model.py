@@ -71,9 +71,9 @@ def test_trainable_parameters_come_first_in_the_layers_order() -> None:
 
 def test_views_and_tree_share_the_vector() -> None:
     layout, vec = Layout(SPECS), np.arange(14.0)
-    layout.views(vec)["a/mean"][...] = -1
+    layout.view_by_name(vec)["a/mean"][...] = -1
     assert vec[11:].tolist() == [-1, -1, -1]
-    tree = layout.tree(vec)
+    tree = layout.view_by_layer(vec)
     assert tree["a"]["W"].tolist() == [[0, 1, 2], [3, 4, 5]]
     tree["b"]["scale"][...] = 7
     tree["b"]["c"]["W"] += 1
@@ -82,7 +82,12 @@ def test_views_and_tree_share_the_vector() -> None:
 
 def test_empty_layout_is_valid() -> None:
     layout = Layout({})
-    assert (layout.size, layout.num_trainable, layout.tree(np.empty(0)), layout.views(np.empty(0))) == (0, 0, {}, {})
+    assert (layout.size, layout.num_trainable, layout.view_by_layer(np.empty(0)), layout.view_by_name(np.empty(0))) == (
+        0,
+        0,
+        {},
+        {},
+    )
 
 
 def test_init_draws_each_parameter_in_the_asked_dtype() -> None:
@@ -142,9 +147,9 @@ def test_buffers_carry_rows_times_their_next_value() -> None:
     x, y, _ = batch(6)
     grad = np.zeros_like(params)
     sums, _ = model.accumulate(params, grad, x, y, None, Ctx(train=True))
-    after = model.layout.views(grad / sums.rows)["batch_norm_2/mean"]
+    after = model.layout.view_by_name(grad / sums.rows)["batch_norm_2/mean"]
     momentum = model.net.layers[2].momentum  # type: ignore[attr-defined]
-    h = x.reshape(6, 4) @ model.layout.views(params)["dense_1/W"]
+    h = x.reshape(6, 4) @ model.layout.view_by_name(params)["dense_1/W"]
     np.testing.assert_allclose(after, (1 - momentum) * h.mean(axis=0), rtol=1e-12)
 
 

@@ -18,8 +18,8 @@ from sparkdl.comm.cost import COSTS, LinkCost
 from sparkdl.config import load
 from sparkdl.errors import DataError
 from sparkdl.planner.local_step import StepTime, measure_step
-from sparkdl.planner.scaling import ScalingEstimate, format_scaling_table, scaling_rows
-from sparkdl.planner.task import build_planning_task
+from sparkdl.planner.scaling import ScalingEstimate, format_scaling_table, simulate_scaling
+from sparkdl.planner.task import build_benchmark_fit_spec
 from sparkdl.simulate import Cluster, Compute, simulate
 from sparkdl.strategies import STRATEGIES, AllReduce, Gossip, ModelAveraging
 from tests import catalogue
@@ -102,7 +102,7 @@ def test_compute_time_follows_the_per_worker_batch(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     timings = {size: StepTime(0.01 + 0.001 * size) for size in (1, 1024)}
-    monkeypatch.setattr("sparkdl.planner.conditions.measure_batch_sizes", lambda task: timings)
+    monkeypatch.setattr("sparkdl.planner.conditions.measure_step_time_by_batch_size", lambda task: timings)
     measured = [arg.replace("compute_s=0.1", "compute_s=0") for arg in FIXED_COMPUTE]
     one, many = rows(capsys, CONF, *measured, "--workers", "1,64", "--set", "training.batch_size=1024")
     assert (one["local_step_s"], many["local_step_s"]) == pytest.approx((1.034, 0.026))
@@ -113,7 +113,7 @@ def test_compute_time_follows_the_per_worker_batch(
 
 @pytest.mark.parametrize("schedule", ["on_plateau", "cosine", "one_cycle"])
 def test_step_can_be_measured_with_a_stateful_schedule(schedule: str) -> None:
-    task = build_planning_task(load(ROOT / "conf" / "wine.toml", [f"schedule.name={schedule}"]))
+    task = build_benchmark_fit_spec(load(ROOT / "conf" / "wine.toml", [f"schedule.name={schedule}"]))
     assert measure_step(task, 4).update_s > 0
 
 
@@ -121,7 +121,7 @@ def test_step_can_be_measured_with_a_stateful_schedule(schedule: str) -> None:
 def test_model_shape_is_inferred_from_the_data(name: str) -> None:
     """From the data, read here: 10 classes of digits, 3 cultivars of wine with 13 features."""
     config = load(ROOT / "conf" / f"{name}.toml")
-    task = build_planning_task(config)
+    task = build_benchmark_fit_spec(config)
     model = task.model
     assert (model.in_shape, model.out_shape) == {"digits": ((8, 8, 1), (10,)), "wine": ((13,), (3,))}[name]
     step = measure_step(task, 4)
@@ -149,7 +149,7 @@ def test_regression_and_token_models_can_be_simulated(tmp_path: Path) -> None:
     path = tmp_path / "c.toml"
     path.write_text(text)
     config = load(path)
-    task = build_planning_task(config)
+    task = build_benchmark_fit_spec(config)
     assert task.model.out_shape == (10,)
     assert measure_step(task, 3).gradient_s > 0
 
@@ -157,7 +157,7 @@ def test_regression_and_token_models_can_be_simulated(tmp_path: Path) -> None:
 def test_data_is_not_needed_if_shape_and_classes_are_given(capsys: pytest.CaptureFixture[str]) -> None:
     conf = str(ROOT / "conf" / "mnist.toml")
     with pytest.raises(DataError, match=r"Set data\.shape and data\.classes to skip reading it"):
-        build_planning_task(load(conf, ["data.train=nowhere"]))
+        build_benchmark_fit_spec(load(conf, ["data.train=nowhere"]))
     assert main(["simulate", conf, "--workers=2", "--set", "data.train=nowhere"]) == 3
     assert capsys.readouterr().err.startswith("error: Cannot infer the model's shape from data.train: ")
     assert len(rows(capsys, conf, *FIXED_COMPUTE, "--workers=2", "--set", "data.train=nowhere")) == 1
@@ -307,5 +307,5 @@ def test_strategies_map_to_their_simulated_counterparts() -> None:
 
 def test_results_follow_the_requested_worker_counts() -> None:
     config = load(CONF, [arg for arg in FIXED_COMPUTE if arg != "--set"])
-    result = list(scaling_rows("x", config, [2, 4]))
+    result = list(simulate_scaling("x", config, [2, 4]))
     assert [(row.name, row.workers) for row in result] == [("x", 2), ("x", 4)]

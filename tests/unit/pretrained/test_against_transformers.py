@@ -30,7 +30,7 @@ def assert_gradients_agree(encoder, values, reference, output, folder):
         if parameter.grad is not None:
             parameter.data = parameter.grad
     reference.save_pretrained(folder)
-    expected, actual = pretrained.load(folder).weights, model.layout.views(grad)
+    expected, actual = pretrained.load(folder).weights, model.layout.view_by_name(grad)
     for name, *_ in model.layout.trainable_segments:
         assert np.abs(actual[name] - expected[name]).max() < 1e-4 * np.abs(expected[name]).max(), name
 
@@ -50,10 +50,10 @@ def test_outputs_exports_and_gradients_agree(hf, kind, tmp_path):
 
 def test_exported_lora_adapters_are_merged(hf, tmp_path):
     encoder, rng = pretrained.load(GOLDEN / "bert"), np.random.default_rng(0)
-    model = nn.Model(encoder.layer("lora"), nn.MSE(), encoder.in_shape)
+    model = nn.Model(encoder.to_finetuning_layer("lora"), nn.MSE(), encoder.in_shape)
     params = 0.2 * rng.standard_normal(model.layout.size, np.float32)
     load_weights(model, params, [encoder])
-    encoder.with_weights(model.layout.views(params)).export(folder := tmp_path / "export")
+    encoder.with_weights(model.layout.view_by_name(params)).export(folder := tmp_path / "export")
     reference, report = hf.AutoModel.from_pretrained(folder, output_loading_info=True)
     assert not any(report.values())
     expected = run_transformers(reference, hf.AutoTokenizer.from_pretrained(folder), TEXTS).tolist()

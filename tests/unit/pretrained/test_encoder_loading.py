@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl import pretrained
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
-from sparkdl.storage.tensors import pack, unpack
+from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from tests.support.pretrained import GOLDEN, TEXTS, make_images
 
 pytest.importorskip("tokenizers")
@@ -80,7 +80,9 @@ def test_hub_errors_are_clear_and_a_cached_model_loads_offline(hub):
 
 @pytest.mark.parametrize(("kind", "values"), [("bert", TEXTS), ("resnet", make_images())])
 def test_stored_and_exported_encoders_give_the_outputs_of_transformers(kind, values, tmp_path):
-    encoder = pretrained.Encoder.from_tensors(unpack(pack(pretrained.load(GOLDEN / kind).to_tensors())))
+    encoder = pretrained.Encoder.from_tensors(
+        from_safetensors(to_safetensors(pretrained.load(GOLDEN / kind).to_tensors()))
+    )
     encoder.export(tmp_path / "export")
     for each in (encoder, pretrained.load(tmp_path / "export")):
         np.testing.assert_allclose(each.encode([None, *values]), [[0] * 16, *EXPECTED[kind]], atol=1e-5)
@@ -137,7 +139,7 @@ def test_invalid_arguments_and_values_are_rejected(folder):
         (ConfigError, "existing local folder", lambda: pretrained.load(folder / "absent")),
         (ConfigError, "from 3 to 32; got 33", lambda: pretrained.load(folder, max_length=33)),
         (ConfigError, "image_size does not apply", lambda: pretrained.load(folder, image_size=8)),
-        (ConfigError, "needs a transformer", lambda: image.layer("lora")),
+        (ConfigError, "needs a transformer", lambda: image.to_finetuning_layer("lora")),
         (ConfigError, "exists", lambda: text.export(folder)),
         (ConfigError, "exists", lambda: text.export(folder.parent, overwrite=True)),
         (TypeError, "list of values", lambda: text.encode("my card")),

@@ -35,7 +35,7 @@ def test_lora_trains_only_adapters_and_exports_them(tmp_path):
     model = fit("lora", on_start=tasks.append)
     assert [name for name in tasks[0].model.layout.shapes() if "lora_" not in name] == ["dense_1/W", "dense_1/b"]
     encoder = model.get_encoder()
-    assert list_changed(encoder) == {f"{prefix}/W" for prefix in encoder.net.projections}
+    assert list_changed(encoder) == {f"{prefix}/W" for prefix in encoder.net.dense_weight_shapes}
     encoder.export(tmp_path / "export")
     np.testing.assert_allclose(pretrained.load(tmp_path / "export").encode(TEXTS), model.embed(ROWS), atol=1e-5)
 
@@ -61,7 +61,7 @@ def test_sparse_updates_in_place_equal_gathered_ones(monkeypatch):
     monkeypatch.setattr(embedding_tables, "LEAST", 1)
     tasks, options = [], {"workers": 2, "strategy": "allreduce", "optimizer": {"weight_decay": 0.5}}
     gathered = fit("full", on_start=tasks.append, **options)
-    assert tasks[0].tables is not None
+    assert tasks[0].sparse_embeddings is not None
     monkeypatch.setattr(working_set, "MAX_GATHERED", 0)
     np.testing.assert_array_equal(fit("full", **options).params, gathered.params)
 

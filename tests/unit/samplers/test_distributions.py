@@ -58,7 +58,7 @@ def test_grid_includes_bounds_without_duplicates(distribution: Distribution, val
         (lambda: Uniform(0, float("inf")), "finite"),
         (lambda: Integers(1, 2.5), "integers"),
         (lambda: OneOf(()), "at least one value"),
-        (lambda: Space.of({"optimizer.lr": 0.1}), "optimizer.lr: give a list"),  # type: ignore[dict-item]
+        (lambda: Space.from_dict({"optimizer.lr": 0.1}), "optimizer.lr: give a list"),  # type: ignore[dict-item]
     ],
 )
 def test_invalid_distribution_is_rejected(make: Any, message: str) -> None:
@@ -69,7 +69,7 @@ def test_invalid_distribution_is_rejected(make: Any, message: str) -> None:
 @pytest.mark.parametrize("trials", [16, 64, 300])
 def test_trials_cover_each_key_and_pairs_of_them_evenly(trials: int) -> None:
     space = Space({key: Uniform(0, 1) for key in "abcd"})
-    sampled = [space.values(number, (0.1, 0.2, 0.3, 0.4)) for number in range(trials)]
+    sampled = [space.sample_hyperparameters(number, (0.1, 0.2, 0.3, 0.4)) for number in range(trials)]
     for key in "abcd":
         values = sorted(f[key] for f in sampled)
         assert max(np.diff([0.0, *values, 1.0])) < 5 / trials

@@ -32,7 +32,7 @@ from sparkdl.samplers import (
 )
 from sparkdl.samplers.mutations import mutate_layers
 
-SPACE = Space.of({"optimizer.lr": LogUniform(1e-4, 1), "model.units": Integers(4, 64), "loss": ["a", "b"]})
+SPACE = Space.from_dict({"optimizer.lr": LogUniform(1e-4, 1), "model.units": Integers(4, 64), "loss": ["a", "b"]})
 PROBLEM = SearchProblem(SPACE, seed=3)
 LAYERS = tuple(encode(layer) for layer in cnn((8, 8, 1), 10, filters=(8, 16), hidden=32).layers)  # type: ignore[attr-defined]
 

@@ -21,12 +21,18 @@ from sparkdl.comm.compress import (
     RandomK,
     TopK,
     Uncompressed,
-    break_even,
+    estimate_compression_traffic,
 )
-from sparkdl.comm.cost import COSTS, LinkCost, choose_best_segment_bytes, hierarchical_cost, shared_cost
+from sparkdl.comm.cost import (
+    COSTS,
+    LinkCost,
+    choose_best_segment_bytes,
+    hierarchical_allreduce_cost,
+    shared_memory_allreduce_cost,
+)
 from sparkdl.comm.cost import simulate_schedule_seconds as simulate_schedule
 from sparkdl.comm.schedules import ALLREDUCE
-from sparkdl.comm.schedules.base import materialize_steps
+from sparkdl.comm.schedules.base import list_schedule_steps
 from sparkdl.comm.topology import Hosts
 from sparkdl.simulate import (
     ETHERNET,
@@ -47,7 +53,7 @@ from sparkdl.simulate import (
 from sparkdl.simulate.choice import resolve_algorithm
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
 from sparkdl.simulate.lockstep import ROTATIONAL, compute_finish_times, vectorize_schedule, vectorize_symmetric_schedule
-from sparkdl.simulate.ports import finish_times
+from sparkdl.simulate.ports import simulate_collective_finish_times
 
 N = 25e6
 STEP = Compute(0.1)
@@ -89,7 +95,7 @@ def test_hierarchical_allreduce_shares_the_port_of_a_host(hosts, per_host, leade
     within = LinkCost(5e-6, 1e-10, 1e-10)
     cluster = Cluster(hosts * per_host, per_host=per_host, within=within)
     count = 1 if leaders == "one" else per_host
-    expected = 0.1 + hierarchical_cost(Hosts.of(cluster.hosts), N, within, ETHERNET, count)
+    expected = 0.1 + hierarchical_allreduce_cost(Hosts.from_host_names(cluster.hosts), N, within, ETHERNET, count)
     name = "hierarchical" if leaders == "one" else "hierarchical_sliced"
     assert step_s(SimulatedAllReduce(name), cluster, steps=3) == pytest.approx(expected, rel=0.01)
 
@@ -98,8 +104,8 @@ def test_hierarchical_allreduce_shares_the_port_of_a_host(hosts, per_host, leade
 @pytest.mark.parametrize("size", [2, 3, 4, 8, 13])
 def test_event_simulation_matches_the_cost_module(name, size):
     count, segment = 960 * size, 100 * size
-    plans = [materialize_steps(ALLREDUCE[name], rank, size, count, segment) for rank in range(size)]
-    ends = finish_times(plans, 4, Cluster(size), np.zeros(size))
+    plans = [list_schedule_steps(ALLREDUCE[name], rank, size, count, segment) for rank in range(size)]
+    ends = simulate_collective_finish_times(plans, 4, Cluster(size), np.zeros(size))
     expected = simulate_schedule(ALLREDUCE[name], size, count, segment, 4, lambda a, b: ETHERNET)
     assert max(ends) == pytest.approx(expected, rel=1e-12)
 
@@ -110,7 +116,7 @@ def test_event_simulation_matches_the_cost_module(name, size):
 def test_vectorized_ring_matches_event_simulation(schedule, size, per_host):
     cluster = Cluster(size, per_host=per_host, within=LinkCost(1e-6, 1e-10, 1e-10))
     count, segment, starts = 96 * size, 10, np.random.default_rng(size).random(size) * 1e-3
-    plans = [materialize_steps(schedule, rank, size, count, segment) for rank in range(size)]
+    plans = [list_schedule_steps(schedule, rank, size, count, segment) for rank in range(size)]
     rotated, result = (
         vectorize_symmetric_schedule(schedule, count, segment, 4, cluster),
         vectorize_schedule(plans, 4, cluster),
@@ -119,28 +125,28 @@ def test_vectorized_ring_matches_event_simulation(schedule, size, per_host):
         for x, y in zip(a, b, strict=True):
             np.testing.assert_allclose(x, y, rtol=1e-15)
     np.testing.assert_allclose(
-        compute_finish_times(rotated, starts), finish_times(plans, 4, cluster, starts), rtol=1e-12
+        compute_finish_times(rotated, starts), simulate_collective_finish_times(plans, 4, cluster, starts), rtol=1e-12
     )
 
 
 @pytest.mark.parametrize("name", ["recursive_doubling", "rabenseifner"])
 def test_lockstep_schedules_are_vectorized(name):
-    plans = [materialize_steps(ALLREDUCE[name], rank, 8, 800, 1) for rank in range(8)]
+    plans = [list_schedule_steps(ALLREDUCE[name], rank, 8, 800, 1) for rank in range(8)]
     starts = np.random.default_rng(1).random(8) * 1e-4
     rows = vectorize_schedule(plans, 4, Cluster(8))
     np.testing.assert_allclose(
-        compute_finish_times(rows, starts), finish_times(plans, 4, Cluster(8), starts), rtol=1e-12
+        compute_finish_times(rows, starts), simulate_collective_finish_times(plans, 4, Cluster(8), starts), rtol=1e-12
     )
     assert vectorize_schedule(plans, 4, Cluster(8, per_host=2)) is None  # a host's ranks all send out at once
-    odd = [materialize_steps(ALLREDUCE[name], rank, 6, 800, 1) for rank in range(6)]
+    odd = [list_schedule_steps(ALLREDUCE[name], rank, 6, 800, 1) for rank in range(6)]
     assert vectorize_schedule(odd, 4, Cluster(6)) is None
 
 
 def test_a_late_rank_delays_a_ring_by_as_much_as_it_is_late():
     collective, starts = Collective("ring", Cluster(16), N), np.zeros(16)
-    together = collective.finish(starts).max()
+    together = collective.simulate_finish_times(starts).max()
     starts[5] = 10 * together
-    np.testing.assert_allclose(collective.finish(starts), 11 * together, rtol=1e-9)
+    np.testing.assert_allclose(collective.simulate_finish_times(starts), 11 * together, rtol=1e-9)
 
 
 def test_sent_bytes_match_the_formulas():
@@ -176,7 +182,7 @@ def test_auto_takes_the_cheapest_butterfly_and_fastest_the_cheapest_of_all(size)
 def test_shared_memory_time_matches_the_formula():
     within = LinkCost(5e-6, 1e-10, 1e-10)
     cluster = Cluster(8, per_host=4, within=within)
-    expected = 0.1 + shared_cost(Hosts.of(cluster.hosts), N, within, ETHERNET)
+    expected = 0.1 + shared_memory_allreduce_cost(Hosts.from_host_names(cluster.hosts), N, within, ETHERNET)
     report = simulate(SimulatedAllReduce("shared"), cluster, STEP, N)
     assert report.throughput.step_s == pytest.approx(expected)
     assert report.throughput.sent_bytes == pytest.approx(N / 4)  # a quarter of a host's vector to the other and back
@@ -212,7 +218,7 @@ def test_buckets_overlap_the_backward_pass():
 def test_compressed_traffic_matches_break_even(compressor, size):
     segments = (Tensor("w", 0, 1000 * 1250, (1000, 1250)),)
     report = simulate(SimulatedAllReduce("ring", 0, compressor), Cluster(size), STEP, 5e6, segments=segments)
-    predicted = break_even(compressor, 1000 * 1250, 4, size, segments).sent
+    predicted = estimate_compression_traffic(compressor, 1000 * 1250, 4, size, segments).sent
     small = 2 * 16 * size  # the rest of the step vector, and lengths of messages
     assert report.throughput.sent_bytes == pytest.approx(predicted, rel=0.01, abs=small)
     dense = simulate(SimulatedAllReduce("ring"), Cluster(size), STEP, 5e6).throughput

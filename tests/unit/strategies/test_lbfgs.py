@@ -11,7 +11,7 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.backends.base import Slots
 from sparkdl.errors import ConfigError
-from sparkdl.optim.lbfgs import CurvatureHistory, LinePoint, search_strong_wolfe
+from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, search_strong_wolfe
 from sparkdl.strategies import LBFGS
 from tests.support.callbacks import Does
 from tests.support.reference import blobs, mlp
@@ -98,7 +98,11 @@ def test_direction_matches_scipy_inverse_hessian_product():
 def test_line_search_satisfies_strong_wolfe_conditions(minimum):
     def probe(step):
         u = step / minimum - 1
-        return LinePoint(step, math.cosh(u), math.sinh(u) / minimum) if u < 50 else LinePoint(step, math.nan, math.nan)
+        return (
+            LineSearchTrial(step, math.cosh(u), math.sinh(u) / minimum)
+            if u < 50
+            else LineSearchTrial(step, math.nan, math.nan)
+        )
 
     start = probe(0.0)
     point = search_strong_wolfe(probe, start, 20)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from sparkdl.config import from_dict
-from sparkdl.planner.task import build_planning_task
+from sparkdl.planner.task import build_benchmark_fit_spec
 from sparkdl.simulate import SimulatedPipeline
 from sparkdl.strategies import ModelParallel
 
@@ -21,7 +21,7 @@ def count(layers: list[Any], strategy: ModelParallel, **training: Any) -> int:
     config = from_dict(
         {"data": data, "model": {"layers": layers}, "training": {"batch_size": ROWS, "epochs": 1, **training}}
     )
-    mode = strategy.build_simulation(build_planning_task(config), strategy.pipeline, ROWS / strategy.pipeline, {})
+    mode = strategy.build_simulation(build_benchmark_fit_spec(config), strategy.pipeline, ROWS / strategy.pipeline, {})
     assert isinstance(mode, SimulatedPipeline)
     return mode.microbatches
 

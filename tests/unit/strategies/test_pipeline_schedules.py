@@ -114,7 +114,9 @@ def test_grid_coordinates_round_trip(sizes: tuple[int, int, int]) -> None:
         itertools.product(*map(range, sizes))
     )  # the tensor index varies fastest
     assert [grid.rank(*place) for place in places] == list(range(grid.size))
-    assert grid.placement().partition_ranks.tolist() == [rank for rank, place in enumerate(places) if place.stage == 0]
+    assert grid.assign_data_shards().partition_ranks.tolist() == [
+        rank for rank, place in enumerate(places) if place.stage == 0
+    ]
     for rank, (d, s, t) in enumerate(places):
         assert grid.get_data_parallel_ranks(rank) == tuple(r for r, place in enumerate(places) if place[1:] == (s, t))
         assert grid.get_tensor_parallel_ranks(rank) == tuple(r for r, place in enumerate(places) if place[:2] == (d, s))

@@ -35,14 +35,19 @@ def slice_of(rank: int) -> EmbeddingServerShard:
     (name,) = (s.name for s in model.layout.segments if s.shape == (ROWS, 2))
     shards = EmbeddingShards(model, SparseEmbeddings((SparseEmbedding((name,), (0,), ROWS),)), 2, divided=True)
     vec = np.ones(model.layout.size)
-    model.layout.views(vec)[name][...] = np.arange(ROWS)[:, None]
-    return EmbeddingServerShard(shards.create_shard_working_set(rank), shards.parts().parts[rank].take(vec), {}, adding)
+    model.layout.view_by_name(vec)[name][...] = np.arange(ROWS)[:, None]
+    return EmbeddingServerShard(
+        shards.create_empty_row_selection(rank),
+        shards.build_state_partitioning().parts[rank].extract_from_full_vector(vec),
+        {},
+        adding,
+    )
 
 
 def test_only_rows_that_were_sent_change() -> None:
     """Row i of server 1 is embedding row 2 i + 1. Rows that two workers push receive both gradients."""
     part = slice_of(1)
-    assert part.rows(np.arange(5)).tolist() == [1, 1, 3, 3, 5, 5, 7, 7, 9, 9]
+    assert part.read_embedding_rows(np.arange(5)).tolist() == [1, 1, 3, 3, 5, 5, 7, 7, 9, 9]
     common = part.weights().size
     assert part.common == common
     contributions = [
@@ -51,7 +56,7 @@ def test_only_rows_that_were_sent_change() -> None:
     ]
     vec, numbers = part.sum_pushes(contributions)
     part.step(vec, np.empty(0), 1.0, 0, numbers)
-    assert part.rows(np.arange(5)).tolist() == [11, 11, 3, 3, 125, 125, 207, 207, 9, 9]
+    assert part.read_embedding_rows(np.arange(5)).tolist() == [11, 11, 3, 3, 125, 125, 207, 207, 9, 9]
     assert part.weights().tolist() == [2.0] * common
 
 
@@ -59,7 +64,7 @@ def test_only_rows_that_were_sent_change() -> None:
 def test_foreign_rows_are_rejected(numbers: list[int]) -> None:
     with group("inproc", 2) as (client, server):
         asked = np.array(numbers)
-        sent = [client.isend(1, TAG, each) for each in (Request(RequestKind.ROWS, nbytes=16).array(), asked)]
+        sent = [client.isend(1, TAG, each) for each in (Request(RequestKind.ROWS, nbytes=16).to_array(), asked)]
         with pytest.raises(CommError, match="out of range or unsorted"):
             EmbeddingServer(1, AsynchronousShard(slice_of(0), 1), Uncompressed()).serve(server)
         assert len(sent) == 2
@@ -67,6 +72,6 @@ def test_foreign_rows_are_rejected(numbers: list[int]) -> None:
 
 def test_oversized_row_request_is_rejected() -> None:
     with group("inproc", 2) as (client, server):
-        client.isend(1, TAG, Request(RequestKind.ROWS, nbytes=1 << 40).array())
+        client.isend(1, TAG, Request(RequestKind.ROWS, nbytes=1 << 40).to_array())
         with pytest.raises(CommError, match="row index size of 1099511627776 bytes"):
             EmbeddingServer(1, AsynchronousShard(slice_of(0), 1), Uncompressed()).serve(server)

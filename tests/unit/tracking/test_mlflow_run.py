@@ -116,7 +116,9 @@ def test_metrics_are_resent_after_an_outage(uri: str, caplog: pytest.LogCaptureF
             send: Callable[..., Any] = mlflow.MlflowClient(uri, uri).log_batch
             background = tracker._background
             assert background is not None
-            background.ask(lambda: setattr(tracker._client, "log_batch", refuse if run.epoch == 1 else send), 60)
+            background.submit_and_wait(
+                lambda: setattr(tracker._client, "log_batch", refuse if run.epoch == 1 else send), 60
+            )
 
     def refuse(*_: Any, **__: Any) -> None:
         raise OSError("connection refused")

@@ -55,7 +55,7 @@ def fit(rows: pa.Table, optimizer: Optimizer, strategy: Strategy | None = None, 
         "dcn_v2",
         settings.pop("spec", SPEC),
         optimizer=optimizer,
-        on_start=lambda task: known.append(task.tables is not None),
+        on_start=lambda task: known.append(task.sparse_embeddings is not None),
         **settings,
     )
     return model, known[0]
@@ -258,7 +258,7 @@ def test_servers_transfer_only_the_rows_in_use(rows: pa.Table, monkeypatch: pyte
         monkeypatch.setattr(tables, "SHARE", share)
         servers = ParameterServer("async", factors=False)
         known: list[bool] = []
-        settings["on_start"] = lambda task, known=known: known.append(task.tables is not None)
+        settings["on_start"] = lambda task, known=known: known.append(task.sparse_embeddings is not None)
         model = sparkdl.fit(rows, net, optimizer=Adam(), strategy=servers, workers=2, **settings)
         actual[known[0]] = model.history["sent_mb"][-1]
     assert actual[True] < actual[False] / 10
@@ -286,26 +286,29 @@ def id_net(size: int, dim: int) -> Sequential:
 
 def test_sparse_partial_results_add_up() -> None:
     model = embedding()
-    known = SparseEmbeddings.of(model, rows=100)
+    known = SparseEmbeddings.find_in_model(model, rows=100)
     assert known is not None
     samples = [np.array([[3, 5], [5, 9]]), np.array([[9, 2]])]
-    sets = [WorkingSet.of(model, known, [x]) for x in samples]
+    sets = [WorkingSet.from_samples(model, known, [x]) for x in samples]
     assert [s.rows.tolist() for s in sets] == [[0, 3, 5, 9], [0, 2, 9]]
     both = sets[0].union_with_rows([s.rows for s in sets])
     assert both.rows.tolist() == [0, 2, 3, 5, 9]
     assert both.remap_sample_indices(samples[0]).tolist() == [[2, 3], [3, 4]]
     params = model.init(np.random.default_rng(0), np.float64)
     x = np.concatenate(samples)
-    assert np.array_equal(both.model.outputs(both.take(params), both.remap_sample_indices(x)), model.outputs(params, x))
+    assert np.array_equal(
+        both.reduced_model.outputs(both.gather_from_full_vector(params), both.remap_sample_indices(x)),
+        model.outputs(params, x),
+    )
     changed = params.copy()
-    both.put(both.take(params) + 1, changed)
+    both.scatter_into_full_vector(both.gather_from_full_vector(params) + 1, changed)
     moved = (changed != params)[: 4 * 1000].reshape(1000, 4).all(axis=1)
     assert np.flatnonzero(moved).tolist() == [0, 2, 3, 5, 9]
 
 
 @pytest.mark.parametrize("wrong", [-1.0, 1000.0, 2.5, np.nan])
 def test_invalid_index_is_reported(wrong: float) -> None:
-    known = SparseEmbeddings.of(embedding(), rows=100)
+    known = SparseEmbeddings.find_in_model(embedding(), rows=100)
     assert known is not None
     with pytest.raises(ValueError, match=rf"embedding_0/E has rows 0\.\.999; got index {wrong:g}"):
         known.rows([np.array([[1.0, 2.0], [3.0, wrong]])])
@@ -313,13 +316,13 @@ def test_invalid_index_is_reported(wrong: float) -> None:
 
 def test_only_large_tables_are_updated_sparsely(monkeypatch: pytest.MonkeyPatch) -> None:
     model = embedding()
-    assert SparseEmbeddings.of(model, rows=125) is not None
-    assert SparseEmbeddings.of(model, rows=126) is None  # 252 lookups in 1,000 rows
-    assert SparseEmbeddings.of(embedding(size=200), rows=1) is None  # too small
+    assert SparseEmbeddings.find_in_model(model, rows=125) is not None
+    assert SparseEmbeddings.find_in_model(model, rows=126) is None  # 252 lookups in 1,000 rows
+    assert SparseEmbeddings.find_in_model(embedding(size=200), rows=1) is None  # too small
     params = model.init(np.random.default_rng(0))
-    assert SparseEmbeddings.of(freeze(model, params, ["embedding_*"])[0], rows=10) is None
+    assert SparseEmbeddings.find_in_model(freeze(model, params, ["embedding_*"])[0], rows=10) is None
     monkeypatch.setattr(tables, "SHARE", 1.0)
-    assert SparseEmbeddings.of(model, rows=10) is None
+    assert SparseEmbeddings.find_in_model(model, rows=10) is None
 
 
 def test_out_of_range_index_error_names_the_table() -> None:
@@ -331,6 +334,6 @@ def test_out_of_range_index_error_names_the_table() -> None:
 def test_every_tabular_network_supports_sparse_updates() -> None:
     shape = Inputs([Input("n"), Input("city", size=5000)])
     for name in ("wide_deep", "deepfm", "dcn_v2", "dlrm"):
-        actual = SparseEmbeddings.of(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
+        actual = SparseEmbeddings.find_in_model(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
         assert actual is not None, name
         assert actual.tables[0].size == 5000

@@ -98,7 +98,7 @@ def test_distillation_gradient_matches_finite_differences(kind: str, members: in
     outputs = 3 if kind == "classes" else 1
     teacher = Teacher(nn.Model(nn.Dense(outputs), inner, (5,)), rng.standard_normal(6 * outputs), 3.0, 0.7)
     y = rng.integers(3, size=rows) if kind == "classes" else rng.standard_normal((rows, 1))
-    w, targets = rng.random(rows), teacher.targets(rng.standard_normal((rows, 5)))
+    w, targets = rng.random(rows), teacher.compute_soft_targets(rng.standard_normal((rows, 5)))
     z = rng.standard_normal((rows, *([] if members is None else [members]), outputs))
     _, weight, dz = teacher.loss(loss, targets, z, y, w)
     assert weight == pytest.approx(w.sum())

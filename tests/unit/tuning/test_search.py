@@ -232,7 +232,7 @@ def test_journal_masks_storage_password_and_resumes_after_rotation(tmp_path: Pat
     old, new = ({"tune.sampler.storage": f"postgresql://me:made-up-{i}@localhost/db"} for i in (1, 2))
     path = tmp_path / "search.json"
     path.write_bytes(encode_checksummed_json({"format_version": 1, "about": old, "records": []}))
-    Journal(LocalFiles(), str(tmp_path), new).add(TrialRecord(Trial(0, {})))
+    Journal(LocalFiles(), str(tmp_path), new).add_trial_record(TrialRecord(Trial(0, {})))
     assert "made-up" not in path.read_text()
     assert len(Journal(LocalFiles(), str(tmp_path), new).records) == 1
 

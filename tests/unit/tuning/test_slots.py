@@ -10,7 +10,7 @@ import pytest
 
 from sparkdl.data import ShardHandle, write_local_shards
 from sparkdl.data.shards.shard import Shard
-from sparkdl.tuning.spark_slots import localize_shard
+from sparkdl.tuning.spark_slots import copy_shard_to_local_disk
 from tests.support.reference import blobs
 from tests.support.search_cases import SPEC
 
@@ -32,9 +32,9 @@ def test_hosts_without_the_shard_write_it_from_its_parts(tmp_path: Path, monkeyp
         files = [Path(piece.path).read_bytes() for piece in (handle.train, handle.valid)]
         parts = [Part(data[at : at + 5000]) for data in files for at in range(0, len(data), 5000)]
         monkeypatch.setenv("SPARK_LOCAL_DIRS", str(tmp_path / "here"))
-        here: ShardHandle = localize_shard(handle, parts)
+        here: ShardHandle = copy_shard_to_local_disk(handle, parts)
         for piece, data in zip((here.train, here.valid), files, strict=True):
             assert Path(piece.path).is_relative_to(tmp_path / "here")
             assert Path(piece.path).read_bytes() == data
             Shard.open(piece).close()
-        assert localize_shard(handle, ()) == handle
+        assert copy_shard_to_local_disk(handle, ()) == handle

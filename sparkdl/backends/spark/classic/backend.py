@@ -13,15 +13,15 @@ from pyspark import RDD
 from pyspark.sql import SparkSession
 
 from sparkdl.backends.base import LaunchedRank, Shards, Slots
-from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
+from sparkdl.backends.spark.allocation import estimate_task_capacity, is_dynamic
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic.jobs import SparkJobTracker
-from sparkdl.backends.spark.classic.peers import SparkPeers
+from sparkdl.backends.spark.classic.peers import ClassicTrainingJob
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
-from sparkdl.data.spark.handles import HandleRdd
+from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.data.spark.session import count_task_slots
 
@@ -55,7 +55,7 @@ class SparkBackend(BaseSparkBackend):
     def run_aggregation_job(
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
-        assert isinstance(shards.kept, HandleRdd)
+        assert isinstance(shards.kept, ShardLocationRdd)
         return tree_sum(shards.kept.rdd.map(fn), plus, depth)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
@@ -77,26 +77,26 @@ class SparkBackend(BaseSparkBackend):
 
     def slots(self) -> Slots:
         """Return how many Spark tasks can run concurrently under the default resource profile."""
-        return describe_slots(count_task_slots(self._context), self._context.getConf().get)
+        return estimate_task_capacity(count_task_slots(self._context), self._context.getConf().get)
 
     def poll_slot_count(self) -> int | None:
         return self.slots().tasks
 
-    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> SparkPeers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ClassicTrainingJob:
         """Start one training worker per data shard, as the concurrent tasks of one Spark stage.
 
         If some workers cannot run on the executor that stores their shard, every task rewrites its shard from Spark's
         shuffle files.
         """
         assert isinstance(shards, SparkShards)
-        assert isinstance(shards.kept, HandleRdd)
+        assert isinstance(shards.kept, ShardLocationRdd)
         rdd, local = shards.kept.rdd, self._context._jsc.sc().isLocal()
         writes_shards = not local and (self._needs_shard_rewrite(shards, rdd) or self._missed_shard)
         if writes_shards:
-            shards.kept.renew()
+            shards.kept.invalidate_cache()
         barrier = not is_dynamic(self._context.getConf().get)
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
-        return SparkPeers(rdd, task, writes_shards)
+        return ClassicTrainingJob(rdd, task, writes_shards)
 
     def _count_shards_by_executor(self, rdd: RDD[ShardHandle]) -> Counter[str | None]:
         """Count the data shards on each executor, by executor id. Lost shards are counted under the key None."""

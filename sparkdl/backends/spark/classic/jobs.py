@@ -56,13 +56,13 @@ class SparkJobTracker:
         """Cancel the tracked Spark jobs without waiting for their tasks to exit."""
         self._context.cancelJobsWithTag(self._tag)
 
-    def counts(self) -> tuple[int, int]:
+    def count_running_and_finished_tasks(self) -> tuple[int, int]:
         """Return the numbers of running and finished tasks in the tracked Spark jobs."""
         stages = [stage for _, stage in self.stages()]
         ended = sum(stage.numCompletedTasks() + stage.numFailedTasks() for stage in stages)
         return sum(stage.numActiveTasks() for stage in stages), ended
 
-    def running(self) -> list[RunningTask]:
+    def list_running_tasks(self) -> list[RunningTask]:
         """Return the worker index, host and executor of each running task in the tracked Spark jobs."""
         jvm: Any = self._context._jvm
         store: Any = self._context._jsc.sc().statusStore()  # there is no public way to learn where tasks run
@@ -75,13 +75,13 @@ class SparkJobTracker:
             running += [RunningTask(task.index(), task.host(), task.executorId()) for task in each]
         return running
 
-    def clear(self) -> None:
+    def replace_hung_executors(self) -> None:
         """Wait for cancelled tasks to exit, and replace the executors on which they do not.
 
         Spark would replace a hung executor only after two minutes without heartbeats, blocking its slots meanwhile.
         """
         deadline = time.monotonic() + LINGER_S
-        while (left := self.running()) and time.monotonic() < deadline:
+        while (left := self.list_running_tasks()) and time.monotonic() < deadline:
             time.sleep(0.1)
         for executor in sorted({task.executor for task in left} - {"driver"}):
             log.warning("executor %s does not answer; replacing it", executor)

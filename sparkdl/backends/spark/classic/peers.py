@@ -8,15 +8,15 @@ from pyspark import RDD, InheritableThread
 
 from sparkdl.backends.spark.classic.blocked_jobs import CallbackDeadlockWatcher
 from sparkdl.backends.spark.classic.jobs import SparkJobTracker
-from sparkdl.backends.spark.peers import PeerJob, RankTask
+from sparkdl.backends.spark.peers import RankTask, SparkTrainingJob
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED
 from sparkdl.errors import TrainingError
 
-__all__ = ["SparkPeers"]
+__all__ = ["ClassicTrainingJob"]
 
 
-class SparkPeers(PeerJob):
+class ClassicTrainingJob(SparkTrainingJob):
     """A Spark job that runs one training rank per data shard, in a classic (non-Connect) session."""
 
     def __init__(self, rdd: RDD[ShardHandle], task: RankTask, writes_shards: bool) -> None:
@@ -34,7 +34,9 @@ class SparkPeers(PeerJob):
         with suppress(*SPARK_ENDED):
             if stages := dict(self._jobs.stages()):
                 ranks = stages[max(stages)]
-                active, finished = self._jobs.counts()  # includes earlier stages that recompute lost shuffle files
+                active, finished = (
+                    self._jobs.count_running_and_finished_tasks()
+                )  # includes earlier stages that recompute lost shuffle files
                 return min(self._size, active + ranks.numCompletedTasks()), finished
         return 0, 0
 
@@ -51,4 +53,4 @@ class SparkPeers(PeerJob):
         finally:
             if self._cancelled:
                 with suppress(*SPARK_ENDED):
-                    self._jobs.clear()
+                    self._jobs.replace_hung_executors()

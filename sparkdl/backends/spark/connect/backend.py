@@ -20,15 +20,15 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
 from sparkdl.backends.base import LaunchedRank, Shards, Slots
-from sparkdl.backends.spark.allocation import describe_slots, is_dynamic
+from sparkdl.backends.spark.allocation import estimate_task_capacity, is_dynamic
 from sparkdl.backends.spark.base import BaseSparkBackend
-from sparkdl.backends.spark.connect.jobs import ConnectJobTracker, ConnectPeers
+from sparkdl.backends.spark.connect.jobs import ConnectJobTracker, ConnectTrainingJob
 from sparkdl.backends.spark.connect.values import (
     VALUES,
-    ConnectValue,
+    ConnectBroadcastValue,
     broadcast_via_connect,
-    decode_values,
-    encode_value,
+    pickle_to_arrow_batches,
+    unpickle_from_arrow_batches,
 )
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
@@ -37,7 +37,7 @@ from sparkdl.comm.transport.addresses import listen, local_address
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.handles import HandleFrame, decode_handles
+from sparkdl.data.spark.handles import ShardLocationDataFrame, shard_handles_from_arrow
 from sparkdl.data.spark.materialize import SparkShards
 from sparkdl.errors import InvalidValueError
 from sparkdl.versions import check_connect_supported
@@ -65,7 +65,7 @@ class ConnectBackend(BaseSparkBackend):
     def __init__(self, spark: SparkSession) -> None:
         check_connect_supported()
         super().__init__(spark)
-        self._enclosed: list[ConnectValue[Any]] = []
+        self._enclosed: list[ConnectBroadcastValue[Any]] = []
         self._uploaded_bytes = 0  # the server keeps artifacts until the session ends
 
     @property
@@ -73,7 +73,7 @@ class ConnectBackend(BaseSparkBackend):
         """The server's `spark.driver.maxResultSize` in bytes, or None if unlimited."""
         return parse_size(self._spark.conf.get("spark.driver.maxResultSize", "1g") or "1g") or None
 
-    def broadcast_value(self, value: T) -> ConnectValue[T]:
+    def broadcast_value(self, value: T) -> ConnectBroadcastValue[T]:
         self._enclosed = [
             shared for shared in self._enclosed if shared.embedded_bytes
         ]  # a job may refer to all of them
@@ -96,19 +96,19 @@ class ConnectBackend(BaseSparkBackend):
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         """Run one tree aggregation job, in the same reduction order as a classic session."""
-        assert isinstance(shards.kept, HandleFrame)
+        assert isinstance(shards.kept, ShardLocationDataFrame)
         count = len(shards.handles)
         fan_in = max(2, math.ceil(count ** (1 / depth)))
         values = shards.kept.frame.mapInArrow(partial(_compute_shard_results, fn, fan_in), VALUES)
         while count > fan_in:
             count = math.ceil(count / fan_in)
             values = repartition_by_id(values, count, "node").mapInArrow(partial(_sum_tree_node, plus, fan_in), VALUES)
-        sums: list[T] = [value for _, value in decode_values(values.toArrow().to_batches())]
+        sums: list[T] = [value for _, value in unpickle_from_arrow_batches(values.toArrow().to_batches())]
         return functools.reduce(plus, sums)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         results = self._spark.range(0, count, 1, count).mapInArrow(partial(_call_for_each_task_index, fn), VALUES)
-        return [value for _, value in decode_values(results.toArrow().to_batches())]
+        return [value for _, value in unpickle_from_arrow_batches(results.toArrow().to_batches())]
 
     @property
     def is_running(self) -> bool:
@@ -138,7 +138,7 @@ class ConnectBackend(BaseSparkBackend):
             probes = self._spark.range(PROBE_ROWS).mapInArrow(partial(_probe_connection, address), REACHED).toArrow()
         cpus = int(conf.get("spark.task.cpus", "1") or 1)
         unreached = "" if all(probes["reached"].to_pylist()) else host
-        return describe_slots(max(1, probes.num_rows // cpus), conf.get)._replace(unreached=unreached)
+        return estimate_task_capacity(max(1, probes.num_rows // cpus), conf.get)._replace(unreached=unreached)
 
     def poll_slot_count(self) -> None:
         """Return None, because Spark Connect cannot count task slots during training.
@@ -146,10 +146,10 @@ class ConnectBackend(BaseSparkBackend):
         Counting requires a Spark job, which could not start while the workers occupy the cluster.
         """
 
-    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ConnectPeers:
+    def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> ConnectTrainingJob:
         """Rebuild any lost data shards, then start one training worker per shard in a single Spark stage."""
         assert isinstance(shards, SparkShards)
-        assert isinstance(shards.kept, HandleFrame)
+        assert isinstance(shards.kept, ShardLocationDataFrame)
         jobs = self.create_job_tracker()
         try:
             with jobs:
@@ -162,7 +162,7 @@ class ConnectBackend(BaseSparkBackend):
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         writes_shards = self._missed_shard and not barrier
         frame = shards.kept.written if writes_shards else shards.kept.frame
-        return ConnectPeers(frame, task, writes_shards, jobs.reported)
+        return ConnectTrainingJob(frame, task, writes_shards, jobs.reported)
 
 
 def parse_size(size: str) -> int:
@@ -200,22 +200,22 @@ def _probe_connection(address: tuple[str, int], batches: Iterator[pa.RecordBatch
 def _call_for_each_task_index(fn: Callable[[int], T], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for batch in batches:
         for i in batch.column(0).to_pylist():
-            yield from encode_value(0, i, fn(i))
+            yield from pickle_to_arrow_batches(0, i, fn(i))
 
 
 def _compute_shard_results(
     fn: Callable[[ShardHandle], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Apply `fn` to each data shard, and yield the pickled results keyed by parent node in the aggregation tree."""
-    for handle in decode_handles(batches):
-        yield from encode_value(handle.part // fan_in, handle.part, fn(handle))
+    for handle in shard_handles_from_arrow(batches):
+        yield from pickle_to_arrow_batches(handle.part // fan_in, handle.part, fn(handle))
 
 
 def _sum_tree_node(
     plus: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Combine the inputs of one tree-aggregation node with `plus`, and yield the sum keyed by the parent node."""
-    items = list(decode_values(batches))
+    items = list(unpickle_from_arrow_batches(batches))
     if items:
         node = items[0][0] // fan_in
-        yield from encode_value(node // fan_in, node, functools.reduce(plus, (value for _, value in items)))
+        yield from pickle_to_arrow_batches(node // fan_in, node, functools.reduce(plus, (value for _, value in items)))

@@ -19,15 +19,15 @@ from pyspark.sql import DataFrame, SparkSession
 from typing_extensions import Self
 
 from sparkdl.backends.errors import InsufficientSlotsError
-from sparkdl.backends.spark.connect.values import VALUES, decode_values, encode_value
-from sparkdl.backends.spark.peers import PeerJob, RankTask
+from sparkdl.backends.spark.connect.values import VALUES, pickle_to_arrow_batches, unpickle_from_arrow_batches
+from sparkdl.backends.spark.peers import RankTask, SparkTrainingJob
 from sparkdl.backends.spark.watchdog import BLOCKED, SCALE_UP_S
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
-from sparkdl.data.spark.handles import decode_handles
+from sparkdl.data.spark.handles import shard_handles_from_arrow
 from sparkdl.errors import TrainingError
 from sparkdl.versions import add_note
 
-__all__ = ["ConnectJobTracker", "ConnectPeers"]
+__all__ = ["ConnectJobTracker", "ConnectTrainingJob"]
 
 log = logging.getLogger(__name__)
 
@@ -66,17 +66,17 @@ class ConnectJobTracker:
         """Stop receiving job progress reports from the Spark Connect server. Any thread may call this."""
         self._spark.removeProgressHandler(self._record_progress)  # type: ignore[arg-type]
 
-    def counts(self) -> tuple[int, int]:
+    def count_running_and_finished_tasks(self) -> tuple[int, int]:
         return self._counts
 
-    def running(self) -> Sequence[object]:
+    def list_running_tasks(self) -> Sequence[object]:
         return ()
 
     def start_idle_timer(self) -> None:
         """Start measuring how long the tracked Spark job waits without any running task."""
         self._idle_since = time.monotonic()
 
-    def idle_s(self) -> float:
+    def get_idle_seconds(self) -> float:
         """Return the seconds for which a pending job has had no running task, or 0 if no job is pending."""
         since = self._idle_since
         return 0.0 if since is None else time.monotonic() - since
@@ -85,7 +85,7 @@ class ConnectJobTracker:
         with suppress(*SPARK_ENDED):  # the server has ended, and the jobs with it
             self._spark.interruptTag(self._tag)
 
-    def clear(self) -> None:
+    def replace_hung_executors(self) -> None:
         """Do nothing: a client cannot replace hung executors, and Spark does so after two minutes."""
 
     def _record_progress(self, stages: Any, inflight_tasks: int, operation_id: str | None, done: bool) -> None:
@@ -100,7 +100,7 @@ class ConnectJobTracker:
             self.start_idle_timer()
 
 
-class ConnectPeers(PeerJob):
+class ConnectTrainingJob(SparkTrainingJob):
     """A Spark Connect job that runs one training rank per data shard.
 
     If the server reports progress, the job fails when its barrier stage is not scheduled within `START_S` seconds.
@@ -120,7 +120,7 @@ class ConnectPeers(PeerJob):
         threading.Thread(target=self._watch_for_stalled_jobs, name="sparkdl-blocked-jobs", daemon=True).start()
 
     def count_tasks(self) -> tuple[int, int]:
-        return self._jobs.counts()
+        return self._jobs.count_running_and_finished_tasks()
 
     def cancel_job(self) -> None:
         error = sys.exc_info()[1]  # the exception of the failed callback, if that is why the job is cancelled
@@ -134,7 +134,7 @@ class ConnectPeers(PeerJob):
             with self._jobs:
                 if self._reported:
                     self._jobs.start_idle_timer()
-                return [error for _, error in decode_values(self._job.toArrow().to_batches())]
+                return [error for _, error in unpickle_from_arrow_batches(self._job.toArrow().to_batches())]
         except SPARK_ERRORS as e:
             if self._late:
                 raise InsufficientSlotsError(NO_SLOTS) from e
@@ -142,10 +142,10 @@ class ConnectPeers(PeerJob):
 
     def _watch_for_stalled_jobs(self) -> None:
         while not self._finished.wait(POLL_S):
-            if self._barrier and self._jobs.idle_s() >= START_S:
+            if self._barrier and self._jobs.get_idle_seconds() >= START_S:
                 self._late = True
                 self.cancel()
-            elif self._callbacks.idle_s() >= WAIT_S + (0.0 if self._barrier else SCALE_UP_S):
+            elif self._callbacks.get_idle_seconds() >= WAIT_S + (0.0 if self._barrier else SCALE_UP_S):
                 self._blocked = True
                 log.warning("cancelling a callback's Spark job %s", BLOCKED)
                 self._callbacks.cancel()
@@ -153,7 +153,7 @@ class ConnectPeers(PeerJob):
 
 
 def _run_rank_and_yield_errors(task: RankTask, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    for error in task(decode_handles(batches)):
+    for error in task(shard_handles_from_arrow(batches)):
         context = TaskContext.get()
         assert context is not None
-        yield from encode_value(0, context.partitionId(), error)
+        yield from pickle_to_arrow_batches(0, context.partitionId(), error)

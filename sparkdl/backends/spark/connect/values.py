@@ -16,7 +16,13 @@ from pyspark import cloudpickle
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BinaryType, IntegerType, StructField, StructType
 
-__all__ = ["VALUES", "ConnectValue", "broadcast_via_connect", "decode_values", "encode_value"]
+__all__ = [
+    "VALUES",
+    "ConnectBroadcastValue",
+    "broadcast_via_connect",
+    "pickle_to_arrow_batches",
+    "unpickle_from_arrow_batches",
+]
 
 T = TypeVar("T")
 
@@ -33,7 +39,7 @@ VALUES = StructType(
 )
 
 
-class ConnectValue(Generic[T]):
+class ConnectBroadcastValue(Generic[T]):
     """A broadcast value for Spark Connect, held as pickled bytes or as the name of an uploaded file (artifact).
 
     Args:
@@ -69,7 +75,7 @@ class ConnectValue(Generic[T]):
         self._data = None
 
 
-def broadcast_via_connect(spark: SparkSession, value: T, most: int = SMALL) -> ConnectValue[T]:
+def broadcast_via_connect(spark: SparkSession, value: T, most: int = SMALL) -> ConnectBroadcastValue[T]:
     """Broadcast a value to Spark Connect tasks, and return a reference to it.
 
     A pickle of up to `most` bytes is embedded in the reference. A larger one is uploaded as a session artifact.
@@ -77,16 +83,16 @@ def broadcast_via_connect(spark: SparkSession, value: T, most: int = SMALL) -> C
     data: bytes = cloudpickle.dumps(value)  # type: ignore[no-untyped-call]
     kept = not isinstance(value, np.ndarray)  # arrays are read once, and may be large
     if len(data) <= most:
-        return ConnectValue(kept, data)
+        return ConnectBroadcastValue(kept, data)
     with tempfile.TemporaryDirectory() as folder:
         path = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
         with open(path, "wb") as f:
             f.write(data)
         spark.addArtifacts(path, file=True)
-    return ConnectValue(kept, None, os.path.basename(path), len(data))
+    return ConnectBroadcastValue(kept, None, os.path.basename(path), len(data))
 
 
-def encode_value(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]:
+def pickle_to_arrow_batches(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]:
     """Pickle a task's result and yield it in chunks as Arrow batches, so that a DataFrame can carry it.
 
     `source` is the index of the sending task, and `node` is the receiving node of the aggregation tree.
@@ -97,7 +103,7 @@ def encode_value(node: int, source: int, value: Any) -> Iterator[pa.RecordBatch]
         yield pa.RecordBatch.from_arrays([*numbers, pa.array([data[start : start + ROW_BYTES]])], VALUES.names)
 
 
-def decode_values(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Any]]:
+def unpickle_from_arrow_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Any]]:
     """Unpickle the task results that `pickle_to_arrow_batches` wrote. Yield (task index, value) in order."""
     chunks_by_source: dict[int, dict[int, pa.Buffer]] = {}
     for batch in batches:

@@ -22,7 +22,7 @@ SECRET = b"a secret of this job, 32 bytes.."
 
 
 def identity(rank: int, *, size: int = 3, job: str = "job", attempt: int = 2, secret: bytes = SECRET) -> Identity:
-    return Identity.of(rank, size, job, attempt, secret)
+    return Identity.from_job_credentials(rank, size, job, attempt, secret)
 
 
 def client(rank: int, stream: int):

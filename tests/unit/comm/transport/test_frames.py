@@ -15,7 +15,7 @@ from sparkdl.comm.transport.frames import (
     MAX_CONTROL_BYTES,
     ControlFrame,
     ControlFrameKind,
-    ControlReader,
+    ControlFrameParser,
     FrameError,
     Header,
     describe_operation,
@@ -33,12 +33,12 @@ class TestHeader:
         assert Header.unpack(data) == header
 
     def test_the_bytes_on_the_wire_are_pinned(self):
-        data = Header.of(5, -2, np.zeros(7, np.float32)).pack()
+        data = Header.from_array(5, -2, np.zeros(7, np.float32)).pack()
         assert data == b"SDLm" + bytes([1, 1, 0, 0]) + struct.pack("<qqq", 5, -2, 7)
 
     @pytest.mark.parametrize("dtype", DTYPES, ids=str)
     def test_every_dtype_has_a_unique_code(self, dtype):
-        assert DTYPES[Header.of(0, 0, np.zeros(1, dtype)).code] == dtype
+        assert DTYPES[Header.from_array(0, 0, np.zeros(1, dtype)).code] == dtype
 
     @pytest.mark.parametrize(
         ("at", "byte"), [(0, 0), (4, 2), (5, len(DTYPES)), (31, 0x80)], ids=["magic", "version", "dtype", "size"]
@@ -51,7 +51,7 @@ class TestHeader:
 
     def test_descriptions_include_tag_dtype_and_length(self):
         buf = np.zeros(3, np.int16)
-        assert str(Header.of(9, 4, buf)) == "message 9 (tag 4, int16 x 3)"
+        assert str(Header.from_array(9, 4, buf)) == "message 9 (tag 4, int16 x 3)"
         assert describe_operation("recv", 2, 4, buf) == "recv from rank 2 (tag 4, int16 x 3)"
         assert describe_operation("isend", 2, 4, buf) == "isend to rank 2 (tag 4, int16 x 3)"
 
@@ -62,14 +62,18 @@ class TestControl:
         frames = [ControlFrame(k, c, text) if k is ControlFrameKind.ABORT else ControlFrame(k) for k, c, text in parts]
         stream = b"".join(frame.pack() for frame in frames)
         cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=5)))
-        reader = ControlReader()
-        read = [f for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True) for f in reader.feed(stream[a:b])]
+        reader = ControlFrameParser()
+        read = [
+            f
+            for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True)
+            for f in reader.parse_received_bytes(stream[a:b])
+        ]
         assert read == frames
 
     def test_long_abort_reason_is_truncated(self):
         data = ControlFrame(ControlFrameKind.ABORT, 3, "ü" * 10_000).pack()
         assert len(data) == 3 + MAX_CONTROL_BYTES
-        (frame,) = ControlReader().feed(data)
+        (frame,) = ControlFrameParser().parse_received_bytes(data)
         assert frame.culprit == 3
         assert frame.text.startswith("üüü")
 
@@ -80,4 +84,4 @@ class TestControl:
     )
     def test_invalid_frame_is_rejected_from_its_header(self, data):
         with pytest.raises(FrameError, match="invalid control frame"):
-            ControlReader().feed(data)
+            ControlFrameParser().parse_received_bytes(data)

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from sparkdl.comm import CommError, Metered, Transport, allreduce, broadcast, in_process_group
-from sparkdl.comm.arena_allreduce import group_ranks_by_arena, zeros
+from sparkdl.comm import CommError, MeteredTransport, Transport, allreduce, broadcast, in_process_group
+from sparkdl.comm.arena_allreduce import allocate_allreduce_vector, group_ranks_by_shared_memory
 from sparkdl.comm.transport.subgroup import Subgroup
 from tests.support.ranks import group, run
 
@@ -51,7 +51,7 @@ def sums(t: Transport) -> list[bytes]:
     found = []
     for count in (3, 1000, 200_000):
         rows = np.random.default_rng(count).standard_normal((t.size, count))
-        common = zeros(t, count, np.dtype(np.float64))
+        common = allocate_allreduce_vector(t, count, np.dtype(np.float64))
         common[:] = rows[t.rank]
         for vec in (rows[t.rank].copy(), common):
             allreduce(t, vec, algorithm="shared")
@@ -64,8 +64,8 @@ def test_groups_on_one_host_reduce_in_shared_memory() -> None:
     groups = ((4, 1, 3), (0, 2))
 
     def work(t: Transport) -> tuple[list[bytes], int, list[bytes]]:
-        own = Metered(Subgroup(t, next(ranks for ranks in groups if t.rank in ranks)))
-        layout = group_ranks_by_arena(own)
+        own = MeteredTransport(Subgroup(t, next(ranks for ranks in groups if t.rank in ranks)))
+        layout = group_ranks_by_shared_memory(own)
         assert layout.ranks_by_host == (tuple(range(own.size)),)
         before = own.sent_bytes
         first = sums(own)

@@ -35,7 +35,7 @@ def split(table: pa.Table, spec: DataSpec, folder: Path, shards: int = 1) -> tup
     """Return the training and validation count of each row, and the fitted data description."""
     actual = []
     with write_local_shards(table.to_batches(300), spec, shards, folder) as spool:
-        for name in ("train_chunks", "valid_chunks"):
+        for name in ("iter_training_batches", "iter_validation_batches"):
             rows: Counter[Any] = Counter()
             for handle in spool.handles:
                 reader = ShardReader(handle, spool.info)
@@ -105,7 +105,7 @@ def test_duplicates_are_numbered_consecutively() -> None:
         for value in h.tolist():
             expected.append(counted[value])
             counted[value] += 1
-        assert seen.number(h).tolist() == expected
+        assert seen.count_earlier_duplicates(h).tolist() == expected
 
 
 @pytest.mark.parametrize("fraction", [0.01, 0.15, 0.5, 0.9])

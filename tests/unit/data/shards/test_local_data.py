@@ -34,7 +34,7 @@ def rows_of(shards, split="train"):
     parts = []
     for handle in shards.handles:
         reader = ShardReader(handle, shards.info)
-        parts += list(reader.train_chunks(50) if split == "train" else reader.valid_chunks(50))
+        parts += list(reader.iter_training_batches(50) if split == "train" else reader.iter_validation_batches(50))
         reader.close()
     x, y, w = zip(*parts, strict=True)
     return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
@@ -76,7 +76,7 @@ def test_cached_batches_equal_uncached_batches(tmp_path, monkeypatch):
         for most in (reader_module.KEPT_BYTES, 0):
             monkeypatch.setattr(reader_module, "KEPT_BYTES", most)
             reader = ShardReader(shards.handles[0], shards.info)
-            actual.append([reader.train_batch(index), *reader.valid_chunks(50)])
+            actual.append([reader.train_batch(index), *reader.iter_validation_batches(50)])
             assert (reader._cached_train_rows is None) is (most == 0)
             reader.close()
     for kept, read in zip(*actual, strict=True):

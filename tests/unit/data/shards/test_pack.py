@@ -18,17 +18,17 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.data import DataSpec, Placement, pack_features, resolve
+from sparkdl.data import DataSpec, Placement, pack_features, resolve_column_storage
 from sparkdl.data.shards.hashing import (
     assign_shards,
     combine_hashes,
+    combine_key_and_content_hashes,
     hash_column,
     hash_rows,
     mix64,
-    prefix_with_key_hash,
     validation_mask,
 )
-from sparkdl.data.shards.pack import pack_batches
+from sparkdl.data.shards.pack import convert_and_group_by_shard
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.stats.dataset import DatasetStats, format_row_errors
@@ -47,13 +47,17 @@ def batch(x, kind=None, y=None, **more):
 
 
 def to_placement(parts):
-    return Placement.of(parts) if isinstance(parts, int) else parts
+    return Placement.from_rank_count(parts) if isinstance(parts, int) else parts
 
 
 def pack(data, spec=SPEC, parts=1, **options):
     """Pack one or more batches and return (row blocks, statistics)."""
     batches = data if isinstance(data, list) else [data]
-    blocks = list(pack_batches(batches, resolve(spec, batches[0].schema), to_placement(parts), **options))
+    blocks = list(
+        convert_and_group_by_shard(
+            batches, resolve_column_storage(spec, batches[0].schema), to_placement(parts), **options
+        )
+    )
     assert [b.note is None for b in blocks] == [True] * (len(blocks) - 1) + [False]
     return blocks[:-1], DatasetStats.from_json(blocks[-1].note)
 
@@ -170,7 +174,7 @@ def test_mixed_columns_keep_their_dtypes():
     x, _, h = arrays(blocks)
     np.testing.assert_array_equal(x, np.stack([table.column(c).cast(pa.float64()) for c in "ifbj"], axis=1))
     assert len(set(h)) == 3
-    scored, _ = pack_features(table, resolve(spec.for_scoring(), table.schema))
+    scored, _ = pack_features(table, resolve_column_storage(spec.for_scoring(), table.schema))
     np.testing.assert_array_equal(scored, x)
     gaps = table.set_column(0, "i", pa.array([5, None, 7], pa.int32()))
     kept, _, _ = arrays(pack(gaps, replace(spec, handle_invalid="keep"))[0])
@@ -248,7 +252,7 @@ def test_images_of_spark_are_unpacked():
     ],
 )
 def test_wrong_image_size_suggests_resizing(spec, remedy):
-    packing = resolve(replace(IMAGES, **spec), batch([b""]).schema)
+    packing = resolve_column_storage(replace(IMAGES, **spec), batch([b""]).schema)
     good = np.zeros((4, 5, 3), np.uint8)
     _, stats = pack(batch([png(good), png(good[:2])]), packing.spec)
     text = format_row_errors(stats, packing)
@@ -360,7 +364,7 @@ def test_minority_length_is_reported_even_in_the_first_row(name):
         data = batch(rows, kind)
         _, stats = pack(data.slice(0, 100), SPEC)
         stats.merge(pack(data.slice(100), SPEC, place=1)[1])
-        text = format_row_errors(DatasetStats.from_json(stats.to_json()), resolve(SPEC, data.schema))
+        text = format_row_errors(DatasetStats.from_json(stats.to_json()), resolve_column_storage(SPEC, data.schema))
         place = f"partition {odd // 100}, row {odd % 100}"
         assert re.search(rf"^column 'x': 199 samples have \d elements?, but 1 has \d \(first: {place}\)\. ", text)
         assert "data.shape" in text
@@ -371,7 +375,7 @@ def test_nulls_of_unknown_length_cannot_be_kept():
     data = batch([None, [1.0, math.nan], None], pa.list_(pa.float64()))
     blocks, stats = pack(data, spec)
     assert len(arrays(blocks)[0]) == 1
-    text = format_row_errors(stats, resolve(spec, data.schema))
+    text = format_row_errors(stats, resolve_column_storage(spec, data.schema))
     assert re.search("column 'x': null in 2.* Set data.shape, so that a null sample", text)
 
 
@@ -439,12 +443,12 @@ def test_handle_invalid_decides_which_problems_raise(policy, shape, values, comp
     spec = replace(SPEC, handle_invalid=policy, shape=shape)
     data = batch(values, pa.list_(pa.float64()))
     _, stats = pack(data, spec)
-    text = format_row_errors(stats, resolve(spec, data.schema))
+    text = format_row_errors(stats, resolve_column_storage(spec, data.schema))
     assert (text is not None) is complains
     if complains and policy != "keep":
         assert "column 'x': " in text
         assert "partition 0, row 1" in text
-    scoring = resolve(spec.for_scoring(), data.schema)
+    scoring = resolve_column_storage(spec.for_scoring(), data.schema)
     if complains:
         with pytest.raises(DataError, match="column 'x'"):
             pack_features(data, scoring)
@@ -454,7 +458,7 @@ def test_handle_invalid_decides_which_problems_raise(policy, shape, values, comp
 
 def test_error_blames_the_column_if_all_rows_are_invalid():
     data = batch([[], []], pa.list_(pa.float64()))
-    text = format_row_errors(pack(data)[1], resolve(SPEC, data.schema))
+    text = format_row_errors(pack(data)[1], resolve_column_storage(SPEC, data.schema))
     assert text == (
         "2 of 2 rows cannot be used (column 'x': empty in 2). "
         "First example: partition 0, row 0, column 'x': no elements. "
@@ -475,7 +479,7 @@ def test_large_values_are_valid_if_scaled_into_range():
 def test_error_has_counts_and_the_first_example():
     data = [batch([[1.0, 2.0], [1.0, math.nan]]), batch([None, [math.nan, 1.0]], pa.list_(pa.float64()))]
     _, stats = pack(data, place=2)
-    text = format_row_errors(stats, resolve(SPEC, data[0].schema))
+    text = format_row_errors(stats, resolve_column_storage(SPEC, data[0].schema))
     assert text == (
         "3 of 4 rows cannot be used (column 'x': NaN in 2; column 'x': null in 1). First example: partition 2, row 1, "
         "column 'x': [1.0, nan]. Fix the data, or drop such rows with data.handle_invalid = \"skip\"."
@@ -486,7 +490,7 @@ def test_scoring_reads_features_only():
     data = batch([[1.0, 2.0], None, [3.0, 4.0]])
     spec = replace(SPEC, handle_invalid="skip", shape=(2, 1)).for_scoring()
     assert spec.read_columns == ("x",)
-    x, usable = pack_features(data.select(["x"]), resolve(spec, data.schema))
+    x, usable = pack_features(data.select(["x"]), resolve_column_storage(spec, data.schema))
     assert x.tolist() == [[[1.0], [2.0]], [[3.0], [4.0]]]
     assert usable.tolist() == [True, False, True]
 
@@ -604,7 +608,7 @@ def test_rows_of_one_key_stay_together_and_in_a_fixed_order():
     h = np.concatenate([b.rows.column("h").to_numpy() for b in blocks])
     assert len(np.unique(h)) == 2000  # the content orders the rows of a key
     key, content = np.uint64([2**63 + 5]), np.uint64([7])
-    assert prefix_with_key_hash(key, content).tolist() == [2**63 + 7]
+    assert combine_key_and_content_hashes(key, content).tolist() == [2**63 + 7]
 
 
 @pytest.mark.parametrize("idle", [0, 2])
@@ -612,7 +616,7 @@ def test_rows_of_one_key_stay_together_and_in_a_fixed_order():
 def test_blocks_go_to_their_reader(parts, idle):
     rows = np.random.default_rng(3).standard_normal((5000, 8)).astype(np.float32)
     data = batch(rows.tolist(), pa.list_(pa.float32()))
-    blocks, stats = pack(data, replace(SPEC, valid_fraction=0.25), Placement.of(parts + idle, idle))
+    blocks, stats = pack(data, replace(SPEC, valid_fraction=0.25), Placement.from_rank_count(parts + idle, idle))
     assert stats.rows == 5000
     assert len({(b.part, b.valid) for b in blocks}) == 2 * parts == len(blocks)
     for b in blocks:

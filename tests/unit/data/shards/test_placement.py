@@ -13,7 +13,7 @@ HASHES = np.random.default_rng(0).integers(0, 2**64, 1000, np.uint64)
 
 def test_idle_ranks_do_not_change_partitions() -> None:
     parts = assign_shards(HASHES, 3)
-    for placement in (Placement.of(3), Placement.of(5, idle=2), Placement((2, None, 0, 1))):
+    for placement in (Placement.from_rank_count(3), Placement.from_rank_count(5, idle=2), Placement((2, None, 0, 1))):
         assert (np.array(placement.parts, float)[placement.assign_rows_to_ranks(HASHES)] == parts).all()
 
 

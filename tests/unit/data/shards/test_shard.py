@@ -11,9 +11,9 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Placement, Shard, ShardFile, ShardHandle, ShardMissing, resolve
+from sparkdl.data import DataSpec, Placement, Shard, ShardFile, ShardHandle, ShardMissing, resolve_column_storage
 from sparkdl.data.shards import shard as shard_module
-from sparkdl.data.shards.pack import PackedRows, pack_batches
+from sparkdl.data.shards.pack import ShardWriterMessage, convert_and_group_by_shard
 from sparkdl.data.shards.writer import ShardWriter, TrainValidWriter
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
@@ -37,7 +37,9 @@ def blocks(rows=ROWS, label="int", weight=True, seed=0, shape=(2, 3), block_rows
     spec = DataSpec(
         ("x",), "y", "w" if weight else None, shape=shape, target="values" if label == "vector" else "classes"
     )
-    packed = pack_batches(table.to_batches(block_rows), resolve(spec, table.schema), Placement.of(1))
+    packed = convert_and_group_by_shard(
+        table.to_batches(block_rows), resolve_column_storage(spec, table.schema), Placement.from_rank_count(1)
+    )
     rows_only = [b.rows for b in packed if b.rows is not None]
     parts = [r.slice(at, block_rows) for r in rows_only for at in range(0, r.num_rows, block_rows)]
     return x.reshape(rows, *shape), parts
@@ -202,7 +204,9 @@ def test_resident_memory_is_bounded(tmp_path, monkeypatch):
     rows, width = 8192, 4096
     x = np.random.default_rng(0).integers(0, 256, (rows, width), np.uint8)
     data = pa.RecordBatch.from_arrays([pa.array([r.tobytes() for r in x]), pa.array(np.arange(rows))], ["x", "y"])
-    packed = pack_batches([data], resolve(DataSpec(("x",), "y", shape=(width,)), data.schema), Placement.of(1))
+    packed = convert_and_group_by_shard(
+        [data], resolve_column_storage(DataSpec(("x",), "y", shape=(width,)), data.schema), Placement.from_rank_count(1)
+    )
     piece = write(tmp_path / "big.arrow", [b.rows for b in packed if b.rows is not None], 1 << 20)
     rng = np.random.default_rng(1)
     kept = {}
@@ -225,9 +229,9 @@ def test_a_part_writer_makes_a_handle(tmp_path):
     note.rows = 7
     with TrainValidWriter(3, str(tmp_path)) as writer:
         for i, rows in enumerate(parts):
-            writer.add(PackedRows(3, i % 4 == 0, rows))
-        writer.add(PackedRows(3, False, None, note.to_json()))
-        writer.add(PackedRows(3, False, None, note.to_json()))
+            writer.add(ShardWriterMessage(3, i % 4 == 0, rows))
+        writer.add(ShardWriterMessage(3, False, None, note.to_json()))
+        writer.add(ShardWriterMessage(3, False, None, note.to_json()))
         handle = writer.close()
     assert isinstance(handle, ShardHandle)
     assert handle.part == 3
@@ -243,7 +247,7 @@ def test_a_task_that_fails_leaves_nothing_behind(tmp_path):
     _, parts = blocks()
     with pytest.raises(RuntimeError, match="lost"), TrainValidWriter(0, str(tmp_path), 1) as writer:
         for rows in parts:
-            writer.add(PackedRows(0, False, rows))
+            writer.add(ShardWriterMessage(0, False, rows))
         raise RuntimeError("lost")
     assert list(tmp_path.iterdir()) == []
 
@@ -254,7 +258,7 @@ def test_retried_task_writes_a_new_file(tmp_path):
     for _ in range(2):
         with TrainValidWriter(0, str(tmp_path)) as writer:
             for rows in parts:
-                writer.add(PackedRows(0, False, rows))
+                writer.add(ShardWriterMessage(0, False, rows))
             handles.append(writer.close())
     assert handles[0].train.path != handles[1].train.path
     assert handles[0].train[1:] == handles[1].train[1:]

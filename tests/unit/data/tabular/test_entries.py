@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import Category, DataInfo, DataSpec, Number, pack_features, resolve
+from sparkdl.data import Category, DataInfo, DataSpec, Number, pack_features, resolve_column_storage
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.errors import DataError
 from tests.support.arrow_vectors import VECTOR, dense, sparse
@@ -46,7 +46,10 @@ def test_vector_elements_encode_like_columns(column: pa.Array, tmp_path: Path) -
     assert info.checksum == expected.checksum
     assert info.scoring_spec.read_columns == ("x",)
     actual = [
-        pack_features(data.to_batches()[0], known.match_columns(resolve(known.scoring_spec, data.schema)))[0]
+        pack_features(
+            data.to_batches()[0],
+            known.match_training_column_types(resolve_column_storage(known.scoring_spec, data.schema)),
+        )[0]
         for data, known in ((table, info), (plain, expected))
     ]
     assert actual[0].tobytes() == actual[1].tobytes()

@@ -25,10 +25,10 @@ from sparkdl.data import (
     Sequence,
     Time,
     pack_features,
-    resolve,
+    resolve_column_storage,
 )
 from sparkdl.data.shards.local import write_local_shards
-from sparkdl.data.shards.pack import pack_batches
+from sparkdl.data.shards.pack import convert_and_group_by_shard
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -51,7 +51,7 @@ def fit_info(tmp_path: Any, column: Any, kind: Any = None, **options: Any) -> Da
 def encode(info: DataInfo, column: Any) -> Any:
     """Encode new values as network inputs, one row each."""
     table = pa.table({"c": column}).combine_chunks()
-    packing = info.match_columns(resolve(info.scoring_spec, table.schema))
+    packing = info.match_training_column_types(resolve_column_storage(info.scoring_spec, table.schema))
     x, usable = pack_features(table.to_batches()[0], packing)
     assert usable.all()
     return info.preprocess(x)
@@ -207,12 +207,16 @@ def test_encoder_is_independent_of_partitioning(monkeypatch: pytest.MonkeyPatch)
     spec = DataSpec(
         tuple(name for name in table.column_names if name != "y"), "y", numbers=Number(scale="bins", bins=8)
     )
-    packing = resolve(spec, table.schema)
+    packing = resolve_column_storage(spec, table.schema)
 
     def actual(pieces: list[pa.Table]) -> dict[str, Any]:
         stats = DatasetStats()
         for place, piece in enumerate(pieces):
-            note = next(b.note for b in pack_batches(piece.to_batches(), packing, Placement.of(2), place) if b.note)
+            note = next(
+                b.note
+                for b in convert_and_group_by_shard(piece.to_batches(), packing, Placement.from_rank_count(2), place)
+                if b.note
+            )
             stats.merge(DatasetStats.from_json(note))
         assert stats.table is not None
         return TableEncoder.fit(packing.features.table, stats.table).to_json()
@@ -231,10 +235,10 @@ def test_dates_are_rejected_if_the_model_uses_the_hour(tmp_path: Path) -> None:
     with write_local_shards(table.to_batches(), DataSpec(("t", "n"), "y"), 1, tmp_path) as shards:
         info = shards.info
     with pytest.raises(DataError, match=r"column 't' holds dates, but the model was trained on timestamps, .* hour"):
-        info.match_columns(resolve(info.scoring_spec, dates.schema))
+        info.match_training_column_types(resolve_column_storage(info.scoring_spec, dates.schema))
     days = DataSpec(("t", "n"), "y", columns={"t": Time(("weekday",))})
     with write_local_shards(table.to_batches(), days, 1, tmp_path) as shards:
-        shards.info.match_columns(resolve(shards.info.scoring_spec, dates.schema))
+        shards.info.match_training_column_types(resolve_column_storage(shards.info.scoring_spec, dates.schema))
 
 
 def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -242,7 +246,7 @@ def test_a_vocabulary_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     counts = ValueCounts()
     for start in range(0, 5000, 50):
         counts.add(pa.array([*range(start, start + 50), -1, -2]), np.array([*[1] * 50, 30, 20]))
-    table = counts.table()
+    table = counts.to_sorted_table()
     assert table.num_rows <= 100
     assert table["value"][:2].to_pylist() == [-1, -2]
     assert table["count"][:2].to_pylist() == [3000, 2000]
@@ -253,7 +257,7 @@ def test_growing_a_vocabulary_keeps_existing_indices() -> None:
     def counts(*values: str) -> pa.Table:
         actual = ValueCounts()
         actual.add(pa.array(values), np.ones(len(values), int))
-        return actual.table()
+        return actual.to_sorted_table()
 
     old = Vocabulary.fit(counts("b", "b", "a"))
     new = Vocabulary.fit(counts("z", "z", "z", "a", "y"), known=old)

@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.data import Text
-from sparkdl.data.text.detection import detect_kind
+from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.data.text.ngrams import hash_ngrams, split_words
 
 TEXTS = ["my card is lost", "", "lost my card card", "a", "東 京 に", "потерял карту", "is a cardigan lost ?"]
@@ -38,8 +38,10 @@ def test_texts_share_exactly_the_buckets_of_their_common_ngrams():
 
 
 def test_a_bag_does_not_depend_on_its_batch():
-    assert hash_ngrams(TEXTS, 1000).to_cells().tolist() == [hash_ngrams([text], 1000).to_cells()[0] for text in TEXTS]
-    assert not len(hash_ngrams([], 1000).to_cells())
+    assert hash_ngrams(TEXTS, 1000).serialize_vectors().tolist() == [
+        hash_ngrams([text], 1000).serialize_vectors()[0] for text in TEXTS
+    ]
+    assert not len(hash_ngrams([], 1000).serialize_vectors())
 
 
 def test_hashes_and_weights_that_saved_models_rely_on_do_not_change():
@@ -62,4 +64,4 @@ def test_hashes_and_weights_that_saved_models_rely_on_do_not_change():
 )
 def test_sentences_are_text_but_names_and_identifiers_are_not(pattern, distinct, expected):
     values = [pattern.format(i % distinct) for i in range(100)]
-    assert detect_kind(pa.chunked_array([values, [None, " "] * 100])) == expected
+    assert detect_text_or_sparse_vector(pa.chunked_array([values, [None, " "] * 100])) == expected

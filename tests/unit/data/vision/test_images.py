@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, augment
 from sparkdl.data.vision.augment import AUGMENTATIONS, draw_row_uniforms
-from sparkdl.data.vision.decode import decode_image, unpack_image
+from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.errors import DataError
 
 RNG = np.random.default_rng(0)
@@ -79,7 +79,7 @@ def test_invalid_image_error_shows_the_first_bytes() -> None:
 @pytest.mark.parametrize("channels", [1, 3, 4])
 def test_structs_of_spark_are_turned_to_rgb(channels: int) -> None:
     pixels = RNG.integers(0, 256, (3, 5, channels), np.uint8)
-    assert np.array_equal(unpack_image(struct(pixels), None), pixels)
+    assert np.array_equal(spark_image_to_array(struct(pixels), None), pixels)
 
 
 def test_structs_are_converted_and_resized_as_files_are() -> None:
@@ -90,20 +90,20 @@ def test_structs_are_converted_and_resized_as_files_are() -> None:
         (3, (3, 3), "crop"),
     ):
         expected = decode_image(png(COLOUR), channels, size, resize)
-        assert np.array_equal(unpack_image(struct(COLOUR), channels, size, resize), expected)
+        assert np.array_equal(spark_image_to_array(struct(COLOUR), channels, size, resize), expected)
 
 
 @pytest.mark.parametrize("changes", [{"mode": -1}, {"height": -1}, {"data": b"short"}, {"mode": 0}, {"mode": 21}])
 def test_invalid_image_structs_are_rejected(changes: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="not a valid 8-bit image: Spark image mode"):
-        unpack_image(struct(COLOUR, **changes), None)
+        spark_image_to_array(struct(COLOUR, **changes), None)
 
 
 def test_unconverted_struct_needs_no_pillow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "PIL", None)
-    assert np.array_equal(unpack_image(struct(COLOUR), 3, (6, 8), "crop"), COLOUR)
+    assert np.array_equal(spark_image_to_array(struct(COLOUR), 3, (6, 8), "crop"), COLOUR)
     with pytest.raises(DataError, match="need Pillow"):
-        unpack_image(struct(COLOUR), 1)
+        spark_image_to_array(struct(COLOUR), 1)
 
 
 def test_images_are_stretched_or_cropped_to_a_size() -> None:

@@ -13,7 +13,7 @@ from sparkdl.config import EvaluationConfig, WindowConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition, PartitionChanges
 from sparkdl.lake.partitions.values import normalize_value
-from sparkdl.lake.partitions.window import Window, plan_window
+from sparkdl.lake.partitions.window import Window, plan_training_window
 
 
 def lake(digests: Mapping[str, str] | str, kind: Any = "int", **limits: str) -> Manifest:
@@ -24,7 +24,7 @@ def lake(digests: Mapping[str, str] | str, kind: Any = "int", **limits: str) -> 
 
 
 def plan(seen: Manifest, champion: Manifest | None, holdout: int = 1, **window: Any) -> Window:
-    return plan_window(WindowConfig(**{"replay": 0.0, **window}), EvaluationConfig(holdout), seen, champion)
+    return plan_training_window(WindowConfig(**{"replay": 0.0, **window}), EvaluationConfig(holdout), seen, champion)
 
 
 @pytest.mark.parametrize(
@@ -149,10 +149,10 @@ def test_holdout_excludes_rows_seen_by_either_version() -> None:
     assert (again.train, again.holdout, again.known) == (("2",), ("2",), ("2",))
     assert plan(lake("abcdef"), champion).known == ()
     window = WindowConfig(replay=0.0)
-    forced = plan_window(window, EvaluationConfig(2), lake("abcdef"), lake("ab"), rival=lake("abcde"))
+    forced = plan_training_window(window, EvaluationConfig(2), lake("abcdef"), lake("ab"), rival=lake("abcde"))
     assert (forced.train, forced.holdout, forced.known) == (("3", "4"), ("5", "6"), ("5",))
     with pytest.raises(DataError, match=r"No unseen rows to evaluate on: partition 2"):
-        plan_window(window, EvaluationConfig(1, holdout_fraction=0.0), lake("aXcd"), champion)
+        plan_training_window(window, EvaluationConfig(1, holdout_fraction=0.0), lake("aXcd"), champion)
 
 
 @pytest.mark.parametrize(

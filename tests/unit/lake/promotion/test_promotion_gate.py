@@ -14,7 +14,7 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.config.retraining import EvaluationConfig
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.lake.promotion.gate import Score, Verdict, apply_promotion_rules, evaluate_candidate
+from sparkdl.lake.promotion.gate import MetricComparison, PromotionVerdict, apply_promotion_rules, evaluate_candidate
 from sparkdl.lake.promotion.scores import BUCKETS, accumulate_scores
 from sparkdl.train import METRICS, Training
 
@@ -115,8 +115,8 @@ def test_bootstrap_interval_matches_the_normal_approximation(values: pa.Table) -
     assert (same.gain, same.reasons) == (0.0, ())
 
 
-def verdict(**given: Any) -> Verdict:
-    return Verdict("auc", Score(1000, 0.70, 0.71), **given)
+def verdict(**given: Any) -> PromotionVerdict:
+    return PromotionVerdict("auc", MetricComparison(1000, 0.70, 0.71), **given)
 
 
 @pytest.mark.parametrize(
@@ -126,25 +126,31 @@ def verdict(**given: Any) -> Verdict:
         (verdict(), {"confidence": 0.3}, ("it is worse with a probability of 75%",)),
         (verdict(), {"confidence": 0.3, "margin": 0.02}, ()),
         (verdict(), {"confidence": 0.8, "margin": 0.02}, ("it is worse by more than 0.02 with a probability of 25%",)),
-        (verdict(slices={"a = 1": Score(200, 0.5, 0.6), "a = 2": Score(99, 0.1, 0.6)}), {}, ()),
+        (verdict(slices={"a = 1": MetricComparison(200, 0.5, 0.6), "a = 2": MetricComparison(99, 0.1, 0.6)}), {}, ()),
         (
-            verdict(slices={"a = 1": Score(200, 0.5, 0.6), "a = 2": Score(99, 0.1, 0.6)}),
+            verdict(slices={"a = 1": MetricComparison(200, 0.5, 0.6), "a = 2": MetricComparison(99, 0.1, 0.6)}),
             {"floor": 0.55},
             ("its auc misses the floor 0.55 for a = 1 (0.5 on 200 rows)",),
         ),
-        (verdict(slices={"a = 1": Score(200, 0.5, 0.4)}), {"floor": 0.55}, ()),  # production is no better
-        (verdict(older=Score(500, 0.6, 0.7)), {}, ()),
-        (verdict(older=Score(500, 0.6, 0.7)), {"forgetting": 0.11}, ()),
+        (verdict(slices={"a = 1": MetricComparison(200, 0.5, 0.4)}), {"floor": 0.55}, ()),  # production is no better
+        (verdict(older=MetricComparison(500, 0.6, 0.7)), {}, ()),
+        (verdict(older=MetricComparison(500, 0.6, 0.7)), {"forgetting": 0.11}, ()),
         (
-            verdict(older=Score(500, 0.6, 0.7)),
+            verdict(older=MetricComparison(500, 0.6, 0.7)),
             {"forgetting": 0.05},
             ("its auc on older partitions is worse by 0.1",),
         ),
-        (replace(verdict(), score=Score(1000, float("nan"), 0.71)), {"confidence": 0.01}, ("its auc is nan",)),
-        (replace(verdict(), score=Score(1000, 0.3)), {"confidence": 0.99}, ()),
+        (
+            replace(verdict(), score=MetricComparison(1000, float("nan"), 0.71)),
+            {"confidence": 0.01},
+            ("its auc is nan",),
+        ),
+        (replace(verdict(), score=MetricComparison(1000, 0.3)), {"confidence": 0.99}, ()),
     ],
 )
-def test_promotion_rules_give_their_reasons(result: Verdict, config: dict[str, Any], reasons: tuple[str, ...]) -> None:
+def test_promotion_rules_give_their_reasons(
+    result: PromotionVerdict, config: dict[str, Any], reasons: tuple[str, ...]
+) -> None:
     gains = np.array([-0.03, -0.015, -0.01, 0.01])
     given = {"confidence": 0.01, **config}
     assert (
@@ -156,7 +162,11 @@ def test_promotion_rules_give_their_reasons(result: Verdict, config: dict[str, A
 
 
 def test_floor_is_an_upper_bound_for_error_metrics() -> None:
-    result = Verdict("mse", Score(1000, 2.0), slices={"a = 1": Score(200, 2.5), "a = 2": Score(200, 1.5)})
+    result = PromotionVerdict(
+        "mse",
+        MetricComparison(1000, 2.0),
+        slices={"a = 1": MetricComparison(200, 2.5), "a = 2": MetricComparison(200, 1.5)},
+    )
     assert apply_promotion_rules(result, None, EvaluationConfig(floor=2.0)).reasons == (
         "its mse misses the floor 2 for a = 1 (2.5 on 200 rows)",
     )
@@ -181,5 +191,5 @@ def test_uninformative_holdout_prevents_promotion(classes: pa.Table) -> None:
     model, only = linear(two, [1, -1, 0, 0]), two.filter(pc.equal(two["y"], 1))
     with pytest.raises(DataError, match=r"auc is undefined because all .* rows have the same label\. Check the latest"):
         evaluate_candidate(model, model, only, None, replace(CONFIG, metric=METRICS["auc"]()))
-    few = apply_promotion_rules(Verdict("auc", Score(1, 0.7, 0.6)), np.array([0.1]), CONFIG)
+    few = apply_promotion_rules(PromotionVerdict("auc", MetricComparison(1, 0.7, 0.6)), np.array([0.1]), CONFIG)
     assert few.reasons == ("the holdout must have at least 10 rows, but has 1",)

@@ -22,10 +22,10 @@ from sparkdl.lake.registry.run_records import all_records
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.runner import RetrainResult
-from sparkdl.lake.validation.statistics import Statistics
+from sparkdl.lake.validation.statistics import ReferenceStatistics
 from sparkdl.optim import SGD, Adam
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.tensors import pack, unpack
+from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.train import TrainState
 from tests.support.lakes import ROWS, TABLES, Findings, Tables, day, run_night
 from tests.support.stores import Killed
@@ -192,13 +192,13 @@ def test_rollback_during_a_run_prevents_promotion(
 ) -> None:
     retrain(3)
     retrain(4)
-    check = lake.check
+    check = lake.check_data_quality
 
     def meanwhile(*args: Any) -> Findings:
         registry.rollback()
         return check(*args)
 
-    monkeypatch.setattr(lake, "check", meanwhile)
+    monkeypatch.setattr(lake, "check_data_quality", meanwhile)
     result = retrain(5)
     assert (result.decision, result.record["version"]) == ("kept", "000003")
     assert "version 000001 was promoted during this run" in str(result)
@@ -216,7 +216,7 @@ def test_optimizer_state_carries_over_when_enabled(
     assert [file.exists() for file in files] == [kept, kept]
     if kept:
         updates = [2 * days * ROWS // 20 for days in (2, 2)]
-        assert [int(unpack(file.read_bytes())["t"][0]) for file in files] == [updates[0], sum(updates)]
+        assert [int(from_safetensors(file.read_bytes())["t"][0]) for file in files] == [updates[0], sum(updates)]
 
 
 def test_optimizer_state_grows_with_its_parameters() -> None:
@@ -231,7 +231,7 @@ def test_optimizer_state_grows_with_its_parameters() -> None:
     run, state = fit(2)
     run.opt_state["m"][:], run.opt_state["t"][:] = np.arange(1, 7), 9  # W (2, 2), b (2,)
     state.end(run)
-    before = unpack(state.to_bytes())
+    before = from_safetensors(state.to_bytes())
     grown, _ = fit(3, before)
     assert (grown.opt_state["m"].tolist(), grown.opt_state["t"].tolist()) == ([1, 2, 0, 3, 4, 0, 5, 6, 0], [9])
     other, _ = fit(2, before, SGD(momentum=0.9))
@@ -310,8 +310,10 @@ def test_newer_format_is_rejected_and_not_skipped(
 
 def test_newer_statistics_optimizer_state_and_lock_are_rejected(registry: Registry) -> None:
     with pytest.raises(ModelFormatError, match="statistics"):
-        Statistics.from_json(Statistics().to_json() | {"format_version": 2})
-    registry.files.write_bytes(f"{registry.root}/state", pack({"t": np.ones(1)}, metadata={"format_version": "2"}))
+        ReferenceStatistics.from_json(ReferenceStatistics().to_json() | {"format_version": 2})
+    registry.files.write_bytes(
+        f"{registry.root}/state", to_safetensors({"t": np.ones(1)}, metadata={"format_version": "2"})
+    )
     with pytest.raises(ModelFormatError, match="state"):
         read_optimizer_state(registry.files, f"{registry.root}/state")
     registry.files.write_bytes(f"{registry.root}/lock", b'{"format_version": 2}')

@@ -13,7 +13,7 @@ import pytest
 from sparkdl.config import Limits
 from sparkdl.config.retraining import ChecksConfig
 from sparkdl.lake.report.charts import draw_drift
-from sparkdl.lake.validation.checks import CheckReport, check_rows
+from sparkdl.lake.validation.checks import CheckReport, run_data_quality_checks
 from sparkdl.lake.validation.distribution import (
     CategoryCounts,
     NumericHistogram,
@@ -51,7 +51,7 @@ def run_checks(
     now: DataProfile, before: CheckReport | None = None, fresh: tuple[str, ...] = ("1",), **limits: Any
 ) -> CheckReport:
     old = None if before is None else json.loads(json.dumps(before.statistics))
-    return check_rows(now, fresh, "c", ChecksConfig(**limits), old)
+    return run_data_quality_checks(now, fresh, "c", ChecksConfig(**limits), old)
 
 
 def test_population_stability_matches_its_formula() -> None:
@@ -79,15 +79,15 @@ def test_frequent_values_get_their_own_buckets() -> None:
 def test_distributions_add_up() -> None:
     a, b = NumericHistogram((1.0,), (2, 3), 1, 0.0, 5.0), NumericHistogram((1.0,), (1, 0), 0, -1.0, 1.0)
     assert a.plus(b) == NumericHistogram((1.0,), (3, 3), 1, -1.0, 5.0)
-    assert a.compared(b).names == ("to 1", "above 1", "missing")
-    assert NumericHistogram((), (3,), 0).compared(NumericHistogram((), (2,), 1)).names == ("present", "missing")
+    assert a.compare_with(b).names == ("to 1", "above 1", "missing")
+    assert NumericHistogram((), (3,), 0).compare_with(NumericHistogram((), (2,), 1)).names == ("present", "missing")
     assert a.plus(NumericHistogram((1.0,), (0, 0), 4)) == NumericHistogram((1.0,), (2, 3), 5, 0.0, 5.0)
     c = CategoryCounts({"a": 3, "b": 1}, 1).plus(CategoryCounts({"b": 4, "c": 1}, 2))
     assert c == CategoryCounts({"b": 5, "a": 3, "c": 1}, 3)
-    assert c.unseen(CategoryCounts({"a": 1, "d": 2}, 0)) == {"d": 2}
+    assert c.count_unseen_categories(CategoryCounts({"a": 1, "d": 2}, 0)) == {"d": 2}
     many = CategoryCounts({str(i): 1 for i in range(20_000)}, 0).plus(CategoryCounts({"0": 1}, 0))
     assert (len(many.counts), many.others, many.rows) == (10_000, 10_000, 20_001)
-    assert many.unseen(CategoryCounts({"new": 1}, 0)) == {}  # it may have been forgotten
+    assert many.count_unseen_categories(CategoryCounts({"new": 1}, 0)) == {}  # it may have been forgotten
 
 
 @pytest.mark.parametrize("tasks", [1, 3])

@@ -77,7 +77,7 @@ def test_only_the_input_is_kept() -> None:
     held = {}
     for layer in (block, Checkpointed(block)):
         model = Model(layer, MSE(), (64,))
-        p: Any = model.layout.tree(model.init(np.random.default_rng(0)))
+        p: Any = model.layout.view_by_layer(model.init(np.random.default_rng(0)))
         x = np.ones((512, 64), np.float32)
         tracemalloc.start()
         y, cache = layer.forward(p, x, Ctx(train=True, rng=np.random.default_rng(0)))

@@ -202,7 +202,7 @@ def test_deep_nesting_equals_its_unrolled_form() -> None:
     vec = rng.standard_normal(layout.size)
     W, b = vec[:9].reshape(3, 3), vec[9:]
     x = rng.standard_normal((2, 3))
-    y, _ = net.forward(layout.tree(vec), x, Ctx())
+    y, _ = net.forward(layout.view_by_layer(vec), x, Ctx())
     np.testing.assert_allclose(y, x @ W + b + 20 * x, rtol=1e-12)
 
 
@@ -290,16 +290,16 @@ def test_moving_relu_after_max_pool_preserves_results(before: Layer | None) -> N
     net, x = Sequential(layers), rng.standard_normal((4, 6, 6, 3)) - 1
     layout = Layout(net.specs(x.shape[1:]))
     vec = layout.init(rng, np.float64)
-    p, g, expected = layout.tree(vec), np.zeros_like(vec), np.zeros_like(vec)
+    p, g, expected = layout.view_by_layer(vec), np.zeros_like(vec), np.zeros_like(vec)
     y, caches, ctx = x, [], Ctx(train=True)
     for name, layer, _ in net.children(x.shape[1:]):
         y, cache = layer.forward(p.get(name, {}), y, ctx)
         caches.append((name, layer, cache))
     dy = rng.standard_normal(y.shape)
-    dx, tree = dy, layout.tree(expected)
+    dx, tree = dy, layout.view_by_layer(expected)
     for name, layer, cache in reversed(caches):
         dx = layer.backward(p.get(name, {}), cache, dx, tree.get(name, {}), ctx)
     z, kept = net.forward(p, x, ctx)
     np.testing.assert_allclose(z, y, rtol=1e-12)
-    np.testing.assert_allclose(net.backward(p, kept, dy, layout.tree(g), ctx), dx, rtol=1e-12, atol=1e-15)
+    np.testing.assert_allclose(net.backward(p, kept, dy, layout.view_by_layer(g), ctx), dx, rtol=1e-12, atol=1e-15)
     np.testing.assert_allclose(g, expected, rtol=1e-12, atol=1e-15)

@@ -43,10 +43,14 @@ def run(layer: Layer, vec: Array, x: Array, dy: Array | None = None) -> tuple[Ar
     """Run a layer and return its output with any requested gradients."""
     layout = Layout(layer.specs(x.shape[1:]))
     g = np.zeros(layout.size)
-    y, cache = layer.forward(layout.tree(vec), x, Ctx(train=True))
+    y, cache = layer.forward(layout.view_by_layer(vec), x, Ctx(train=True))
     assert y.shape[1:] == layer.out_shape(x.shape[1:])
     dy = np.ones_like(y) if dy is None else dy
-    return y, layer.backward(layout.tree(vec), cache, dy, layout.tree(g), Ctx(train=True)), layout.views(g)
+    return (
+        y,
+        layer.backward(layout.view_by_layer(vec), cache, dy, layout.view_by_layer(g), Ctx(train=True)),
+        layout.view_by_name(g),
+    )
 
 
 def same(net: Layer, graph: Layer, in_shape: tuple[int, ...]) -> None:
@@ -135,7 +139,7 @@ def test_shared_buffer_becomes_the_mean_of_its_uses(wrap: Any) -> None:
     layout, x = Layout(graph.specs((4,))), RNG.standard_normal((5, 4))
     vec = 0.5 + RNG.random(layout.size)
     _, _, g = run(graph, vec, x)
-    old = layout.views(vec)
+    old = layout.view_by_name(vec)
     mean, var = (next(n for n in g if n.endswith(end)) for end in ("/mean", "/var"))
     batch = (x[:, :2].mean(0) + x[:, 2:].mean(0)) / 2, (x[:, :2].var(0, ddof=1) + x[:, 2:].var(0, ddof=1)) / 2
     np.testing.assert_allclose(g[mean], 5 * (old[mean] + batch[0]) / 2, rtol=1e-12)

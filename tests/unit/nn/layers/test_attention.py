@@ -38,7 +38,7 @@ def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 def subject(layer: Layer) -> dict[str, Any]:
     layout = Layout(layer.specs((T, D)))
-    return layout.tree(RNG.standard_normal(layout.size) / 2)
+    return layout.view_by_layer(RNG.standard_normal(layout.size) / 2)
 
 
 def zeros_like(p: dict[str, Any]) -> dict[str, Any]:

@@ -22,7 +22,7 @@ def test_kernels_equal_products_with_the_dense_matrix(kernels):
 
 
 def test_dropout_keeps_the_mean_and_masks_the_gradient_alike():
-    layer, x = nn.EmbeddingBag(5, 2, dropout=0.25), np.repeat(BAGS.to_cells()[:1], 4000)[:, None]
+    layer, x = nn.EmbeddingBag(5, 2, dropout=0.25), np.repeat(BAGS.serialize_vectors()[:1], 4000)[:, None]
     ctx, g = nn.Ctx(train=True, rng=np.random.default_rng(0)), {"E": np.zeros_like(TABLE)}
     y, cache = layer.forward({"E": TABLE}, x, ctx)
     layer.backward({"E": TABLE}, cache, np.ones_like(y), g, ctx)
@@ -33,4 +33,4 @@ def test_dropout_keeps_the_mean_and_masks_the_gradient_alike():
 
 def test_index_outside_the_table_is_rejected():
     with pytest.raises(ValueError, match=r"in 0\.\.3; got 4"):
-        nn.EmbeddingBag(4, 2).forward({"E": TABLE[:4]}, BAGS.to_cells()[:, None], nn.Ctx())
+        nn.EmbeddingBag(4, 2).forward({"E": TABLE[:4]}, BAGS.serialize_vectors()[:, None], nn.Ctx())

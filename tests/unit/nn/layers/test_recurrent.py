@@ -25,7 +25,7 @@ def subject(cls: type, width: int = D, dtype: type = np.float64, **options: Any)
     """A layer and random parameters for it, nested."""
     layer = cls(H, **options)
     layout = Layout(layer.specs((T, width)))
-    return layer, layout.tree(RNG.standard_normal(layout.size).astype(dtype) / 2)
+    return layer, layout.view_by_layer(RNG.standard_normal(layout.size).astype(dtype) / 2)
 
 
 def zeros_like(p: dict[str, Any]) -> dict[str, Any]:
@@ -199,7 +199,7 @@ def test_embedding_padding_is_masked() -> None:
     model = Model(net, MSE(), (T,))
     vec = model.init(np.random.default_rng(0), np.float64)
     words = np.array([[3, 5, 1, 0, 0, 0, 0]])
-    assert np.allclose(model.outputs(vec, words), net.forward(model.layout.tree(vec), words[:, :3], Ctx())[0])
+    assert np.allclose(model.outputs(vec, words), net.forward(model.layout.view_by_layer(vec), words[:, :3], Ctx())[0])
 
 
 @each_layer
@@ -281,7 +281,7 @@ def test_recomputation_needs_less_memory() -> None:
     for recompute in (False, True):
         layer = LSTM(32, layers=3, recompute=recompute)
         layout = Layout(layer.specs((144, 4)))
-        p = layout.tree(layout.init(np.random.default_rng(0)))
+        p = layout.view_by_layer(layout.init(np.random.default_rng(0)))
         x = np.ones((8, 144, 4), np.float32)
         tracemalloc.start()
         _, cache = layer.forward(p, x, Ctx(train=True))
@@ -301,7 +301,7 @@ def test_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: bool, b
     """The gradient of its input is not wanted, and nothing is kept in its place."""
     layer = cls(32, bidirectional=bidirectional, recompute=recompute)
     layout = Layout(layer.specs((144, 4)))
-    p, g = (layout.tree(layout.init(np.random.default_rng(0))) for _ in range(2))
+    p, g = (layout.view_by_layer(layout.init(np.random.default_rng(0))) for _ in range(2))
     y, cache = layer.forward(p, np.ones((8, 144, 4), np.float32), Ctx(train=True))
     peak = {}
     for dx in (True, False):
@@ -323,7 +323,7 @@ def test_forget_gate_bias_starts_at_one(gate: int) -> None:
 def test_gates_are_initialized_separately(cls: type) -> None:
     layer = cls(64)
     vec = Layout(layer.specs((T, 128))).init(np.random.default_rng(0), np.float64)
-    p = Layout(layer.specs((T, 128))).views(vec)
+    p = Layout(layer.specs((T, 128))).view_by_name(vec)
     for name in PARTS[cls]:
         k = PARTS[cls].index(name) * 64
         U, W = p["l0/U"][:, k : k + 64], p["l0/W"][:, k : k + 64]

@@ -16,7 +16,7 @@ def test_columns_become_vectors() -> None:
     layer = TableEmbedding(PARTS, 2)
     layout = Layout(layer.specs(tuple(Inputs(PARTS))))
     vec = RNG.standard_normal(layout.size)
-    views = layout.views(vec)
+    views = layout.view_by_name(vec)
     w, v, l = (views[f"numbers/{name}"][0] for name in "wvl")  # noqa: E741  # as in the formula
     job, basket = views["job/E"], views["basket/E"]
     x = np.array([[1.25, 0.5, 3, 4, 2, 0, 0.1, 0.2], [-1, 0, 0, 0, 0, 0, 0.3, 0.4], [3, 2, 1, 1, 0, 1, 0, 0]])
@@ -25,13 +25,13 @@ def test_columns_become_vectors() -> None:
         [*v + w[3], *job[0], 0, 0, 0.3, 0.4],
         [*v + w[0] + w[1] + w[2] + 2 * l, *job[1], *2 * basket[1], 0, 0],
     ]
-    y, _ = layer.forward(layout.tree(vec), x, Ctx())
+    y, _ = layer.forward(layout.view_by_layer(vec), x, Ctx())
     np.testing.assert_allclose(y, expected, rtol=1e-12)
 
 
 def test_unseen_and_missing_embeddings_start_at_zero() -> None:
     layout = Layout(TableEmbedding(PARTS).specs(tuple(Inputs(PARTS))))
-    table = layout.views(layout.init(RNG, np.float64))["job/E"]
+    table = layout.view_by_name(layout.init(RNG, np.float64))["job/E"]
     assert not table[:2].any()
     assert table[2:].all()
 

@@ -44,5 +44,5 @@ def test_recomputed_chunks_repeat_their_dropout_masks(monkeypatch):
 
 def test_token_embeddings_of_bert_base_are_updated_sparsely():
     net = nn.Sequential([nn.TextEncoder(vocabulary=30522, width=768, depth=12, heads=12, hidden=3072), nn.Dense(2)])
-    (table,) = SparseEmbeddings.of(nn.Model(net, nn.MSE(), (512,)), 32).tables
+    (table,) = SparseEmbeddings.find_in_model(nn.Model(net, nn.MSE(), (512,)), 32).tables
     assert table.names == ("text_encoder_0/tokens/E",)

@@ -201,7 +201,7 @@ def test_hinge_losses_support_accuracy(loss: Loss) -> None:
     assert isinstance(metric, Accuracy)
     binary = isinstance(loss, BinaryHinge)
     metrics = MetricSet(loss, (metric,), (1,) if binary else (3,))
-    acc, y = metrics.zeros(), np.array([1, 0, 1])
+    acc, y = metrics.create_accumulator(), np.array([1, 0, 1])
     z = np.array([[0.1], [0.1], [3.0]]) if binary else np.array([[0.0, 1, 0], [0, 0, 1], [0, 2, 1]])
     metrics.update(acc, z, y, None)
     assert metrics.results(acc)["accuracy"] == pytest.approx(2 / 3)

@@ -308,13 +308,13 @@ def test_weights_are_trained_and_masks_are_not() -> None:
     model = Model(Sequential([got.net]), MSE(), got.in_shape)
     buffers = [s for s in model.layout.segments if not s.trainable]
     assert [s.shape for s in buffers] == [(3, 3)]
-    mask = model.layout.views(got.params)[buffers[0].name]
+    mask = model.layout.view_by_name(got.params)[buffers[0].name]
     grad = np.zeros_like(got.params)
     x = RNG.standard_normal((4, *SEQUENCE)).astype(np.float32)
     model.accumulate(got.params, grad, x, np.zeros_like(x), None, Ctx(train=True))
     assert np.isfinite(grad).all()
-    assert np.array_equal(model.layout.views(grad)[buffers[0].name] / 4, mask)
-    assert model.layout.views(grad)[next(s.name for s in model.layout.trainable_segments)].all()
+    assert np.array_equal(model.layout.view_by_name(grad)[buffers[0].name] / 4, mask)
+    assert model.layout.view_by_name(grad)[next(s.name for s in model.layout.trainable_segments)].all()
 
 
 REFUSED: list[tuple[Any, Build, str]] = [

@@ -14,7 +14,7 @@ from sparkdl.errors import ModelFormatError
 from sparkdl.nn import Model, thaw
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.tensors import pack, unpack
+from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.train.checkpoint.model_io import ModelState, load_model, save_model
 from sparkdl.train.checkpoint.warm_start import read_weights
 
@@ -41,7 +41,7 @@ def test_predictions_stay_close(name: str) -> None:
     small, rest = quantize_model(model, params)
     assert small.constants
     assert all(min(matrix.shape) >= 64 for matrix in small.constants.values())
-    assert rest.size + sum(matrix.size for matrix in small.constants.values()) == small.layout.count
+    assert rest.size + sum(matrix.size for matrix in small.constants.values()) == small.layout.num_parameters
     z, other = model.outputs(params, x), small.outputs(rest, x)
     assert 0 < np.abs(z - other).std() < 0.03 * z.std()
     np.testing.assert_allclose(small.outputs(rest, x[:1]), other[:1], rtol=1e-5, atol=1e-5)
@@ -78,13 +78,13 @@ def test_quantized_model_round_trips_through_save_and_pickle(tmp_path: Path) -> 
 def test_matrices_of_another_shape_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_model(FILES, str(tmp_path / "model"), ModelState(*quantize_model(*model_of("dense")[:2])))
     path, changed = tmp_path / "model/weights.safetensors", "dense_0/W"
-    tensors = unpack(path.read_bytes())
+    tensors = from_safetensors(path.read_bytes())
     monkeypatch.setattr("sparkdl.train.checkpoint.model_io.verify_checksum", lambda *_: None)
     for other, message in (
         ({changed: tensors[changed][1:]}, "do not match the network"),
         ({changed: tensors[changed][:, 1:]}, "lacks a scale for each of its columns"),
         ({f"{changed}:scale": tensors[changed]}, "lacks a scale for each of its columns"),
     ):
-        path.write_bytes(pack(tensors | other))
+        path.write_bytes(to_safetensors(tensors | other))
         with pytest.raises(ModelFormatError, match=message):
             load_model(FILES, str(tmp_path / "model"))

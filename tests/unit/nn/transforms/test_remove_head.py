@@ -18,7 +18,11 @@ TOWER = nn.Sequential([BODY, nn.Dense(2)])
 def test_the_head_maps_the_features_to_the_outputs(net):
     model, rng = nn.Model(net, nn.MSE(), (3,)), np.random.default_rng(0)
     params, x = rng.standard_normal(model.layout.size), rng.standard_normal((4, 3))
-    (extractor, rest), views, head = remove_head(model, params), model.layout.views(params), find_linear_head(net)
+    (extractor, rest), views, head = (
+        remove_head(model, params),
+        model.layout.view_by_name(params),
+        find_linear_head(net),
+    )
     np.testing.assert_allclose(
         extractor.outputs(rest, x) @ views[f"{head}W"] + views[f"{head}b"], model.outputs(params, x)
     )

@@ -148,7 +148,7 @@ def test_config_can_start_from_state_dict(tmp_path: Path) -> None:
     params = np.zeros(layout.size, np.float32)
     load_weights(LocalFiles(), path, layout, params)
     for name, a in from_torchvision(layout, state).items():
-        assert np.array_equal(layout.views(params)[name], a)
+        assert np.array_equal(layout.view_by_name(params)[name], a)
     deeper = layout_of("resnet34")
     with pytest.raises(ModelFormatError, match=r"was written for another model\. .*missing: .*residual_"):
         load_weights(LocalFiles(), path, deeper, np.zeros(deeper.size, np.float32))
@@ -232,9 +232,9 @@ def test_converted_network_matches_torch(name: str, build: Any) -> None:
     layout = Layout(net.specs(in_shape))
     params = np.zeros(layout.size, np.float32)
     for key, a in from_torchvision(layout, state).items():
-        layout.views(params)[key][...] = a
+        layout.view_by_name(params)[key][...] = a
     x = RNG.standard_normal((2, *in_shape)).astype(np.float32)
     with torch.no_grad():
         expected = module(torch.from_numpy(x.transpose(0, 3, 1, 2).copy())).numpy()
-    y = net.forward(layout.tree(params), x, Ctx())[0]
+    y = net.forward(layout.view_by_layer(params), x, Ctx())[0]
     np.testing.assert_allclose(y, expected, rtol=1e-4, atol=1e-4 * np.abs(expected).max())

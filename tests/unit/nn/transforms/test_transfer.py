@@ -38,7 +38,7 @@ def gradient(model: Model, params: Array, first: bool = True) -> dict[str, Array
     grad = np.full(model.layout.size, np.nan if first else 0, params.dtype)
     x, y = rng.standard_normal((5, *model.in_shape)), rng.integers(0, 3, 5)
     model.accumulate(params, grad, x, y, None, Ctx(train=True, rng=rng), first=first)
-    return model.layout.views(grad)
+    return model.layout.view_by_name(grad)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_frozen_parameters_survive_training_and_thawing() -> None:
         vec[n:] = grad[n:] / 5
     after_model, after = nn.thaw(frozen, vec)
     assert after_model == model
-    was, now = model.layout.views(params), model.layout.views(after)
+    was, now = model.layout.view_by_name(params), model.layout.view_by_name(after)
     same = {name for name in NAMES if was[name].tobytes() == now[name].tobytes()}
     assert same == {name for name in NAMES if name.startswith(("conv", "batch_norm_1"))}
     assert nn.thaw(model, params) == (model, params)
@@ -152,15 +152,15 @@ def test_every_layer_may_be_frozen(case: LayerCase) -> None:
     if not specs:
         return
     vec = nn.Layout(specs).init(RNG, np.float64)
-    constants = nn.layout.Constants(nn.Layout(specs).views(vec))
+    constants = nn.layout.FrozenParameters(nn.Layout(specs).view_by_name(vec))
     frozen, x = nn.Layout(specs, constants), case.make_x(RNG, (4, *case.in_shape))
     train = not any(not spec.trainable for spec in specs.values())
     dxs = []
     for layout, own, way in ((frozen, np.zeros(0), True), (nn.Layout(specs), vec, train)):
-        y, cache = case.layer.forward(layout.tree(own), x, Ctx(way, np.random.default_rng(3)))
-        g = Gradients(layout.tree(np.zeros_like(own)), fresh=False)
-        dxs.append(case.layer.backward(layout.tree(own), cache, np.ones_like(y), g, Ctx(way)))
-    assert all(np.array_equal(value, nn.Layout(specs).views(vec)[name]) for name, value in constants.items())
+        y, cache = case.layer.forward(layout.view_by_layer(own), x, Ctx(way, np.random.default_rng(3)))
+        g = Gradients(layout.view_by_layer(np.zeros_like(own)), fresh=False)
+        dxs.append(case.layer.backward(layout.view_by_layer(own), cache, np.ones_like(y), g, Ctx(way)))
+    assert all(np.array_equal(value, nn.Layout(specs).view_by_name(vec)[name]) for name, value in constants.items())
     np.testing.assert_allclose(*dxs, rtol=1e-10, atol=1e-12)
 
 
@@ -228,7 +228,7 @@ def test_nets_without_a_dense_end_are_rejected(net: nn.Layer) -> None:
 
 def test_matching_weights_are_loaded() -> None:
     model, params = model_of()
-    tensors: dict[str, Any] = {name: np.full(a.shape, 9.0) for name, a in model.layout.views(params).items()}
+    tensors: dict[str, Any] = {name: np.full(a.shape, 9.0) for name, a in model.layout.view_by_name(params).items()}
     tensors["dense_9/W"], tensors["old"] = np.zeros((6, 10)), np.zeros(2)
     del tensors["conv2d_0/b"]
     before = params.copy()
@@ -239,8 +239,8 @@ def test_matching_weights_are_loaded() -> None:
     assert report.reshaped == (("dense_9/W", (6, 3), (6, 10)),)
     assert (report.missing, report.unused) == (("conv2d_0/b", "dense_7/b"), ("old",))
     assert set(report.taken) | set(report.unloaded_names) == set(NAMES)
-    for name, value in model.layout.views(params).items():
-        kept = model.layout.views(before)[name]
+    for name, value in model.layout.view_by_name(params).items():
+        kept = model.layout.view_by_name(before)[name]
         assert np.array_equal(value, kept if name in report.unloaded_names else np.full_like(kept, 9))
     assert str(report) == (
         f"{len(NAMES) - 3} of {len(NAMES)} parameters taken; of another shape: dense_9/W (6, 10), here (6, 3); "
@@ -251,7 +251,7 @@ def test_matching_weights_are_loaded() -> None:
 def test_head_may_be_for_other_classes() -> None:
     model, params = model_of()
     other, theirs = model_of(nn.replace_head(NET, 8))
-    report = nn.copy_matching_weights(model.layout, params, other.layout.views(theirs))
+    report = nn.copy_matching_weights(model.layout, params, other.layout.view_by_name(theirs))
     assert report.unloaded_names == ("dense_9/W", "dense_9/b")
     n = len(params) - 6 * 3 - 3 - 14  # all but the head and the statistics
     assert np.array_equal(params[:n], theirs[:n])
@@ -275,4 +275,4 @@ def test_torchvision_weights_load_for_other_classes() -> None:
         report = nn.copy_matching_weights(layout, params, state)
         assert report.unloaded_names == tuple(s.name for s in layout.trainable_segments[-left:])
         stem = state["conv1.weight"].transpose(2, 3, 1, 0)
-        np.testing.assert_allclose(layout.views(params)["conv2d_0/W"], stem, rtol=1e-6)
+        np.testing.assert_allclose(layout.view_by_name(params)["conv2d_0/W"], stem, rtol=1e-6)

@@ -131,7 +131,7 @@ def test_residual_blocks_start_as_their_shortcuts_if_asked_to(build: Callable[..
         for block in (blocks[0], blocks[-1]):
             layout = Layout(block.layer.specs(block.in_shape))
             x = rng.standard_normal((1, *block.in_shape))
-            body, p = block.layer.body, layout.tree(layout.init(rng, np.float64))
+            body, p = block.layer.body, layout.view_by_layer(layout.init(rng, np.float64))
             assert body.forward(p["body"], x, Ctx())[0].any() == (not zero_init)
 
 
@@ -139,12 +139,12 @@ def passes(net: Layer, x: Array) -> dict[str, Array]:
     """The gradient of each parameter after a forward and a backward pass."""
     rng, layout = np.random.default_rng(0), Layout(net.specs(x.shape[1:]))
     params, g = layout.init(rng, np.float32), np.zeros(layout.size, np.float32)
-    z, cache = net.forward(layout.tree(params), x, Ctx(train=True, rng=rng))
+    z, cache = net.forward(layout.view_by_layer(params), x, Ctx(train=True, rng=rng))
     assert (z.shape, z.dtype) == ((len(x), 10), np.float32)
     dz = rng.standard_normal(z.shape).astype(np.float32)
-    net.backward(layout.tree(params), cache, dz, layout.tree(g), Ctx(train=True, dx=False))
+    net.backward(layout.view_by_layer(params), cache, dz, layout.view_by_layer(g), Ctx(train=True, dx=False))
     assert np.isfinite(g).all()
-    views = layout.views(g)
+    views = layout.view_by_name(g)
     return {s.name: views[s.name] for s in layout.trainable_segments}
 
 
@@ -162,7 +162,7 @@ def test_gradients_reach_all_parameters_of_networks_for_images(build: Callable[.
 def test_tokens_that_are_padding_change_nothing(build: Callable[..., Layer], padding: bool) -> None:
     net = build((6,), 10, vocabulary=7, dim=8, padding=padding)
     layout, rng = Layout(net.specs((6,))), np.random.default_rng(2)
-    p = layout.tree(layout.init(rng, np.float64))
+    p = layout.view_by_layer(layout.init(rng, np.float64))
     x = rng.integers(1, 7, (1, 6)).astype(np.float64)
     x[:, 4:] = 0
     before = net.forward(p, x, Ctx())[0]

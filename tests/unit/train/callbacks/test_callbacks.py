@@ -99,7 +99,7 @@ def test_nan_is_never_an_improvement() -> None:
 def test_patience_and_best_survive_a_resume() -> None:
     first = Callbacks([EarlyStopping(patience=2)])
     run = fit(first, [0.5, 0.6])
-    first.collect(run)
+    first.store_callback_states(run)
     resumed = TrainState(params=np.full(3, 2.0), epoch=2, callback_state=run.callback_state)
     fit(Callbacks([EarlyStopping(patience=2)]), [0.55, 0.1], run=resumed)
     assert resumed.epoch == 3
@@ -124,7 +124,7 @@ def test_best_model_restores_the_best_epoch() -> None:
 def test_best_model_survives_a_resume() -> None:
     first = Callbacks([BestModel()])
     run = fit(first, [0.5, 0.3])
-    first.collect(run)
+    first.store_callback_states(run)
     resumed = TrainState(params=np.zeros(3), epoch=2, callback_state=run.callback_state)
     assert fit(Callbacks([BestModel()]), [0.4], run=resumed).params[0] == 2
 
@@ -215,7 +215,7 @@ def test_callbacks_run_in_order_and_the_last_to_restore_decides() -> None:
 def test_callbacks_of_the_same_class_have_separate_states() -> None:
     callbacks, run = Callbacks([BestModel("loss"), Callback(), BestModel("accuracy")]), make_run()
     fit(callbacks, [0.5], "loss", run=TrainState(params=np.zeros(3), figures=("loss", "accuracy")))
-    callbacks.collect(run)
+    callbacks.store_callback_states(run)
     assert list(run.callback_state) == ["BestModel"]
     assert list(callbacks.items) == ["BestModel", "Callback", "BestModel:2"]
 

@@ -55,7 +55,7 @@ def test_restore_is_bitwise_identical(tmp_path: Path) -> None:
     callbacks = Callbacks([EarlyStopping(patience=3)])
     callbacks.begin(run)
     callbacks.epoch_end(run, {"val_loss": 0.5})
-    callbacks.collect(run)
+    callbacks.store_callback_states(run)
     checkpoints(tmp_path).save(run)
     back = make_run()
     params = back.params
@@ -245,10 +245,10 @@ def fit(kept: Checkpoints, epochs: int, steps: int) -> list[tuple[int, int]]:
         for run.step_in_epoch in range(1, steps + 1):
             run.step += 1
             if run.step_in_epoch < steps:
-                kept.step_end(run)
+                kept.save_after_step_if_due(run)
         run.epoch, run.step_in_epoch = run.epoch + 1, 0
-        kept.epoch_end(run)
-    kept.finish(run)
+        kept.save_after_epoch_if_due(run)
+    kept.save_final(run)
     return saved
 
 
@@ -327,7 +327,7 @@ def test_finishing_after_a_restore_writes_nothing_new(tmp_path: Path) -> None:
     before = (tmp_path / "step-00000120" / "state.json").stat().st_mtime_ns
     kept, run = checkpoints(tmp_path), make_run()
     kept.restore(run)
-    kept.finish(run)
+    kept.save_final(run)
     assert (tmp_path / "step-00000120" / "state.json").stat().st_mtime_ns == before
 
 
@@ -378,12 +378,12 @@ def test_full_disk_evicts_oldest_checkpoints(tmp_path: Path, caplog: pytest.LogC
 
 def test_insufficient_disk_space_fails_before_training(tmp_path: Path) -> None:
     saved = Checkpoints(Full(tmp_path, 1_200_000), str(tmp_path), LAYOUT)
-    saved.begin(large(1))
+    saved.prepare_folder(large(1))
     saved.save(large(1))
-    saved.begin(large(2))  # the older checkpoint may be deleted
+    saved.prepare_folder(large(2))  # the older checkpoint may be deleted
     saved = Checkpoints(Full(tmp_path, 500_000), str(tmp_path / "other"), LAYOUT)
     with pytest.raises(ConfigError, match=r"a checkpoint takes 1\.1 MB, but .*other has .* MB free"):
-        saved.begin(large(1))
+        saved.prepare_folder(large(1))
 
 
 def test_nothing_is_written_after_losing_the_lock(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -404,7 +404,7 @@ def test_corrupt_checkpoints_do_not_count_toward_keep_last(tmp_path: Path) -> No
     truncate(tmp_path / "step-00000050" / "state.safetensors")
     kept, run = checkpoints(tmp_path), make_run()
     assert kept.restore(run)
-    kept.begin(run)
+    kept.prepare_folder(run)
     kept.save(trained(60))
     assert names(tmp_path) == ["step-00000040", "step-00000060"]
 
@@ -412,7 +412,7 @@ def test_corrupt_checkpoints_do_not_count_toward_keep_last(tmp_path: Path) -> No
 def test_fresh_run_ignores_scores_of_an_earlier_run(tmp_path: Path) -> None:
     checkpoints(tmp_path).save(trained(3, val_loss=0.1))
     kept = checkpoints(tmp_path, keep_last=1, keep_best="val_loss")
-    kept.begin(make_run())
+    kept.prepare_folder(make_run())
     for step, loss in ((10, 0.5), (20, 0.4), (30, 0.6)):
         kept.save(trained(step, val_loss=loss))
     assert names(tmp_path) == ["step-00000020", "step-00000030"]

@@ -77,7 +77,7 @@ def test_model_folder_has_the_documented_files(tmp_path: Path) -> None:
     assert text["created"] == "2024-01-01T00:00:00+00:00"
     assert re.fullmatch(r"\d+\.\d+\.\d+\S*", text["sparkdl_version"])
     weights = load_file(path / "weights.safetensors")
-    expected = MODEL.layout.views(state().params)
+    expected = MODEL.layout.view_by_name(state().params)
     assert set(weights) == set(expected) == set(MODEL.layout.shapes())
     for name, value in expected.items():
         np.testing.assert_array_equal(weights[name], value, strict=True)

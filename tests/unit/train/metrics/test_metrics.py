@@ -199,7 +199,7 @@ def test_metric_set_holds_loss_weight_and_rows_first() -> None:
     w = np.linspace(0.5, 1.5, 20)
     loss = SoftmaxCrossEntropy()
     metrics = MetricSet(loss, (Accuracy(), ConfusionMatrix()), (3,))
-    acc = metrics.zeros()
+    acc = metrics.create_accumulator()
     metrics.update(acc, z, y, w)
     p = np.exp(z) / np.exp(z).sum(1, keepdims=True)
     total = -(w * np.log(p[np.arange(20), y])).sum()
@@ -216,7 +216,7 @@ def test_metric_set_holds_loss_weight_and_rows_first() -> None:
 def test_a_known_loss_is_not_computed_again() -> None:
     z, y = softmax_batch()
     metrics = MetricSet(SoftmaxCrossEntropy(), (), (3,))
-    acc = metrics.zeros()
+    acc = metrics.create_accumulator()
     metrics.update(acc, z, y, None, known=(7.0, 2.0))
     assert acc.tolist() == [7.0, 2.0, 20.0]
 
@@ -225,7 +225,7 @@ def test_ignored_rows_count_as_rows_only() -> None:
     z, y = softmax_batch()
     y[:5] = -1
     metrics = MetricSet(SoftmaxCrossEntropy(ignore_index=-1), (Accuracy(), F1()), (3,))
-    whole, kept = metrics.zeros(), metrics.zeros()
+    whole, kept = metrics.create_accumulator(), metrics.create_accumulator()
     metrics.update(whole, z, y, None)
     metrics.update(kept, z[5:], y[5:], None)
     np.testing.assert_allclose(np.delete(whole, 2), np.delete(kept, 2), rtol=1e-12)
@@ -237,7 +237,7 @@ def test_ignored_rows_count_as_rows_only() -> None:
 def test_single_logit_supports_classification_metrics() -> None:
     z, y = np.array([[2.0], [-1.0], [0.5], [-3.0]]), np.array([1.0, 1.0, 0.0, 0.0])
     metrics = MetricSet(BinaryCrossEntropy(), (Accuracy(), F1("binary"), AUC(), MeanSquaredError()), (1,))
-    acc = metrics.zeros()
+    acc = metrics.create_accumulator()
     metrics.update(acc, z, y, None)
     p = 1 / (1 + np.exp(-z[:, 0]))
     results = metrics.results(acc)
@@ -249,7 +249,7 @@ def test_single_logit_supports_classification_metrics() -> None:
 def test_multilabel_metrics_count_each_label() -> None:
     z, y = np.array([[2.0, -2.0], [1.0, 1.0]]), np.array([[1, 0], [0, 1]])
     metrics = MetricSet(BinaryCrossEntropy(), (Accuracy(), ConfusionMatrix()), (2,))
-    acc = metrics.zeros()
+    acc = metrics.create_accumulator()
     metrics.update(acc, z, y, np.array([1.0, 2.0]))
     results = metrics.results(acc)
     assert results["accuracy"] == pytest.approx((1 + 1 + 0 + 2) / 6)
@@ -258,7 +258,7 @@ def test_multilabel_metrics_count_each_label() -> None:
 
 def test_zero_total_weight_gives_empty_results() -> None:
     metrics = MetricSet(SoftmaxCrossEntropy(), (Accuracy(), F1()), (3,))
-    acc = metrics.zeros()
+    acc = metrics.create_accumulator()
     metrics.update(acc, np.zeros((0, 3)), np.zeros(0, int), None)
     assert not acc.any()
     assert metrics.results(acc) == {}
@@ -269,7 +269,7 @@ def test_zero_total_weight_gives_empty_results() -> None:
 
 def test_small_integer_labels_do_not_overflow() -> None:
     metrics = MetricSet(SoftmaxCrossEntropy(), (ConfusionMatrix(),), (20,))
-    acc = metrics.zeros()
+    acc = metrics.create_accumulator()
     metrics.update(acc, np.eye(20), np.arange(20, dtype=np.uint8), None)
     assert metrics.results(acc)["confusion_matrix"] == np.eye(20).tolist()
 
@@ -326,7 +326,7 @@ def test_confident_float32_predictions_keep_their_precision(outputs: int) -> Non
         loss = nn.BinaryCrossEntropy() if outputs == 1 else nn.SoftmaxCrossEntropy()
         metrics = MetricSet(loss, (AUC(), LogLoss()), (outputs,))
         z = np.array([[0, logit] for logit in logits], np.float32)[:, -outputs:]
-        metrics.update(acc := metrics.zeros(), z, np.array(labels), None)
+        metrics.update(acc := metrics.create_accumulator(), z, np.array(labels), None)
         return metrics.results(acc)
 
     assert evaluate([15.7, 15.8], [0, 1])["auc"] == 1

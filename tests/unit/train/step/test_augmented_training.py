@@ -57,7 +57,7 @@ def test_mixup_interpolates_rows_with_partners() -> None:
     assert (of.partner != np.arange(6)).all()
     assert ((of.share >= 0) & (of.share <= 1)).all()
     x = RNG.random((6, 2, 3)).astype(np.float32)
-    mixed = of.inputs(x)
+    mixed = of.mix_inputs(x)
     assert mixed.dtype == np.float32
     for i, j in enumerate(of.partner):
         np.testing.assert_allclose(mixed[i], of.share[i] * x[i] + (1 - of.share[i]) * x[j], rtol=1e-6)

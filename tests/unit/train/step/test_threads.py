@@ -71,7 +71,7 @@ class Batch:
 
     def run(self, threads: Threads, ctx: Ctx, first: bool = True, start: float = 0.0) -> tuple[Array, Any, Array]:
         grad = np.full(self.model.layout.size, start)
-        sums, z = threads.accumulate(self.model, self.params, grad, self.x, self.y, self.w, ctx, first=first)
+        sums, z = threads.accumulate_gradients(self.model, self.params, grad, self.x, self.y, self.w, ctx, first=first)
         return grad, sums, z
 
 
@@ -90,8 +90,10 @@ def test_gradients_match_single_thread(kind: str, first: bool, threads: Threads)
 def test_outputs_match_single_thread(threads: Threads) -> None:
     batch = Batch.of(*NETS["images"])
     expected = batch.model.outputs(batch.params, batch.x)
-    np.testing.assert_allclose(threads.outputs(batch.model, batch.params, batch.x), expected, rtol=1e-12, atol=1e-14)
-    assert threads.outputs(batch.model, batch.params, batch.x[:3]).shape == (3, 3)
+    np.testing.assert_allclose(
+        threads.compute_model_outputs(batch.model, batch.params, batch.x), expected, rtol=1e-12, atol=1e-14
+    )
+    assert threads.compute_model_outputs(batch.model, batch.params, batch.x[:3]).shape == (3, 3)
 
 
 def test_tiny_batch_is_not_split(threads: Threads) -> None:
@@ -129,7 +131,7 @@ def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, thr
     for key, t in enumerate((Threads(1), threads)):
         grad = np.zeros(layout.size)
         ctx = Ctx(train=True, exchange=CommunicationHooks(ready=listener(grad, key)))
-        t.accumulate(batch.model, batch.params, grad, batch.x, batch.y, batch.w, ctx, first=True)
+        t.accumulate_gradients(batch.model, batch.params, grad, batch.x, batch.y, batch.w, ctx, first=True)
         events[key].append(("", grad))  # in the end everything is there
     assert [path for path, _ in events[0]] == [path for path, _ in events[1]]
     for (path, grad), (_, shared) in zip(events[0], events[1], strict=True):
@@ -178,7 +180,7 @@ class FailsOnLargeInput(nn.Layer):
 def test_error_in_one_thread_stops_all(row: int, value: float, where: str, threads: Threads) -> None:
     after = [nn.Dense(4), nn.BatchNorm(), nn.Dense(3)]
     batch = Batch.of(nn.Sequential([nn.Dense(5), FailsOnLargeInput(), *after]), (5,))
-    batch.model.layout.views(batch.params)["dense_0/W"][...] = np.eye(5)
+    batch.model.layout.view_by_name(batch.params)["dense_0/W"][...] = np.eye(5)
     batch.x[...] = np.clip(batch.x, -5, 5)
     batch.x[row, 2] = value
     for _ in range(2):
