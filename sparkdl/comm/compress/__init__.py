@@ -5,7 +5,7 @@ from __future__ import annotations
 from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable
 from sparkdl.comm.compress.cast import BFloat16, Float16, Int8, Uncompressed
 from sparkdl.comm.compress.exchange import Traffic, compressed_allreduce, create_message_rng
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory, MomentumResidual, NoErrorFeedback
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
 from sparkdl.comm.compress.powersgd import PowerSGD
 from sparkdl.comm.compress.registry import COMPRESSORS
 from sparkdl.comm.compress.sign import OneBit
@@ -23,10 +23,10 @@ __all__ = [
     "CompressorState",
     "ErrorFeedback",
     "Float16",
+    "Forgetful",
     "Int8",
     "Memory",
     "MomentumResidual",
-    "NoErrorFeedback",
     "OneBit",
     "PowerSGD",
     "RandomK",

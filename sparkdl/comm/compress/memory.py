@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["CompressorState", "ErrorFeedback", "Memory", "MomentumResidual", "NoErrorFeedback"]
+__all__ = ["CompressorState", "ErrorFeedback", "Forgetful", "Memory", "MomentumResidual"]
 
 CompressorState = dict[str, Array]
 
@@ -60,7 +60,7 @@ class Memory(ABC):
 
 
 @dataclass(frozen=True)
-class NoErrorFeedback(Memory):
+class Forgetful(Memory):
     """No error feedback: discard the compression error. Suits lossless and unbiased compressors."""
 
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:

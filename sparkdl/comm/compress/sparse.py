@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable, SumRanks, is_finite, nonfinite_marker
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory, MomentumResidual, NoErrorFeedback
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
 from sparkdl.comm.compress.packing import concat_bytes, read_values
 from sparkdl.fields import FRACTION, POSITIVE, UNIT, Interval
 
@@ -37,7 +37,7 @@ class TopK(Compressor):
 
     @property
     def memory(self) -> Memory:
-        return ErrorFeedback() if self.feedback else NoErrorFeedback()
+        return ErrorFeedback() if self.feedback else Forgetful()
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -125,7 +125,7 @@ class RandomK(Summable):
 
     @property
     def memory(self) -> Memory:
-        return ErrorFeedback() if self.feedback else NoErrorFeedback()
+        return ErrorFeedback() if self.feedback else Forgetful()
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}

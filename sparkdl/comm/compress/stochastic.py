@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, Memory, NoErrorFeedback
+from sparkdl.comm.compress.memory import CompressorState, Forgetful, Memory
 from sparkdl.comm.compress.packing import (
     concat_bytes,
     count_packed_bytes,
@@ -45,7 +45,7 @@ class QSGD(Compressor):
 
     @property
     def memory(self) -> Memory:
-        return NoErrorFeedback()
+        return Forgetful()
 
     @property
     def bits(self) -> int:
@@ -88,7 +88,7 @@ class TernGrad(Compressor):
 
     @property
     def memory(self) -> Memory:
-        return NoErrorFeedback()
+        return Forgetful()
 
     def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}

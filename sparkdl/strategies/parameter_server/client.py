@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
-from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed, create_message_rng
+from sparkdl.comm.compress import Compressor, Forgetful, Uncompressed, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.factors import GradientFactors
@@ -82,7 +82,7 @@ class PullReply(NamedTuple):
 
 def uses_error_feedback(compressor: Compressor) -> bool:
     """Return whether a compressor uses error feedback."""
-    return compressor.memory != NoErrorFeedback()
+    return compressor.memory != Forgetful()
 
 
 class ServerClient(ABC):
