@@ -19,7 +19,8 @@ __all__ = ["cpu_features", "cpu_name", "hash_all_kernels", "hash_compile_target"
 # The numba settings that affect code generation.
 NUMBA_SETTINGS = ("OPT", "BOUNDSCHECK", "LOOP_VECTORIZE", "SLP_VECTORIZE", "USING_SVML", "DEBUGINFO_DEFAULT")
 DECORATORS = "sparkdl.compiled.kernels"  # sets the compiler options of every kernel
-INLINED = ("sparkdl.ops.fast.", "sparkdl.compiled.tiles", "sparkdl.compiled.byte_tiles")  # code that kernels can call
+# The modules with code that kernels can call.
+INLINED = ("sparkdl.ops.fast.", *(f"sparkdl.compiled.{name}" for name in ("byte_tiles", "emitter", "simd", "tiles")))
 
 
 @functools.cache

@@ -19,14 +19,31 @@ log = logging.getLogger(__name__)
 COMPILE_SECONDS: dict[tuple[str, tuple[Any, ...]], float] = {}
 
 
-def create_dispatcher(function: Callable[..., Any], cache: KernelCache | None, **options: Any) -> Any:
-    """Return `numba.njit(**options)(function)`, backed by the given on-disk cache."""
+def create_dispatcher(
+    function: Callable[..., Any],
+    cache: KernelCache | None,
+    *,
+    prepare: Callable[[tuple[Any, ...]], None] | None = None,
+    **options: Any,
+) -> Any:
+    """Return `numba.njit(**options)(function)`, backed by the given on-disk cache.
+
+    `prepare` is called with the argument types before machine code for them is loaded or compiled.
+    """
     import numba
 
-    dispatcher: Any = numba.njit(**options)(function)
+    dispatcher: Any = numba.njit(no_cfunc_wrapper=True, **options)(function)
+    load_or_compile = dispatcher.compile
     if cache is not None:
         dispatcher._cache = cache
-        dispatcher.compile = functools.partial(_compile_once, dispatcher.compile, cache)
+        load_or_compile = functools.partial(_compile_once, load_or_compile, cache)
+
+    def prepare_and_compile(signature: tuple[Any, ...]) -> Any:
+        if prepare is not None:
+            prepare(signature)
+        return load_or_compile(signature)
+
+    dispatcher.compile = prepare_and_compile
     return dispatcher
 
 

@@ -6,8 +6,9 @@ annotations give the signature for ahead-of-time compilation.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+import inspect
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, TypeVar, cast
 
@@ -28,17 +29,25 @@ __all__ = [
     "Index1",
     "Index2",
     "Kernel",
+    "Operand1",
+    "Operand2",
+    "Operand3",
+    "Pointer",
     "Real",
     "Real1",
     "Real2",
     "Real3",
     "Real4",
     "Real6",
+    "Strided3",
+    "Strided4",
     "exact_kernel",
     "flat_view",
     "float32_kernel",
+    "get_entry_point",
     "inline",
     "kernel",
+    "subroutine",
     "supports_dtypes",
 ]
 
@@ -59,12 +68,20 @@ Byte2 = np.ndarray[Any, np.dtype[Any]]
 Bool1 = np.ndarray[Any, np.dtype[Any]]
 Index1 = np.ndarray[Any, np.dtype[Any]]
 Index2 = np.ndarray[Any, np.dtype[Any]]
+Strided3 = np.ndarray[Any, np.dtype[Any]]  # any strides; call the kernel through `get_entry_point`
+Strided4 = np.ndarray[Any, np.dtype[Any]]
+# Subroutines also take raw pointers, and tuples of a pointer and one to three strides in elements.
+Pointer = Any
+Operand1 = tuple[Any, int]
+Operand2 = tuple[Any, int, int]
+Operand3 = tuple[Any, int, int, int]
 ELEMENT_TYPES = {"Double": "float64", "Byte": "uint8", "Bool": "bool", "Index": "int64"}
 
 # Allow reordering sums so that they vectorize, but preserve NaN and infinity.
 FAST_MATH = {"arcp", "contract", "nsz", "reassoc"}
 
 KERNELS: list[Kernel] = []  # the kernels of all modules imported so far
+_SUBROUTINES: dict[int, Kernel] = {}  # by the id of the intrinsic through which kernels call them
 
 
 @dataclass(frozen=True)
@@ -75,16 +92,26 @@ class Kernel:
     exact: bool
     dtypes: tuple[str, ...]
     cache: KernelCache | None = None
+    _entry_points: dict[str, Callable[..., Any]] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def __call__(self, *args: Any) -> Any:
         """Run the kernel, first loading or compiling its machine code if necessary."""
-        return self.compiled(*map(_as_writable, args))
+        return self.compiled(
+            *[_as_writable(arg) if isinstance(arg, np.ndarray) and not arg.flags.writeable else arg for arg in args]
+        )
 
     @cached_property
     def compiled(self) -> Any:
         """The numba dispatcher of this kernel."""
         fastmath = False if self.exact else FAST_MATH
-        return create_dispatcher(self.function, self.cache, nogil=True, error_model="numpy", fastmath=fastmath)
+        return create_dispatcher(
+            self.function,
+            self.cache,
+            prepare=self._link_subroutines,
+            nogil=True,
+            error_model="numpy",
+            fastmath=fastmath,
+        )
 
     def load_or_compile(self, dtype: str) -> None:
         """Load or compile the machine code for `dtype`. Do nothing if the kernel does not support that dtype."""
@@ -95,6 +122,38 @@ class Kernel:
         """Return the numba types of the kernel's arguments for `dtype`."""
         names = [text for name, text in self.function.__annotations__.items() if name != "return"]
         return tuple(_to_numba_type(text, dtype) for text in names)
+
+    def get_symbol_name(self, dtype: str) -> str:
+        """Return the linker symbol under which other kernels call this kernel's machine code for `dtype`."""
+        return f"{self.function.__module__}.{self.function.__qualname__}.{dtype}"
+
+    def _link_subroutines(self, signature: tuple[Any, ...]) -> None:
+        """Load the separately compiled functions that this kernel calls, and give their addresses to LLVM's linker."""
+        from llvmlite import binding
+
+        for callee in _find_called_subroutines(self.function):
+            dtype = _find_float_dtype(signature)
+            if callee.signature(dtype) not in callee.compiled.overloads:
+                callee.load_or_compile(dtype)
+            code = callee.compiled.overloads[callee.signature(dtype)]
+            address = code.library.get_pointer_to_function(code.fndesc.llvm_func_name)
+            binding.add_symbol(callee.get_symbol_name(dtype), address)
+
+
+def get_entry_point(function: Callable[..., Any], dtype: np.dtype[Any]) -> Callable[..., Any]:
+    """Return a kernel's machine code for its annotated signature, as a function that checks no argument types.
+
+    Args:
+        function: The kernel or subroutine. Its arrays may be read-only, and must match the annotations.
+        dtype: The dtype of the kernel's floating-point arguments.
+
+    Returns:
+        The compiled function.
+    """
+    wrapper = _SUBROUTINES.get(id(function)) or cast(Kernel, function)
+    if dtype.char not in wrapper._entry_points:
+        wrapper._entry_points[dtype.char] = wrapper.compiled.compile(wrapper.signature(dtype.name))
+    return wrapper._entry_points[dtype.char]
 
 
 def kernel(function: F) -> F:
@@ -133,6 +192,39 @@ def float32_kernel(function: F) -> F:
     return _register_kernel(function, dtypes=("float32",))
 
 
+def subroutine(function: F) -> F:
+    """Compile a large helper function once, instead of into every kernel that calls it.
+
+    Args:
+        function: A function annotated as for `kernel`, which returns nothing and allocates no arrays. Callers must
+            refer to it by a global name, and the dtype of their first argument must be the helper's dtype.
+
+    Returns:
+        A function that only kernels can call.
+    """
+    from numba import types
+    from numba.core import cgutils
+    from numba.extending import intrinsic
+
+    callee = cast(Kernel, _register_kernel(function))
+
+    def infer_types(typing_context: Any, *given: Any) -> Any:
+        def generate_call(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+            dtype = _find_float_dtype(given)
+            declared, values = callee.signature(dtype), cgutils.unpack_tuple(builder, args[0])
+            values = [context.cast(builder, *each) for each in zip(values, given, declared, strict=True)]
+            kind = context.call_conv.get_function_type(types.void, declared)
+            external = cgutils.get_or_insert_function(builder.module, kind, callee.get_symbol_name(dtype))
+            context.call_conv.call_function(builder, external, types.void, declared, values)
+            return context.get_dummy_value()
+
+        return types.void(types.StarArgTuple.from_types(given)), generate_call
+
+    operation = intrinsic(infer_types)
+    _SUBROUTINES[id(operation)] = callee
+    return cast(F, operation)
+
+
 def inline(function: F) -> F:
     """Compile a helper function into the kernels that call it.
 
@@ -142,9 +234,11 @@ def inline(function: F) -> F:
     Returns:
         A numba function that kernels can call.
     """
-    import numba
+    from numba.extending import register_jitable
 
-    return cast(F, numba.njit(fastmath=FAST_MATH, error_model="numpy")(function))
+    return cast(
+        F, register_jitable(fastmath=FAST_MATH, error_model="numpy", forceinline=True, no_cfunc_wrapper=True)(function)
+    )
 
 
 def supports_dtypes(*arrays: Array) -> bool:
@@ -172,6 +266,22 @@ def _register_kernel(function: F, exact: bool = False, dtypes: tuple[str, ...] =
     return cast(F, wrapper)
 
 
+def _find_called_subroutines(function: Callable[..., Any]) -> Iterator[Kernel]:
+    """Yield the `@subroutine` functions that a kernel calls, directly or through its inlined helpers."""
+    for name in function.__code__.co_names:
+        value = function.__globals__.get(name)
+        if id(value) in _SUBROUTINES:
+            yield _SUBROUTINES[id(value)]
+        elif inspect.isfunction(value) and value is not function:
+            yield from _find_called_subroutines(value)
+
+
+def _find_float_dtype(signature: tuple[Any, ...]) -> str:
+    """Return the dtype name of a signature's first argument: an array, a pointer, or a tuple that starts with one."""
+    first = signature[0]
+    return str(first[0].dtype if hasattr(first, "types") else first.dtype)
+
+
 def _to_numba_type(text: str, dtype: str) -> Any:
     import numba
 
@@ -179,15 +289,18 @@ def _to_numba_type(text: str, dtype: str) -> Any:
         return numba.int64
     if text == "Real":
         return getattr(numba, dtype)
+    if text.startswith(("Pointer", "Operand")):
+        from sparkdl.compiled.simd import PointerType
+
+        pointer = PointerType(getattr(numba, dtype))
+        return pointer if text == "Pointer" else numba.types.Tuple((pointer, *[numba.int64] * int(text[-1])))
     entry, axes = ELEMENT_TYPES.get(text[:-1], dtype), int(text[-1])
-    return numba.types.Array(numba.from_dtype(np.dtype(entry)), axes, "C")
+    return numba.types.Array(numba.from_dtype(np.dtype(entry)), axes, "A" if text.startswith("Strided") else "C")
 
 
-def _as_writable(arg: Any) -> Any:
+def _as_writable(array: Array) -> Array:
     """Return a writable view of a read-only array, so that numba does not compile a second signature for it."""
-    if isinstance(arg, np.ndarray) and not arg.flags.writeable:
-        return np.asarray(_WritableView(arg))
-    return arg
+    return np.asarray(_WritableView(array))
 
 
 def flat_view(array: Array) -> Array:

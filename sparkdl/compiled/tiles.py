@@ -1,4 +1,4 @@
-"""LLVM intrinsics for register-tiled matrix multiplication and block transposition.
+"""LLVM intrinsics for register-tiled matrix multiplication, block transposition and Winograd transforms.
 
 A tile keeps its accumulators in vector registers for the whole inner product. numba cannot express this, because it
 writes array elements back to memory after each innermost loop, so tiles are generated as LLVM IR. Each accumulator is a
@@ -7,22 +7,24 @@ writes array elements back to memory after each innermost loop, so tiles are gen
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Callable
 from typing import Any
 
-from sparkdl.compiled.fingerprint import cpu_features
+from sparkdl._typing import Array
+from sparkdl.compiled.emitter import BYTES, VectorEmitter, has_avx512
 
-__all__ = ["BYTES", "build_tile_intrinsic", "has_avx512", "make_block_copy"]
+__all__ = [
+    "BYTES",
+    "build_row_loop_intrinsic",
+    "build_tile_intrinsic",
+    "build_transform_intrinsic",
+    "has_avx512",
+    "make_block_copy",
+]
 
-BYTES = 64  # size of one vector
-
-
-@functools.cache
-def has_avx512() -> bool:
-    """Return whether numba targets AVX-512, which has 32 registers of 64 bytes."""
-    return "avx512f" in cpu_features()
+MIN_PREFETCHING_ROWS = 6  # lower tiles only handle leftover rows, so their code is kept small
+FMAS_PER_PREFETCH = 48  # fused multiply-adds that take about as long as reading one cache line from memory
 
 
 def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
@@ -34,8 +36,8 @@ def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise:
 
     for t < rows and f < min(width, lanes of the vectors), i < I and k < K. Terms are added in that order, with fused
     multiply-add where available, so results are bitwise independent of the tile size. The operands are the tuples
-    a = (A, a0, at, ai, ak), b = (B, b0, bi, bk), c = (C, c0, ct) and d = (D, d0, dt), which may equal c. All arrays are
-    1-D and share a dtype.
+    a = (A, a0, at, ai, ak), b = (B, b0, bi, bk), c = (C, c0, ct) and d = (D, d0, dt), which may equal c. A, B, C and D
+    are pointers or 1-D arrays of one dtype.
 
     Args:
         rows: Number of output rows.
@@ -43,18 +45,37 @@ def build_tile_intrinsic(rows: int, vectors: int, whole: bool = False, lanewise:
         whole: Assume that all lanes are used, which saves the mask register.
         lanewise: Multiply elementwise, reading A[a0 + t at + i ai + k ak + f].
     """
-    from numba import types
-    from numba.extending import intrinsic
 
-    def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, size: Any, width: Any) -> Any:
-        def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            _TileEmitter(context, builder, signature, rows, vectors, whole, lanewise).emit_tile(*args)
-            return context.get_dummy_value()
+    def emit_single_tile(emitter: VectorEmitter, *operands: Any) -> None:
+        _TileEmitter(emitter, rows, vectors, whole, lanewise).emit_tile(*operands)
 
-        return types.void(a, b, c, d, size, width), generate
+    return _create_intrinsic(emit_single_tile, operands=4)
 
-    operation: Callable[..., None] = intrinsic(infer_types)
-    return operation
+
+def build_row_loop_intrinsic(
+    heights: tuple[int, ...], vectors: int, whole: bool = False, lanewise: bool = False
+) -> Callable[..., None]:
+    """Build a numba intrinsic that computes a few columns of a matrix product for any number of rows.
+
+    The intrinsic is called as multiply(a, b, c, d, (I, K), rows, width), optionally followed by a queue of addresses to
+    prefetch. It covers the rows with register tiles of the given `heights`, in decreasing order, which must
+    leave no row over. The other arguments are those of `build_tile_intrinsic`.
+    """
+    from numba.core import cgutils
+
+    def emit_row_loops(
+        emitter: VectorEmitter, a: Any, b: Any, c: Any, d: Any, size: Any, rows: Any, width: Any, queue: Any = None
+    ) -> None:
+        builder, done = emitter.builder, emitter.index(0)
+        for height in heights:
+            stop = builder.sub(rows, builder.urem(builder.sub(rows, done), emitter.index(height)))
+            with cgutils.for_range_slice(builder, done, stop, emitter.index(height)) as (t, _):
+                left, out, addend = ([emitter.advance_pointer(x[0], t, x[2]), *x[1:]] for x in (a, c, d))
+                tile = _TileEmitter(emitter, height, vectors, whole, lanewise)
+                tile.emit_tile(left, b, out, addend, size, width, queue if height >= MIN_PREFETCHING_ROWS else None)
+            done = stop
+
+    return _create_intrinsic(emit_row_loops, operands=4)
 
 
 def make_block_copy(turned: bool) -> Callable[..., None]:
@@ -64,183 +85,177 @@ def make_block_copy(turned: bool) -> Callable[..., None]:
 
         B[b0 + k bk + i] = A[a0 + k ak + i], or if `turned` A[a0 + i ak + k]
 
-    a = (A, a0, ak), b = (B, b0, bk); both arrays are 1-D and share a dtype.
+    a = (A, a0, ak), b = (B, b0, bk); A and B are pointers or 1-D arrays of one dtype.
     """
+
+    def emit_block_copy(emitter: VectorEmitter, a: Any, b: Any) -> None:
+        source, target = emitter.advance_pointer(a[0], a[1]), emitter.advance_pointer(b[0], b[1])
+        rows = [emitter.load_vector(emitter.advance_pointer(source, k, a[2])) for k in range(emitter.lanes)]
+        for k, row in enumerate(_transpose_in_registers(emitter, rows) if turned else rows):
+            emitter.store_vector(emitter.advance_pointer(target, k, b[2]), row)
+
+    return _create_intrinsic(emit_block_copy, operands=2)
+
+
+def build_transform_intrinsic(matrix: Array) -> Callable[..., None]:
+    """Build a numba intrinsic that computes `matrix @ patch @ matrix.T + bias` for a small square patch of an image.
+
+    The intrinsic is called as transform(source, target, bias, channels), and processes one SIMD vector of channels, or
+    `channels` if that is less. `bias` is a SIMD vector. `source` and `target` are (pointer, row stride, column stride),
+    optionally followed by (row, column, height, width): the patch's position in its image, and the image's size. Pixels
+    outside the image are read as zero and are not written.
+
+    Args:
+        matrix: Constant coefficients. Their zeros cost nothing.
+    """
+    return _create_intrinsic(
+        lambda base, *args: _TransformEmitter(base.context, base.builder, base.dtype).emit_transform(matrix, *args),
+        operands=2,
+    )
+
+
+def _create_intrinsic(emit: Callable[..., None], operands: int) -> Callable[..., None]:
+    """Wrap an IR-emitting function as a numba intrinsic whose first `operands` arguments are (memory, integers...)."""
     from numba import types
     from numba.extending import intrinsic
 
-    def infer_types(context: Any, a: Any, b: Any) -> Any:
-        def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            _VectorEmitter(context, builder, signature).emit_block_copy(args[0], args[1], turned)
+    def infer_types(typing_context: Any, *kinds: Any) -> Any:
+        def generate_ir(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+            values = [builder.extract_value(args[0], i) for i in range(len(kinds))]
+            emitter = VectorEmitter(context, builder, kinds[0][0].dtype)
+            emit(emitter, *map(emitter.unpack_operand, kinds[:operands], values), *values[operands:])
             return context.get_dummy_value()
 
-        return types.void(a, b), generate
+        return types.void(types.StarArgTuple.from_types(kinds)), generate_ir
 
     operation: Callable[..., None] = intrinsic(infer_types)
     return operation
 
 
-class _VectorEmitter:
-    """Emit LLVM IR for vector loads, stores and shuffles of one dtype."""
+def _transpose_in_registers(emitter: VectorEmitter, rows: list[Any]) -> list[Any]:
+    """Transpose a square block of SIMD vectors by swapping off-diagonal sub-blocks of size 1, 2, 4 and so on."""
+    n, rows = emitter.lanes, list(rows)
+    for d in (1 << i for i in range(n.bit_length() - 1)):
+        upper = [n + lane - d if lane & d else lane for lane in range(n)]
+        lower = [n + lane if lane & d else lane + d for lane in range(n)]
+        for i in range(n):
+            if not i & d:
+                pair = rows[i], rows[i + d]
+                rows[i], rows[i + d] = (emitter.shuffle_vectors(*pair, order) for order in (upper, lower))
+    return rows
 
-    def __init__(self, context: Any, builder: Any, signature: Any) -> None:
-        from llvmlite import ir
 
-        self.ir, self.context, self.builder, self.signature = ir, context, builder, signature
-        dtype = signature.args[0][0].dtype
-        self.bytes = dtype.bitwidth // 8
-        self.lanes = BYTES // self.bytes
-        self.number, self.index = context.get_value_type(dtype), ir.IntType(64)
-        self.vector, self.mask = (ir.VectorType(kind, self.lanes) for kind in (self.number, ir.IntType(1)))
-        self.zero = ir.Constant(self.vector, [0.0] * self.lanes)
+class _TransformEmitter(VectorEmitter):
+    """Emits the LLVM IR of a Winograd transform, which multiplies an image patch by a constant matrix on both sides."""
 
-    def emit_block_copy(self, a: Any, b: Any, turned: bool) -> None:
-        """Emit a copy of a square block from `a` to `b`, optionally transposed."""
-        (pa, a0, ak), (pb, b0, bk) = map(self._unpack_operand, range(2), (a, b))
-        rows = [
-            self._load_vector(pa, self._emit_element_offset(a0, (self.index(k), ak)), None) for k in range(self.lanes)
+    def emit_transform(self, matrix: Array, source: list[Any], target: list[Any], bias: Any, channels: Any) -> None:
+        """Emit `target = matrix @ source @ matrix.T + bias`, where each entry is a SIMD vector of channels."""
+        from numba.core import cgutils
+
+        zeros = cgutils.alloca_once_value(self.builder, self.zero)
+        discarded = cgutils.alloca_once(self.builder, self.vector)
+        inputs, columns = range(matrix.shape[1]), []
+        for j in inputs:
+            column = [self.load_vector(self._locate_pixel(source, i, j, zeros), channels) for i in inputs]
+            columns.append([self._emit_weighted_sum(weights, column) for weights in matrix])
+        for i, row in enumerate(zip(*columns, strict=True)):
+            for j, weights in enumerate(matrix):
+                total = self.builder.fadd(self._emit_weighted_sum(weights, list(row)), bias, flags=("nsz",))
+                self.store_vector(self._locate_pixel(target, i, j, discarded), total, channels)
+
+    def _locate_pixel(self, patch: list[Any], i: int, j: int, outside: Any) -> Any:
+        """Emit a pointer to pixel (i, j) of an image patch, or to `outside` if the pixel is beyond the image's edge."""
+        builder, (start, row_stride, column_stride, *bounds) = self.builder, patch
+        pixel = self.advance_pointer(self.advance_pointer(start, i, row_stride), j, column_stride)
+        if not bounds:
+            return pixel
+        inside = [
+            builder.icmp_unsigned("<", builder.add(bounds[a], self.index(k)), bounds[a + 2])
+            for a, k in enumerate((i, j))
         ]
-        for k, row in enumerate(self._transpose(rows) if turned else rows):
-            self._store_vector(row, pb, self._emit_element_offset(b0, (self.index(k), bk)), None)
+        return builder.select(builder.and_(*inside), pixel, builder.bitcast(outside, pixel.type))
 
-    def _transpose(self, rows: list[Any]) -> list[Any]:
-        """Transpose a block in registers by swapping off-diagonal sub-blocks of size 1, 2, 4 and so on."""
-        n, rows = self.lanes, list(rows)
-        for d in (1 << i for i in range(n.bit_length() - 1)):
-            upper = self._build_shuffle_mask([n + lane - d if lane & d else lane for lane in range(n)])
-            lower = self._build_shuffle_mask([n + lane if lane & d else lane + d for lane in range(n)])
-            for i in range(n):
-                if not i & d:
-                    pair = rows[i], rows[i + d]
-                    rows[i], rows[i + d] = (self.builder.shuffle_vector(*pair, order) for order in (upper, lower))
-        return rows
-
-    def _build_shuffle_mask(self, lanes: list[int]) -> Any:
-        return self.ir.Constant(self.ir.VectorType(self.ir.IntType(32), len(lanes)), lanes)
-
-    def _unpack_operand(self, place: int, value: Any) -> list[Any]:
-        """Unpack an operand tuple into the array's data pointer, offset and strides."""
-        from numba.core import cgutils
-
-        array, *steps = cgutils.unpack_tuple(self.builder, value)
-        kind = self.signature.args[place][0]
-        return [self.context.make_array(kind)(self.context, self.builder, array).data, *steps]
-
-    def _emit_element_offset(self, start: Any, step: tuple[Any, Any]) -> Any:
-        return self.builder.add(start, self.builder.mul(*step))
-
-    def _load_vector(self, memory: Any, place: Any, mask: Any) -> Any:
-        if mask is None:
-            return self.builder.load(self._emit_vector_pointer(memory, place), align=self.bytes)
-        kinds = [self.vector.as_pointer(), self.ir.IntType(32), self.mask, self.vector]
-        call = self._declare_masked_intrinsic("load", self.vector, kinds)
-        return self.builder.call(
-            call, [self._emit_vector_pointer(memory, place), self.ir.IntType(32)(self.bytes), mask, self.zero]
-        )
-
-    def _store_vector(self, value: Any, memory: Any, place: Any, mask: Any) -> None:
-        if mask is None:
-            self.builder.store(value, self._emit_vector_pointer(memory, place), align=self.bytes)
-            return
-        kinds = [self.vector, self.vector.as_pointer(), self.ir.IntType(32), self.mask]
-        call = self._declare_masked_intrinsic("store", self.ir.VoidType(), kinds)
-        self.builder.call(
-            call, [value, self._emit_vector_pointer(memory, place), self.ir.IntType(32)(self.bytes), mask]
-        )
-
-    def _prefetch(self, memory: Any, place: Any) -> None:
-        """Prefetch the address that the result will be written to."""
-        from numba.core import cgutils
-
-        byte, number = self.ir.IntType(8).as_pointer(), self.ir.IntType(32)
-        kind = self.ir.FunctionType(self.ir.VoidType(), [byte, number, number, number])
-        function = cgutils.get_or_insert_function(self.builder.module, kind, "llvm.prefetch.p0")
-        where = self.builder.bitcast(self.builder.gep(memory, [place]), byte)
-        self.builder.call(function, [where, number(1), number(3), number(1)])  # for writing, all levels, data cache
-
-    def _declare_masked_intrinsic(self, what: str, result: Any, kinds: list[Any]) -> Any:
-        from numba.core import cgutils
-
-        name = f"llvm.masked.{what}.v{self.lanes}f{8 * self.bytes}.p0"
-        return cgutils.get_or_insert_function(self.builder.module, self.ir.FunctionType(result, kinds), name)
-
-    def _emit_vector_pointer(self, memory: Any, place: Any) -> Any:
-        return self.builder.bitcast(self.builder.gep(memory, [place]), self.vector.as_pointer())
+    def _emit_weighted_sum(self, weights: Array, vectors: list[Any]) -> Any:
+        terms = [(weight, vector) for weight, vector in zip(weights, vectors, strict=True) if weight]
+        (weight, first), *rest = sorted(terms, key=lambda term: term[0] != 1)  # starting at a 1 saves a multiplication
+        total = self.builder.fmul(self.make_constant_vector(weight), first)
+        for weight, vector in rest:
+            total = self.multiply_add(self.make_constant_vector(weight), vector, total)
+        return total
 
 
-class _TileEmitter(_VectorEmitter):
+class _TileEmitter(VectorEmitter):
     """Emits LLVM IR that computes one tile, a small block of the output, of a matrix product.
 
     In the methods, `t` indexes the tile's rows and `q` the SIMD vectors within a row.
     """
 
-    def __init__(
-        self, context: Any, builder: Any, signature: Any, rows: int, vectors: int, whole: bool, lanewise: bool
-    ) -> None:
-        super().__init__(context, builder, signature)
-        self.places = list(itertools.product(range(rows), range(vectors)))
-        self.rows, self.vectors, self.whole, self.lanewise = rows, vectors, whole, lanewise
-
-    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, size: Any, width: Any) -> None:
-        """Emit code that zeroes the accumulators, runs the multiply-add loops and stores the results."""
+    def __init__(self, base: VectorEmitter, rows: int, vectors: int, whole: bool, lanewise: bool) -> None:
         from numba.core import cgutils
 
-        (pa, a0, at, ai, ak), (pb, b0, bi, bk), (pc, c0, ct), (pd, d0, dt) = map(
-            self._unpack_operand, range(4), (a, b, c, d)
-        )
-        (count_i, count_k), builder = cgutils.unpack_tuple(self.builder, size), self.builder
-        masks = [None if self.whole else self._build_lane_mask(width, q) for q in range(self.vectors)]
-        sums = {place: cgutils.alloca_once(builder, self.vector) for place in self.places}
-        for (t, q), place in sums.items():
-            builder.store(self.zero, place)
-            self._prefetch(pc, self._emit_vector_offset(self._emit_element_offset(c0, (self.index(t), ct)), q))
+        super().__init__(base.context, base.builder, base.dtype)
+        self.rows, self.vectors, self.whole, self.lanewise = rows, vectors, whole, lanewise
+        positions = itertools.product(range(rows), range(vectors))
+        self.sums = {position: cgutils.alloca_once_value(self.builder, self.zero) for position in positions}
+        self.counts: list[Any] = [None] * vectors  # the number of columns in use, for each SIMD vector of a row
+
+    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, size: Any, width: Any, queue: Any = None) -> None:
+        """Emit the multiply-add loops of one output block of `c = a @ b + d`, and the stores of the results."""
+        from numba.core import cgutils
+
+        (pa, a0, at, ai, ak), (pb, b0, bi, bk), advance, builder = a, b, self.advance_pointer, self.builder
+        count_i, count_k = cgutils.unpack_tuple(builder, size)
+        if not self.whole:
+            self.counts = [builder.sub(width, self.index(q * self.lanes)) for q in range(self.vectors)]
+        for t, q in self.sums:
+            self.prefetch(self._locate_output_vector(c, t, q))
         with cgutils.for_range(builder, count_i) as i:
-            first, second = self._emit_element_offset(a0, (i.index, ai)), self._emit_element_offset(b0, (i.index, bi))
-            lines = [builder.gep(pa, [self._emit_element_offset(first, (self.index(t), at))]) for t in range(self.rows)]
-            with cgutils.for_range(builder, count_k) as k:
-                here = self._emit_element_offset(second, (k.index, bk))
-                factors = [
-                    self._load_vector(pb, self._emit_vector_offset(here, q), masks[q]) for q in range(self.vectors)
-                ]
-                for t, line in enumerate(lines):
-                    others = self._load_left_operands(line, builder.mul(k.index, ak), masks)
-                    for q, (other, factor) in enumerate(zip(others, factors, strict=True)):
-                        self._add_product(sums[t, q], other, factor)
-        for (t, q), place in sums.items():
-            row, addend = (
-                self._emit_element_offset(c0, (self.index(t), ct)),
-                self._emit_element_offset(d0, (self.index(t), dt)),
-            )
-            total = builder.fadd(
-                builder.load(place), self._load_vector(pd, self._emit_vector_offset(addend, q), masks[q])
-            )
-            self._store_vector(total, pc, self._emit_vector_offset(row, q), masks[q])
+            left = [advance(advance(advance(pa, a0), i.index, ai), t, at) for t in range(self.rows)]
+            right = advance(advance(pb, b0), i.index, bi)
 
-    def _load_left_operands(self, line: Any, step: Any, masks: list[Any]) -> list[Any]:
-        """Emit loads of the left matrix's values for one output row.
+            def emit_kth_term(k: Any) -> None:
+                self._accumulate_outer_product([advance(row, k, ak) for row in left], advance(right, k, bk))
 
-        An element-wise product loads one SIMD vector per accumulator. A matrix product broadcasts a single scalar.
+            done = None if queue is None else self._emit_prefetching_loop(emit_kth_term, count_k, queue)
+            with cgutils.for_range(builder, count_k, start=done) as k:
+                emit_kth_term(k.index)
+        for (t, q), accumulator in self.sums.items():
+            addend = self.load_vector(self._locate_output_vector(d, t, q), self.counts[q])
+            total = builder.fadd(builder.load(accumulator), addend)
+            self.store_vector(self._locate_output_vector(c, t, q), total, self.counts[q])
+
+    def _emit_prefetching_loop(self, emit_term: Callable[[Any], None], terms: Any, queue: Any) -> Any:
+        """Emit a loop that adds terms of an inner product while it prefetches queued addresses at a steady rate.
+
+        The loop ends when the terms or the addresses run out. Return the number of terms that it added.
         """
-        if self.lanewise:
-            return [self._load_vector(line, self._emit_vector_offset(step, q), mask) for q, mask in enumerate(masks)]
-        return [self._broadcast_scalar(self.builder.load(self.builder.gep(line, [step])), self.vector)] * self.vectors
+        from numba.core import cgutils
 
-    def _emit_vector_offset(self, start: Any, q: int) -> Any:
-        return self.builder.add(start, self.index(q * self.lanes))
+        builder, unroll = self.builder, min(4, FMAS_PER_PREFETCH // len(self.sums))
+        head, tail = builder.load(queue), builder.load(self.advance_pointer(queue, 1))
+        pending, rounds = builder.sub(tail, head), builder.udiv(terms, self.index(unroll))
+        rounds = builder.select(builder.icmp_signed("<", pending, rounds), pending, rounds)
+        builder.store(builder.add(head, rounds), queue)
+        with cgutils.for_range(builder, rounds) as loop:
+            address = builder.load(self.advance_pointer(queue, builder.add(head, loop.index)))
+            self.prefetch(builder.inttoptr(address, self.number.as_pointer()), cache_level=2)
+            for k in range(unroll):
+                emit_term(builder.add(builder.mul(loop.index, self.index(unroll)), self.index(k)))
+        return builder.mul(rounds, self.index(unroll))
 
-    def _build_lane_mask(self, width: Any, q: int) -> Any:
-        """Build the SIMD mask for a row's q-th vector, which disables the columns at or beyond `width`."""
-        indices = self.ir.VectorType(self.index, self.lanes)
-        lanes = self.ir.Constant(indices, [q * self.lanes + lane for lane in range(self.lanes)])
-        return self.builder.icmp_signed("<", lanes, self._broadcast_scalar(width, indices))
+    def _accumulate_outer_product(self, left_rows: list[Any], right_row: Any) -> None:
+        builder, factors = self.builder, self._load_row_vectors(right_row)
+        for t, pointer in enumerate(left_rows):
+            if self.lanewise:
+                others = self._load_row_vectors(pointer)
+            else:
+                others = [self.broadcast_scalar(builder.load(pointer))] * self.vectors
+            for q, (other, factor) in enumerate(zip(others, factors, strict=True)):
+                builder.store(self.multiply_add(other, factor, builder.load(self.sums[t, q])), self.sums[t, q])
 
-    def _broadcast_scalar(self, value: Any, kind: Any) -> Any:
-        """Broadcast a scalar to all lanes of a vector."""
-        unset, first = self.ir.Constant(kind, self.ir.Undefined), self.ir.IntType(32)(0)
-        return self.builder.shuffle_vector(
-            self.builder.insert_element(unset, value, first), unset, self._build_shuffle_mask([0] * self.lanes)
-        )
+    def _load_row_vectors(self, row: Any) -> list[Any]:
+        return [self.load_vector(self.advance_pointer(row, q, self.lanes), n) for q, n in enumerate(self.counts)]
 
-    def _add_product(self, place: Any, other: Any, factor: Any) -> None:
-        product = self.builder.fmul(other, factor, flags=("contract",))
-        self.builder.store(self.builder.fadd(self.builder.load(place), product, flags=("contract",)), place)
+    def _locate_output_vector(self, operand: list[Any], t: int, q: int) -> Any:
+        (memory, offset, stride), advance = operand, self.advance_pointer
+        return advance(advance(advance(memory, offset), t, stride), q, self.lanes)

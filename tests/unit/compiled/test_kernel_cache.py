@@ -150,9 +150,9 @@ def test_key_depends_on_cpu_and_compiler_but_not_os_release(
         ("gelu", "ops.fast.gelu", b"ONE - tail", b"ONE + tail", True),
         ("gelu", "ops.gelu", b", 0.044715", b", 0.05", True),
         ("activation", "ops.fast.elementary", b"88.02", b"88.0", True),
-        ("direct", "compiled.tiles", b"BYTES = 64", b"BYTES = 32", True),
+        ("direct", "compiled.emitter", b"BYTES = 64", b"BYTES = 32", True),
         ("dropout", "compiled.kernels", b'"nsz", ', b"", True),
-        ("dropout", "compiled.tiles", b"BYTES = 64", b"BYTES = 32", False),
+        ("dropout", "compiled.emitter", b"BYTES = 64", b"BYTES = 32", False),
     ],
 )
 def test_key_tracks_code_and_its_dependencies_but_not_prose(
