@@ -26,6 +26,7 @@ __all__ = [
     "add_product_to_gradient",
     "create_lazily_zeroed_gradients",
     "get_accumulator",
+    "get_unwritten_array",
     "needs_gradient",
     "zero_untouched_gradients",
 ]
@@ -147,6 +148,14 @@ def add_gradient(into: Any, value: Array) -> None:
         np.copyto(into.get_array_to_overwrite(), value)
     else:
         _get_gradient_array(into)[...] += value
+
+
+def get_unwritten_array(accumulator: Any) -> Array | None:
+    """Return a gradient accumulator's array if no gradient has been added to it yet, or else None.
+
+    A layer can compute its gradient directly into this array. Passing the array to `add_gradient` then copies nothing.
+    """
+    return accumulator.array if isinstance(accumulator, LazyAccumulator) and accumulator.empty else None
 
 
 def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:

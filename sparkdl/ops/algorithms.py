@@ -1,7 +1,7 @@
 """Selection of the convolution algorithm for a layer.
 
-All algorithms agree up to rounding: `im2row` and `fft` (general), `direct` (no groups), and `winograd2` and `winograd4`
-(3x3 at stride 1).
+All algorithms agree up to rounding: `im2row` and `fft` (general), `direct` and `unpadded` (no groups), and `winograd2`
+and `winograd4` (3x3 at stride 1).
 
 The default, "rule", is a cost heuristic that depends only on the shapes, the CPU type and whether kernels are compiled,
 so runs are bitwise reproducible. "tuned" benchmarks the candidates once per shape and process, and is not reproducible.
@@ -27,7 +27,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled import enabled
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
-from sparkdl.ops import conv, direct, fft, winograd
+from sparkdl.ops import conv, direct, fft, small_images, winograd
 from sparkdl.ops.window import Pair, Window
 
 __all__ = [
@@ -47,9 +47,10 @@ SLOW_FACTOR = 2.0
 LARGE_KERNEL = 100  # FFT is faster from this many filter taps
 MIN_WINOGRAD_CHANNELS = 16  # with fewer channels, Winograd's transforms cost more than they save
 MAX_DIRECT_WEIGHTS = 160_000  # the filters must fit the L2 cache for the compiled `direct` kernel
+MAX_UNPADDED_PIXELS, MIN_UNPADDED_CHANNELS = 16, 128  # beyond these limits, `unpadded` copies more than it saves
 LANES = 16  # the compiled `direct` kernel rounds the filter count up to a multiple of this
-TRANSFORM_COST = {2: 24, 4: 50}  # cost of Winograd-transforming one element, in multiply-adds, by tile size
-TRANSFORM_COST_AVX2 = {2: 19, 4: 29}  # without AVX-512, multiply-adds are relatively more expensive
+TRANSFORM_COST = {2: 16, 4: 18}  # cost of Winograd-transforming one element, in multiply-adds, by tile size
+TRANSFORM_COST_AVX2 = {2: 14, 4: 16}  # without AVX-512, multiply-adds are relatively more expensive
 TRANSFORM_COST_NUMPY = 60
 GATHER_COST, GATHER_COST_NUMPY = 16.0, 4.0  # cost of gathering one element for im2row, in multiply-adds
 
@@ -73,12 +74,13 @@ class ConvAlgorithm(NamedTuple):
     """The forward and gradient functions of one convolution algorithm.
 
     `applies(window, groups)` checks whether a convolution is supported. `coarse` marks algorithms with larger rounding
-    errors than direct summation.
+    errors than direct summation. `grad_weights(x, dy, window, groups, buffer=None)` may return its result in `buffer`,
+    a contiguous array with the shape of the filters.
     """
 
     applies: Callable[[Window, int], bool]
     forward: Callable[[Array, Array, Window, int, Array | None], Array]
-    grad_weights: Callable[[Array, Array, Window, int], Array]
+    grad_weights: Callable[..., Array]
     grad_data: Callable[[Array, Array, Pair, Window, int], Array]
     coarse: bool = False
 
@@ -87,7 +89,7 @@ def _build_winograd_algorithm(m: int, coarse: bool) -> ConvAlgorithm:
     return ConvAlgorithm(
         winograd.supports_convolution,
         lambda x, W, win, groups, b: winograd.winograd(x, W, win, b, m),
-        lambda x, dy, win, groups: winograd.winograd_grad_weights(x, dy, win, m),
+        lambda x, dy, win, groups, buffer=None: winograd.winograd_grad_weights(x, dy, win, m, buffer=buffer),
         lambda dy, W, size, win, groups: winograd.winograd_grad_data(dy, W, size, win, m),
         coarse,
     )
@@ -98,12 +100,24 @@ ALGORITHMS = {
     "direct": ConvAlgorithm(
         direct.supports_convolution,
         lambda x, W, win, groups, b: direct.direct(x, W, win, b),
-        lambda x, dy, win, groups: direct.direct_grad_weights(x, dy, win),
+        lambda x, dy, win, groups, buffer=None: direct.direct_grad_weights(x, dy, win),
         lambda dy, W, size, win, groups: direct.direct_grad_data(dy, W, size, win),
     ),
-    "fft": ConvAlgorithm(fft.supports_convolution, fft.fft, fft.fft_grad_weights, fft.fft_grad_data, coarse=True),
+    "fft": ConvAlgorithm(
+        fft.supports_convolution,
+        fft.fft,
+        lambda x, dy, win, groups, buffer=None: fft.fft_grad_weights(x, dy, win, groups),
+        fft.fft_grad_data,
+        coarse=True,
+    ),
     "winograd2": _build_winograd_algorithm(2, coarse=False),
     "winograd4": _build_winograd_algorithm(4, coarse=True),
+    "unpadded": ConvAlgorithm(
+        direct.supports_convolution,
+        lambda x, W, win, groups, b: small_images.convolve_unpadded(x, W, win, b),
+        lambda x, dy, win, groups, buffer=None: small_images.unpadded_grad_weights(x, dy, win, buffer),
+        lambda dy, W, size, win, groups: small_images.unpadded_grad_data(dy, W, size, win),
+    ),
 }
 ALGORITHM_CHOICES = ("auto", "rule", "tuned", *ALGORITHMS)
 
@@ -192,6 +206,10 @@ def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: boo
         and problem.output_pixel_count > 0
     ):
         work |= {f"winograd{m}": _estimate_winograd_cost(problem, m, compiled) for m in (2, 4) if m == 2 or not strict}
+    pixels = math.prod(win.out_size((problem.x[1], problem.x[2])))
+    if problem.groups == 1 and 0 < pixels <= MAX_UNPADDED_PIXELS and min(c, f) >= MIN_UNPADDED_CHANNELS:
+        products = small_images.count_unpadded_products((problem.x[1], problem.x[2]), win)
+        work["unpadded"] = products / pixels * (c * f + 2 * GATHER_COST * (c + f))
     return min(work, key=lambda name: work[name])
 
 

@@ -24,6 +24,7 @@ __all__ = ["attention", "attention_grad", "scores_grad", "to_probabilities"]
 BLOCK_ELEMENTS = 1 << 16  # scores in one block
 
 
+@dispatch_to("sparkdl.ops.fast.attention")
 def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array) -> Array:
     """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d).
 
@@ -43,6 +44,7 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
     return P
 
 
+@dispatch_to("sparkdl.ops.fast.attention")
 def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array) -> None:
     """Write the gradients of q, k, v into dq, dk, dv, in place.
 

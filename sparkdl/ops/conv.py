@@ -26,6 +26,7 @@ from sparkdl.compiled.blas import is_batch_invariant
 from sparkdl.ops.depthwise import depthwise, depthwise_grad_data, depthwise_grad_weights
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.phases import StridePhase, list_stride_phases
+from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import (
     Block,
     Pair,
@@ -41,6 +42,7 @@ __all__ = ["conv2d", "conv2d_grad_data", "conv2d_grad_weights", "gather_rows", "
 BLOCK_ELEMENTS = 1 << 20  # target size of one block's im2row matrix
 BLOCK_PIXELS = (512, 8192)  # limits on pixels per block: fewer slow the BLAS down, more overflow the cache
 SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one filter tap at a time
+POINTWISE = Window((1, 1))  # without stride or padding, a 1x1 convolution is a plain matrix product
 DEPTHWISE_CHANNELS = 16  # from this many channels, the depthwise kernel beats one matrix product per channel
 
 
@@ -53,7 +55,9 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
         if b is not None:
             y += b
         return y
-    y = np.empty((len(x), *win.out_size((x.shape[1], x.shape[2])), W.shape[3]), W.dtype)
+    if win == POINTWISE and groups == 1 and x.dtype == W.dtype:
+        return matmul(x.reshape(-1, x.shape[3]), W[0, 0], bias=b).reshape(*x.shape[:3], W.shape[3])
+    y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), W.shape[3]), W.dtype)
     filters = _split_channel_groups(W, groups)
     for block, rows in _iter_im2row_matrices(x, y.shape, win, groups):
         out = y[block]
@@ -63,15 +67,21 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
     return y
 
 
-def conv2d_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1) -> Array:
-    """Compute the filter gradient dW (kh, kw, C/groups, F) from x (N, H, W, C) and dy (N, OH, OW, F)."""
-    dW = np.zeros((*win.kernel, x.shape[3] // groups, dy.shape[3]), dy.dtype)
+def conv2d_grad_weights(x: Array, dy: Array, win: Window, groups: int = 1, *, buffer: Array | None = None) -> Array:
+    """Compute the filter gradient (kh, kw, C/groups, F) from x (N, H, W, C) and dy (N, OH, OW, F).
+
+    If a contiguous `buffer` of the filters' shape is given, the gradient is written to it.
+    """
+    dW = allocate_aligned((*win.kernel, x.shape[3] // groups, dy.shape[3]), dy.dtype) if buffer is None else buffer
+    if not dy.size:
+        dW[...] = 0
     if _is_depthwise(dW.shape, groups):
         dW[:, :, 0] = depthwise_grad_weights(x, dy, win)
         return dW
     grouped = _split_channel_groups(dW, groups)
-    for block, rows in _iter_im2row_matrices(x, dy.shape, win, groups):
-        add_matmul(rows.transpose(0, 2, 1), _split_channel_groups(dy[block], groups), grouped)
+    for i, (block, rows) in enumerate(_iter_im2row_matrices(x, dy.shape, win, groups)):
+        multiply = add_matmul if i else matmul
+        multiply(rows.transpose(0, 2, 1), _split_channel_groups(dy[block], groups), grouped)
     return dW
 
 
@@ -84,6 +94,8 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
     """
     if _is_depthwise(W.shape, groups):
         return depthwise_grad_data(dy, W[:, :, 0], size, win)
+    if win == POINTWISE and groups == 1:
+        return conv2d(dy, W.transpose(0, 1, 3, 2), win)
     if enabled(W.dtype) and groups == 1 and _is_scatter_add_cheaper(dy.shape, W.shape, size, win):
         return _compute_input_grad_by_scatter_add(dy, W, size, win)
     rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
@@ -105,9 +117,9 @@ def _is_scatter_add_cheaper(out: Shape, filters: Shape, size: Pair, win: Window)
 
 def _compute_input_grad_by_scatter_add(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     kh, kw, c, f = W.shape
-    dx = np.empty((len(dy), *size, c), W.dtype)
+    dx = allocate_aligned((len(dy), *size, c), W.dtype)
     pixels = dy.shape[1] * dy.shape[2]
-    step = max(1, BLOCK_ELEMENTS // (pixels * kh * kw * c))
+    step = max(1, min(BLOCK_ELEMENTS // (kh * kw * c), 2 * BLOCK_PIXELS[0]) // pixels)
     filters = W.reshape(kh * kw * c, f).T
     for start in range(0, len(dy), step):
         part = dx[start : start + step]

@@ -22,12 +22,13 @@ from sparkdl._typing import Array, Shape
 from sparkdl.compiled import dispatch_to, enabled
 from sparkdl.ops.conv import conv2d_grad_data
 from sparkdl.ops.phases import list_stride_phases
+from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Block, Pair, Window, extract_padded_patch, iter_output_blocks
 
 __all__ = ["correlate", "direct", "direct_grad_data", "direct_grad_weights", "supports_convolution"]
 
 BLOCK_ELEMENTS = 1 << 16  # padded input elements per block
-MIN_CHANNELS, MIN_CHANNELS_STRIDED = 8, 64  # with fewer input channels, row2im computes dx faster
+MIN_CHANNELS, MIN_CHANNELS_STRIDED = 8, 16  # with fewer input channels, row2im computes dx faster
 
 
 def supports_convolution(win: Window, groups: int) -> bool:
@@ -38,7 +39,7 @@ def supports_convolution(win: Window, groups: int) -> bool:
 def direct(x: Array, W: Array, win: Window, b: Array | None = None) -> Array:
     """Convolve directly: x (N, H, W, C), W (kh, kw, C, F), b (F,) or None -> y (N, OH, OW, F) in the dtype of W."""
     size = win.out_size((x.shape[1], x.shape[2]))
-    y = np.empty((len(x), *size, W.shape[3]), W.dtype)
+    y = allocate_aligned((len(x), *size, W.shape[3]), W.dtype)
     return correlate(x, W, win, b, y, (0, 0), (1, 1), size)
 
 
@@ -52,7 +53,7 @@ def direct_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
         return conv2d_grad_data(dy, W, size, win)
     fully_covered = all(k >= s for k, s in zip(win.kernel, win.stride, strict=True)) and max(win.dilation) == 1
     shape = (len(dy), *size, W.shape[2])
-    dx = np.empty(shape, W.dtype) if fully_covered else np.zeros(shape, W.dtype)
+    dx = allocate_aligned(shape, W.dtype) if fully_covered else np.zeros(shape, W.dtype)
     rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
     for r in rows:
         for c in cols:

@@ -15,6 +15,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.matmul import add_matmul, matmul
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = [
     "gru",
@@ -60,6 +61,7 @@ def rnn_grad(h: Array, U: Array, dy: Array, dh: Array, keep: Array | None) -> tu
     return dG, dh
 
 
+@dispatch_to("sparkdl.ops.fast.recurrent")
 def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> tuple[Array, Array, Array]:
     """Run an LSTM. Return h and c (T + 1, N, H) and tanh(c_t) (T, N, H), and overwrite G with the gates.
 
@@ -68,8 +70,8 @@ def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> tuple[
 
     On entry, G holds the input projections x_t W + b of all T steps. U holds the recurrent weights.
     """
-    h, c, squashed = _allocate_states(G, h0), _allocate_states(G, c0), np.empty((len(G), *h0.shape), h0.dtype)
-    a = np.empty((len(h0), U.shape[1]), h0.dtype)
+    h, c, squashed = _allocate_states(G, h0), _allocate_states(G, c0), allocate_aligned((len(G), *h0.shape), h0.dtype)
+    a = allocate_aligned((len(h0), U.shape[1]), h0.dtype)
     for t in range(len(G)):
         matmul(h[t], U, a)
         lstm_step(G[t], a, c[t], c[t + 1], squashed[t], h[t + 1])
@@ -96,6 +98,7 @@ def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Ar
     np.multiply(o, squashed, out=h)
 
 
+@dispatch_to("sparkdl.ops.fast.recurrent")
 def lstm_grad(
     gates: Array, U: Array, c: Array, squashed: Array, dy: Array, dh: Array, dc: Array, keep: Array | None
 ) -> tuple[Array, Array, Array]:
@@ -144,8 +147,8 @@ def gru(G: Array, U: Array, b: Array | None, h0: Array, keep: Array | None) -> t
     On entry, G holds the input projections x_t W + b of all T steps. U holds the recurrent weights.
     """
     units = h0.shape[1]
-    h, q = _allocate_states(G, h0), np.empty((len(G), *h0.shape), h0.dtype)
-    a, bias = np.empty((len(h0), 3 * units), h0.dtype), np.zeros(units, h0.dtype) if b is None else b
+    h, q = _allocate_states(G, h0), allocate_aligned((len(G), *h0.shape), h0.dtype)
+    a, bias = allocate_aligned((len(h0), 3 * units), h0.dtype), np.zeros(units, h0.dtype) if b is None else b
     for t in range(len(G)):
         matmul(h[t], U, a)
         gru_step(G[t], a, bias, h[t], q[t], h[t + 1])
@@ -182,7 +185,7 @@ def gru_grad(
     """
     units = dh.shape[1]
     dG, dq = np.empty(gates.shape, gates.dtype), np.empty(q.shape, q.dtype)
-    dh, d, U_transposed = dh.copy(), np.empty((len(dh), 3 * units), dh.dtype), np.ascontiguousarray(U.T)
+    dh, d, U_transposed = dh.copy(), allocate_aligned((len(dh), 3 * units), dh.dtype), np.ascontiguousarray(U.T)
     for t in reversed(range(len(dG))):
         dh += dy[t]
         carried = _remove_grad_of_masked_samples(keep, t, dh)
@@ -220,7 +223,7 @@ def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Ar
 
 
 def _allocate_states(G: Array, first: Array) -> Array:
-    states = np.empty((len(G) + 1, *first.shape), first.dtype)
+    states = allocate_aligned((len(G) + 1, *first.shape), first.dtype)
     states[0] = first
     return states
 

@@ -1,25 +1,41 @@
-"""Thread-local scratch buffers that kernels reuse between calls."""
+"""Allocation for kernels: arrays aligned to cache lines, and thread-local scratch buffers."""
 
 from __future__ import annotations
 
+import ctypes
 import math
 import threading
-from typing import Any
 
 import numpy as np
 from numpy.typing import DTypeLike
 
-__all__ = ["get_scratch_buffer"]
+from sparkdl._typing import Array
+from sparkdl.compiled.emitter import BYTES
+
+__all__ = ["allocate_aligned", "get_scratch_buffer"]
+
+MIN_ALIGNED_ELEMENTS = 8192  # for smaller arrays, aligning takes longer than it saves
 
 _buffers = threading.local()
 
 
-def get_scratch_buffer(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> np.ndarray[Any, np.dtype[Any]]:
+def allocate_aligned(shape: tuple[int, ...], dtype: DTypeLike) -> Array:
+    """Return an uninitialized array that starts on a cache line, unless the array is small.
+
+    NumPy aligns to 16 bytes only, so every 64-byte SIMD load or store would touch two cache lines.
+    """
+    size = math.prod(shape)
+    if size < MIN_ALIGNED_ELEMENTS:
+        return np.empty(shape, dtype)
+    memory = np.empty(size + BYTES, dtype)
+    return np.ndarray(shape, dtype, memory, -ctypes.addressof(ctypes.c_char.from_buffer(memory.data)) % BYTES)
+
+
+def get_scratch_buffer(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Array:
     """Return an uninitialized array that stays valid until this thread requests the same name again."""
     size = math.prod(shape) * np.dtype(dtype).itemsize
     buffer = getattr(_buffers, name, None)
     if buffer is None or buffer.size < size:
-        buffer = np.empty(size, np.uint8)
+        buffer = allocate_aligned((size,), np.uint8)
         setattr(_buffers, name, buffer)
-    array: np.ndarray[Any, np.dtype[Any]] = buffer[:size].view(dtype).reshape(shape)
-    return array
+    return np.ndarray(shape, dtype, buffer)

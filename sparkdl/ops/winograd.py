@@ -23,10 +23,11 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.matmul import add_matmul, matmul
-from sparkdl.ops.scratch import get_scratch_buffer
+from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 from sparkdl.ops.window import Block, Pads, Pair, Window, extract_padded_patch, iter_output_blocks, view_sliding_windows
 
 __all__ = [
+    "compute_input_grad_pads",
     "supports_convolution",
     "transform_filter_grads",
     "transform_filters",
@@ -40,8 +41,8 @@ __all__ = [
 
 BLOCK_ELEMENTS = 600_000  # target size of V plus M per block
 MAX_TILES = 256  # a block has at least min(C + F, MAX_TILES) tiles, to keep the matrix products efficient
-CHUNK_ELEMENTS, MIN_CHUNK_CHANNELS = 1 << 20, 32  # chunk size when U is computed on the fly
-SKEW = 24  # padding between planes, to avoid cache conflicts at power-of-two strides
+CHUNK_ELEMENTS, MIN_CHUNK_CHANNELS = 1 << 19, 64  # chunk size when U is computed on the fly
+SKEW = 16  # padding between planes, to avoid cache conflicts at power-of-two strides
 
 A = {
     2: np.array([[1, 0], [1, 1], [1, -1], [0, -1]], float),
@@ -72,6 +73,7 @@ def supports_convolution(win: Window, groups: int) -> bool:
     return win.kernel == (3, 3) and win.stride == win.dilation == (1, 1) and groups == 1
 
 
+@dispatch_to("sparkdl.ops.fast.winograd")
 def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Array:
     """Convolve x (N, H, W, C) with W (3, 3, C, F) to y (N, OH, OW, F), using output tiles of size m = 2 or 4."""
     matrix = G[m].astype(W.dtype)
@@ -83,19 +85,20 @@ def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Array:
     return _convolve(x, filters, win.out_size((x.shape[1], x.shape[2])), win.pads, bias, m)
 
 
+@dispatch_to("sparkdl.ops.fast.winograd")
 def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> Array:
     """Compute the input gradient: dy (N, OH, OW, F), W (3, 3, C, F), size = (H, W) -> dx (N, H, W, C)."""
-    rows, cols = ((2 - p[0], n - out + p[0]) for n, out, p in zip(size, dy.shape[1:3], win.pads, strict=True))
     matrix = G[m].astype(W.dtype)
 
     def filters(part: slice) -> Array:
         return transform_filters(W[::-1, ::-1, part], matrix).transpose(0, 2, 1)
 
-    return _convolve(dy, filters, size, (rows, cols), np.zeros(W.shape[2], W.dtype), m)
+    return _convolve(dy, filters, size, compute_input_grad_pads(size, dy.shape, win), np.zeros(W.shape[2], W.dtype), m)
 
 
-def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
-    """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (3, 3, C, F)."""
+@dispatch_to("sparkdl.ops.fast.winograd")
+def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int, *, buffer: Array | None = None) -> Array:
+    """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (3, 3, C, F), possibly in `buffer`."""
     c, f = x.shape[3], dy.shape[3]
     matrix, planes = G[m].astype(dy.dtype), _TileBuffers(dy.shape, m, dy.dtype, (c, f))
     tile_blocks = list(planes.iter_tile_blocks())
@@ -105,7 +108,7 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
         transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
         transform_output_grads(_view_output_block(dy, block, m), planes.buffers[1], m)
         if dU is None:
-            return _compute_filter_grad_in_chunks(V, dM, matrix)
+            return _compute_filter_grad_in_chunks(V, dM, matrix, buffer)
         if i == 0:
             matmul(V.transpose(0, 2, 1), dM, dU)
         else:
@@ -113,7 +116,13 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int) -> Array:
     return np.zeros((3, 3, c, f), dy.dtype) if dU is None or not tile_blocks else transform_filter_grads(dU, matrix)
 
 
-def _compute_filter_grad_in_chunks(V: Array, dM: Array, matrix: Array) -> Array:
+def compute_input_grad_pads(size: Pair, out_shape: tuple[int, ...], win: Window) -> Pads:
+    """Return the padding with which a 3x3 convolution of the output gradient gives an input gradient of `size`."""
+    rows, cols = ((2 - p[0], n - out + p[0]) for n, out, p in zip(size, out_shape[1:3], win.pads, strict=True))
+    return rows, cols
+
+
+def _compute_filter_grad_in_chunks(V: Array, dM: Array, matrix: Array, buffer: Array | None) -> Array:
     """Compute the filter gradient (3, 3, C, F) of a Winograd convolution, a few channels at a time.
 
     dW = G^T (V^T dM) G, where V (a^2, T, C) holds the T transformed input tiles of size a x a, dM (a^2, T, F) the
@@ -121,7 +130,7 @@ def _compute_filter_grad_in_chunks(V: Array, dM: Array, matrix: Array) -> Array:
     """
     planes, _, c = V.shape
     f = dM.shape[2]
-    dW = np.empty((3, 3, c, f), dM.dtype)
+    dW = allocate_aligned((3, 3, c, f), dM.dtype) if buffer is None else buffer
     for part in _iter_channel_chunks(c, planes * f):
         dU = get_scratch_buffer("winograd_dU", (planes, part.stop - part.start, f), dM.dtype)
         dW[:, :, part] = transform_filter_grads(matmul(V[:, :, part].transpose(0, 2, 1), dM, dU), matrix)
@@ -134,7 +143,7 @@ def _convolve(x: Array, filters: Callable[[slice], Array], size: Pair, pads: Pad
     `filters` is a function that returns the Winograd-transformed filters for a slice of channels.
     """
     c, f = x.shape[3], len(b)
-    y = np.empty((len(x), *size, f), b.dtype)
+    y = allocate_aligned((len(x), *size, f), b.dtype)
     planes, win = _TileBuffers(y.shape, m, b.dtype, (c, f)), Window((3, 3), pads=pads)
     tile_blocks = list(planes.iter_tile_blocks())
     whole = filters(slice(0, f)) if len(tile_blocks) > 1 else None

@@ -63,7 +63,10 @@ def build_image_window(
 
     Return them as a `Window`, with the padding resolved to pixel counts for images of shape `in_shape` (H, W, C).
     """
-    return _build_cached_sliding_window(layer, *map(_make_hashable, (in_shape, kernel, stride, padding, dilation)))
+    try:
+        return _build_cached_sliding_window(layer, in_shape, kernel, stride, padding, dilation)
+    except TypeError:  # lists cannot be cache keys
+        return _build_cached_sliding_window(layer, *map(_make_hashable, (in_shape, kernel, stride, padding, dilation)))
 
 
 def _make_hashable(option: Any) -> Any:

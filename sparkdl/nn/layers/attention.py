@@ -19,6 +19,7 @@ from sparkdl.nn.layers._window import check_sequence_shape, fill_masked_steps, f
 from sparkdl.ops.attention import attention, attention_grad
 from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import matmul
+from sparkdl.ops.norm import channel_sum
 
 __all__ = [
     "MultiHeadAttention",
@@ -145,7 +146,7 @@ class MultiHeadAttention(Layer):
         add_product_to_gradient(get_accumulator(g, "W"), x.T, dqkv)
         for name, rows in (("bo", drows), ("b", dqkv)):
             if name in p:
-                g[name] += rows.sum(axis=0)
+                g[name] += channel_sum(rows)
         if not ctx.dx:
             return dy
         return matmul(dqkv, p["W"].T).reshape(dy.shape)

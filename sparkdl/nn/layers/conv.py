@@ -11,7 +11,13 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice, check_positive
 from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
-from sparkdl.nn.gradients import add_gradient, add_product_to_gradient, get_accumulator, needs_gradient
+from sparkdl.nn.gradients import (
+    add_gradient,
+    add_product_to_gradient,
+    get_accumulator,
+    get_unwritten_array,
+    needs_gradient,
+)
 from sparkdl.nn.initializers import HeNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import (
@@ -60,7 +66,7 @@ class Conv2D(Layer):
         init: Initializer for the weights.
         padding_mode: "zeros", "reflect", "replicate" or "circular", as in PyTorch.
         algorithm: The implementation. "auto" chooses by shape and "tuned" by timing the candidates once. The candidates
-            are "im2row", "direct" (stride 1), "fft", and "winograd2" and "winograd4" (3x3, stride 1).
+            are "im2row", "direct" and "unpadded" (no groups), "fft", and "winograd2" and "winograd4" (3x3, stride 1).
 
     Example:
         >>> Conv2D(16, 3, stride=2).out_shape((32, 32, 3))
@@ -126,7 +132,8 @@ class Conv2D(Layer):
         if _is_pointwise_convolution(win) and self.groups == 1:
             add_product_to_gradient(get_accumulator(g, "W"), x.reshape(-1, x.shape[3]).T, dy.reshape(-1, self.filters))
         elif needs_gradient(g, "W"):
-            add_gradient(get_accumulator(g, "W"), algorithm.grad_weights(x, dy, win, self.groups))
+            total = get_accumulator(g, "W")
+            add_gradient(total, algorithm.grad_weights(x, dy, win, self.groups, buffer=get_unwritten_array(total)))
         if self.bias:
             add_gradient(get_accumulator(g, "b"), channel_sum(dy))
         if not ctx.dx:

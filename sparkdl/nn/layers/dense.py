@@ -16,6 +16,7 @@ from sparkdl.nn.initializers import GlorotUniform, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.int8 import apply_linear
 from sparkdl.ops.matmul import matmul
+from sparkdl.ops.norm import channel_sum
 
 __all__ = ["Dense"]
 
@@ -79,7 +80,7 @@ class Dense(Layer):
         ):
             add_product_to_gradient(get_accumulator(g, "W"), _flatten_leading_axes(x).T, dy)
         if self.bias:
-            add_gradient(get_accumulator(g, "b"), dy.sum(axis=0))
+            add_gradient(get_accumulator(g, "b"), channel_sum(dy))
         if not ctx.dx:
             return dy
         return matmul(dy, p["W"].T).reshape(x.shape)

@@ -27,6 +27,7 @@ from sparkdl.nn.layers._window import check_sequence_shape, find_unmasked_steps
 from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
 from sparkdl.ops.dropout import drop
 from sparkdl.ops.matmul import add_matmul, matmul
+from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.recurrent import gru, gru_grad, lstm, lstm_grad, rnn, rnn_grad
 
 __all__ = ["GRU", "LSTM", "Cell", "CellState", "ElmanCell", "GRUCell", "LSTMCell", "SimpleRNN"]
@@ -204,7 +205,7 @@ def _backprop_input_projection(x: Array, dG: Array, p: Params, g: Grads, needs_i
     rows = _merge_time_and_batch(dG)
     add_product_to_gradient(get_accumulator(g, "W"), _merge_time_and_batch(x).T, rows)
     if "b" in p:
-        g["b"] += rows.sum(axis=0)
+        g["b"] += channel_sum(rows)
     if not needs_input_grad:
         return dG
     return matmul(rows, p["W"].T).reshape(x.shape)

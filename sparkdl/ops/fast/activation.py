@@ -8,8 +8,18 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
+from sparkdl.compiled.simd import (
+    count_lanes,
+    fill_vector,
+    get_pointer,
+    load_vector,
+    prefer_widest_vectors,
+    select_if_greater,
+    store_vector,
+)
 from sparkdl.ops.fast import elementary
 from sparkdl.ops.fast.elementary import ONE, ZERO
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = [
     "elu",
@@ -29,10 +39,10 @@ __all__ = [
 
 def relu(x: Array, out: Array | None = None) -> Any:
     """Compiled version of `sparkdl.ops.activation.relu`."""
-    y = np.empty(x.shape, x.dtype) if out is None else out
+    y = allocate_aligned(x.shape, x.dtype) if out is None else out
     if not supports_dtypes(x, y) or not y.flags.c_contiguous:
         return NotImplemented
-    _relu(x.reshape(-1), y.reshape(-1))
+    _relu(x.ravel(), y.reshape(-1))
     return y
 
 
@@ -40,7 +50,7 @@ def relu_grad(y: Array, dy: Array) -> Any:
     """Compiled version of `sparkdl.ops.activation.relu_grad`."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = np.empty(y.shape, y.dtype)
+    dx = allocate_aligned(y.shape, y.dtype)
     _relu_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
@@ -49,7 +59,7 @@ def tanh_grad(y: Array, dy: Array) -> Any:
     """Compiled version of `sparkdl.ops.activation.tanh_grad`."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = np.empty(y.shape, y.dtype)
+    dx = allocate_aligned(y.shape, y.dtype)
     _tanh_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
@@ -58,7 +68,7 @@ def sigmoid(x: Array) -> Any:
     """Compiled version of `sparkdl.ops.activation.sigmoid`."""
     if x.dtype != np.float32:
         return NotImplemented
-    y = np.empty(x.shape, x.dtype)
+    y = allocate_aligned(x.shape, x.dtype)
     _sigmoid(x.reshape(-1), y.reshape(-1))
     return y
 
@@ -67,7 +77,7 @@ def sigmoid_grad(y: Array, dy: Array) -> Any:
     """Compiled version of `sparkdl.ops.activation.sigmoid_grad`."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = np.empty(y.shape, y.dtype)
+    dx = allocate_aligned(y.shape, y.dtype)
     _sigmoid_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
@@ -76,7 +86,7 @@ def log1pexp(x: Array) -> Any:
     """Compiled version of `sparkdl.ops.activation.log1pexp`."""
     if x.dtype != np.float32:
         return NotImplemented
-    y = np.empty(x.shape, x.dtype)
+    y = allocate_aligned(x.shape, x.dtype)
     _log1pexp(x.reshape(-1), y.reshape(-1))
     return y
 
@@ -90,7 +100,7 @@ def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Any:
     """Compiled version of `sparkdl.ops.activation.leaky_relu_grad`."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = np.empty(y.shape, y.dtype)
+    dx = allocate_aligned(y.shape, y.dtype)
     _leaky(y.reshape(-1), dy.reshape(-1), y.dtype.type(slope), dx.reshape(-1))
     return dx
 
@@ -99,7 +109,7 @@ def elu(x: Array, alpha: float) -> Any:
     """Compiled version of `sparkdl.ops.activation.elu`."""
     if x.dtype != np.float32:
         return NotImplemented
-    y = np.empty(x.shape, x.dtype)
+    y = allocate_aligned(x.shape, x.dtype)
     _elu(x.reshape(-1), x.dtype.type(alpha), y.reshape(-1))
     return y
 
@@ -108,7 +118,7 @@ def elu_grad(y: Array, dy: Array, alpha: float) -> Any:
     """Compiled version of `sparkdl.ops.activation.elu_grad`."""
     if not supports_dtypes(y, dy):
         return NotImplemented
-    dx = np.empty(y.shape, y.dtype)
+    dx = allocate_aligned(y.shape, y.dtype)
     _elu_grad(y.reshape(-1), dy.reshape(-1), y.dtype.type(alpha), dx.reshape(-1))
     return dx
 
@@ -117,7 +127,7 @@ def silu(x: Array) -> Any:
     """Compiled version of `sparkdl.ops.activation.silu`."""
     if x.dtype != np.float32:
         return NotImplemented
-    y, s = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
+    y, s = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
     _silu(x.reshape(-1), y.reshape(-1), s.reshape(-1))
     return y, s
 
@@ -126,17 +136,17 @@ def silu_grad(x: Array, s: Array, dy: Array) -> Any:
     """Compiled version of `sparkdl.ops.activation.silu_grad`."""
     if any(a.dtype != np.float32 for a in (x, s, dy)):
         return NotImplemented
-    dx = np.empty(x.shape, x.dtype)
+    dx = allocate_aligned(x.shape, x.dtype)
     _silu_grad(x.reshape(-1), s.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
 
 @kernel
 def _relu(x: Real1, y: Real1) -> None:
-    zero = x.dtype.type(0)  # a literal 0 would promote the result to float64
-    for i in range(x.size):
-        v = x[i]
-        y[i] = zero if v < zero else v  # propagates NaN
+    zero = fill_vector(x, 0)
+    for i in range(0, x.size, count_lanes(x)):  # LLVM would fall back to a scalar loop when y is x
+        v = load_vector(get_pointer(x) + i, x.size - i)
+        store_vector(get_pointer(y) + i, select_if_greater(zero, v, zero, v), x.size - i)  # propagates NaN
 
 
 @kernel
@@ -148,6 +158,7 @@ def _relu_grad(y: Real1, dy: Real1, dx: Real1) -> None:
 
 @float32_kernel
 def _sigmoid(x: Real1, y: Real1) -> None:
+    prefer_widest_vectors(x)
     for i in range(x.size):
         y[i] = elementary.sigmoid(x[i])
 
@@ -168,6 +179,7 @@ def _sigmoid_grad(y: Real1, dy: Real1, dx: Real1) -> None:
 
 @float32_kernel
 def _log1pexp(x: Real1, y: Real1) -> None:
+    prefer_widest_vectors(x)
     for i in range(x.size):
         v = x[i]
         y[i] = (ZERO if v < ZERO else v) + elementary.log1p(elementary.exp(-abs(v)))
@@ -183,6 +195,7 @@ def _leaky(gate: Real1, x: Real1, slope: Real, y: Real1) -> None:
 
 @float32_kernel
 def _elu(x: Real1, alpha: Real, y: Real1) -> None:
+    prefer_widest_vectors(x)
     for i in range(x.size):
         v = x[i]
         y[i] = v if v > ZERO else alpha * elementary.expm1(v)
@@ -198,6 +211,7 @@ def _elu_grad(y: Real1, dy: Real1, alpha: Real, dx: Real1) -> None:
 
 @float32_kernel
 def _silu(x: Real1, y: Real1, s: Real1) -> None:
+    prefer_widest_vectors(x)
     for i in range(x.size):
         gate = elementary.sigmoid(x[i])
         s[i] = gate
@@ -206,5 +220,6 @@ def _silu(x: Real1, y: Real1, s: Real1) -> None:
 
 @float32_kernel
 def _silu_grad(x: Real1, s: Real1, dy: Real1, dx: Real1) -> None:
+    prefer_widest_vectors(x)
     for i in range(x.size):
         dx[i] = dy[i] * s[i] * (ONE + x[i] * (ONE - s[i]))

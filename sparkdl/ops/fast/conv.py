@@ -8,6 +8,12 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.compiled import Real2, Real3, Real4, Real6, kernel, supports_dtypes
+from sparkdl.compiled.simd import (
+    count_lanes,
+    get_pointer,
+    load_vector,
+    store_vector,
+)
 from sparkdl.ops.window import Window
 
 __all__ = ["gather_rows", "scatter_rows"]
@@ -43,7 +49,7 @@ def scatter_rows(rows: Array, shape: Shape, win: Window) -> Any:
     oh, ow = win.out_size((height, width))
     padded = np.zeros((n, height + top + bottom, (width + left + right) * c), rows.dtype)
     run, taps = _contiguous_runs(win, c)
-    _scatter(rows, oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, padded)
+    _scatter(np.ascontiguousarray(rows), oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, padded)
     return padded.reshape(n, height + top + bottom, width + left + right, c)[:, top : top + height, left : left + width]
 
 
@@ -101,17 +107,15 @@ def _gather_columns(seen: Real4, columns: Real6, sh: int, sw: int, dh: int, dw: 
 def _scatter(
     rows: Real2, oh: int, ow: int, kh: int, taps: int, run: int, sh: int, step: int, dh: int, dc: int, lines: Real3
 ) -> None:
-    r = 0
-    for n in range(len(lines)):
-        for h in range(oh):
-            for w in range(ow):
-                row, at = rows[r], 0
+    n, height, line = lines.shape
+    for image in range(n):
+        for w in range(ow):  # overlapping stores stall the next load, so neighbors in a row are added far apart in time
+            for h in range(oh):
+                source = get_pointer(rows) + ((image * oh + h) * ow + w) * rows.shape[1]
                 for i in range(kh):
-                    line = lines[n, h * sh + i * dh]
                     for j in range(taps):
-                        part, start = row[at : at + run], w * step + j * dc
-                        target = line[start : start + run]
-                        for k in range(run):
-                            target[k] += part[k]
-                        at += run
-                r += 1
+                        target = get_pointer(lines) + ((image * height + h * sh + i * dh) * line + w * step + j * dc)
+                        for k in range(0, run, count_lanes(rows)):
+                            total = load_vector(target + k, run - k) + load_vector(source + k, run - k)
+                            store_vector(target + k, total, run - k)
+                        source += run

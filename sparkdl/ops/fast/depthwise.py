@@ -1,107 +1,103 @@
-"""Numba kernels for depthwise convolution, vectorized over channels."""
+"""A numba kernel for depthwise convolution and both of its gradients, vectorized over channels.
+
+Along each image axis, a convolution relates an input position, a filter position and an output position. Each of the
+three results sums the products of two of these arrays for every position in the third, so one kernel computes them all
+from index tables. The tables leave out the padding.
+"""
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real3, Real4, kernel, supports_dtypes
-from sparkdl.ops.fast.images import copy_padded
-from sparkdl.ops.fast.products import lanewise_products
-from sparkdl.ops.phases import list_stride_phases
+from sparkdl.compiled import Index2, Real1, Real4, kernel, supports_dtypes
+from sparkdl.compiled.simd import count_lanes, get_pointer
+from sparkdl.compiled.tiles import build_tile_intrinsic
+from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
 __all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
 
+INPUT, FILTER, OUTPUT = range(3)
+
+_sum_four_vectors, _sum_two_vectors = (build_tile_intrinsic(1, n, whole=True, lanewise=True) for n in (4, 2))
+_sum_masked_vector = build_tile_intrinsic(1, 1, lanewise=True)
+
 
 def depthwise(x: Array, filters: Array, win: Window) -> Any:
     """Compiled version of `sparkdl.ops.depthwise.depthwise`."""
-    if not supports_dtypes(x, filters):
-        return NotImplemented
-    size = win.out_size((x.shape[1], x.shape[2]))
-    y = np.empty((len(x), *size, x.shape[3]), filters.dtype)
-    _forward(np.ascontiguousarray(x), np.ascontiguousarray(filters), *_window_args(win), y, 0, 0, 1, 1, *size)
-    return y
+    return _multiply_and_sum(x, filters[None], (x.shape[1], x.shape[2]), win, (INPUT, FILTER, OUTPUT))
 
 
 def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     """Compiled version of `sparkdl.ops.depthwise.depthwise_grad_weights`."""
-    if not supports_dtypes(x, dy):
-        return NotImplemented
-    total = np.zeros((*win.kernel, x.shape[3]), dy.dtype)
-    _grad_weights(np.ascontiguousarray(x), np.ascontiguousarray(dy), *_window_args(win), total)
-    return total
+    return _multiply_and_sum(x, dy, (x.shape[1], x.shape[2]), win, (INPUT, OUTPUT, FILTER))
 
 
 def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> Any:
-    """Compute the input gradient of a depthwise convolution with a compiled kernel.
+    """Compiled version of `sparkdl.ops.depthwise.depthwise_grad_data`."""
+    return _multiply_and_sum(dy, filters[None], (size[0], size[1]), win, (OUTPUT, FILTER, INPUT))
 
-    dy is correlated with the flipped filters, once per pixel offset within the stride.
+
+def _multiply_and_sum(a: Array, b: Array, size: Pair, win: Window, roles: tuple[int, int, int]) -> Any:
+    """Compute one of a depthwise convolution's three arrays (input, filter, output) from the other two.
+
+    `roles` says which of the three a, b and the result are. `size` is the height and width of the convolution's input.
     """
-    if not supports_dtypes(dy, filters):
+    sizes = size, win.kernel, win.out_size(size)
+    if not supports_dtypes(a, b) or (a.shape[1:3], b.shape[1:3]) != (sizes[roles[0]], sizes[roles[1]]):
         return NotImplemented
-    dx, dy = np.zeros((len(dy), *size, dy.shape[3]), filters.dtype), np.ascontiguousarray(dy)
-    rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
-    for r in rows:
-        for c in cols:
-            taps = np.ascontiguousarray(filters[r.taps, c.taps][::-1, ::-1])
-            count = len(range(r.start, size[0], win.stride[0])), len(range(c.start, size[1], win.stride[1]))
-            part = 1, 1, r.dilation, c.dilation, r.pads[0], c.pads[0]
-            _forward(dy, taps, *part, dx, r.start, c.start, *win.stride, *count)
-    return dx
+    shape, over_batch = (*sizes[roles[2]], a.shape[3]), roles[2] == FILTER
+    out = np.zeros((1, *shape), a.dtype) if over_batch else allocate_aligned((len(a), *shape), a.dtype)
+    rows, cols = (_build_index_table(size, win, axis, roles) for axis in range(2))
+    zeros = np.zeros(a.shape[3], a.dtype)
+    _sum_channelwise_products(np.ascontiguousarray(a), np.ascontiguousarray(b), rows, cols, int(over_batch), zeros, out)
+    return out[0] if over_batch else out
 
 
-def _window_args(win: Window) -> tuple[int, int, int, int, int, int]:
-    (top, _), (left, _) = win.pads
-    return (*win.stride, *win.dilation, top, left)
+@functools.lru_cache(maxsize=1024)
+def _build_index_table(size: Pair, win: Window, axis: int, roles: tuple[int, int, int]) -> Array:
+    """List the terms that each position of the result sums along one image axis.
 
-
-@kernel
-def _forward(
-    x: Real4, filters: Real3, sh: int, sw: int, dh: int, dw: int, top: int, left: int, y: Real4,
-    h0: int, w0: int, hs: int, ws: int, oh: int, ow: int,
-) -> None:  # fmt: skip
-    n, _, _, channels = x.shape
-    kh, kw, _ = filters.shape
-    _, rows, cols, _ = y.shape
-    padded = np.zeros(((oh - 1) * sh + (kh - 1) * dh + 1, ((ow - 1) * sw + (kw - 1) * dw + 1) * channels), x.dtype)
-    line, zeros = padded.shape[1], np.zeros(channels, x.dtype)
-    flat_x, taps, out = padded.reshape(-1), filters.reshape(-1), y.reshape(-1)
-    for image in range(n):
-        copy_padded(x[image], padded, top, left)
-        for h in range(oh):
-            start = ((image * rows + h0 + h * hs) * cols + w0) * channels
-            lanewise_products(
-                (flat_x, h * sh * line, sw * channels, dh * line, dw * channels),
-                (taps, 0, kw * channels, channels),
-                (out, start, ws * channels),
-                (zeros, 0, 0),
-                (kh, kw),
-                ow,
-                channels,
-            )
+    Each row holds the number of terms, the first position in each of the two factors, and the step in each factor.
+    """
+    lengths = size[axis], win.kernel[axis], win.out_size(size)[axis]
+    tap, out = np.indices(lengths[1:]).reshape(2, -1)
+    pixel = out * win.stride[axis] - win.pads[axis][0] + tap * win.dilation[axis]
+    terms = np.stack((pixel, tap, out), axis=1)[(pixel >= 0) & (pixel < size[axis])][:, roles]
+    table = np.zeros((lengths[roles[2]], 5), np.int64)
+    for position, row in enumerate(table):
+        if len(factors := terms[terms[:, 2] == position, :2]):
+            row[:] = len(factors), *factors[0], *(factors[:2][-1] - factors[0])
+    return table
 
 
 @kernel
-def _grad_weights(x: Real4, dy: Real4, sh: int, sw: int, dh: int, dw: int, top: int, left: int, total: Real3) -> None:
-    n, oh, ow, channels = dy.shape
-    kh, kw, _ = total.shape
-    padded = np.zeros(((oh - 1) * sh + (kh - 1) * dh + 1, ((ow - 1) * sw + (kw - 1) * dw + 1) * channels), x.dtype)
-    line, zeros, per_image = padded.shape[1], np.zeros(channels, x.dtype), np.empty(total.size, x.dtype)
-    flat_x, flat_dy, flat_total = padded.reshape(-1), dy.reshape(-1), total.reshape(-1)
-    for image in range(n):  # one partial sum per image limits the rounding error
-        copy_padded(x[image], padded, top, left)
-        for i in range(kh):
-            lanewise_products(
-                (flat_x, i * dh * line, dw * channels, sh * line, sw * channels),
-                (flat_dy, image * oh * ow * channels, ow * channels, channels),
-                (per_image, i * kw * channels, channels),
-                (zeros, 0, 0),
-                (oh, ow),
-                kw,
-                channels,
-            )
-        for p in range(len(flat_total)):
-            flat_total[p] += per_image[p]
+def _sum_channelwise_products(
+    a: Real4, b: Real4, rows: Index2, cols: Index2, over_batch: int, zeros: Real1, out: Real4
+) -> None:
+    (n, a_height, a_width, c), (_, b_height, b_width, _), lanes = a.shape, b.shape, count_lanes(a)
+    for image in range(n):  # one partial sum per image limits the rounding error of the filter gradient
+        result = get_pointer(out) + (0 if over_batch else image * len(rows) * len(cols) * c)
+        for h in range(len(rows)):
+            row = get_pointer(rows) + 5 * h
+            a_row = get_pointer(a) + (image * a_height + row[1]) * a_width * c
+            b_row = get_pointer(b) + (image * over_batch * b_height + row[2]) * b_width * c
+            for w in range(len(cols)):
+                col, addend, k = get_pointer(cols) + 5 * w, result if over_batch else get_pointer(zeros), 0
+                while k < c:
+                    left = (a_row, col[1] * c + k, 0, row[3] * a_width * c, col[3] * c)
+                    right, terms = (b_row, col[2] * c + k, row[4] * b_width * c, col[4] * c), (row[0], col[0])
+                    if c - k >= 4 * lanes:
+                        _sum_four_vectors(left, right, (result, k, 0), (addend, k, 0), terms, c - k)
+                        k += 4 * lanes
+                    elif c - k >= 2 * lanes:
+                        _sum_two_vectors(left, right, (result, k, 0), (addend, k, 0), terms, c - k)
+                        k += 2 * lanes
+                    else:
+                        _sum_masked_vector(left, right, (result, k, 0), (addend, k, 0), terms, c - k)
+                        k += lanes
+                result += c

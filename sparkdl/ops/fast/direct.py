@@ -3,6 +3,9 @@
 One window row is kw C contiguous elements, and the next output's window starts sw C elements later. An output row is
 therefore a matrix product whose left operand has overlapping rows. The filter gradient uses the transpose of that
 operand.
+
+If the filters fill at most half of a SIMD vector, adjacent output pixels are computed as one pixel with more filters,
+which are shifted copies in a wider window.
 """
 
 from __future__ import annotations
@@ -12,9 +15,15 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real4, kernel, supports_dtypes
+from sparkdl.compiled import Real1, Real2, Real4, kernel, supports_dtypes
+from sparkdl.compiled.simd import (
+    get_pointer,
+)
+from sparkdl.compiled.tiles import BYTES
 from sparkdl.ops.fast.images import copy_padded
-from sparkdl.ops.fast.products import products
+from sparkdl.ops.fast.matmul import get_matmul_workspace
+from sparkdl.ops.fast.products import clear_prefetch_queue, multiply_in_tiles, queue_prefetches
+from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
 __all__ = ["correlate", "direct_grad_weights"]
@@ -24,10 +33,18 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
     """Compiled version of `sparkdl.ops.direct.correlate`."""
     if win.dilation[1] != 1 or not supports_dtypes(x, W, y) or not y.flags.c_contiguous:
         return NotImplemented
-    bias = np.zeros(W.shape[3], W.dtype) if b is None else np.ascontiguousarray(b)
-    (sh, sw), dh, ((top, _), (left, _)) = win.stride, win.dilation[0], win.pads
-    x, W = np.ascontiguousarray(x), np.ascontiguousarray(W)
-    _forward(x, W, bias, sh, sw, dh, top, left, y, *first, *step, *size)
+    (kh, kw, c, f), (sh, sw), ((top, _), (left, _)) = W.shape, win.stride, win.pads
+    merged = _count_merged_pixels(y, win) if size[1] == y.shape[2] else 1
+    filters = allocate_aligned((kh, kw + (merged - 1) * sw, c, merged * f), W.dtype)
+    if merged > 1:
+        filters[...] = 0
+    for i in range(merged):
+        filters[:, i * sw : i * sw + kw, :, i * f : (i + 1) * f] = W
+    bias = np.full((merged, f), 0 if b is None else b, W.dtype).reshape(-1)
+    _convolve_images(
+        np.ascontiguousarray(x), filters, bias, sh, sw * merged, win.dilation[0], top, left, _merge_pixels(y, merged),
+        *first, *step, size[0], size[1] // merged, _allocate_padded_image(x, win, size), get_matmul_workspace(W.dtype),
+    )  # fmt: skip
     return y
 
 
@@ -35,54 +52,60 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     """Compiled version of `sparkdl.ops.direct.direct_grad_weights`."""
     if win.dilation[1] != 1 or not supports_dtypes(x, dy):
         return NotImplemented
-    (sh, sw), dh, ((top, _), (left, _)) = win.stride, win.dilation[0], win.pads
-    total = np.zeros((*win.kernel, x.shape[3], dy.shape[3]), dy.dtype)
-    _grad_weights(np.ascontiguousarray(x), np.ascontiguousarray(dy), sh, sw, dh, top, left, total)
-    return total
+    (kh, kw), (sh, sw), ((top, _), (left, _)) = win.kernel, win.stride, win.pads
+    merged, (_, oh, ow, f) = _count_merged_pixels(dy, win), dy.shape
+    total = np.zeros((kh, kw + (merged - 1) * sw, x.shape[3], merged * f), dy.dtype)
+    _accumulate_filter_grad(
+        np.ascontiguousarray(x), _merge_pixels(np.ascontiguousarray(dy), merged), sh, sw * merged, win.dilation[0],
+        top, left, total, _allocate_padded_image(x, win, (oh, ow)), get_matmul_workspace(x.dtype),
+    )  # fmt: skip
+    return sum(total[:, i * sw : i * sw + kw, :, i * f : (i + 1) * f] for i in range(merged))
+
+
+def _count_merged_pixels(y: Array, win: Window) -> int:
+    """Return how many adjacent pixels of the convolution output y (N, OH, OW, F) to compute in one SIMD vector."""
+    fitting = BYTES // (y.itemsize * y.shape[3]) if win.stride[1] < win.kernel[1] else 1
+    return next((count for count in range(fitting, 1, -1) if y.shape[2] % count == 0), 1)
+
+
+def _merge_pixels(y: Array, count: int) -> Array:
+    """View images (N, H, W, F) as (N, H, W / count, count F)."""
+    return y.reshape(*y.shape[:2], y.shape[2] // count, count * y.shape[3])
+
+
+def _allocate_padded_image(x: Array, win: Window, out_size: Pair) -> Array:
+    height, width = ((n - 1) * s + extent for n, s, extent in zip(out_size, win.stride, win.extent, strict=True))
+    return np.zeros((height, width * x.shape[3]), x.dtype)
 
 
 @kernel
-def _forward(
+def _convolve_images(
     x: Real4, W: Real4, b: Real1, sh: int, sw: int, dh: int, top: int, left: int, y: Real4,
-    h0: int, w0: int, hs: int, ws: int, oh: int, ow: int,
+    h0: int, w0: int, hs: int, ws: int, oh: int, ow: int, padded: Real2, workspace: Real1,
 ) -> None:  # fmt: skip
-    n, _, _, c = x.shape
-    kh, kw, _, f = W.shape
-    _, rows, cols, _ = y.shape
-    padded = np.zeros(((oh - 1) * sh + (kh - 1) * dh + 1, ((ow - 1) * sw + kw) * c), x.dtype)
-    line, flat_x, filters, out = padded.shape[1], padded.reshape(-1), W.reshape(-1), y.reshape(-1)
+    (kh, kw, c, f), (n, rows, cols, _), line, queue = W.shape, y.shape, padded.shape[1], get_pointer(workspace)
+    filters, bias, image_size = (get_pointer(W), kw * c * f, f), (get_pointer(b), 0), x.shape[1] * x.shape[2] * c
     for image in range(n):
         copy_padded(x[image], padded, top, left)
+        clear_prefetch_queue(queue)
+        queue_prefetches(queue, get_pointer(x) + (image + 1) * image_size, 0, 1, image_size)
         for h in range(oh):
-            products(
-                (flat_x, h * sh * line, sw * c, dh * line, 1),
-                (filters, 0, kw * c * f, f),
-                (out, ((image * rows + h0 + h * hs) * cols + w0) * f, ws * f),
-                (b, 0, 0),
-                (kh, kw * c),
-                ow,
-                f,
-            )
+            windows = (get_pointer(padded) + h * sh * line, sw * c, dh * line, 1)
+            out = (get_pointer(y) + ((image * rows + h0 + h * hs) * cols + w0) * f, ws * f)
+            multiply_in_tiles(windows, filters, out, bias, kh, kw * c, ow, f, queue)
 
 
 @kernel
-def _grad_weights(x: Real4, dy: Real4, sh: int, sw: int, dh: int, top: int, left: int, total: Real4) -> None:
-    n, oh, ow, f = dy.shape
-    kh, kw, c, _ = total.shape
-    padded = np.zeros(((oh - 1) * sh + (kh - 1) * dh + 1, ((ow - 1) * sw + kw) * c), x.dtype)
-    line, flat_x, flat_dy = padded.shape[1], padded.reshape(-1), dy.reshape(-1)
-    flat_total, per_image, zeros = total.reshape(-1), np.empty(total.size, dy.dtype), np.zeros(f, dy.dtype)
+def _accumulate_filter_grad(
+    x: Real4, dy: Real4, sh: int, sw: int, dh: int, top: int, left: int, total: Real4, padded: Real2, workspace: Real1
+) -> None:
+    (n, oh, ow, f), (kh, kw, c, _), line, queue = dy.shape, total.shape, padded.shape[1], get_pointer(workspace)
     for image in range(n):  # one partial sum per image limits the rounding error
         copy_padded(x[image], padded, top, left)
+        grads = get_pointer(dy) + image * oh * ow * f
+        clear_prefetch_queue(queue)
+        queue_prefetches(queue, grads + oh * ow * f, 0, 1, oh * ow * f)
         for i in range(kh):
-            products(
-                (flat_x, i * dh * line, 1, sh * line, sw * c),
-                (flat_dy, image * oh * ow * f, ow * f, f),
-                (per_image, i * kw * c * f, f),
-                (zeros, 0, 0),
-                (oh, ow),
-                kw * c,
-                f,
-            )
-        for p in range(len(flat_total)):
-            flat_total[p] += per_image[p]
+            windows = (get_pointer(padded) + i * dh * line, 1, sh * line, sw * c)
+            out = (get_pointer(total) + i * kw * c * f, f)
+            multiply_in_tiles(windows, (grads, ow * f, f), out, out, oh, ow, kw * c, f, queue)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
-
 from sparkdl._typing import Array
 from sparkdl.compiled import Bool1, Real, Real1, kernel, supports_dtypes
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["drop"]
 
@@ -16,7 +15,7 @@ def drop(x: Array, kept: Array, rate: float) -> Any:
     """Compiled version of `sparkdl.ops.dropout.drop`."""
     if not supports_dtypes(x):
         return NotImplemented
-    y = np.empty(x.shape, x.dtype)
+    y = allocate_aligned(x.shape, x.dtype)
     scale = x.dtype.type(1 / (1 - rate) if rate < 1 else 1)
     _drop(x.reshape(-1), kept.reshape(-1), scale, y.reshape(-1))
     return y

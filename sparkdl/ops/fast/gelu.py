@@ -9,8 +9,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
+from sparkdl.compiled.simd import (
+    prefer_widest_vectors,
+)
 from sparkdl.ops.fast.elementary import HALF, ONE, TWO, exp, tanh
 from sparkdl.ops.gelu import CUBIC, FLOAT32_DEGREE, MIN_T, SLOPE, fit_erfc_coefficients
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad"]
 
@@ -24,7 +28,7 @@ def gelu(x: Array) -> Any:
     """Compiled version of `sparkdl.ops.gelu.gelu`."""
     if x.dtype != np.float32:
         return NotImplemented
-    y, cdf = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
+    y, cdf = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
     _gelu(x.reshape(-1), np.array(fit_erfc_coefficients(FLOAT32_DEGREE), np.float32), y.reshape(-1), cdf.reshape(-1))
     return y, cdf
 
@@ -33,7 +37,7 @@ def gelu_grad(x: Array, cdf: Array, dy: Array) -> Any:
     """Compiled version of `sparkdl.ops.gelu.gelu_grad`."""
     if any(a.dtype != np.float32 for a in (x, cdf, dy)):
         return NotImplemented
-    dx = np.empty(x.shape, x.dtype)
+    dx = allocate_aligned(x.shape, x.dtype)
     _gelu_grad(x.reshape(-1), cdf.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
@@ -42,7 +46,7 @@ def gelu_tanh(x: Array) -> Any:
     """Compiled version of `sparkdl.ops.gelu.gelu_tanh`."""
     if x.dtype != np.float32:
         return NotImplemented
-    y, t = np.empty(x.shape, x.dtype), np.empty(x.shape, x.dtype)
+    y, t = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
     _gelu_tanh(x.reshape(-1), y.reshape(-1), t.reshape(-1))
     return y, t
 
@@ -51,13 +55,14 @@ def gelu_tanh_grad(x: Array, t: Array, dy: Array) -> Any:
     """Compiled version of `sparkdl.ops.gelu.gelu_tanh_grad`."""
     if not supports_dtypes(x, t, dy):
         return NotImplemented
-    dx, slope, cubic = np.empty(x.shape, x.dtype), x.dtype.type(SLOPE), x.dtype.type(3 * CUBIC * SLOPE)
+    dx, slope, cubic = allocate_aligned(x.shape, x.dtype), x.dtype.type(SLOPE), x.dtype.type(3 * CUBIC * SLOPE)
     _gelu_tanh_grad(x.reshape(-1), t.reshape(-1), dy.reshape(-1), slope, cubic, dx.reshape(-1))
     return dx
 
 
 @float32_kernel
 def _gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
+    prefer_widest_vectors(x)
     p0, p1, p2, p3, p4, p5, p6, p7, p8, p9 = p[0], p[1], p[2], p[3], p[4], p[5], p[6], p[7], p[8], p[9]
     for i in range(x.size):
         v = x[i]
@@ -74,12 +79,14 @@ def _gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
 
 @float32_kernel
 def _gelu_grad(x: Real1, cdf: Real1, dy: Real1, dx: Real1) -> None:
+    prefer_widest_vectors(x)
     for i in range(x.size):
         dx[i] = dy[i] * (cdf[i] + x[i] * exp(-HALF * x[i] * x[i]) * DENSITY)
 
 
 @float32_kernel
 def _gelu_tanh(x: Real1, y: Real1, t: Real1) -> None:
+    prefer_widest_vectors(x)
     for i in range(x.size):
         v = x[i]
         tanh_v = tanh((CUBIC_TERM * v * v + LINEAR_TERM) * v)

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real3, inline
+from sparkdl.compiled.simd import (
+    count_lanes,
+    get_pointer,
+    load_vector,
+    store_vector,
+)
 
 __all__ = ["copy_padded"]
 
 
 @inline
 def copy_padded(image: Real3, padded: Array, top: int, left: int) -> None:
-    """Copy an image (H, W, C) into the 2-D buffer `padded` at pixel (top, left). Negative offsets crop."""
+    """Copy a contiguous image (H, W, C) into the 2-D buffer `padded` at pixel (top, left). Negative offsets crop."""
     height, width, c = image.shape
-    lines = image.reshape(height, width * c)
     start, skipped = max(0, left) * c, max(0, -left) * c
     size = min(width * c - skipped, padded.shape[1] - start)
     for h in range(max(0, -top), min(height, len(padded) - top)):
-        source, target = lines[h, skipped:], padded[h + top, start:]
-        for p in range(size):
-            target[p] = source[p]
+        source = get_pointer(image) + (h * width * c + skipped)
+        target = get_pointer(padded) + ((h + top) * padded.shape[1] + start)
+        for p in range(0, size, count_lanes(image)):
+            store_vector(target + p, load_vector(source + p, size - p), size - p)

@@ -10,6 +10,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Double2, Real, Real1, Real2, Real3, inline, kernel, supports_dtypes
 from sparkdl.ops.norm import ROW_ELEMENTS, sum_per_channel, tile_channels
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["group_norm", "group_norm_grad", "layer_norm", "layer_norm_grad"]
 
@@ -20,7 +21,7 @@ def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> Any:
     """Compiled version of `sparkdl.ops.layer_norm.layer_norm`."""
     if not supports_dtypes(x, gamma, beta):
         return NotImplemented
-    y, mean, inv = np.empty(x.shape, x.dtype), np.empty((len(x), 1), x.dtype), np.empty((len(x), 1), x.dtype)
+    y, mean, inv = allocate_aligned(x.shape, x.dtype), np.empty((len(x), 1), x.dtype), np.empty((len(x), 1), x.dtype)
     _forward(np.ascontiguousarray(x), gamma, beta, x.dtype.type(eps), y, mean, inv)
     return y, mean, inv
 
@@ -29,7 +30,7 @@ def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) 
     """Compiled version of `sparkdl.ops.layer_norm.layer_norm_grad`."""
     if not supports_dtypes(x, dy, gamma, mean, inv):
         return NotImplemented
-    dx, sums = np.empty(x.shape, x.dtype), np.zeros((2, x.shape[1]))
+    dx, sums = allocate_aligned(x.shape, x.dtype), np.zeros((2, x.shape[1]))
     _backward(np.ascontiguousarray(x), np.ascontiguousarray(dy), gamma, mean, inv, dx, sums)
     return dx, sums[0].astype(x.dtype), sums[1].astype(x.dtype)
 
@@ -40,7 +41,7 @@ def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> 
         return NotImplemented
     n, _, c = x.shape
     wide = _widen_rows(x)
-    y, mean, inv = np.empty(wide.shape, x.dtype), np.empty((n, c), x.dtype), np.empty((n, c), x.dtype)
+    y, mean, inv = allocate_aligned(wide.shape, x.dtype), np.empty((n, c), x.dtype), np.empty((n, c), x.dtype)
     _group_forward(wide, groups, tile_channels(gamma, wide), tile_channels(beta, wide), x.dtype.type(eps), y, mean, inv)
     return y.reshape(x.shape), mean[:, None], inv[:, None]
 
@@ -50,7 +51,7 @@ def group_norm_grad(x: Array, dy: Array, groups: int, gamma: Array, mean: Array,
     if not supports_dtypes(x, dy, gamma, mean, inv):
         return NotImplemented
     c, wide = x.shape[2], _widen_rows(x)
-    dx, sums = np.empty(wide.shape, x.dtype), np.zeros((2, wide.shape[2]))
+    dx, sums = allocate_aligned(wide.shape, x.dtype), np.zeros((2, wide.shape[2]))
     _group_backward(wide, _widen_rows(dy), groups, tile_channels(gamma, wide), mean[:, 0], inv[:, 0], dx, sums)
     dgamma, dbeta = sum_per_channel(sums, c).astype(x.dtype)
     return dx.reshape(x.shape), dgamma, dbeta

@@ -1,11 +1,9 @@
 """Numba kernel for cache-blocked matrix multiplication.
 
-Blocks of both operands that fit the L2 cache are multiplied in register tiles (Goto & van de Geijn 2008,
-doi:10.1145/1356052.1356053). A block is packed first if it is transposed or has a large stride. Long inner products are
-summed block by block, which limits rounding error. Each output row is bitwise independent of the number of rows.
-
-On a Zen 5 this runs at 0.9 to 1.25 times the speed of OpenBLAS 0.3.31, and 1.3 times for 64 rows with transposed
-weights. Unlike a prebuilt BLAS, it always targets the host's CPU.
+A block of the right matrix is packed into contiguous panels that stay in the L2 cache. A few rows of the left matrix at
+a time are multiplied with it in register tiles (Goto & van de Geijn 2008, doi:10.1145/1356052.1356053), while the next
+rows and the next block are prefetched. Long inner products are summed block by block, which limits rounding error.
+Each output row is bitwise independent of the number of rows.
 """
 
 from __future__ import annotations
@@ -15,144 +13,225 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, flat_view, inline, kernel, supports_dtypes
+from sparkdl.compiled import (
+    Operand1,
+    Operand2,
+    Pointer,
+    Real1,
+    Strided3,
+    get_entry_point,
+    inline,
+    kernel,
+    subroutine,
+    supports_dtypes,
+)
 from sparkdl.compiled.blas import is_batch_invariant, is_blas_single_threaded
-from sparkdl.compiled.tiles import BYTES, make_block_copy
-from sparkdl.ops.fast.products import AVX512, products
-from sparkdl.ops.scratch import get_scratch_buffer
+from sparkdl.compiled.fingerprint import cpu_features
+from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, store_vector
+from sparkdl.compiled.tiles import make_block_copy
+from sparkdl.ops.fast.products import (
+    AVX512,
+    QUEUE_ELEMENTS,
+    TILE_ROWS,
+    TILE_VECTORS,
+    clear_prefetch_queue,
+    multiply_in_tiles,
+    queue_prefetches,
+)
+from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 
-__all__ = ["add_matmul", "matmul"]
+__all__ = ["add_matmul", "get_matmul_workspace", "matmul", "multiply_matrices", "pack_panels"]
 
+HAS_TUNED_TILES = {"avx2", "fma"} <= cpu_features()  # on other CPUs, the BLAS is the safer choice
+MIN_WORK = 1_000_000  # multiply-adds; smaller products do not repay the kernel's call overhead and compile time
+MIN_TERMS = 8  # with a shorter inner dimension, storing the results dominates
+MAX_TERMS, MAX_COLS = 256, 1024  # limits on the shape of a block of b
+BLOCK_ELEMENTS = 256 * (384 if AVX512 else 192)  # a packed block of b and the prefetched next block share the L2 cache
+PACKED_ROWS = 48  # rows of a transposed a that are packed together; a multiple of the tile height and the SIMD width
+PACKED_STRIDE = MAX_TERMS + 16  # not a power of two, to avoid cache conflicts
 
-MIN_WORK = 1_000_000  # multiply-adds; calling a kernel takes 4 microseconds more than calling NumPy
-MIN_TERMS = 32  # with a shorter inner dimension, storing the results dominates
-BLOCK = 256  # rows and columns per block of b
-ROWS = 128 if AVX512 else 126  # rows per block of a; a multiple of the tile height
-PAGE = 4096  # bytes
+# Offsets in the workspace, which starts with the prefetch queue.
+PACKED_A = QUEUE_ELEMENTS
+PACKED_B = PACKED_A + PACKED_ROWS * PACKED_STRIDE
 
-EMPTY = {char: np.empty(0, char) for char in "fd"}
-
-_copy_square, _transpose_square = make_block_copy(turned=False), make_block_copy(turned=True)
+_transpose_square = make_block_copy(turned=True)
 
 
 def matmul(a: Array, b: Array, out: Array | None = None, bias: Array | None = None) -> Any:
-    """Compiled version of `sparkdl.ops.matmul.matmul`."""
-    if not _should_use_kernel(a, b):
+    """Compute a @ b + bias with the compiled kernel, or return NotImplemented if the BLAS should."""
+    if not _should_use_kernel(a, b) or (bias is not None and bias.shape != b.shape[-1:]):
         return NotImplemented
     row = np.zeros(b.shape[-1], a.dtype) if bias is None else np.ascontiguousarray(bias, a.dtype)
     if out is None:
-        out = np.empty((*a.shape[:-1], b.shape[-1]), a.dtype)
-    return _multiply(a, b, out, row)
+        out = allocate_aligned((*a.shape[:-1], b.shape[-1]), a.dtype)
+    return _call_matmul_kernel(a, b, out, row[None, None])
 
 
 def add_matmul(a: Array, b: Array, out: Array) -> Any:
-    """Compiled version of `sparkdl.ops.matmul.add_matmul`."""
-    return _multiply(a, b, out, out) if _should_use_kernel(a, b) else NotImplemented
+    """Compute out += a @ b with the compiled kernel, or return NotImplemented if the BLAS should."""
+    return _call_matmul_kernel(a, b, out, None) if _should_use_kernel(a, b) else NotImplemented
+
+
+def get_matmul_workspace(dtype: np.dtype[Any]) -> Array:
+    """Return this thread's scratch memory for the packed operands and the prefetch queue of matrix products."""
+    return get_scratch_buffer("matmul", (PACKED_B + BLOCK_ELEMENTS,), dtype)
 
 
 def _should_use_kernel(a: Array, b: Array) -> bool:
     """Return whether to use the kernel instead of the BLAS.
 
-    The BLAS is faster for small products, with several threads, or without AVX-512, but it is not batch-invariant.
+    The BLAS is faster for small products and with several threads, but it is not batch-invariant.
     """
     invariant = is_batch_invariant()
-    large = AVX512 and a.size * b.shape[-1] > MIN_WORK and a.shape[-1] >= MIN_TERMS
-    if a.ndim != b.ndim or not (large or invariant):
+    large = HAS_TUNED_TILES and a.size * b.shape[-1] > MIN_WORK and a.shape[-1] >= MIN_TERMS
+    if a.ndim != b.ndim or not (large or invariant) or not (a.size and b.size):
         return False
     compatible = a.ndim in (2, 3) and a.shape[-1] == b.shape[-2] and a.shape[:-2] == b.shape[:-2]
     return compatible and supports_dtypes(a, b) and (invariant or is_blas_single_threaded())
 
 
-def _multiply(a: Array, b: Array, out: Array, addend: Array) -> Any:
-    """Compute out = a @ b + addend, where `addend` is a bias row or `out` itself."""
-    if out.shape[-1] != b.shape[-1] or out.shape[:-1] != a.shape[:-1] or not supports_dtypes(a, out):
+def _call_matmul_kernel(a: Array, b: Array, out: Array, bias: Array | None) -> Any:
+    """Compute out = a @ b + bias, or out += a @ b if `bias` is None. Return NotImplemented for unsupported arrays."""
+    if out.shape != (*a.shape[:-1], b.shape[-1]) or out.dtype != a.dtype or not out.flags.writeable:
         return NotImplemented
-    rows, inner, cols, size = a.shape[-2], a.shape[-1], b.shape[-1], a.itemsize
-    (sa, at, ak), (sb, bk, bj), (sc, ct, cj), (sd, dt, _) = (
-        _element_strides(a),
-        _element_strides(b),
-        _element_strides(out),
-        _element_strides(addend),
-    )
-    if cj != 1 or 1 not in (at, ak) or 1 not in (bk, bj) or min(sa, at, ak, sb, bk, bj, sc, ct) < 0:
-        return NotImplemented
-    pack_a = ak > 1 and ak * size >= PAGE
-    pack_b = bj > 1 or bk * size >= PAGE // 2 or (rows >= ROWS and ak > 1 and rows * cols >= BLOCK * BLOCK)
-    run: Any = _matmul
-    run.compiled(  # these views are already writable, so skip Kernel.__call__
-        flat_view(a), sa, at, ak, flat_view(b), sb, bk, bj, flat_view(out), sc, ct, flat_view(addend), sd, dt,
-        len(a) if a.ndim == 3 else 1, rows, inner, cols, int(pack_a), int(pack_b),
-        get_scratch_buffer("matmul", (BLOCK * (ROWS + BLOCK),), a.dtype) if pack_a or pack_b else EMPTY[a.dtype.char],
-    )  # fmt: skip
-    return out
+    a, b, c = (a, b, out) if a.ndim == 3 else (a[None], b[None], out[None])
+    multiply = get_entry_point(_multiply_batches, a.dtype)
+    return out if multiply(a, b, c, c if bias is None else bias, get_matmul_workspace(a.dtype)) else NotImplemented
 
 
-def _element_strides(x: Array) -> tuple[int, int, int]:
-    """Return the batch, row and column strides in elements. Missing axes have stride 0."""
-    if x.ndim == 1:
-        return 0, 0, 1
-    size, strides, (rows, cols) = x.itemsize, x.strides, x.shape[-2:]
-    row, col = strides[-2] // size if rows > 1 else cols, strides[-1] // size if cols > 1 else 1
-    return (0 if x.ndim == 2 else strides[0] // size), row, col
+@inline
+def _get_element_strides(x: Any) -> tuple[int, int, int]:
+    """Return the batch, row and column strides of a 3-D array in elements. A single batch or row has stride 0."""
+    size, (batch, row, col) = x.itemsize, x.strides
+    return batch // size * (x.shape[0] > 1), row // size * (x.shape[1] > 1), col // size if x.shape[2] > 1 else 1
 
 
 @kernel
-def _matmul(
-    a: Real1, sa: int, at: int, ak: int, b: Real1, sb: int, bk: int, bj: int, c: Real1, sc: int, ct: int,
-    d: Real1, sd: int, dt: int, count: int, rows: int, inner: int, cols: int, pack_a: int, pack_b: int, block: Real1,
-) -> None:  # fmt: skip
-    packed_a, packed_b, width = block[: ROWS * BLOCK], block[ROWS * BLOCK :], 2 * BYTES // a.itemsize
+def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, d: Strided3, workspace: Real1) -> bool:
+    """Compute c = a @ b + d for stacks of matrices. Return False, without computing, if the strides are unsupported."""
+    (sa, at, ak), (sb, bk, bj) = _get_element_strides(a), _get_element_strides(b)
+    (sc, ct, cj), (sd, dt, _) = _get_element_strides(c), _get_element_strides(d)
+    all_strides = 0
+    for axis in range(3):
+        all_strides |= a.strides[axis] | b.strides[axis] | c.strides[axis]
+    if (
+        cj != 1
+        or (bj != 1 and bk > 1)
+        or all_strides < 0
+        or all_strides % a.itemsize
+        or (bj != 1 and bk == 0 and a.shape[2] > 1)
+    ):
+        return False
+    count, rows, inner = a.shape
     for s in range(count):
-        for j in range(0, cols, BLOCK):
-            nj = min(BLOCK, cols - j)
-            for k in range(0, inner, BLOCK):
-                nk, b0 = min(BLOCK, inner - k), s * sb + k * bk + j * bj
-                if pack_b:
-                    _pack_panels(b, b0, bk, bj, nk, nj, width, packed_b)
-                for i in range(0, rows, ROWS):
-                    ni, a0 = min(ROWS, rows - i), s * sa + i * at + k * ak
-                    if pack_a:
-                        _pack_transposed(a, a0, ak, ni, nk, packed_a, 0, nk)
-                    left = (packed_a, 0, nk, 0, 1) if pack_a else (a, a0, at, 0, ak)
-                    c0, d0 = s * sc + i * ct + j, s * sd + i * dt + j
-                    if pack_b:
-                        for q in range(0, nj, width):
-                            sums = (c, c0 + q, ct)
-                            addend = sums if k else (d, d0 + q, dt)
-                            right = (packed_b, q * nk, 0, width)
-                            products(left, right, sums, addend, (1, nk), ni, min(width, nj - q))
-                    else:
-                        sums = (c, c0, ct)
-                        products(left, (b, b0, 0, bk), sums, sums if k else (d, d0, dt), (1, nk), ni, nj)
+        left, right = (get_pointer(a) + s * sa, at, ak), (get_pointer(b) + s * sb, bk, bj)
+        out, addend = (get_pointer(c) + s * sc, ct), (get_pointer(d) + s * sd, dt)
+        multiply_matrices(
+            left, right, out, addend, rows, inner, b.shape[2], sb * (s + 1 < count), get_pointer(workspace)
+        )
+    return True
 
 
 @inline
-def _pack_panels(b: Any, start: int, bk: int, bj: int, rows: int, cols: int, width: int, out: Any) -> None:
-    """Copy a block of the right matrix b into contiguous strips of `width` columns, for sequential reads."""
-    lanes = BYTES // b.itemsize
+def _choose_block_size(total: int, limit: int, multiple: int) -> int:
+    """Return the size of the fewest equal blocks of at most `limit` that cover `total`, rounded up to a multiple."""
+    blocks = -(-total // (limit // multiple * multiple))
+    return -(-total // (blocks * multiple)) * multiple
+
+
+@subroutine
+def multiply_matrices(
+    a: Operand2,
+    b: Operand2,
+    c: Operand1,
+    d: Operand1,
+    rows: int,
+    inner: int,
+    cols: int,
+    next_b: int,
+    workspace: Pointer,
+) -> None:
+    """Compute c = a @ b + d for non-empty matrices a (rows, inner) and b (inner, cols) of any size.
+
+    a and b are (pointer, row stride, column stride), where one stride of b is 1. c and d are (pointer, row stride). If
+    `next_b` is not 0, it is the offset from b to the right operand of the caller's next product, which is prefetched.
+    """
+    pb, bk, bj = b
+    terms = _choose_block_size(inner, MAX_TERMS, count_lanes(pb))
+    width = _choose_block_size(cols, min(MAX_COLS, BLOCK_ELEMENTS // terms), TILE_VECTORS * count_lanes(pb))
+    for j in range(0, cols, width):
+        for k in range(0, inner, terms):
+            nk, nj = min(terms, inner - k), min(width, cols - j)
+            pack_panels((pb + (k * bk + j * bj), bk, bj), nk, nj, workspace + PACKED_B)
+            k2, j2 = (k + terms, j) if k + terms < inner else (0, j + width if j + width < cols else 0)
+            offset = k2 * bk + j2 * bj if k2 + j2 else next_b
+            nk2, nj2 = (min(terms, inner - k2), min(width, cols - j2)) if offset else (0, 0)
+            upcoming = (pb + offset, bk, nk2, nj2) if bj == 1 else (pb + offset, bj, nj2, nk2)
+            out = (c[0] + j, c[1])
+            addend = out if k else (d[0] + j, d[1])
+            _multiply_packed_block((a[0] + k * a[2], a[1], a[2]), out, addend, rows, nk, nj, upcoming, workspace)
+
+
+@inline
+def _multiply_packed_block(
+    a: Any, c: Any, d: Any, rows: int, terms: int, cols: int, upcoming: Any, workspace: Any
+) -> None:
+    """Compute c = a @ b + d for the block of b that is packed in the workspace.
+
+    `upcoming` is the memory to prefetch for the next block, as (pointer, stride, number of runs, run length).
+    """
+    (pa, at, ak), panel = a, TILE_VECTORS * count_lanes(workspace)
+    transposed = at == 1 and ak > PACKED_ROWS
+    height = PACKED_ROWS if transposed or cols <= panel else 2 * TILE_ROWS
+    share = -(-upcoming[2] // min(-(-rows // height), 24))  # runs of the next block to prefetch per group of rows
+    for i in range(0, rows, height):
+        count, following = min(height, rows - i), max(0, min(height, rows - i - height))
+        left = (pa + i * at, at, 0, ak)
+        clear_prefetch_queue(workspace)
+        if transposed:
+            _copy_transposed(pa + i, ak, count, terms, workspace + PACKED_A, PACKED_STRIDE)
+            left = (workspace + PACKED_A, PACKED_STRIDE, 0, 1)
+        runs, length = (following, terms) if ak == 1 else (terms * (following > 0), following)
+        queue_prefetches(workspace, pa + (i + height) * at, max(at, ak), runs, length)
+        queue_prefetches(workspace, c[0] + (i + height) * c[1], c[1], following, cols)
+        first = (rows - 1 - i) // height * share
+        queue_prefetches(
+            workspace, upcoming[0] + first * upcoming[1], upcoming[1], min(share, upcoming[2] - first), upcoming[3]
+        )
+        for j in range(0, cols, panel):
+            right = (workspace + (PACKED_B + j * terms), 0, panel)
+            out, addend = (c[0] + (i * c[1] + j), c[1]), (d[0] + (i * d[1] + j), d[1])
+            multiply_in_tiles(left, right, out, addend, 1, terms, count, min(panel, cols - j), workspace)
+
+
+@subroutine
+def pack_panels(b: Operand2, rows: int, cols: int, out: Pointer) -> None:
+    """Copy a matrix into contiguous column panels as wide as a register tile, so that products read it sequentially.
+
+    b is (pointer, row stride, column stride), where one of the strides is 1.
+    """
+    (source, bk, bj), lanes = b, count_lanes(out)
+    panel = TILE_VECTORS * lanes
     if bj == 1:
-        whole_rows, whole_cols = rows // lanes * lanes, cols // lanes * lanes
-        for k in range(0, whole_rows, lanes):
-            for j in range(0, whole_cols, lanes):
-                _copy_square(
-                    (b, start + k * bk + j, bk), (out, j // width * width * rows + k * width + j % width, width)
-                )
         for k in range(rows):
-            for j in range(whole_cols if k < whole_rows else 0, cols):
-                out[j // width * width * rows + k * width + j % width] = b[start + k * bk + j]
+            for j in range(0, cols, lanes):
+                target = out + ((j & -panel) * rows + k * panel + (j & (panel - 1)))
+                store_vector(target, load_vector(source + (k * bk + j), cols - j))
     else:
-        for q in range(0, cols, width):
-            _pack_transposed(b, start + q * bj, bj, rows, min(width, cols - q), out, q * rows, width)
+        for j in range(0, cols, panel):
+            _copy_transposed(source + j * bj, bj, rows, min(panel, cols - j), out + j * rows, panel)
 
 
-@inline
-def _pack_transposed(a: Any, start: int, step: int, rows: int, cols: int, out: Any, begin: int, stride: int) -> None:
-    """Transpose a block: out[begin + r stride + c] = a[start + c step + r] for r < rows, c < cols."""
-    lanes = BYTES // a.itemsize
-    whole_rows, whole_cols = rows // lanes * lanes, cols // lanes * lanes
-    for c in range(0, whole_cols, lanes):
-        for r in range(0, whole_rows, lanes):
-            _transpose_square((a, start + c * step + r, step), (out, begin + r * stride + c, stride))
-    for c in range(cols):
-        for r in range(whole_rows if c < whole_cols else 0, rows):
-            out[begin + r * stride + c] = a[start + c * step + r]
+@subroutine
+def _copy_transposed(source: Pointer, source_stride: int, rows: int, cols: int, out: Pointer, out_stride: int) -> None:
+    """Write the transpose of the matrix `source` (cols, rows) to `out` (rows, cols)."""
+    lanes = count_lanes(source)
+    if min(rows, cols) < lanes:
+        for c in range(cols):
+            for r in range(rows):
+                out[r * out_stride + c] = source[c * source_stride + r]
+        return
+    for col in range(0, cols, lanes):
+        for row in range(0, rows, lanes):
+            r, c = min(row, rows - lanes), min(col, cols - lanes)  # the last square overlaps its neighbor
+            _transpose_square((source, c * source_stride + r, source_stride), (out, r * out_stride + c, out_stride))

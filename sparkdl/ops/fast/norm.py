@@ -1,4 +1,8 @@
-"""Single-pass numba kernels for batch normalization and per-channel sums."""
+"""Single-pass numba kernels for batch normalization and per-channel sums.
+
+The sums read the rows from last to first and the other kernels from first to last, so that each pass starts with the
+rows that the previous pass left in the cache.
+"""
 
 from __future__ import annotations
 
@@ -7,187 +11,183 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double1, Double2, Real1, Real2, kernel, supports_dtypes
-from sparkdl.ops.norm import Gate, sum_per_channel, tile_channels, widen_rows
+from sparkdl.compiled import Double1, Double2, Real2, inline, kernel, supports_dtypes
+from sparkdl.compiled.simd import (
+    add_to_float64,
+    count_lanes,
+    fill_vector,
+    get_pointer,
+    load_vector,
+    multiply_add,
+    prefetch,
+    select_if_greater,
+    store_vector,
+)
+from sparkdl.ops.norm import Gate
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["batch_norm", "batch_norm_grad", "batch_norm_grad_sums", "channel_sum", "moment_sums"]
 
-ROWS = 32  # rows summed in the dtype of x before the partial sum is added to a float64 total
+ROWS = 16  # rows summed in the dtype of x before the partial sum is added to a float64 total
+AHEAD = 1024  # elements between the current position and the prefetched one
 
 
 def channel_sum(x: Array) -> Any:
     """Compiled version of `sparkdl.ops.norm.channel_sum`."""
     if not supports_dtypes(x):
         return NotImplemented
-    wide = widen_rows(x)
-    total = np.zeros(wide.shape[1])
-    _column_sums(wide, total)
-    return sum_per_channel(total, x.shape[-1]).astype(x.dtype)
+    total = np.zeros(x.shape[-1])
+    _sum_columns(_view_as_matrix(x), total)
+    return total.astype(x.dtype)
 
 
 def moment_sums(x: Array) -> Any:
     """Compiled version of `sparkdl.ops.norm.moment_sums`."""
     if not supports_dtypes(x):
         return NotImplemented
-    c = x.shape[-1]
-    n, wide = x.size // c, widen_rows(x)
-    p = channel_sum(x[:1]) / max(1, x[:1].size // c)
-    sums = np.zeros((2, wide.shape[1]))
-    _moments(wide, tile_channels(p, wide), sums)
-    d1, d2 = sum_per_channel(sums, c)
-    p = p.astype(np.float64)
-    return np.stack((n * p + d1, (n * p + 2 * d1) * p + d2))
+    sums = np.zeros((2, x.shape[-1]))
+    _sum_values_and_squares(_view_as_matrix(x), np.zeros((1, x.shape[-1]), x.dtype), sums)
+    return sums
 
 
 def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False) -> Any:
     """Compiled version of `sparkdl.ops.norm.batch_norm`."""
     if not supports_dtypes(x):
         return NotImplemented
-    wide = widen_rows(x)
-    y = np.empty(wide.shape, wide.dtype)
-    run = _normalize_relu if relu else _normalize
-    run(wide, tile_channels(mean, wide), tile_channels(scale, wide), tile_channels(shift, wide), y)
-    return y.reshape(x.shape)
+    y = allocate_aligned(x.shape, x.dtype)
+    _normalize_channels(
+        _view_as_matrix(x), _stack_channel_vectors(x, mean, scale, shift), int(relu), _view_as_matrix(y)
+    )
+    return y
 
 
 def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = None) -> Any:
     """Compiled version of `sparkdl.ops.norm.batch_norm_grad_sums`."""
-    if not supports_dtypes(x, dy):
+    if not supports_dtypes(x, dy) or x.shape != dy.shape:
         return NotImplemented
-    wide = widen_rows(x)
-    sums = np.zeros((2, wide.shape[1]))
-    if relu is None:
-        _grad_sums(wide, widen_rows(dy), tile_channels(mean, wide), sums)
-    else:
-        scale, shift = (tile_channels(v, wide) for v in relu)
-        _grad_sums_relu(wide, widen_rows(dy), tile_channels(mean, wide), scale, shift, sums)
-    return sum_per_channel(sums, x.shape[-1])
+    sums, vectors = np.zeros((2, x.shape[-1])), _stack_channel_vectors(x, mean, *(relu or (0, 0)))
+    _sum_output_gradients(_view_as_matrix(x), _view_as_matrix(dy), vectors, int(relu is not None), sums)
+    return sums
 
 
 def batch_norm_grad(
     x: Array, dy: Array, mean: Array, inv: Array, scale: Array, sums: Array, n: int, relu: Gate | None = None
 ) -> Any:
     """Compiled version of `sparkdl.ops.norm.batch_norm_grad`."""
-    if not supports_dtypes(x, dy):
+    if not supports_dtypes(x, dy) or x.shape != dy.shape:
         return NotImplemented
-    wide = widen_rows(x)
-    dx = np.empty(wide.shape, wide.dtype)
-    offset, slope = sums / max(1, n) * (np.ones_like(inv), inv**2)
-    m, a, k, b = (tile_channels(v, wide) for v in (mean, scale, slope * scale, offset * scale))
-    if relu is None:
-        _input_grad(wide, widen_rows(dy), m, a, k, b, dx)
-    else:
-        _input_grad_relu(wide, widen_rows(dy), m, a, k, b, tile_channels(relu[1], wide), dx)
-    return dx.reshape(x.shape)
+    dx, means = allocate_aligned(x.shape, x.dtype), sums * (scale / -max(1, n))
+    vectors = _stack_channel_vectors(x, mean, scale, 0 if relu is None else relu[1], means[1] * inv * inv, means[0])
+    _compute_input_gradient(
+        _view_as_matrix(x), _view_as_matrix(dy), vectors, int(relu is not None), _view_as_matrix(dx)
+    )
+    return dx
+
+
+def _view_as_matrix(x: Array) -> Array:
+    return np.ascontiguousarray(x).reshape(-1, x.shape[-1])
+
+
+def _stack_channel_vectors(x: Array, *vectors: Array | float) -> Array:
+    stacked = np.empty((len(vectors), x.shape[-1]), x.dtype)
+    for i, vector in enumerate(vectors):
+        stacked[i] = vector
+    return stacked
+
+
+@inline
+def _load_channels(matrix: Any, row: int, first: int) -> Any:
+    """Load one SIMD vector from a matrix row, starting at column `first`. Columns beyond the row's end are zero."""
+    return load_vector(get_pointer(matrix) + (row * matrix.shape[1] + first), matrix.shape[1] - first)
 
 
 @kernel
-def _column_sums(x: Real2, total: Double1) -> None:
-    rows, width = x.shape
-    s = np.empty(width, x.dtype)
-    for start in range(0, rows, ROWS):
-        s[:] = 0
-        for r in range(start, min(start + ROWS, rows)):
-            row = x[r]
-            for c in range(width):
-                s[c] += row[c]
-        for c in range(width):
-            total[c] += s[c]
+def _sum_columns(x: Real2, total: Double1) -> None:
+    rows, c = x.shape
+    for stop in range(rows, 0, -ROWS):
+        for k in range(0, c, count_lanes(x)):
+            partial = fill_vector(x, 0)
+            for r in range(max(0, stop - ROWS), stop):
+                prefetch(get_pointer(x) + (r * c + k - max(AHEAD, ROWS * c)))
+                partial += _load_channels(x, r, k)
+            add_to_float64(partial, get_pointer(total) + k, c - k)
 
 
 @kernel
-def _moments(x: Real2, pivot: Real1, sums: Double2) -> None:
-    rows, width = x.shape
-    s, q = np.empty(width, x.dtype), np.empty(width, x.dtype)
-    for start in range(0, rows, ROWS):
-        s[:] = 0
-        q[:] = 0
-        for r in range(start, min(start + ROWS, rows)):
-            row = x[r]
-            for c in range(width):
-                d = row[c] - pivot[c]
-                s[c] += d
-                q[c] += d * d
-        for c in range(width):
-            sums[0, c] += s[c]
-            sums[1, c] += q[c]
+def _sum_values_and_squares(x: Real2, pivots: Real2, sums: Double2) -> None:
+    rows, c = x.shape
+    for k in range(0, c if rows else 0, count_lanes(x)):  # a rough mean, subtracted to avoid cancellation
+        total = fill_vector(x, 0)
+        for sample in range(ROWS):
+            total += _load_channels(x, sample * (rows - 1) // (ROWS - 1), k)
+        store_vector(get_pointer(pivots) + k, total * fill_vector(x, 1 / ROWS), c - k)
+    for stop in range(rows, 0, -ROWS):
+        for k in range(0, c, count_lanes(x)):
+            total, squares, pivot = fill_vector(x, 0), fill_vector(x, 0), _load_channels(pivots, 0, k)
+            for r in range(max(0, stop - ROWS), stop):
+                prefetch(get_pointer(x) + (r * c + k - max(AHEAD, ROWS * c)))
+                centered = _load_channels(x, r, k) - pivot
+                total, squares = total + centered, multiply_add(centered, centered, squares)
+            add_to_float64(total, get_pointer(sums) + k, c - k)
+            add_to_float64(squares, get_pointer(sums) + (c + k), c - k)
+    for k in range(c):
+        p = np.float64(pivots[0, k])
+        sums[1, k] += (rows * p + 2 * sums[0, k]) * p
+        sums[0, k] += rows * p
 
 
 @kernel
-def _normalize(x: Real2, mean: Real1, scale: Real1, shift: Real1, y: Real2) -> None:
-    rows, width = x.shape
+def _normalize_channels(x: Real2, vectors: Real2, relu: int, y: Real2) -> None:
+    """Compute y = (x - mean) scale + shift and optionally ReLU. The rows of `vectors` are mean, scale and shift."""
+    (rows, c), floor = x.shape, fill_vector(x, 0.0 if relu else -np.inf)
     for r in range(rows):
-        row, out = x[r], y[r]
-        for c in range(width):
-            out[c] = (row[c] - mean[c]) * scale[c] + shift[c]
+        for k in range(0, c, count_lanes(x)):
+            prefetch(get_pointer(x) + (r * c + k + AHEAD))
+            prefetch(get_pointer(y) + (r * c + k + AHEAD))
+            centered = _load_channels(x, r, k) - _load_channels(vectors, 0, k)
+            v = multiply_add(centered, _load_channels(vectors, 1, k), _load_channels(vectors, 2, k))
+            store_vector(get_pointer(y) + (r * c + k), select_if_greater(floor, v, floor, v), c - k)  # propagates NaN
 
 
 @kernel
-def _grad_sums(x: Real2, dy: Real2, mean: Real1, sums: Double2) -> None:
-    rows, width = x.shape
-    s, q = np.empty(width, x.dtype), np.empty(width, x.dtype)
-    for start in range(0, rows, ROWS):
-        s[:] = 0
-        q[:] = 0
-        for r in range(start, min(start + ROWS, rows)):
-            row, d = x[r], dy[r]
-            for c in range(width):
-                s[c] += d[c]
-                q[c] += (row[c] - mean[c]) * d[c]
-        for c in range(width):
-            sums[0, c] += s[c]
-            sums[1, c] += q[c]
+def _sum_output_gradients(x: Real2, dy: Real2, vectors: Real2, relu: int, sums: Double2) -> None:
+    """Sum dy and dy (x - mean) per channel for BatchNorm. The rows of `vectors` are mean, scale and shift."""
+    (rows, c), zero = x.shape, fill_vector(x, 0)
+    for stop in range(rows, 0, -ROWS):
+        for k in range(0, c, count_lanes(x)):
+            mean, scale, shift = (
+                _load_channels(vectors, 0, k),
+                _load_channels(vectors, 1, k),
+                _load_channels(vectors, 2, k),
+            )
+            total, weighted = zero, zero
+            for r in range(max(0, stop - ROWS), stop):
+                upcoming = r * c + k - max(AHEAD, ROWS * c)
+                prefetch(get_pointer(x) + upcoming)
+                prefetch(get_pointer(dy) + upcoming)
+                centered, d = _load_channels(x, r, k) - mean, _load_channels(dy, r, k)
+                if relu:
+                    d = select_if_greater(multiply_add(centered, scale, shift), zero, d, zero)
+                total, weighted = total + d, multiply_add(centered, d, weighted)
+            add_to_float64(total, get_pointer(sums) + k, c - k)
+            add_to_float64(weighted, get_pointer(sums) + (c + k), c - k)
 
 
 @kernel
-def _input_grad(x: Real2, dy: Real2, mean: Real1, scale: Real1, slope: Real1, offset: Real1, dx: Real2) -> None:
-    rows, width = x.shape
+def _compute_input_gradient(x: Real2, dy: Real2, vectors: Real2, relu: int, dx: Real2) -> None:
+    """Compute BatchNorm's input gradient dx = dy scale + (x - mean) slope + offset.
+
+    The rows of `vectors` are the per-channel mean, scale, shift, slope and offset.
+    """
+    (rows, c), zero = x.shape, fill_vector(x, 0)
     for r in range(rows):
-        row, d, out = x[r], dy[r], dx[r]
-        for c in range(width):
-            out[c] = d[c] * scale[c] - (row[c] - mean[c]) * slope[c] - offset[c]
-
-
-@kernel
-def _normalize_relu(x: Real2, mean: Real1, scale: Real1, shift: Real1, y: Real2) -> None:
-    rows, width = x.shape
-    zero = x.dtype.type(0)
-    for r in range(rows):
-        row, out = x[r], y[r]
-        for c in range(width):
-            v = (row[c] - mean[c]) * scale[c] + shift[c]
-            out[c] = zero if v < zero else v  # propagates NaN
-
-
-@kernel
-def _grad_sums_relu(x: Real2, dy: Real2, mean: Real1, scale: Real1, shift: Real1, sums: Double2) -> None:
-    rows, width = x.shape
-    zero = x.dtype.type(0)
-    s, q = np.empty(width, x.dtype), np.empty(width, x.dtype)
-    for start in range(0, rows, ROWS):
-        s[:] = 0
-        q[:] = 0
-        for r in range(start, min(start + ROWS, rows)):
-            row, d = x[r], dy[r]
-            for c in range(width):
-                centered = row[c] - mean[c]
-                slope = d[c] if centered * scale[c] + shift[c] > zero else zero
-                s[c] += slope
-                q[c] += centered * slope
-        for c in range(width):
-            sums[0, c] += s[c]
-            sums[1, c] += q[c]
-
-
-@kernel
-def _input_grad_relu(
-    x: Real2, dy: Real2, mean: Real1, scale: Real1, slope: Real1, offset: Real1, shift: Real1, dx: Real2
-) -> None:
-    rows, width = x.shape
-    zero = x.dtype.type(0)
-    for r in range(rows):
-        row, d, out = x[r], dy[r], dx[r]
-        for c in range(width):
-            centered = row[c] - mean[c]
-            masked = d[c] if centered * scale[c] + shift[c] > zero else zero
-            out[c] = masked * scale[c] - centered * slope[c] - offset[c]
+        for k in range(0, c, count_lanes(x)):
+            prefetch(get_pointer(x) + (r * c + k + AHEAD))
+            prefetch(get_pointer(dy) + (r * c + k + AHEAD))
+            prefetch(get_pointer(dx) + (r * c + k + AHEAD))
+            centered = _load_channels(x, r, k) - _load_channels(vectors, 0, k)
+            d, scale = _load_channels(dy, r, k), _load_channels(vectors, 1, k)
+            if relu:
+                d = select_if_greater(multiply_add(centered, scale, _load_channels(vectors, 2, k)), zero, d, zero)
+            correction = multiply_add(centered, _load_channels(vectors, 3, k), _load_channels(vectors, 4, k))
+            store_vector(get_pointer(dx) + (r * c + k), multiply_add(d, scale, correction), c - k)

@@ -2,89 +2,110 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
-from sparkdl.compiled import inline
-from sparkdl.compiled.tiles import BYTES, build_tile_intrinsic, has_avx512
+from sparkdl.compiled import Operand1, Operand2, Operand3, Pointer, inline, subroutine
+from sparkdl.compiled.simd import as_index_pointer, count_lanes, get_address
+from sparkdl.compiled.tiles import BYTES, build_row_loop_intrinsic, has_avx512
 
-__all__ = ["lanewise_products", "products"]
+__all__ = [
+    "QUEUE_ELEMENTS",
+    "TILE_ROWS",
+    "TILE_VECTORS",
+    "clear_prefetch_queue",
+    "lanewise_products",
+    "multiply_in_tiles",
+    "products",
+    "queue_prefetches",
+]
 
-AVX512 = has_avx512()  # AVX-512 has registers for 16 accumulator vectors; AVX2 for 6, at two registers each
+AVX512 = has_avx512()
+TILE_ROWS, TILE_VECTORS = 6, 4 if AVX512 else 1  # the largest tile: 24 of 32 registers with AVX-512, 12 of 16 with AVX2
+QUEUE_LENGTH = 4096  # int64 entries of a prefetch queue: the head index, the tail index, then addresses
+QUEUE_ELEMENTS = 2 * QUEUE_LENGTH  # floating-point elements of scratch memory that hold a queue
 
 
-def _build_tile_loop(max_rows: int, vectors: int, whole: bool = False, lanewise: bool = False) -> Callable[..., None]:
-    """Build a numba function that computes a range of a matrix product's columns, one register tile at a time.
+@inline
+def clear_prefetch_queue(queue: Any) -> None:
+    """Empty the queue of addresses that a matrix product prefetches. A new queue must be cleared before its use."""
+    entries = as_index_pointer(queue)
+    entries[0] = entries[1] = 2
 
-    The function covers rows 0 to count - 1 and columns first to stop - 1. A tile has at most `max_rows` rows.
+
+@inline
+def queue_prefetches(queue: Any, start: Any, stride: int, rows: int, length: int) -> None:
+    """Ask the next matrix products to prefetch `rows` runs of `length` elements, which begin `stride` elements apart.
+
+    Spreading the prefetches over the multiply-add loop hides the time of reading memory. Addresses that do not fit the
+    queue are dropped.
     """
-    one, two, three, four = (build_tile_intrinsic(rows, vectors, whole, lanewise) for rows in (1, 2, 3, 4))
-    eight = build_tile_intrinsic(8, vectors, whole, lanewise) if max_rows >= 8 else four
-    largest = build_tile_intrinsic(max_rows, vectors, whole, lanewise)
-    width = vectors * BYTES
-
-    def run(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, first: int, stop: int) -> None:
-        for f in range(first, stop, width // a[0].itemsize):
-            bf, left = (b[0], b[1] + f, b[2], b[3]), stop - f
-            a0, c0, d0 = a[1] + (f if lanewise else 0), c[1] + f, d[1] + f
-            t = 0
-            while t < count:
-                at = (a[0], a0 + t * a[2], a[2], a[3], a[4])
-                ct, dt = (c[0], c0 + t * c[2], c[2]), (d[0], d0 + t * d[2], d[2])
-                remaining = count - t
-                if remaining >= max_rows:
-                    largest(at, bf, ct, dt, size, left)
-                    t += max_rows
-                elif max_rows > 8 and remaining >= 8:
-                    eight(at, bf, ct, dt, size, left)
-                    t += 8
-                elif max_rows > 4 and remaining >= 4:
-                    four(at, bf, ct, dt, size, left)
-                    t += 4
-                elif remaining == 3:
-                    three(at, bf, ct, dt, size, left)
-                    t += 3
-                elif remaining == 2:
-                    two(at, bf, ct, dt, size, left)
-                    t += 2
-                else:
-                    one(at, bf, ct, dt, size, left)
-                    t += 1
-
-    # numba names symbols by qualified name and a per-process counter. Kernels are compiled by different processes in
-    # any order, so two variants could get the same symbol, and the linker would then use one for both.
-    run.__qualname__ = f"tile_loop_{max_rows}_{vectors}_{whole}_{lanewise}"
-    return inline(run)
+    entries = as_index_pointer(queue)
+    tail = entries[1]
+    for row in range(rows):
+        first = get_address(start + row * stride) & -BYTES
+        lines = min((get_address(start + (row * stride + length)) - first + BYTES - 1) // BYTES, QUEUE_LENGTH - tail)
+        for line in range(lines):
+            entries[tail + line] = first + line * BYTES
+        tail += lines
+    entries[1] = tail
 
 
-PAIRS = _build_tile_loop(8, 2)  # AVX-512 only
-UNMASKED = _build_tile_loop(6, 1, whole=True)  # AVX2 has no register to spare for a mask
-SINGLES = _build_tile_loop(16 if AVX512 else 4, 1)
-LANEWISE_UNMASKED, LANEWISE = (_build_tile_loop(4, 1, whole, lanewise=True) for whole in (True, False))
+_multiply_wide = build_row_loop_intrinsic((TILE_ROWS, 4, 2, 1), TILE_VECTORS, whole=True)
+_multiply_two_vectors = build_row_loop_intrinsic((8, TILE_ROWS, 4, 2, 1), 2, whole=True)  # AVX-512 only
+_multiply_masked = build_row_loop_intrinsic((8, TILE_ROWS, 4, 2, 1) if AVX512 else (4, 2, 1), 1)
+_multiply_tall = build_row_loop_intrinsic((16,), 1, whole=True)  # AVX-512 only
+_multiply_lanewise = build_row_loop_intrinsic((4, 3, 2, 1), 1, lanewise=True)
+
+
+@subroutine
+def multiply_in_tiles(
+    a: Operand3, b: Operand2, c: Operand1, d: Operand1, runs: int, terms: int, rows: int, cols: int, queue: Pointer
+) -> None:
+    """Compute the strided matrix product c = a @ b + d of shape (rows, cols), for operands that are in the cache.
+
+    The inner dimension consists of `runs` runs of `terms` terms, such as the rows of a convolution window. Each operand
+    is a pointer followed by strides: (row, run, term) for a, (run, term) for b, and (row,) for c and d. Columns are
+    contiguous. The output c may equal d, but must not overlap a or b. The addresses in `queue` are prefetched.
+    """
+    lanes, entries, left, size = count_lanes(a[0]), as_index_pointer(queue), (a[0], 0, a[1], a[2], a[3]), (runs, terms)
+    f = 0
+    while f < cols:
+        right, out, addend = (b[0], f, b[1], b[2]), (c[0], f, c[1]), (d[0], f, d[1])
+        if cols - f >= TILE_VECTORS * lanes:
+            _multiply_wide(left, right, out, addend, size, rows, cols - f, entries)
+            f += TILE_VECTORS * lanes
+        elif AVX512 and cols - f >= 2 * lanes:
+            _multiply_two_vectors(left, right, out, addend, size, rows, cols - f, entries)
+            f += 2 * lanes
+        else:
+            # One vector needs a load for every multiply-add. With a constant row stride, both are one instruction.
+            tall = AVX512 and cols - f >= lanes and rows % 16 == 0
+            if tall and a[1] == 1:
+                _multiply_tall((a[0], 0, 1, a[2], a[3]), right, out, addend, size, rows, lanes, entries)
+            elif tall and a[1] == lanes:
+                _multiply_tall((a[0], 0, lanes, a[2], a[3]), right, out, addend, size, rows, lanes, entries)
+            else:
+                _multiply_masked(left, right, out, addend, size, rows, cols - f, entries)
+            f += lanes
 
 
 @inline
 def products(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, width: int) -> None:
-    """Compute the strided matrix product c = a @ b + d, with `count` rows and `width` columns.
+    """Compute the strided matrix product c = a @ b + d of shape (count, width) in any numba function.
 
-    `sparkdl.compiled.tiles` describes the format of the operands.
-
-    The output c must not overlap a or b.
+    `build_tile_intrinsic` describes the operands. `multiply_in_tiles` is faster, but only kernels can call it.
     """
-    lanes = BYTES // a[0].itemsize
-    if AVX512:  # all but the last vector, if their number is odd
-        done = (width + lanes - 1) // (2 * lanes) * 2 * lanes
-        PAIRS(a, b, c, d, size, count, 0, min(done, width))
-    else:
-        done = width // lanes * lanes
-        UNMASKED(a, b, c, d, size, count, 0, done)
-    SINGLES(a, b, c, d, size, count, done, width)
+    for f in range(0, width, count_lanes(a[0])):
+        right, out, addend = (b[0], b[1] + f, b[2], b[3]), (c[0], c[1] + f, c[2]), (d[0], d[1] + f, d[2])
+        _multiply_masked(a, right, out, addend, size, count, width - f)
 
 
 @inline
 def lanewise_products(a: Any, b: Any, c: Any, d: Any, size: tuple[int, int], count: int, width: int) -> None:
-    """Like `products`, but with a separate left operand for each column, as depthwise convolution needs."""
-    lanes = BYTES // a[0].itemsize
-    done = width // lanes * lanes
-    LANEWISE_UNMASKED(a, b, c, d, size, count, 0, done)
-    LANEWISE(a, b, c, d, size, count, done, width)
+    """Compute c[t, f] = sum_k a[t, k, f] b[k, f] + d[t, f], the per-channel sums of a depthwise convolution.
+
+    c has the shape (count, width). `build_tile_intrinsic` describes the operands.
+    """
+    for f in range(0, width, count_lanes(a[0])):
+        right, out, addend = (b[0], b[1] + f, b[2], b[3]), (c[0], c[1] + f, c[2]), (d[0], d[1] + f, d[2])
+        _multiply_lanewise((a[0], a[1] + f, a[2], a[3], a[4]), right, out, addend, size, count, width - f)

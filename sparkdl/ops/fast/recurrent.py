@@ -10,24 +10,63 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, float32_kernel
+from sparkdl.compiled import Real1, Real2, Real3, float32_kernel, inline
+from sparkdl.compiled.simd import (
+    count_lanes,
+    fill_vector,
+    get_pointer,
+    load_vector,
+    prefer_widest_vectors,
+    store_vector,
+)
 from sparkdl.ops.fast.elementary import sigmoid, tanh
+from sparkdl.ops.fast.matmul import get_matmul_workspace, pack_panels
+from sparkdl.ops.fast.products import TILE_VECTORS, clear_prefetch_queue, multiply_in_tiles, queue_prefetches
+from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
 
-__all__ = ["gru_step", "gru_step_grad", "lstm_step", "lstm_step_grad"]
+__all__ = ["gru_step", "gru_step_grad", "lstm", "lstm_grad", "lstm_step", "lstm_step_grad"]
+
+MAX_FUSED_UNITS = 256  # up to this size, the recurrent weights stay in the cache and one kernel runs all time steps
+PANEL = 16 * TILE_VECTORS  # columns per panel of the packed recurrent weights
+
+
+def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> Any:
+    """Run all time steps of a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
+    if keep is not None or len(U) > MAX_FUSED_UNITS or not _is_supported(G, U):
+        return NotImplemented
+    steps, shape = len(G), (G.shape[1], len(U))
+    h, c, squashed = (allocate_aligned((length, *shape), G.dtype) for length in (steps + 1, steps + 1, steps))
+    h[0], c[0] = h0, c0
+    _run_lstm_sequence(G, U, h, c, squashed, _get_packing_buffer(U), get_matmul_workspace(G.dtype))
+    return h, c, squashed
+
+
+def lstm_grad(
+    gates: Array, U: Array, c: Array, squashed: Array, dy: Array, dh: Array, dc: Array, keep: Array | None
+) -> Any:
+    """Backpropagate through a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
+    if keep is not None or len(U) > MAX_FUSED_UNITS or not _is_supported(gates, U, c, squashed) or not len(gates):
+        return NotImplemented
+    dy, dG = np.ascontiguousarray(dy, U.dtype).reshape(squashed.shape), allocate_aligned(gates.shape, U.dtype)
+    dh, dc = (np.full(dy.shape[1:], grad, U.dtype) for grad in (dh + dy[-1], dc))
+    buffers = np.zeros(len(U), U.dtype), _get_packing_buffer(U), get_matmul_workspace(U.dtype)
+    _backpropagate_lstm_sequence(gates, U, c, squashed, dy, dh, dc, dG, *buffers)
+    return dG, dh, dc
 
 
 def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Array) -> Any:
     """Compiled version of `sparkdl.ops.recurrent.lstm_step`."""
     if not _is_supported(G, a, c, new_c, squashed, h):
         return NotImplemented
-    return _lstm(G, a, c, new_c, squashed, h)
+    G += a
+    return _run_lstm_step(G, c, new_c, squashed, h)
 
 
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> Any:
     """Compiled version of `sparkdl.ops.recurrent.lstm_step_grad`."""
     if not _is_supported(gates, c, squashed, dh, dc, dG):
         return NotImplemented
-    return _lstm_grad(gates, c, squashed, dh, dc, dG)
+    return _backpropagate_lstm_step(gates, c, squashed, dh, dc, dG)
 
 
 def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> Any:
@@ -48,17 +87,81 @@ def _is_supported(*arrays: Array) -> bool:
     return all(v.dtype == np.float32 and v.flags.c_contiguous for v in arrays)
 
 
+def _get_packing_buffer(U: Array) -> Array:
+    return get_scratch_buffer("lstm", (U.shape[1] * (len(U) + PANEL),), U.dtype)
+
+
 @float32_kernel
-def _lstm(G: Real2, a: Real2, c: Real2, new_c: Real2, squashed: Real2, h: Real2) -> None:
+def _run_lstm_sequence(
+    G: Real3, U: Real2, h: Real3, c: Real3, squashed: Real3, packed: Real1, workspace: Real1
+) -> None:
+    prefer_widest_vectors(G)
+    (steps, rows, width), units, queue = G.shape, len(U), get_pointer(workspace)
+    pack_panels((get_pointer(U), width, 1), units, width, get_pointer(packed))
+    for t in range(steps):
+        gates, size = get_pointer(G) + t * rows * width, rows * units
+        clear_prefetch_queue(queue)
+        for state in (get_pointer(h) + size, get_pointer(c) + size, get_pointer(squashed)):
+            queue_prefetches(queue, state + t * size, 0, 1, size)
+        queue_prefetches(queue, gates + rows * width, 0, 1, rows * width)
+        for j in range(0, width, PANEL):
+            left, right, out = (
+                (get_pointer(h[t]), units, 0, 1),
+                (get_pointer(packed) + j * units, 0, PANEL),
+                (gates + j, width),
+            )
+            multiply_in_tiles(left, right, out, out, 1, units, rows, min(PANEL, width - j), queue)
+        _apply_lstm_gates(G[t], c[t], c[t + 1], squashed[t], h[t + 1])
+
+
+@float32_kernel
+def _backpropagate_lstm_sequence(
+    gates: Real3, U: Real2, c: Real3, squashed: Real3, dy: Real3, dh: Real2, dc: Real2, dG: Real3,
+    zeros: Real1, packed: Real1, workspace: Real1,
+) -> None:  # fmt: skip
+    (steps, rows, width), units, queue = gates.shape, len(U), get_pointer(workspace)
+    pack_panels((get_pointer(U), 1, width), width, units, get_pointer(packed))
+    for t in range(steps - 1, -1, -1):
+        _backpropagate_lstm_gates(gates[t], c[t], squashed[t], dh, dc, dG[t])
+        clear_prefetch_queue(queue)
+        for sequence in (get_pointer(gates), get_pointer(dG)):
+            queue_prefetches(queue, sequence + (t - 1) * rows * width, 0, 1, rows * width)
+        for j in range(0, units, PANEL):
+            left, right = (get_pointer(dG[t]), width, 0, 1), (get_pointer(packed) + j * width, 0, PANEL)
+            addend = (get_pointer(dy[t - 1]) + j, units) if t else (get_pointer(zeros), 0)
+            multiply_in_tiles(
+                left, right, (get_pointer(dh) + j, units), addend, 1, width, rows, min(PANEL, units - j), queue
+            )
+
+
+@float32_kernel
+def _run_lstm_step(G: Real2, c: Real2, new_c: Real2, squashed: Real2, h: Real2) -> None:
+    prefer_widest_vectors(G)
+    _apply_lstm_gates(G, c, new_c, squashed, h)
+
+
+@float32_kernel
+def _backpropagate_lstm_step(gates: Real2, c: Real2, squashed: Real2, dh: Real2, dc: Real2, dG: Real2) -> None:
+    _backpropagate_lstm_gates(gates, c, squashed, dh, dc, dG)
+
+
+@inline
+def _apply_lstm_gates(G: Any, c: Any, new_c: Any, squashed: Any, h: Any) -> None:
+    prefer_widest_vectors(G)
     rows, units = c.shape
     for n in range(rows):
-        gates, part, new, s, out, old = G[n], a[n], new_c[n], squashed[n], h[n], c[n]
-        o, i, f, g = gates[:units], gates[units : 2 * units], gates[2 * units : 3 * units], gates[3 * units :]
-        more = part[3 * units :]
+        o, start = get_pointer(G) + 4 * n * units, n * units
+        i, f, g = o + units, o + 2 * units, o + 3 * units
+        old, new, s, out = (
+            get_pointer(c) + start,
+            get_pointer(new_c) + start,
+            get_pointer(squashed) + start,
+            get_pointer(h) + start,
+        )
         for k in range(3 * units):
-            gates[k] = sigmoid(gates[k] + part[k])
+            o[k] = sigmoid(o[k])
         for k in range(units):
-            g[k] = tanh(g[k] + more[k])
+            g[k] = tanh(g[k])
         for k in range(units):
             new[k] = f[k] * old[k] + i[k] * g[k]
         for k in range(units):
@@ -67,26 +170,22 @@ def _lstm(G: Real2, a: Real2, c: Real2, new_c: Real2, squashed: Real2, h: Real2)
             out[k] = o[k] * s[k]
 
 
-@float32_kernel
-def _lstm_grad(gates: Real2, c: Real2, squashed: Real2, dh: Real2, dc: Real2, dG: Real2) -> None:
-    rows, units = c.shape
-    one = gates.dtype.type(1)
-    for n in range(rows):
-        row, out, s, old, d, e = gates[n], dG[n], squashed[n], c[n], dh[n], dc[n]
-        o, i, f, g = row[:units], row[units : 2 * units], row[2 * units : 3 * units], row[3 * units :]
-        do, di, df, dg = out[:units], out[units : 2 * units], out[2 * units : 3 * units], out[3 * units :]
-        for k in range(units):
-            e[k] += d[k] * o[k] * (one - s[k] * s[k])
-        for k in range(units):
-            do[k] = d[k] * s[k] * o[k] * (one - o[k])
-        for k in range(units):
-            di[k] = e[k] * g[k] * i[k] * (one - i[k])
-        for k in range(units):
-            df[k] = e[k] * old[k] * f[k] * (one - f[k])
-        for k in range(units):
-            dg[k] = e[k] * i[k] * (one - g[k] * g[k])
-        for k in range(units):
-            e[k] *= f[k]
+@inline
+def _backpropagate_lstm_gates(gates: Any, c: Any, squashed: Any, dh: Any, dc: Any, dG: Any) -> None:
+    (rows, units), one = c.shape, fill_vector(c, 1)
+    for row in range(rows):
+        for k in range(0, units, count_lanes(c)):
+            at, n = row * units + k, units - k
+            gate, out = get_pointer(gates) + (4 * row * units + k), get_pointer(dG) + (4 * row * units + k)
+            o, i = load_vector(gate, n), load_vector(gate + units, n)
+            f, g = load_vector(gate + 2 * units, n), load_vector(gate + 3 * units, n)
+            s, d = load_vector(get_pointer(squashed) + at, n), load_vector(get_pointer(dh) + at, n)
+            dcell = load_vector(get_pointer(dc) + at, n) + d * o * (one - s * s)
+            store_vector(out, d * s * o * (one - o), n)
+            store_vector(out + units, dcell * g * i * (one - i), n)
+            store_vector(out + 2 * units, dcell * load_vector(get_pointer(c) + at, n) * f * (one - f), n)
+            store_vector(out + 3 * units, dcell * i * (one - g * g), n)
+            store_vector(get_pointer(dc) + at, dcell * f, n)
 
 
 @float32_kernel

@@ -1,6 +1,6 @@
-"""Numba kernels for the Winograd transforms, applied to one axis of a tile at a time.
+"""Numba kernels for Winograd convolution.
 
-Constants are cast to the arrays' dtype, because a Python literal would promote the arithmetic to float64.
+Transformed tiles are stored as (m + 2)^2 matrices, called planes: one per position in a tile, with one row per tile.
 """
 
 from __future__ import annotations
@@ -10,9 +10,25 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real1, Real2, Real3, Real4, kernel, supports_dtypes
-from sparkdl.ops.scratch import get_scratch_buffer
-from sparkdl.ops.window import Block, Window
+from sparkdl.compiled import (
+    Real1,
+    Real2,
+    Real4,
+    Strided3,
+    Strided4,
+    get_entry_point,
+    inline,
+    kernel,
+    subroutine,
+    supports_dtypes,
+)
+from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector
+from sparkdl.compiled.tiles import build_transform_intrinsic
+from sparkdl.ops.fast.matmul import get_matmul_workspace
+from sparkdl.ops.fast.products import clear_prefetch_queue, multiply_in_tiles, queue_prefetches
+from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
+from sparkdl.ops.window import Block, Pair, Window
+from sparkdl.ops.winograd import SKEW, A, B, G, compute_input_grad_pads
 
 __all__ = [
     "transform_filter_grads",
@@ -20,278 +36,246 @@ __all__ = [
     "transform_inputs",
     "transform_output_grads",
     "transform_outputs",
+    "winograd",
+    "winograd_grad_data",
+    "winograd_grad_weights",
 ]
 
-BLOCK = 512  # filter elements per block, sized for the L1 cache
+MAX_FUSED_WEIGHTS = 128 * 128  # C F; up to this size, one kernel transforms and multiplies tiles within the L2 cache
+FUSED_TILES = 48  # tiles per block of that kernel; a multiple of every register tile's height
+
+_transform_input2, _transform_input4 = (build_transform_intrinsic(B[m].T) for m in (2, 4))
+_transform_output2, _transform_output4 = (build_transform_intrinsic(A[m].T) for m in (2, 4))
+_transform_output_grad2, _transform_output_grad4 = (build_transform_intrinsic(A[m]) for m in (2, 4))
+_transform_filter2, _transform_filter4 = (build_transform_intrinsic(G[m]) for m in (2, 4))
+_transform_filter_grad2, _transform_filter_grad4 = (build_transform_intrinsic(G[m].T) for m in (2, 4))
+
+
+def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Any:
+    """Run a Winograd convolution with few channels in one kernel. Return NotImplemented for wider layers."""
+    c, f = W.shape[2:]
+    if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, W):
+        return NotImplemented
+    y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), f), W.dtype)
+    U = _get_plane_buffer("winograd_U", (m + 2) ** 2, c * f, W.dtype)
+    get_entry_point(_transform_filter_planes, W.dtype)(np.ascontiguousarray(W), m, U)
+    planes = _get_plane_buffer("winograd_0", len(U) + 1, FUSED_TILES * max(c, f), W.dtype)
+    zeros, ((top, _), (left, _)) = np.zeros(f, W.dtype), win.pads
+    bias = zeros if b is None else np.ascontiguousarray(b, W.dtype).reshape(f)
+    _convolve_in_cache(np.ascontiguousarray(x), U, bias, m, top, left, y, planes, zeros, get_matmul_workspace(W.dtype))
+    return y
+
+
+def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> Any:
+    """Compute the input gradient of a Winograd convolution with few channels, or return NotImplemented."""
+    window = Window((3, 3), pads=compute_input_grad_pads(size, dy.shape, win))
+    return winograd(dy, W[::-1, ::-1].transpose(0, 1, 3, 2), window, None, m)
+
+
+def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int, *, buffer: Array | None = None) -> Any:
+    """Compute the filter gradient of a Winograd convolution with few channels, or return NotImplemented."""
+    c, f, count = x.shape[3], dy.shape[3], (m + 2) ** 2
+    if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, dy):
+        return NotImplemented
+    V, dM = (_get_plane_buffer(f"winograd_{i}", count, FUSED_TILES * width, x.dtype) for i, width in enumerate((c, f)))
+    dU, ((top, _), (left, _)) = _get_plane_buffer("winograd_dU", count, c * f, x.dtype), win.pads
+    dU[...] = 0
+    x, dy = np.ascontiguousarray(x), np.ascontiguousarray(dy)
+    _accumulate_filter_grad_in_cache(x, dy, m, top, left, dU, V, dM, get_matmul_workspace(x.dtype))
+    return transform_filter_grads(dU[:, : c * f].reshape(count, c, f), G[m])
 
 
 def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> Any:
     """Compiled version of `sparkdl.ops.winograd.transform_inputs`."""
     if not supports_dtypes(x, planes):
         return NotImplemented
-    images, rows = block
-    part = np.ascontiguousarray(x[images])
-    return (_transform_inputs2 if m == 2 else _transform_inputs4)(
-        part, rows.start, rows.stop, cols, win.pads[0][0], win.pads[1][0], planes
-    )
+    (images, rows), ((top, _), (left, _)) = block, win.pads
+    part, count = np.ascontiguousarray(x[images]), rows.stop - rows.start
+    transform = get_entry_point(_transform_input_tiles, x.dtype)
+    return transform(part, m, count, cols, top - rows.start * m, left, 0, len(part) * count * cols, planes)
 
 
 def transform_outputs(planes: Array, y: Array, b: Array, m: int) -> Any:
     """Compiled version of `sparkdl.ops.winograd.transform_outputs`."""
     if not supports_dtypes(planes, y, b) or not y.flags.c_contiguous:
         return NotImplemented
-    return (_transform_outputs2 if m == 2 else _transform_outputs4)(planes, y, np.ascontiguousarray(b))
+    transform = get_entry_point(_transform_output_tiles, y.dtype)
+    return transform(planes, np.ascontiguousarray(b), m, 0, _count_output_tiles(y, m)[0], y)
 
 
 def transform_output_grads(dy: Array, planes: Array, m: int) -> Any:
     """Compiled version of `sparkdl.ops.winograd.transform_output_grads`."""
     if not supports_dtypes(dy, planes):
         return NotImplemented
-    return (_transform_grads2 if m == 2 else _transform_grads4)(np.ascontiguousarray(dy), planes)
+    transform = get_entry_point(_transform_output_grad_tiles, dy.dtype)
+    return transform(np.ascontiguousarray(dy), m, 0, _count_output_tiles(dy, m)[0], planes)
 
 
 def transform_filters(W: Array, G: Array) -> Any:
     """Compiled version of `sparkdl.ops.winograd.transform_filters`."""
-    if not supports_dtypes(W, G):
+    if not supports_dtypes(W, G) or W.strides[3] != W.itemsize:
         return NotImplemented
     _, _, c, f = W.shape
-    U = get_scratch_buffer("winograd_U", (len(G) ** 2, c, f), W.dtype)
-    _transform_filters(np.ascontiguousarray(W).reshape(3, 3, c * f), G, U.reshape(len(G), len(G), c * f))
-    return U
+    U = _get_plane_buffer("winograd_U", len(G) ** 2, c * f, W.dtype)
+    get_entry_point(_transform_filter_planes, W.dtype)(W, len(G) - 2, U)
+    return U[:, : c * f].reshape(len(U), c, f)
 
 
 def transform_filter_grads(dU: Array, G: Array) -> Any:
     """Compiled version of `sparkdl.ops.winograd.transform_filter_grads`."""
-    if not supports_dtypes(dU, G):
+    if not supports_dtypes(dU) or not dU[0].flags.c_contiguous:
         return NotImplemented
-    _, c, f = dU.shape
-    dW = np.empty((3, 3, c, f), dU.dtype)
-    _transform_filter_grads(dU.reshape(len(G), len(G), c * f), G, dW.reshape(3, 3, c * f))
+    dW = allocate_aligned((3, 3, *dU.shape[1:]), dU.dtype)
+    get_entry_point(_transform_filter_grad_planes, dU.dtype)(dU, len(G) - 2, dW)
     return dW
 
 
-@kernel
-def _transform_filters(W: Real3, G: Real2, U: Real3) -> None:
-    a, size = len(G), W.shape[2]
-    e = np.empty((3, BLOCK), W.dtype)
-    for start in range(0, size, BLOCK):
-        stop = min(start + BLOCK, size)
-        for i in range(a):
-            for k in range(3):
-                g0, g1, g2 = G[i, 0], G[i, 1], G[i, 2]
-                w0, w1, w2, out = W[0, k, start:stop], W[1, k, start:stop], W[2, k, start:stop], e[k]
-                for p in range(stop - start):
-                    out[p] = g0 * w0[p] + g1 * w1[p] + g2 * w2[p]
-            e0, e1, e2 = e[0], e[1], e[2]
-            for j in range(a):
-                g0, g1, g2, out = G[j, 0], G[j, 1], G[j, 2], U[i, j, start:stop]
-                for p in range(stop - start):
-                    out[p] = g0 * e0[p] + g1 * e1[p] + g2 * e2[p]
+def _get_plane_buffer(name: str, planes: int, elements: int, dtype: np.dtype[Any]) -> Array:
+    return get_scratch_buffer(name, (planes, elements + SKEW), dtype)
+
+
+@inline
+def _count_output_tiles(y: Any, m: int) -> tuple[int, int, int]:
+    """Return how many m x m tiles cover the images y (N, H, W, F): in total, per column and per row."""
+    rows, cols = -(-y.shape[1] // m), -(-y.shape[2] // m)
+    return len(y) * rows * cols, rows, cols
 
 
 @kernel
-def _transform_filter_grads(dU: Real3, G: Real2, dW: Real3) -> None:
-    a, size = len(G), dU.shape[2]
-    dW[:] = 0
-    e = np.empty((3, BLOCK), dU.dtype)
-    e0, e1, e2 = e[0], e[1], e[2]
-    for start in range(0, size, BLOCK):
-        stop = min(start + BLOCK, size)
-        for i in range(a):
-            e[:] = 0
-            for j in range(a):
-                g0, g1, g2, u = G[j, 0], G[j, 1], G[j, 2], dU[i, j, start:stop]
-                for p in range(stop - start):
-                    e0[p] += g0 * u[p]
-                    e1[p] += g1 * u[p]
-                    e2[p] += g2 * u[p]
-            for k in range(3):
-                for r in range(3):
-                    g, out, source = G[i, k], dW[k, r, start:stop], e[r]
-                    for p in range(stop - start):
-                        out[p] += g * source[p]
+def _convolve_in_cache(
+    x: Real4,
+    U: Real2,
+    bias: Real1,
+    m: int,
+    top: int,
+    left: int,
+    y: Real4,
+    planes: Real2,
+    zeros: Real1,
+    workspace: Real1,
+) -> None:
+    (tiles, rows, cols), c, f = _count_output_tiles(y, m), x.shape[3], y.shape[3]
+    stride, queue = planes.shape[1], get_pointer(workspace)
+    for first in range(0, tiles, FUSED_TILES):
+        count = min(FUSED_TILES, tiles - first)
+        _transform_input_tiles(x, m, rows, cols, top, left, first, count, planes[1:])
+        for p in range(len(U)):  # each product overwrites the input of the previous one, which is still in the cache
+            filters, out = get_pointer(U) + p * U.shape[1], get_pointer(planes) + p * stride
+            _prefetch_next_operands(queue, U, p, x, first + count, y, first, tiles)
+            multiply_in_tiles(
+                (out + stride, c, 0, 1), (filters, 0, f), (out, f), (get_pointer(zeros), 0), 1, c, count, f, queue
+            )
+        _transform_output_tiles(planes, bias, m, first, count, y)
 
 
 @kernel
-def _transform_inputs4(x: Real4, first: int, last: int, cols: int, top: int, left: int, planes: Real2) -> None:
-    n, height, width, c = x.shape
-    two, four, five = x.dtype.type(2), x.dtype.type(4), x.dtype.type(5)
-    start = max(0, -left) * c  # offset of the first uncropped element in a row of x
-    size = max(0, min(width * c - start, (4 * cols + 2 - max(0, left)) * c))
-    e = np.zeros((6, (4 * cols + 2) * c), x.dtype)  # the padding stays 0
-    inside = e[:, max(0, left) * c : max(0, left) * c + size]
-    e0, e1, e2, e3, e4, e5 = inside[0], inside[1], inside[2], inside[3], inside[4], inside[5]
-    zeros = np.zeros(size, x.dtype)
-    t = 0
-    for image in range(n):
-        lines = x[image].reshape(height, width * c)[:, start : start + size]
-        for h in range(4 * first - top, 4 * last - top, 4):
-            a0 = lines[h] if 0 <= h < height else zeros
-            a1 = lines[h + 1] if 0 <= h + 1 < height else zeros
-            a2 = lines[h + 2] if 0 <= h + 2 < height else zeros
-            a3 = lines[h + 3] if 0 <= h + 3 < height else zeros
-            a4 = lines[h + 4] if 0 <= h + 4 < height else zeros
-            a5 = lines[h + 5] if 0 <= h + 5 < height else zeros
-            for p in range(size):
-                s, u, q, r = a4[p] - four * a2[p], a3[p] - four * a1[p], a4[p] - a2[p], two * (a3[p] - a1[p])
-                e0[p] = four * a0[p] - five * a2[p] + a4[p]
-                e1[p], e2[p], e3[p], e4[p] = s + u, s - u, q + r, q - r
-                e5[p] = four * a1[p] - five * a3[p] + a5[p]
-            for w in range(0, 4 * cols, 4):
-                for i in range(6):
-                    d = e[i, w * c : (w + 6) * c]
-                    v0, v1, v2 = planes[6 * i, t:], planes[6 * i + 1, t:], planes[6 * i + 2, t:]
-                    v3, v4, v5 = planes[6 * i + 3, t:], planes[6 * i + 4, t:], planes[6 * i + 5, t:]
-                    for k in range(c):
-                        d1, d2, d3, d4 = d[c + k], d[2 * c + k], d[3 * c + k], d[4 * c + k]
-                        s, u, q, r = d4 - four * d2, d3 - four * d1, d4 - d2, two * (d3 - d1)
-                        v0[k] = four * d[k] - five * d2 + d4
-                        v1[k], v2[k], v3[k], v4[k] = s + u, s - u, q + r, q - r
-                        v5[k] = four * d1 - five * d3 + d[5 * c + k]
-                t += c
+def _accumulate_filter_grad_in_cache(
+    x: Real4, dy: Real4, m: int, top: int, left: int, dU: Real2, V: Real2, dM: Real2, workspace: Real1
+) -> None:
+    (tiles, rows, cols), c, f, queue = _count_output_tiles(dy, m), x.shape[3], dy.shape[3], get_pointer(workspace)
+    for first in range(0, tiles, FUSED_TILES):
+        count = min(FUSED_TILES, tiles - first)
+        _transform_input_tiles(x, m, rows, cols, top, left, first, count, V)
+        _transform_output_grad_tiles(dy, m, first, count, dM)
+        for p in range(len(dU)):
+            inputs, grads = get_pointer(V) + p * V.shape[1], get_pointer(dM) + p * dM.shape[1]
+            total = (get_pointer(dU) + p * dU.shape[1], f)
+            _prefetch_next_operands(queue, dU, p, x, first + count, dy, first + count, tiles)
+            multiply_in_tiles((inputs, 1, 0, c), (grads, 0, f), total, total, 1, count, c, f, queue)
+
+
+@inline
+def _prefetch_next_operands(queue: Any, U: Any, p: int, x: Any, x_tile: int, y: Any, y_tile: int, tiles: int) -> None:
+    """Queue prefetches for the p-th matrix product of a block of Winograd tiles.
+
+    They cover the next plane of the transformed filters U, and this product's share of the pixels that the next
+    transforms access: those from tile `x_tile` on in the images x, and from `y_tile` on in y.
+    """
+    clear_prefetch_queue(queue)
+    if U.shape[1] > 2048:
+        queue_prefetches(queue, get_pointer(U) + (p + 1) * U.shape[1], 0, 1, U.shape[1])
+    for start, per_tile, tile in ((get_pointer(x), x.size // tiles, x_tile), (get_pointer(y), y.size // tiles, y_tile)):
+        share = per_tile * FUSED_TILES // len(U)
+        queue_prefetches(queue, start + (tile * per_tile + p * share), 0, 1, share)
+
+
+@inline
+def _locate_tile(images: Any, tile: int, m: int, rows: int, cols: int, top: int, left: int) -> Any:
+    """Return the pointer, strides and image bounds of a Winograd tile, for images with `rows` x `cols` tiles each."""
+    _, height, width, c = images.shape
+    row = tile // cols
+    image = row // rows
+    h, w = (row - image * rows) * m - top, (tile - row * cols) * m - left
+    return get_pointer(images) + ((image * height + h) * width + w) * c, (width * c, c, h, w, height, width)
+
+
+@subroutine
+def _transform_input_tiles(
+    x: Real4, m: int, rows: int, cols: int, top: int, left: int, first: int, count: int, planes: Real2
+) -> None:
+    c, stride = x.shape[3], planes.shape[1]
+    vectors = -(-c // count_lanes(x))
+    for i in range(count * vectors):  # with nested loops, LLVM spills the addresses of all pixels for every tile
+        t = i // vectors
+        k = (i - t * vectors) * count_lanes(x)
+        corner, geometry = _locate_tile(x, first + t, m, rows, cols, top, left)
+        patch, out = (corner + k, *geometry), (get_pointer(planes) + (t * c + k), (m + 2) * stride, stride)
+        if m == 2:
+            _transform_input2(patch, out, fill_vector(x, 0), c - k)
+        else:
+            _transform_input4(patch, out, fill_vector(x, 0), c - k)
+
+
+@subroutine
+def _transform_output_tiles(planes: Real2, bias: Real1, m: int, first: int, count: int, y: Real4) -> None:
+    (_, rows, cols), f, stride = _count_output_tiles(y, m), y.shape[3], planes.shape[1]
+    vectors = -(-f // count_lanes(y))
+    for i in range(count * vectors):
+        t = i // vectors
+        k = (i - t * vectors) * count_lanes(y)
+        corner, geometry = _locate_tile(y, first + t, m, rows, cols, 0, 0)
+        patch, sums = (corner + k, *geometry), (get_pointer(planes) + (t * f + k), (m + 2) * stride, stride)
+        if m == 2:
+            _transform_output2(sums, patch, load_vector(get_pointer(bias) + k, f - k), f - k)
+        else:
+            _transform_output4(sums, patch, load_vector(get_pointer(bias) + k, f - k), f - k)
+
+
+@subroutine
+def _transform_output_grad_tiles(dy: Real4, m: int, first: int, count: int, planes: Real2) -> None:
+    (_, rows, cols), f, stride = _count_output_tiles(dy, m), dy.shape[3], planes.shape[1]
+    vectors = -(-f // count_lanes(dy))
+    for i in range(count * vectors):
+        t = i // vectors
+        k = (i - t * vectors) * count_lanes(dy)
+        corner, geometry = _locate_tile(dy, first + t, m, rows, cols, 0, 0)
+        patch, out = (corner + k, *geometry), (get_pointer(planes) + (t * f + k), (m + 2) * stride, stride)
+        if m == 2:
+            _transform_output_grad2(patch, out, fill_vector(dy, 0), f - k)
+        else:
+            _transform_output_grad4(patch, out, fill_vector(dy, 0), f - k)
 
 
 @kernel
-def _transform_outputs4(planes: Real2, y: Real4, b: Real1) -> None:
-    n, height, width, f = y.shape
-    two, four = y.dtype.type(2), y.dtype.type(4)
-    e = np.empty((4, 6, f), y.dtype)
-    discard = np.empty(f, y.dtype)  # receives outputs beyond the image edge
-    t = 0
-    for image in range(n):
-        for h in range(0, height, 4):
-            for w in range(0, width, 4):
-                for j in range(6):
-                    m0, m1, m2 = planes[j, t:], planes[6 + j, t:], planes[12 + j, t:]
-                    m3, m4, m5 = planes[18 + j, t:], planes[24 + j, t:], planes[30 + j, t:]
-                    e0, e1, e2, e3 = e[0, j], e[1, j], e[2, j], e[3, j]
-                    for k in range(f):
-                        s, d, u, r = m1[k] + m2[k], m1[k] - m2[k], m3[k] + m4[k], two * (m3[k] - m4[k])
-                        e0[k], e1[k], e2[k], e3[k] = m0[k] + s + u, d + r, s + four * u, d + four * r + m5[k]
-                for i in range(min(4, height - h)):
-                    z0, z1, z2, z3, z4, z5 = e[i, 0], e[i, 1], e[i, 2], e[i, 3], e[i, 4], e[i, 5]
-                    y0 = y[image, h + i, w]
-                    y1 = y[image, h + i, w + 1] if w + 1 < width else discard
-                    y2 = y[image, h + i, w + 2] if w + 2 < width else discard
-                    y3 = y[image, h + i, w + 3] if w + 3 < width else discard
-                    for k in range(f):
-                        s, d, u, r = z1[k] + z2[k], z1[k] - z2[k], z3[k] + z4[k], two * (z3[k] - z4[k])
-                        y0[k], y1[k] = z0[k] + s + u + b[k], d + r + b[k]
-                        y2[k], y3[k] = s + four * u + b[k], d + four * r + z5[k] + b[k]
-                t += f
+def _transform_filter_planes(W: Strided4, m: int, U: Real2) -> None:
+    f, stride, size = W.shape[3], U.shape[1], W.itemsize
+    row_stride, col_stride, channel_stride = W.strides[0] // size, W.strides[1] // size, W.strides[2] // size
+    for c in range(W.shape[2]):
+        for k in range(0, f, count_lanes(W)):
+            taps = (get_pointer(W) + (c * channel_stride + k), row_stride, col_stride)
+            out = (get_pointer(U) + (c * f + k), (m + 2) * stride, stride)
+            if m == 2:
+                _transform_filter2(taps, out, fill_vector(W, 0), f - k)
+            else:
+                _transform_filter4(taps, out, fill_vector(W, 0), f - k)
 
 
 @kernel
-def _transform_grads4(dy: Real4, planes: Real2) -> None:
-    n, height, width, f = dy.shape
-    two, four = dy.dtype.type(2), dy.dtype.type(4)
-    e = np.empty((6, 4, f), dy.dtype)
-    zeros = np.zeros(f, dy.dtype)
-    t = 0
-    for image in range(n):
-        for h in range(0, height, 4):
-            for w in range(0, width, 4):
-                for j in range(4):
-                    inside = w + j < width
-                    a0 = dy[image, h, w + j] if inside else zeros
-                    a1 = dy[image, h + 1, w + j] if inside and h + 1 < height else zeros
-                    a2 = dy[image, h + 2, w + j] if inside and h + 2 < height else zeros
-                    a3 = dy[image, h + 3, w + j] if inside and h + 3 < height else zeros
-                    e0, e1, e2, e3, e4, e5 = e[0, j], e[1, j], e[2, j], e[3, j], e[4, j], e[5, j]
-                    for k in range(f):
-                        s, u, q, r = a0[k] + a2[k], a1[k] + a3[k], a0[k] + four * a2[k], two * (a1[k] + four * a3[k])
-                        e0[k], e1[k], e2[k], e3[k], e4[k], e5[k] = a0[k], s + u, s - u, q + r, q - r, a3[k]
-                for i in range(6):
-                    z0, z1, z2, z3 = e[i, 0], e[i, 1], e[i, 2], e[i, 3]
-                    v0, v1, v2 = planes[6 * i, t:], planes[6 * i + 1, t:], planes[6 * i + 2, t:]
-                    v3, v4, v5 = planes[6 * i + 3, t:], planes[6 * i + 4, t:], planes[6 * i + 5, t:]
-                    for k in range(f):
-                        s, u, q, r = z0[k] + z2[k], z1[k] + z3[k], z0[k] + four * z2[k], two * (z1[k] + four * z3[k])
-                        v0[k], v1[k], v2[k], v3[k], v4[k], v5[k] = z0[k], s + u, s - u, q + r, q - r, z3[k]
-                t += f
-
-
-@kernel
-def _transform_inputs2(x: Real4, first: int, last: int, cols: int, top: int, left: int, planes: Real2) -> None:
-    n, height, width, c = x.shape
-    start = max(0, -left) * c  # offset of the first uncropped element in a row of x
-    size = max(0, min(width * c - start, (2 * cols + 2 - max(0, left)) * c))
-    e = np.zeros((4, (2 * cols + 2) * c), x.dtype)  # the padding stays 0
-    inside = e[:, max(0, left) * c : max(0, left) * c + size]
-    e0, e1, e2, e3 = inside[0], inside[1], inside[2], inside[3]
-    zeros = np.zeros(size, x.dtype)
-    t = 0
-    for image in range(n):
-        lines = x[image].reshape(height, width * c)[:, start : start + size]
-        for h in range(2 * first - top, 2 * last - top, 2):
-            a0 = lines[h] if 0 <= h < height else zeros
-            a1 = lines[h + 1] if 0 <= h + 1 < height else zeros
-            a2 = lines[h + 2] if 0 <= h + 2 < height else zeros
-            a3 = lines[h + 3] if 0 <= h + 3 < height else zeros
-            for p in range(size):
-                e0[p], e1[p], e2[p], e3[p] = a0[p] - a2[p], a1[p] + a2[p], a2[p] - a1[p], a1[p] - a3[p]
-            for w in range(0, 2 * cols, 2):
-                for i in range(4):
-                    d = e[i, w * c : (w + 4) * c]
-                    v0, v1, v2, v3 = (
-                        planes[4 * i, t:],
-                        planes[4 * i + 1, t:],
-                        planes[4 * i + 2, t:],
-                        planes[4 * i + 3, t:],
-                    )
-                    for k in range(c):
-                        d1, d2 = d[c + k], d[2 * c + k]
-                        v0[k], v1[k], v2[k], v3[k] = d[k] - d2, d1 + d2, d2 - d1, d1 - d[3 * c + k]
-                t += c
-
-
-@kernel
-def _transform_outputs2(planes: Real2, y: Real4, b: Real1) -> None:
-    n, height, width, f = y.shape
-    e = np.empty((2, 4, f), y.dtype)
-    discard = np.empty(f, y.dtype)
-    t = 0
-    for image in range(n):
-        for h in range(0, height, 2):
-            for w in range(0, width, 2):
-                for j in range(4):
-                    m0, m1, m2, m3 = planes[j, t:], planes[4 + j, t:], planes[8 + j, t:], planes[12 + j, t:]
-                    e0, e1 = e[0, j], e[1, j]
-                    for k in range(f):
-                        e0[k], e1[k] = m0[k] + m1[k] + m2[k], m1[k] - m2[k] - m3[k]
-                for i in range(min(2, height - h)):
-                    z0, z1, z2, z3 = e[i, 0], e[i, 1], e[i, 2], e[i, 3]
-                    y0 = y[image, h + i, w]
-                    y1 = y[image, h + i, w + 1] if w + 1 < width else discard
-                    for k in range(f):
-                        y0[k], y1[k] = z0[k] + z1[k] + z2[k] + b[k], z1[k] - z2[k] - z3[k] + b[k]
-                t += f
-
-
-@kernel
-def _transform_grads2(dy: Real4, planes: Real2) -> None:
-    n, height, width, f = dy.shape
-    e = np.empty((4, 2, f), dy.dtype)
-    zeros = np.zeros(f, dy.dtype)
-    t = 0
-    for image in range(n):
-        for h in range(0, height, 2):
-            for w in range(0, width, 2):
-                for j in range(2):
-                    inside = w + j < width
-                    a0 = dy[image, h, w + j] if inside else zeros
-                    a1 = dy[image, h + 1, w + j] if inside and h + 1 < height else zeros
-                    e0, e1, e2, e3 = e[0, j], e[1, j], e[2, j], e[3, j]
-                    for k in range(f):
-                        e0[k], e1[k], e2[k], e3[k] = a0[k], a0[k] + a1[k], a0[k] - a1[k], -a1[k]
-                for i in range(4):
-                    z0, z1 = e[i, 0], e[i, 1]
-                    v0, v1, v2, v3 = (
-                        planes[4 * i, t:],
-                        planes[4 * i + 1, t:],
-                        planes[4 * i + 2, t:],
-                        planes[4 * i + 3, t:],
-                    )
-                    for k in range(f):
-                        v0[k], v1[k], v2[k], v3[k] = z0[k], z0[k] + z1[k], z0[k] - z1[k], -z1[k]
-                t += f
+def _transform_filter_grad_planes(dU: Strided3, m: int, dW: Real4) -> None:
+    size, stride = dU.shape[1] * dU.shape[2], dU.strides[0] // dU.itemsize
+    for k in range(0, size, count_lanes(dU)):
+        sums, out = (get_pointer(dU) + k, (m + 2) * stride, stride), (get_pointer(dW) + k, 3 * size, size)
+        if m == 2:
+            _transform_filter_grad2(sums, out, fill_vector(dU, 0), size - k)
+        else:
+            _transform_filter_grad4(sums, out, fill_vector(dU, 0), size - k)

@@ -36,10 +36,12 @@ CASES = CASES | {
 }
 
 
-@pytest.fixture(params=["plain", "compiled"])
-def kernels(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Run each test with NumPy and with compiled kernels."""
-    with compiling(request.param == "compiled"):
+@pytest.fixture(params=["plain", "compiled", "compiled-wide"])
+def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Run each test with NumPy and with compiled kernels, including the Winograd path of wide layers."""
+    if request.param == "compiled-wide":
+        monkeypatch.setattr("sparkdl.ops.fast.winograd.MAX_FUSED_WEIGHTS", 0)
+    with compiling(request.param != "plain"):
         yield
 
 
@@ -110,7 +112,7 @@ def test_algorithms_report_the_cases_they_support() -> None:
     assert not {"1x1", "stride", "dilation", "groups", "few-channels"} & applying["winograd4"]
 
 
-BOUNDS = {"im2row": 7e-7, "direct": 3e-6, "fft": 5e-7, "winograd2": 1e-6, "winograd4": 1.5e-5}
+BOUNDS = {"im2row": 7e-7, "direct": 3e-6, "fft": 5e-7, "winograd2": 1e-6, "winograd4": 1.5e-5, "unpadded": 1e-6}
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
@@ -152,9 +154,9 @@ def test_heuristic_selects_an_applicable_algorithm(case: Case) -> None:
 @pytest.mark.parametrize(
     ("case", "name", "strict_name"),
     [
-        (Case((32, 32), PADDED, 16, 16), "direct", "direct"),
+        (Case((32, 32), PADDED, 16, 16), "winograd4", "direct"),
         (Case((32, 32), PADDED, 64, 64), "winograd4", "winograd2"),
-        (Case((2, 2), PADDED, 512, 512), "winograd2", "winograd2"),
+        (Case((2, 2), PADDED, 512, 512), "unpadded", "unpadded"),
         (Case((32, 32), PADDED, 3, 64), "direct", "direct"),
         (Case((32, 32), Window((3, 3), (2, 2)), 64, 64), "direct", "direct"),
         (Case((32, 32), Window((3, 3), (2, 2)), 256, 256), "im2row", "im2row"),
@@ -192,7 +194,7 @@ def test_inapplicable_default_falls_back_to_the_heuristic() -> None:
 
 
 def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.MonkeyPatch) -> None:
-    cost = {"im2row": 3.0, "direct": 9.0, "fft": 2.0, "winograd2": 1.0, "winograd4": 0.5}
+    cost = {"im2row": 3.0, "direct": 9.0, "fft": 2.0, "winograd2": 1.0, "winograd4": 0.5, "unpadded": 9.0}
     runs: list[str] = []
 
     def seconds(run: object) -> float:
@@ -209,6 +211,7 @@ def test_tuner_selects_and_caches_the_fastest_algorithm(monkeypatch: pytest.Monk
             "fft": 6,
             "winograd2": 6,
             "winograd4": 6,
+            "unpadded": 2,
         }  # a warm-up, and five timings unless the first is hopeless
         count = len(runs)
         assert find_fastest_algorithm(shape, False, False) == "winograd4"

@@ -37,7 +37,7 @@ PAIRS = list(itertools.product(LAYOUTS, repeat=2))
 @pytest.fixture(params=[True, False], ids=["compiled", "numpy"], autouse=True)
 def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
     """Run each test with NumPy and with the compiled kernel, even for small products."""
-    monkeypatch.setattr(fast, "AVX512", True)
+    monkeypatch.setattr(fast, "HAS_TUNED_TILES", True)
     monkeypatch.setattr(fast, "MIN_WORK", 0)
     monkeypatch.setattr(fast, "MIN_TERMS", 1)
     monkeypatch.setattr(fast, "is_blas_single_threaded", lambda: True)
@@ -94,8 +94,6 @@ def test_all_layouts_match_the_reference(shape: tuple[int, int, int], dtype: str
 
 @pytest.mark.parametrize("layouts", PAIRS, ids="-".join)
 def test_the_kernel_takes_all_layouts(layouts: tuple[str, str]) -> None:
-    if not fast.AVX512:
-        pytest.skip("requires AVX-512")
     for shapes in (((60, 70), (70, 80)), ((3, 60, 70), (3, 70, 80))):
         a, b = (LAYOUTS[name](drawn(*shape)) for name, shape in zip(layouts, shapes, strict=True))
         actual = fast.matmul(a, b)
@@ -183,7 +181,7 @@ def test_long_inner_products_stay_accurate() -> None:
 
 
 def test_kernel_rows_are_bitwise_independent_of_other_rows(kernels: bool) -> None:
-    if not kernels or not fast.AVX512:
+    if not kernels:
         pytest.skip("not applicable to the BLAS path")
     a, b = drawn(200, 700), drawn(700, 90)
     whole = matmul(a, b)
