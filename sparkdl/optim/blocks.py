@@ -10,18 +10,21 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import dispatch_to
 from sparkdl.optim.base import Segment
 
 __all__ = [
     "BLOCK",
     "ParameterSpan",
     "allocate_scratch",
+    "divide_and_compute_norm",
     "iter_block_slices",
     "iter_tensor_spans",
     "merge_spans",
     "norm",
 ]
 
+NORM_COLUMNS = 128  # a norm adds element i to partial sum i % NORM_COLUMNS, an order that SIMD code can reproduce
 BLOCK = 32768  # elements; a block's weights, gradient, two state vectors and scratch fit the L2 cache
 
 
@@ -91,12 +94,21 @@ def norm(vec: Array) -> float:
     Returns:
         The norm. It is not finite if `vec` contains inf or NaN, or if the squares overflow.
     """
+    return divide_and_compute_norm(vec, 1.0)
+
+
+@dispatch_to("sparkdl.optim.fast")
+def divide_and_compute_norm(vec: Array, divisor: float) -> float:
+    """Divide a vector in place, unless the divisor is 1, and return the Euclidean norm of the result in float64."""
     # A BLAS dot product rounds differently by CPU and thread count, but all replicas must clip identically.
-    squares, total = np.empty(min(BLOCK, vec.size), np.float64), 0.0
+    rows = np.zeros((2 + min(BLOCK, vec.size) // NORM_COLUMNS, NORM_COLUMNS))  # the partial sums, then the squares
+    squares = rows[1:].reshape(-1)
     with np.errstate(over="ignore"):
         for at in iter_block_slices(0, vec.size):
-            s = squares[: at.stop - at.start]
-            np.copyto(s, vec[at])
-            np.multiply(s, s, out=s)
-            total += float(s.sum())
-    return math.sqrt(total)
+            block = vec[at]
+            if divisor != 1:
+                block /= divisor
+            np.square(block, out=squares[: block.size], dtype=np.float64)
+            squares[block.size :] = 0
+            rows[0] = rows.sum(axis=0)  # adds the rows in order
+        return math.sqrt(rows[0].cumsum()[-1])

@@ -58,17 +58,20 @@ class Clip:
     def __post_init__(self) -> None:
         check_fields(self)
 
-    def apply(self, grad: Array, norm_of: Callable[[Array], float] = blocks.norm) -> float:
+    def apply(
+        self, grad: Array, norm_of: Callable[[Array], float] = blocks.norm, *, current_norm: float | None = None
+    ) -> float:
         """Clip a gradient in place, unless its norm is not finite.
 
         Args:
             grad: Flat gradient (n,).
             norm_of: Computes the global norm. Override it if `grad` is one shard of the gradient.
+            current_norm: The gradient's global norm, if it is already known.
 
         Returns:
             The norm before clipping.
         """
-        current_norm = norm_of(grad)
+        current_norm = norm_of(grad) if current_norm is None else current_norm
         if math.isfinite(current_norm):
             if self.value is not None:
                 clip_by_value(grad, self.value)

@@ -12,9 +12,45 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Real, Real1, exact_kernel, supports_dtypes
+from sparkdl.compiled import Double1, Real, Real1, exact_kernel, supports_dtypes
+from sparkdl.compiled.simd import get_pointer, prefer_widest_vectors, prefetch
+from sparkdl.optim.adam import Adam, AdamW
+from sparkdl.optim.base import State
+from sparkdl.optim.blocks import NORM_COLUMNS
+from sparkdl.optim.sgd import SGD
 
-__all__ = ["apply_momentum_step", "compute_adam_direction", "update_moments"]
+__all__ = [
+    "apply_momentum_step",
+    "compute_adam_direction",
+    "decay_and_update_weights",
+    "divide_and_compute_norm",
+    "update_moments",
+]
+
+
+def decay_and_update_weights(
+    optimizer: Any, params: Array, grad: Array, slots: State, lr: float, weight_decay: float, t: int
+) -> Any:
+    """Run SGD with momentum, Adam or AdamW in one pass over memory. Return NotImplemented for other optimizers."""
+    # A subclass may override the update, so the exact type is checked.
+    if type(optimizer) not in (SGD, Adam, AdamW) or not slots or not supports_dtypes(params, grad, *slots.values()):
+        return NotImplemented
+    cast = params.dtype.type
+    shrink, l2 = map(cast, (1.0 - lr * weight_decay, 0.0) if optimizer.decoupled else (1.0, weight_decay))
+    if type(optimizer) is SGD:
+        momentum, nesterov = cast(optimizer.momentum), int(optimizer.nesterov)
+        return _run_momentum_step(params, grad, slots["velocity"], shrink, l2, momentum, nesterov, cast(lr))
+    beta1, beta2, c = optimizer.beta1, optimizer.beta2, math.sqrt(1.0 - optimizer.beta2**t)
+    factors = beta1, 1.0 - beta1, beta2, 1.0 - beta2, optimizer.eps * c, lr * c / (1.0 - beta1**t)
+    return _run_adam_step(params, grad, slots["m"], slots["v"], shrink, l2, *map(cast, factors))
+
+
+def divide_and_compute_norm(vec: Array, divisor: float) -> Any:
+    """Divide a vector in place and return its Euclidean norm, in one pass over memory."""
+    if not supports_dtypes(vec) or vec.ndim != 1 or not vec.flags.c_contiguous:
+        return NotImplemented
+    sums = np.zeros(NORM_COLUMNS)
+    return math.sqrt(_divide_and_sum_squares(vec, vec.dtype.type(divisor), sums))
 
 
 def apply_momentum_step(w: Array, g: Array, velocity: Array, s: Array, mu: float, nesterov: bool, lr: float) -> Any:
@@ -22,7 +58,7 @@ def apply_momentum_step(w: Array, g: Array, velocity: Array, s: Array, mu: float
     if not supports_dtypes(w, g, velocity):
         return NotImplemented
     cast = w.dtype.type
-    return (_nesterov_step_kernel if nesterov else _momentum_step_kernel)(w, g, velocity, cast(mu), cast(lr))
+    return _run_momentum_step(w, g, velocity, cast(1), cast(0), cast(mu), int(nesterov), cast(lr))
 
 
 def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> Any:
@@ -44,19 +80,46 @@ def compute_adam_direction(
 
 
 @exact_kernel
-def _momentum_step_kernel(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
+def _run_momentum_step(
+    w: Real1, g: Real1, velocity: Real1, shrink: Real, l2: Real, mu: Real, nesterov: int, lr: Real
+) -> None:
+    prefer_widest_vectors(w)
     for i in range(w.size):
-        v = velocity[i] * mu + g[i]
+        grad = g[i] + w[i] * l2 if l2 else g[i]
+        v = velocity[i] * mu + grad
         velocity[i] = v
-        w[i] -= v * lr
+        w[i] = w[i] * shrink - (grad + v * mu if nesterov else v) * lr
 
 
 @exact_kernel
-def _nesterov_step_kernel(w: Real1, g: Real1, velocity: Real1, mu: Real, lr: Real) -> None:
+def _run_adam_step(
+    w: Real1, g: Real1, m: Real1, v: Real1, shrink: Real, l2: Real,
+    beta1: Real, rest1: Real, beta2: Real, rest2: Real, eps: Real, scale: Real,
+) -> None:  # fmt: skip
+    prefer_widest_vectors(w)
     for i in range(w.size):
-        v = velocity[i] * mu + g[i]
-        velocity[i] = v
-        w[i] -= (g[i] + v * mu) * lr
+        grad = g[i] + w[i] * l2 if l2 else g[i]
+        first, second = m[i] * beta1 + grad * rest1, v[i] * beta2 + grad * grad * rest2
+        m[i], v[i] = first, second
+        w[i] = w[i] * shrink - first / (np.sqrt(second) + eps) * scale
+
+
+@exact_kernel
+def _divide_and_sum_squares(vec: Real1, divisor: Real, sums: Double1) -> float:
+    prefer_widest_vectors(vec)
+    for start in range(0, vec.size, NORM_COLUMNS):
+        row, count = get_pointer(vec) + start, min(NORM_COLUMNS, vec.size - start)
+        for i in range(0, NORM_COLUMNS, 16):
+            prefetch(row + (16 * NORM_COLUMNS + i))
+        if divisor != 1:
+            for i in range(count):
+                row[i] /= divisor
+        for i in range(count):
+            sums[i] += np.float64(row[i]) * np.float64(row[i])
+    total = 0.0
+    for i in range(NORM_COLUMNS):
+        total += sums[i]
+    return total
 
 
 @exact_kernel

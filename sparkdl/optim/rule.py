@@ -12,12 +12,13 @@ from functools import lru_cache
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.compiled import dispatch_to
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import NON_NEGATIVE, POSITIVE, check_fields
 from sparkdl.optim.base import Optimizer, Segment, State
 from sparkdl.optim.blocks import ParameterSpan, allocate_scratch, iter_block_slices, iter_tensor_spans, merge_spans
 
-__all__ = ["ElementwiseRule", "Rule", "increment_step"]
+__all__ = ["ElementwiseRule", "Rule", "decay_and_update_weights", "increment_step"]
 
 
 @dataclass(frozen=True)
@@ -115,22 +116,26 @@ class ElementwiseRule(Rule):
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
-        t, lr, scratch = increment_step(state), float(lr), allocate_scratch(params)
-        base = lr
+        t = increment_step(state)
         for span in _group_params_by_decay_and_lr(self, params.size, tuple(segments)):
-            lr = base * span.rate
-            for at in iter_block_slices(span.start, span.stop):
-                w, g, s = params[at], grad[at], scratch[: at.stop - at.start]
-                if self.weight_decay and not span.excluded:
-                    self._apply_weight_decay(w, g, s, lr)
-                self.update(w, g, {name: state[name][at] for name in self.slots}, s, lr, t)
+            at, decay = slice(span.start, span.stop), 0.0 if span.excluded else self.weight_decay
+            slots = {name: state[name][at] for name in self.slots}
+            decay_and_update_weights(self, params[at], grad[at], slots, float(lr) * span.rate, decay, t)
 
-    def _apply_weight_decay(self, w: Array, g: Array, scratch: Array, lr: float) -> None:
-        if self.decoupled:
-            w *= 1.0 - lr * self.weight_decay
-        else:
-            np.multiply(w, self.weight_decay, out=scratch)
-            g += scratch
+
+@dispatch_to("sparkdl.optim.fast")
+def decay_and_update_weights(
+    optimizer: ElementwiseRule, params: Array, grad: Array, slots: State, lr: float, weight_decay: float, t: int
+) -> None:
+    """Apply weight decay and the optimizer's update number `t` to a range of parameters and its state, in place."""
+    scratch = allocate_scratch(params)
+    for at in iter_block_slices(0, params.size):
+        w, g, s = params[at], grad[at], scratch[: at.stop - at.start]
+        if weight_decay and optimizer.decoupled:
+            w *= 1.0 - lr * weight_decay
+        elif weight_decay:
+            g += np.multiply(w, weight_decay, out=s)
+        optimizer.update(w, g, {name: values[at] for name, values in slots.items()}, s, lr, t)
 
 
 @lru_cache(maxsize=32)

@@ -13,6 +13,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import Segment
+from sparkdl.optim.blocks import divide_and_compute_norm
 from sparkdl.optim.clip import norm
 from sparkdl.train.config import FitSpec
 from sparkdl.train.state import TrainState
@@ -93,8 +94,11 @@ def apply_update(
     lr, grad_norm = learning_rate(task, run), 0.0
     own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
     if sums.weight > 0:
+        known_norm = None
+        if mean is None and own.norm is norm:  # saves a pass over the gradient
+            mean, known_norm = sums.gradient, divide_and_compute_norm(sums.gradient, sums.weight)
         mean = sums.average_gradient_in_place() if mean is None else mean
-        grad_norm = task.training.clip.apply(mean, own.norm)
+        grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
         if check_finite_update(task, run, sums.loss, grad_norm):
             if own.step is None:
                 task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import numpy as np
 from numpy.typing import DTypeLike
 from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.nn.layout import Layout
+from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["StepVector"]
 
@@ -50,7 +50,7 @@ class StepVector:
             layout: Names and shapes of the model's parameters.
             dtype: Floating-point type of the parameters.
         """
-        return cls.wrap_array(layout, np.empty(cls.compute_buffer_length(layout), dtype))
+        return cls.wrap_array(layout, allocate_aligned((cls.compute_buffer_length(layout),), dtype))
 
     @staticmethod
     def compute_buffer_length(layout: Layout) -> int:
