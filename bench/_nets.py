@@ -6,10 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn as tnn
 
 from sparkdl import nn
+from sparkdl.inputs import Input, Inputs
+from sparkdl.nn import zoo
 
 __all__ = ["SUITE", "Entry", "t_zoo_resnet20"]
 
@@ -17,6 +20,13 @@ VGG11 = (64, "M", 128, "M", 256, 256, "M", 512, 512, "M", 512, 512, "M")
 VGG16 = (64, 64, "M", 128, 128, "M", 256, 256, 256, "M", 512, 512, 512, "M", 512, 512, 512, "M")
 RESNET50 = ((64, 3, 1), (128, 4, 2), (256, 6, 2), (512, 3, 2))  # width, blocks, stride of the first
 MOBILENET = ((64, 1), (128, 2), (128, 1), (256, 2), (256, 1), (512, 2), *[(512, 1)] * 5, (1024, 2), (1024, 1))
+VOCABULARY = 30522  # of MiniLM
+NUMBERS, BINS, CATEGORIES = 6, 32, (11, 18, 9, 17, 8, 7, 4, 44)  # columns like those of the Adult census
+MEMBERS, HIDDEN, DIM = 2, 128, 8  # the tabular defaults for a data set of that size
+CENSUS = Inputs(
+    [Input(f"number{i}", (2,), bins=BINS) for i in range(NUMBERS)]
+    + [Input(f"category{i}", size=size) for i, size in enumerate(CATEGORIES)]
+)
 
 
 @dataclass(frozen=True)
@@ -28,6 +38,8 @@ class Entry:
     batch: int
     in_shape: tuple[int, ...]
     classes: int = 10
+    draw_inputs: Callable[[np.random.Generator, tuple[int, ...]], Any] = np.random.Generator.standard_normal
+    adamw: bool = False  # otherwise SGD with momentum
 
 
 def conv_bn(filters: int, kernel: int = 3, stride: int = 1, groups: int = 1, relu: bool = True) -> list[nn.Layer]:
@@ -233,6 +245,60 @@ class TorchTransformer(tnn.Module):
         return self.head(self.block(x).mean(1))
 
 
+def minilm() -> nn.Layer:
+    """The architecture of all-MiniLM-L6-v2, with mean pooling and a classifier."""
+    encoder = nn.TextEncoder(width=384, depth=6, heads=12, hidden=1536, vocabulary=VOCABULARY, dropout=0.1)
+    return nn.Sequential([encoder, nn.Dense(10)])
+
+
+class TorchMiniLM(tnn.Module):
+    """`minilm` in torch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tokens, self.positions = tnn.Embedding(VOCABULARY + 1, 384), tnn.Embedding(512, 384)
+        blocks = [tnn.TransformerEncoderLayer(384, 12, 1536, 0.1, "gelu", batch_first=True) for _ in range(6)]
+        for layer in blocks:  # sparkdl drops neither attention weights nor hidden units
+            layer.self_attn.dropout = layer.dropout.p = 0.0
+        self.body, self.head = tnn.Sequential(tnn.LayerNorm(384), tnn.Dropout(0.1), *blocks), tnn.Linear(384, 10)
+
+    def forward(self, x: Any) -> Any:
+        """Compute logits from token IDs (N, T) without padding."""
+        return self.head(self.body(self.tokens(x.long()) + self.positions.weight[: x.shape[1]]).mean(1))
+
+
+class TorchTabular(tnn.Module):
+    """`nn.zoo.tabular` in torch, with one embedding table for all categorical columns."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        width = (NUMBERS + len(CATEGORIES)) * DIM
+        shapes = (NUMBERS, BINS, DIM), (NUMBERS, DIM), (NUMBERS, DIM), (MEMBERS, width), (MEMBERS, HIDDEN, 2)
+        self.w, self.v, self.slope, self.r, self.head = (tnn.Parameter(0.1 * torch.randn(shape)) for shape in shapes)
+        self.bias, self.table = tnn.Parameter(torch.zeros(2, MEMBERS)), tnn.Embedding(sum(CATEGORIES), DIM)
+        self.offsets, self.bins = torch.tensor((0, *CATEGORIES[:-1])).cumsum(0), torch.arange(BINS)
+        blocks = [(tnn.Linear(inputs, HIDDEN), tnn.ReLU(), tnn.Dropout(0.1)) for inputs in (width, HIDDEN)]
+        self.body = tnn.Sequential(*blocks[0], *blocks[1])
+
+    def forward(self, x: Any) -> Any:
+        """Compute logits (N, classes, members)."""
+        position, z = x[:, : 2 * NUMBERS : 2, None], x[:, 1 : 2 * NUMBERS : 2, None]
+        numbers = torch.einsum("njm,jmd->njd", (position - self.bins).clamp(0, 1), self.w) + self.v + z * self.slope
+        row = torch.cat([numbers, self.table(x[:, 2 * NUMBERS :].long() + self.offsets)], 1).flatten(1)
+        return torch.einsum("nkh,khc->nck", self.body(row[:, None] * self.r), self.head) + self.bias
+
+
+def draw_tokens(rng: np.random.Generator, shape: tuple[int, ...]) -> Any:
+    """Draw token IDs without padding, which sparkdl would skip."""
+    return rng.integers(1, VOCABULARY, shape)
+
+
+def draw_census_rows(rng: np.random.Generator, shape: tuple[int, ...]) -> Any:
+    """Draw encoded rows: a bin position and a value for each numeric column, then the category indices."""
+    numbers = rng.uniform((0, -2) * NUMBERS, (BINS, 2) * NUMBERS, (shape[0], 2 * NUMBERS))
+    return np.hstack([numbers, rng.integers(2, CATEGORIES, (shape[0], len(CATEGORIES)))])
+
+
 SUITE = {
     "mlp": Entry(mlp, t_mlp, 128, (784,)),
     "lenet5": Entry(lenet5, t_lenet5, 64, (28, 28, 1)),
@@ -243,4 +309,8 @@ SUITE = {
     "mobilenet": Entry(mobilenet, t_mobilenet, 16, (64, 64, 3), 1000),
     "lstm": Entry(lstm, TorchLSTM, 64, (50, 32)),
     "transformer": Entry(transformer, TorchTransformer, 32, (64, 128)),
+    "minilm": Entry(minilm, TorchMiniLM, 32, (16,), draw_inputs=draw_tokens, adamw=True),
+    "tabular": Entry(
+        lambda: zoo.tabular(CENSUS, 2, MEMBERS, HIDDEN, DIM), TorchTabular, 256, CENSUS, 2, draw_census_rows, True
+    ),
 }

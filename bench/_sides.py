@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import multiprocessing
-import resource
+import re
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 __all__ = ["Side"]
 
-LR, MOMENTUM = 0.01, 0.9
+LR, MOMENTUM = 1e-4, 0.9  # a higher rate memorizes the batch, and the gradients then underflow
 
 
 class Side:
-    """A process that runs training steps on request, for "ours", "torch" or "torch channels last"."""
+    """A process that runs training steps on request, for "ours" or a PyTorch mode such as "compile+bfloat16"."""
 
     def __init__(self, kind: str, net: str, threads: int) -> None:
         self.pipe, theirs = multiprocessing.get_context("spawn").Pipe()
         process = multiprocessing.get_context("spawn").Process
         self.process = process(target=_serve, args=(theirs, kind, net, threads), daemon=True)
         self.process.start()
+        theirs.close()  # so that a crashed process raises EOFError here
+
+    def wait_until_ready(self) -> None:
+        """Wait until the process has built and compiled its network."""
         self._answer()
 
     def step(self) -> float:
@@ -45,6 +50,7 @@ class Side:
 
 def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
     import torch
+    import torch._dynamo  # optimizers import this, which must not count as training memory
     from _nets import SUITE
 
     from sparkdl.ops.norm import channel_sum
@@ -53,10 +59,12 @@ def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
     channel_sum(np.ones((2, 2)))  # loads what compiled kernels need, as torch's are loaded
 
     entry, rng = SUITE[net], np.random.default_rng(1)
-    x = rng.standard_normal((entry.batch, *entry.in_shape), dtype=np.float32)
+    x = entry.draw_inputs(rng, (entry.batch, *entry.in_shape)).astype(np.float32)
     y = rng.integers(entry.classes, size=entry.batch)
     before = _megabytes()
-    step = _ours(entry, x, y, threads) if kind == "ours" else _torch(entry, x, y, kind != "torch")
+    step = _ours(entry, x, y, threads) if kind == "ours" else _torch(entry, x, y, kind)
+    for _ in range(2):  # compiles
+        step()
     pipe.send(0.0)
     while pipe.recv() == "step":
         started = time.perf_counter()
@@ -66,47 +74,61 @@ def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
 
 
 def _megabytes() -> float:
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+    (kib,) = re.findall(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text(encoding="utf-8"))
+    return int(kib) / 1024  # ru_maxrss would include the parent's peak
 
 
 def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
     """Build a sparkdl training step that matches a worker's."""
     from sparkdl import nn, optim
+    from sparkdl.optim.blocks import divide_and_compute_norm
     from sparkdl.train.step import allocator as memory
     from sparkdl.train.step.threads import Threads
+    from sparkdl.train.step.vector import StepVector
 
     memory.retain_freed_memory()
     shared = Threads(threads)
-    model = nn.Model(entry.ours(), nn.SoftmaxCrossEntropy(), entry.in_shape)
-    layout, rng, optimizer = model.layout, np.random.default_rng(0), optim.SGD(LR, MOMENTUM)
-    params, grad, n = model.init(rng), np.zeros(layout.size, np.float32), layout.num_trainable
+    net, loss = entry.ours(), nn.SoftmaxCrossEntropy()
+    model = nn.Model(net, nn.MemberMean(loss) if len(net.out_shape(entry.in_shape)) > 1 else loss, entry.in_shape)
+    layout, rng = model.layout, np.random.default_rng(0)
+    optimizer = optim.AdamW(LR) if entry.adamw else optim.SGD(LR, MOMENTUM)
+    params, n = model.init(rng), layout.num_trainable
+    grad = StepVector.empty(layout, np.float32).gradient_and_buffer_sums
     state = optimizer.init(params[:n])
 
     def step() -> None:
         sums, _ = shared.accumulate(model, params, grad, x, y, None, nn.Ctx(train=True, rng=rng), first=True)
         mean = grad[:n]
-        mean /= sums.weight
+        divide_and_compute_norm(mean, sums.weight)  # workers check that the gradient is finite
         optimizer.step(params[:n], mean, state, LR, layout.trainable_segments)
         params[n:] = grad[n:] / sums.rows
 
     return step
 
 
-def _torch(entry: Any, x: Any, y: Any, channels_last: bool) -> Callable[[], object]:
+def _torch(entry: Any, x: Any, y: Any, mode: str) -> Callable[[], object]:
     """Build a PyTorch training step."""
     import torch
 
     torch.manual_seed(0)
     net, inputs, labels = entry.rival(), torch.tensor(x), torch.tensor(y)
     if inputs.ndim == 4:
-        layout = torch.channels_last if channels_last else torch.contiguous_format
+        layout = torch.channels_last if "channels_last" in mode else torch.contiguous_format
         inputs = inputs.permute(0, 3, 1, 2).contiguous(memory_format=layout)
         net = net.to(memory_format=layout)
-    optimizer, loss = torch.optim.SGD(net.parameters(), LR, MOMENTUM), torch.nn.CrossEntropyLoss()
+    if members := entry.ours().out_shape(entry.in_shape)[:-1]:
+        labels = labels[:, None].repeat(1, *members)
+    if entry.adamw:
+        optimizer = torch.optim.AdamW(net.parameters(), LR, fused=True)
+    else:
+        optimizer = torch.optim.SGD(net.parameters(), LR, MOMENTUM, fused=True)
+    forward = torch.compile(net) if "compile" in mode else net
 
     def step() -> None:
         optimizer.zero_grad()
-        loss(net(inputs), labels).backward()
+        with torch.autocast("cpu", torch.bfloat16, enabled="bfloat16" in mode):
+            loss = torch.nn.functional.cross_entropy(forward(inputs), labels)
+        loss.backward()
         optimizer.step()
 
     return step

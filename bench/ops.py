@@ -1,10 +1,12 @@
-"""Compare float32 training throughput (forward, backward and update) with PyTorch on the same CPU.
+"""Compare training throughput (forward, backward and update) with PyTorch's fastest mode on the same CPU.
 
-python bench/ops.py [NET ...] [--threads 1] [--seconds 8] [--quick] [--as-set] [--json FILE]
+python bench/ops.py [NET ...] [--threads 1] [--seconds 8] [--quick] [--eager] [--as-set] [--json FILE]
 
 Both libraries train the same networks on the same batches in separate processes, alternating every few steps. sparkdl
 retains freed memory as a worker does, and uses compiled kernels if they are ready (SPARKDL_COMPILED=0 selects NumPy).
-PyTorch uses the faster of its two memory formats. Memory is the peak above the process's initial level.
+PyTorch uses fused optimizers and the fastest of its modes: eager in either memory format, torch.compile, and bfloat16
+autocast if the CPU has bfloat16 instructions. Compiling takes minutes, so the result is cached in out/torch-compile.
+Memory is the peak above the process's initial level, compared with PyTorch's most frugal mode.
 
 OPENBLAS_CORETYPE can force kernels for another processor, so it is ignored unless --as-set is given.
 """
@@ -21,6 +23,8 @@ if "--as-set" not in sys.argv:
     for _name in ("OPENBLAS_CORETYPE", "OPENBLAS_L2_SIZE"):
         os.environ.pop(_name, None)
 
+os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", os.path.abspath("out/torch-compile"))
+
 import math
 import statistics
 import time
@@ -32,6 +36,8 @@ from _nets import SUITE
 from _sides import Side
 from report import Row, arguments, report
 from threadpoolctl import threadpool_info
+
+from sparkdl.compiled.fingerprint import cpu_features
 
 SETTLING = 0.02  # warm-up seconds per turn
 
@@ -62,21 +68,31 @@ def describe_blas() -> str:
     """Describe NumPy's BLAS library and its target architecture."""
     blas = next((lib for lib in threadpool_info() if lib["user_api"] == "blas"), None)
     if blas is None:
-        return "a library that says nothing of itself"
+        return "an unknown BLAS"
     set_by_hand = " as OPENBLAS_CORETYPE says" if "OPENBLAS_CORETYPE" in os.environ else ""
     return f"{blas['internal_api']} {blas['version']} for {blas.get('architecture', 'any processor')}{set_by_hand}"
 
 
-def measure(name: str, seconds: float, threads: int) -> tuple[Row, Row]:
+def list_torch_modes(images: bool, eager_only: bool) -> list[str]:
+    """List the PyTorch modes that can be the fastest on this CPU."""
+    modes = ["eager"] if eager_only else ["eager", "compile"]
+    if not eager_only and cpu_features() & {"avx512bf16", "amx-bf16", "bf16"}:
+        modes += [f"{mode}+bfloat16" for mode in modes]
+    return ["eager", *(f"{mode}+channels_last" for mode in modes)] if images else modes
+
+
+def measure(name: str, seconds: float, threads: int, eager_only: bool) -> tuple[Row, Row]:
     """Measure both libraries' throughput and peak memory on one network."""
     entry = SUITE[name]
-    kinds = ["ours", "torch"] + (["torch channels last"] if len(entry.in_shape) == 3 else [])
-    sides = [Side(kind, name, threads) for kind in kinds]
+    modes = list_torch_modes(len(entry.in_shape) == 3, eager_only)
+    sides = [Side(kind, name, threads) for kind in ("ours", *modes)]
+    for side in sides:
+        side.wait_until_ready()
     ours, *theirs = (entry.batch / s for s in medians([side.step for side in sides], seconds))
     our_mb, *their_mb = (side.close() for side in sides)
-    best = max(theirs)
-    rate = Row.more_is_better(name, ours, best, "samples/s")
-    return rate, Row.less_is_better(f"{name} memory", our_mb, their_mb[theirs.index(best)], "MB")
+    best, mode = max(zip(theirs, modes, strict=True))
+    rate = Row.more_is_better(f"{name} ({mode})", ours, best, "samples/s")
+    return rate, Row.less_is_better(f"{name} memory", our_mb, min(their_mb), "MB")
 
 
 def main() -> None:
@@ -87,13 +103,14 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=8, help="measurement time per network")
     parser.add_argument("--as-set", action="store_true", help="leave OPENBLAS_CORETYPE as the environment has it")
     parser.add_argument("--quick", action="store_true", help="one second for each net")
+    parser.add_argument("--eager", action="store_true", help="compare with eager float32 PyTorch only")
     args = parser.parse_args()
     if unknown := set(args.nets) - set(SUITE):
         parser.error(f"unknown nets {', '.join(sorted(unknown))}; there are {', '.join(SUITE)}")
     rows, memory, peak = [], [], gemm_peak()
     print(f"NumPy multiplies with {describe_blas()}, at {peak / 1e9:.0f} GFLOP/s")
     for name in args.nets or SUITE:
-        row, mb = measure(name, 1 if args.quick else args.seconds, args.threads)
+        row, mb = measure(name, 1 if args.quick else args.seconds, args.threads, args.eager)
         entry = SUITE[name]
         work = 6 * entry.ours().madds(entry.in_shape)  # a multiply-add is two operations; backward makes two for each
         print(f"{name}: {row.ours * work / peak:.0%} of that, ratio {row.ratio:.2f}", flush=True)
