@@ -56,7 +56,7 @@ def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
     from sparkdl.ops.norm import channel_sum
 
     torch.set_num_threads(threads)
-    channel_sum(np.ones((2, 2)))  # loads what compiled kernels need, as torch's are loaded
+    channel_sum(np.ones((2, 2), np.float32))  # loads what compiled kernels need, as torch's are loaded
 
     entry, rng = SUITE[net], np.random.default_rng(1)
     x = entry.draw_inputs(rng, (entry.batch, *entry.in_shape)).astype(np.float32)
@@ -97,7 +97,7 @@ def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
     state = optimizer.init(params[:n])
 
     def step() -> None:
-        sums, _ = shared.accumulate(model, params, grad, x, y, None, nn.Ctx(train=True, rng=rng), first=True)
+        sums, _ = shared.accumulate_gradients(model, params, grad, x, y, None, nn.Ctx(train=True, rng=rng), first=True)
         mean = grad[:n]
         divide_and_compute_norm(mean, sums.weight)  # workers check that the gradient is finite
         optimizer.step(params[:n], mean, state, LR, layout.trainable_segments)

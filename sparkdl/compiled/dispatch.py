@@ -13,7 +13,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -97,9 +97,9 @@ def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
         @functools.wraps(fallback)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             if _are_kernels_active():
-                result = _import_function(module, fallback.__name__)(*args, **kwargs)
+                result: R = _import_function(module, fallback.__name__)(*args, **kwargs)
                 if result is not NotImplemented:
-                    return cast(R, result)
+                    return result
             return fallback(*args, **kwargs)
 
         return call

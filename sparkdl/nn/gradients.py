@@ -83,7 +83,7 @@ class Gradients(MutableMapping[str, Any]):
         accumulator = self.places[name]
         return (
             accumulator.get_initialized_array()
-            if isinstance(accumulator, LazyAccumulator | FrozenAccumulator)
+            if isinstance(accumulator, (LazyAccumulator, FrozenAccumulator))
             else accumulator
         )
 
@@ -174,7 +174,7 @@ def _get_gradient_array(accumulator: Any) -> Array:
 
 
 def _create_gradient_accumulator(value: Any, fresh: bool) -> Any:
-    if isinstance(value, Mapping):
+    if not isinstance(value, np.ndarray):
         return Gradients(value, fresh)
     if not value.flags.writeable:
         return FrozenAccumulator(value)

@@ -13,7 +13,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
@@ -147,7 +147,11 @@ class Ctx:
         path = self.path
         if self.clock is not None or self.exchange.ready is not None:
             path = f"{path}/{name}" if path else name
-        return self if (path, dx) == (self.path, self.dx) else replace(self, path=path, dx=dx)
+        if path == self.path and dx == self.dx:
+            return self
+        child = object.__new__(type(self))  # several times faster than dataclasses.replace, and runs for every layer
+        vars(child).update(vars(self), path=path, dx=dx)
+        return child
 
     def span(self, name: str) -> AbstractContextManager[None]:
         """Time a `with` block for the profiler.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -142,12 +143,32 @@ class Layout:
         Returns:
             Views of `vec` and the frozen parameters, nested by layer, as in `tree["dense_0"]["W"]`.
         """
-        root = _ParamTree()
-        for s in self.segments:
-            root.set_by_path(s.name, vec[s.start : s.stop].reshape(s.shape))
+        nodes = [root := _ParamTree()]
+        for parent, key, segment in self._tree_entries:
+            if segment is None:
+                nodes.append(nodes[parent].setdefault(key, _ParamTree()))
+            else:
+                nodes[parent][key] = vec[segment.start : segment.stop].reshape(segment.shape)
         for name, value in self.constants.items():
             root.set_by_path(name, value).constants |= {name.rpartition("/")[2]}
         return root
+
+    @cached_property
+    def _tree_entries(self) -> list[tuple[int, str, Segment | None]]:
+        """The entries of the nested parameter dicts, as (index of the parent dict, key, parameter or None for a dict).
+
+        Every training step builds these dicts three times, so the parameter names are split only once.
+        """
+        entries, dict_indices = list[tuple[int, str, Segment | None]](), dict[tuple[int, str], int]()
+        for segment in self.segments:
+            (*path, leaf), parent = segment.name.split("/"), 0
+            for key in path:
+                if (parent, key) not in dict_indices:
+                    dict_indices[parent, key] = len(dict_indices) + 1
+                    entries.append((parent, key, None))
+                parent = dict_indices[parent, key]
+            entries.append((parent, leaf, segment))
+        return entries
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
         """Draw every parameter from its initializer, in the order of the flat vector.

@@ -43,8 +43,11 @@ def relu(x: Array, out: Array | None = None) -> Array:
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
-def relu_grad(y: Array, dy: Array) -> Array:
-    """Compute the ReLU gradient from the output y: dx = dy where y > 0, else 0. The derivative at x = 0 is 0."""
+def relu_grad(y: Array, dy: Array, *, overwrite: bool = False) -> Array:
+    """Compute the ReLU gradient from the output y: dx = dy where y > 0, else 0. The derivative at x = 0 is 0.
+
+    With `overwrite`, the result may reuse the memory of dy.
+    """
     return dy * (y > 0)
 
 

@@ -97,12 +97,21 @@ def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = N
 
 @dispatch_to("sparkdl.ops.fast.norm")
 def batch_norm_grad(
-    x: Array, dy: Array, mean: Array, inv: Array, scale: Array, sums: Array, n: int, relu: Gate | None = None
+    x: Array,
+    dy: Array,
+    mean: Array,
+    inv: Array,
+    scale: Array,
+    sums: Array,
+    n: int,
+    relu: Gate | None = None,
+    *,
+    overwrite: bool = False,
 ) -> Array:
     """Compute the input gradient of batch normalization from `batch_norm_grad_sums` over n values.
 
     dx = scale (dy - sum(dy) / n - (x - mean) inv^2 sum(dy (x - mean)) / n), inv = 1 / sqrt(var + eps) (C,)
-    (Ioffe & Szegedy 2015, section 3).
+    (Ioffe & Szegedy 2015, section 3). With `overwrite`, the result may reuse the memory of dy.
     """
     wide = widen_rows(x)
     dx = np.empty_like(wide)

@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike
 from sparkdl._typing import Array
 from sparkdl.compiled.emitter import BYTES
 
-__all__ = ["allocate_aligned", "get_scratch_buffer"]
+__all__ = ["allocate_aligned", "get_scratch_buffer", "reuse_or_allocate"]
 
 MIN_ALIGNED_ELEMENTS = 8192  # for smaller arrays, aligning takes longer than it saves
 
@@ -29,6 +29,11 @@ def allocate_aligned(shape: tuple[int, ...], dtype: DTypeLike) -> Array:
         return np.empty(shape, dtype)
     memory = np.empty(size + BYTES, dtype)
     return np.ndarray(shape, dtype, memory, -ctypes.addressof(ctypes.c_char.from_buffer(memory.data)) % BYTES)
+
+
+def reuse_or_allocate(array: Array, overwrite: bool) -> Array:
+    """Return a contiguous output array like `array`: the array itself if it may be overwritten, or else a new one."""
+    return array if overwrite and array.flags.carray else allocate_aligned(array.shape, array.dtype)
 
 
 def get_scratch_buffer(name: str, shape: tuple[int, ...], dtype: DTypeLike) -> Array:

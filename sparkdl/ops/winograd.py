@@ -128,10 +128,10 @@ def _compute_filter_grad_in_chunks(V: Array, dM: Array, matrix: Array, buffer: A
     dW = G^T (V^T dM) G, where V (a^2, T, C) holds the T transformed input tiles of size a x a, dM (a^2, T, F) the
     transformed output gradients, and G is the constant filter transform.
     """
-    planes, _, c = V.shape
+    planes, tiles, c = V.shape
     f = dM.shape[2]
     dW = allocate_aligned((3, 3, c, f), dM.dtype) if buffer is None else buffer
-    for part in _iter_channel_chunks(c, planes * f):
+    for part in _iter_channel_chunks(c, planes * f, tiles):
         dU = get_scratch_buffer("winograd_dU", (planes, part.stop - part.start, f), dM.dtype)
         dW[:, :, part] = transform_filter_grads(matmul(V[:, :, part].transpose(0, 2, 1), dM, dU), matrix)
     return dW
@@ -153,15 +153,21 @@ def _convolve(x: Array, filters: Callable[[slice], Array], size: Pair, pads: Pad
         if whole is not None:
             matmul(V, whole, M)
         else:  # with a single block U is used once, so compute it in chunks
-            for part in _iter_channel_chunks(f, len(V) * c):
+            for part in _iter_channel_chunks(f, len(V) * c, tiles):
                 matmul(V, filters(part), M[:, :, part])
         transform_outputs(planes.buffers[1], _view_output_block(y, block, m), b, m)
     return y
 
 
-def _iter_channel_chunks(channels: int, elements: int) -> Iterator[slice]:
-    """Yield cache-sized channel slices, given the number of elements per channel."""
-    limit = max(MIN_CHUNK_CHANNELS, CHUNK_ELEMENTS // elements // MIN_CHUNK_CHANNELS * MIN_CHUNK_CHANNELS)
+def _iter_channel_chunks(channels: int, elements: int, tiles: int) -> Iterator[slice]:
+    """Yield cache-sized channel slices, given the number of elements per channel.
+
+    Each slice rereads all transformed tiles, so a slice has at least about as many channels as there are tiles.
+    """
+    limit = max(
+        MIN_CHUNK_CHANNELS,
+        max(CHUNK_ELEMENTS // elements, min(tiles, 4 * MIN_CHUNK_CHANNELS)) // MIN_CHUNK_CHANNELS * MIN_CHUNK_CHANNELS,
+    )
     for start in range(0, channels, limit):
         yield slice(start, min(start + limit, channels))
 

@@ -19,7 +19,7 @@ from sparkdl.ops.activation import relu, relu_grad
 
 __all__ = ["EXACT", "NEW_OUTPUT_LAYERS", "fuse_layers"]
 
-NEW_OUTPUT_LAYERS = (Conv2D, Conv3D, Dense, MaxPool2D)  # y is a new array that only the next layer sees
+NEW_OUTPUT_LAYERS = (Conv2D, Conv3D, Dense, MaxPool2D)  # y and dx are new arrays that only the adjacent layer sees
 VIEWS = (Flatten, Reshape)  # y is x in another shape
 
 
@@ -28,6 +28,7 @@ class _BatchNormReLU(Layer):
     """Fused BatchNorm and ReLU."""
 
     norm: BatchNorm
+    overwrite_grad: bool = False
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.norm.out_shape(in_shape)
@@ -36,12 +37,14 @@ class _BatchNormReLU(Layer):
         return self.norm.fused_forward(p, x, ctx, relu=True)
 
     def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return self.norm.fused_backward(p, cache, dy, g, ctx, relu=True)
+        return self.norm.fused_backward(p, cache, dy, g, ctx, relu=True, overwrite=self.overwrite_grad)
 
 
 @dataclass(frozen=True)
 class _ReLUInPlace(Layer):
     """ReLU that overwrites its input."""
+
+    overwrite_grad: bool = False
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
@@ -51,7 +54,7 @@ class _ReLUInPlace(Layer):
         return x, x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return relu_grad(cache, dy)
+        return relu_grad(cache, dy, overwrite=self.overwrite_grad)
 
 
 EXACT = (ReLU, _ReLUInPlace, MaxPool2D, *VIEWS)  # outputs are input values or zeros, so nothing is rounded
@@ -68,11 +71,13 @@ def fuse_layers(
     """
     fused: list[tuple[str, Layer]] = []
     before: Layer | None = None  # the previous layer, ignoring reshapes
-    for name, layer in _move_relu_after_pooling(list(named)):
+    named = _move_relu_after_pooling(list(named))
+    for i, (name, layer) in enumerate(named):
+        overwrite_grad = i + 1 < len(named) and type(named[i + 1][1]) in owners
         if isinstance(layer, ReLU) and isinstance(before, BatchNorm) and fused[-1][1] is before:
-            fused[-1] = fused[-1][0], _BatchNormReLU(before)
+            fused[-1] = fused[-1][0], _BatchNormReLU(before, overwrite_grad)
         elif isinstance(layer, ReLU) and isinstance(before, owners):
-            fused.append((name, _ReLUInPlace()))
+            fused.append((name, _ReLUInPlace(overwrite_grad)))
         else:
             fused.append((name, layer))
         before = before if isinstance(layer, VIEWS) else layer

@@ -113,8 +113,11 @@ def run_backward(layer: Layer, p: Params, cache: Any, dy: Array, g: Grads, ctx: 
     """
     if isinstance(layer, Container):
         return layer.backward(p, cache, dy, g, ctx)
-    with ctx.span("backward"):
+    if ctx.clock is None:
         dx = layer.backward(p, cache, dy, g, ctx)
+    else:
+        with ctx.span("backward"):
+            dx = layer.backward(p, cache, dy, g, ctx)
     zero_untouched_gradients(g)
     if ctx.exchange.ready is not None:
         ctx.exchange.ready(ctx.path)
@@ -252,7 +255,9 @@ class Residual(Container):
         ]
         if not ctx.dx:
             return dy
-        return dxs[0] + (dy if self.shortcut is None else dxs[1])
+        first = self.body.layers[0] if isinstance(self.body, Sequential) and self.body.layers else self.body
+        out = dxs[0] if type(first) in NEW_OUTPUT_LAYERS else None
+        return np.add(dxs[0], dy if self.shortcut is None else dxs[1], out=out)
 
     def own_cost(self, in_shape: Shape) -> Cost:
         n = math.prod(self.out_shape(in_shape))

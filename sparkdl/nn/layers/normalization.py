@@ -12,6 +12,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
+from sparkdl.nn.gradients import add_gradient, get_accumulator
 from sparkdl.nn.initializers import Ones, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layout import has_frozen_parameter
@@ -106,7 +107,15 @@ class BatchNorm(Layer):
         return self.fused_backward(p, cache, dy, g, ctx)
 
     def fused_backward(
-        self, p: Params, cache: _BatchNormCache, dy: Array, g: Grads, ctx: Ctx, relu: bool = False
+        self,
+        p: Params,
+        cache: _BatchNormCache,
+        dy: Array,
+        g: Grads,
+        ctx: Ctx,
+        relu: bool = False,
+        *,
+        overwrite: bool = False,
     ) -> Array:
         """Run the backward pass, including that of a fused ReLU if `relu` is set.
 
@@ -117,20 +126,21 @@ class BatchNorm(Layer):
             g: Arrays by parameter name, to which the gradients are added in place.
             ctx: Options of this pass, such as training mode and the random generator.
             relu: Whether the forward pass applied ReLU.
+            overwrite: Whether the input gradient may reuse the memory of dy.
 
         Returns:
             The input gradient (N, ..., C).
         """
         x, mean, inv, running, n = cache
         for name, value in zip(("mean", "var"), running, strict=True):
-            g[name] += len(x) * value
+            add_gradient(get_accumulator(g, name), len(x) * value)
         dy = np.ascontiguousarray(dy)
         scale, shift = (p["gamma"] * inv, p["beta"]) if self.affine else (inv, np.zeros_like(inv))
         gate = (scale, shift) if relu else None
         sums = batch_norm_grad_sums(x, dy, mean, gate)
         if self.affine:
-            g["beta"] += sums[0]
-            g["gamma"] += sums[1] * inv
+            add_gradient(get_accumulator(g, "beta"), sums[0])
+            add_gradient(get_accumulator(g, "gamma"), sums[1] * inv)
         if not ctx.dx:
             return dy
         if not self._uses_batch_stats(p, ctx):
@@ -138,7 +148,7 @@ class BatchNorm(Layer):
             return batch_norm(dy, np.zeros_like(mean), scale, np.zeros_like(mean))
         if ctx.exchange.allreduce is not None:
             ctx.exchange.allreduce(sums.reshape(-1))  # a view: messages have one axis
-        return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate)
+        return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate, overwrite=overwrite)
 
     def cost(self, in_shape: Shape) -> Cost:
         """Estimate the inference cost per sample: one multiplication and one addition per element.

@@ -19,7 +19,7 @@ from sparkdl.compiled.simd import (
 )
 from sparkdl.ops.fast import elementary
 from sparkdl.ops.fast.elementary import ONE, ZERO
-from sparkdl.ops.scratch import allocate_aligned
+from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
 __all__ = [
     "elu",
@@ -40,18 +40,18 @@ __all__ = [
 def relu(x: Array, out: Array | None = None) -> Any:
     """Compiled version of `sparkdl.ops.activation.relu`."""
     y = allocate_aligned(x.shape, x.dtype) if out is None else out
-    if not supports_dtypes(x, y) or not y.flags.c_contiguous:
+    if not supports_dtypes(x, y) or not y.flags.c_contiguous or y.shape != x.shape:
         return NotImplemented
     _relu(x.ravel(), y.reshape(-1))
     return y
 
 
-def relu_grad(y: Array, dy: Array) -> Any:
+def relu_grad(y: Array, dy: Array, *, overwrite: bool = False) -> Any:
     """Compiled version of `sparkdl.ops.activation.relu_grad`."""
-    if not supports_dtypes(y, dy):
+    if not supports_dtypes(y, dy) or y.shape != dy.shape:
         return NotImplemented
-    dx = allocate_aligned(y.shape, y.dtype)
-    _relu_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
+    dx = reuse_or_allocate(dy, overwrite)
+    _relu_grad(y.ravel(), dy.ravel(), dx.reshape(-1))
     return dx
 
 
@@ -151,9 +151,10 @@ def _relu(x: Real1, y: Real1) -> None:
 
 @kernel
 def _relu_grad(y: Real1, dy: Real1, dx: Real1) -> None:
-    zero = dy.dtype.type(0)
-    for i in range(y.size):
-        dx[i] = dy[i] if y[i] > zero else zero
+    zero = fill_vector(y, 0)
+    for i in range(0, y.size, count_lanes(y)):
+        output, grad = load_vector(get_pointer(y) + i, y.size - i), load_vector(get_pointer(dy) + i, y.size - i)
+        store_vector(get_pointer(dx) + i, select_if_greater(output, zero, grad, zero), y.size - i)
 
 
 @float32_kernel

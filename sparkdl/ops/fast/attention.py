@@ -80,7 +80,7 @@ def _compute_attention(
         for h in range(heads):
             (pq, sq), (pk, sk), (pv, sv) = _locate_head(q, s, h), _locate_head(k, s, h), _locate_head(v, s, h)
             scores = _locate_head(P, s, h)[0]
-            multiply_matrices((pq, sq, 1), (pk, 1, sk), (scores, keys), no_bias, queries, d, keys, d, work)
+            multiply_matrices((pq, sq, 1), (pk, 1, sk), (scores, keys), no_bias, queries, d, keys, d, d, work)
             for t in range(queries):
                 limit = min(t + 1, keys) if causal else keys
                 _mask_and_subtract_max(scores + t * keys, keys, get_pointer(visible) + s * keys, limit)
@@ -89,7 +89,7 @@ def _compute_attention(
             for t in range(queries):
                 _divide_by_row_sum(scores + t * keys, keys)
             multiply_matrices(
-                (scores, keys, 1), (pv, sv, 1), _locate_head(out, s, h), no_bias, queries, keys, d, d, work
+                (scores, keys, 1), (pv, sv, 1), _locate_head(out, s, h), no_bias, queries, keys, d, 0, d, work
             )
 
 
@@ -137,12 +137,12 @@ def _compute_attention_grad(
         for h in range(heads):
             (pq, sq), (pk, sk), (pv, sv) = _locate_head(q, s, h), _locate_head(k, s, h), _locate_head(v, s, h)
             (py, sy), p = _locate_head(dy, s, h), _locate_head(P, s, h)[0]
-            multiply_matrices((py, sy, 1), (pv, 1, sv), (ds, keys), no_bias, queries, d, keys, d, work)
+            multiply_matrices((py, sy, 1), (pv, 1, sv), (ds, keys), no_bias, queries, d, keys, d, d, work)
             for t in range(queries):
                 _backpropagate_softmax_row(ds + t * keys, p + t * keys, keys, scale)
-            multiply_matrices((p, 1, keys), (py, sy, 1), _locate_head(dv, s, h), no_bias, keys, queries, d, d, work)
-            multiply_matrices((ds, keys, 1), (pk, sk, 1), _locate_head(dq, s, h), no_bias, queries, keys, d, d, work)
-            multiply_matrices((ds, 1, keys), (pq, sq, 1), _locate_head(dk, s, h), no_bias, keys, queries, d, d, work)
+            multiply_matrices((p, 1, keys), (py, sy, 1), _locate_head(dv, s, h), no_bias, keys, queries, d, 0, d, work)
+            multiply_matrices((ds, keys, 1), (pk, sk, 1), _locate_head(dq, s, h), no_bias, queries, keys, d, 0, d, work)
+            multiply_matrices((ds, 1, keys), (pq, sq, 1), _locate_head(dk, s, h), no_bias, keys, queries, d, 0, d, work)
 
 
 @inline

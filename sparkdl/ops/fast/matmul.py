@@ -127,7 +127,7 @@ def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, d: Strided3, worksp
         left, right = (get_pointer(a) + s * sa, at, ak), (get_pointer(b) + s * sb, bk, bj)
         out, addend = (get_pointer(c) + s * sc, ct), (get_pointer(d) + s * sd, dt)
         multiply_matrices(
-            left, right, out, addend, rows, inner, b.shape[2], sb * (s + 1 < count), get_pointer(workspace)
+            left, right, out, addend, rows, inner, b.shape[2], sa, sb * (s + 1 < count), get_pointer(workspace)
         )
     return True
 
@@ -148,13 +148,14 @@ def multiply_matrices(
     rows: int,
     inner: int,
     cols: int,
+    next_a: int,
     next_b: int,
     workspace: Pointer,
 ) -> None:
     """Compute c = a @ b + d for non-empty matrices a (rows, inner) and b (inner, cols) of any size.
 
-    a and b are (pointer, row stride, column stride), where one stride of b is 1. c and d are (pointer, row stride). If
-    `next_b` is not 0, it is the offset from b to the right operand of the caller's next product, which is prefetched.
+    a and b are (pointer, row stride, column stride), where one stride of b is 1. c and d are (pointer, row stride).
+    `next_a` and `next_b` are the offsets of the operands of the caller's next product, which are prefetched, or 0.
     """
     pb, bk, bj = b
     terms = _choose_block_size(inner, MAX_TERMS, count_lanes(pb))
@@ -169,7 +170,8 @@ def multiply_matrices(
             upcoming = (pb + offset, bk, nk2, nj2) if bj == 1 else (pb + offset, bj, nj2, nk2)
             out = (c[0] + j, c[1])
             addend = out if k else (d[0] + j, d[1])
-            _multiply_packed_block((a[0] + k * a[2], a[1], a[2]), out, addend, rows, nk, nj, upcoming, workspace)
+            left = (a[0] + k * a[2], a[1], a[2], a[0] + (k2 * a[2] if k2 + j2 else next_a))
+            _multiply_packed_block(left, out, addend, rows, nk, nj, upcoming, workspace)
 
 
 @inline
@@ -178,11 +180,12 @@ def _multiply_packed_block(
 ) -> None:
     """Compute c = a @ b + d for the block of b that is packed in the workspace.
 
-    `upcoming` is the memory to prefetch for the next block, as (pointer, stride, number of runs, run length).
+    a is (pointer, row stride, column stride, pointer to its next block). `upcoming` is the memory to prefetch for
+    the next block of b, as (pointer, stride, number of runs, run length).
     """
-    (pa, at, ak), panel = a, TILE_VECTORS * count_lanes(workspace)
+    (pa, at, ak, next_block), panel = a, TILE_VECTORS * count_lanes(workspace)
     transposed = at == 1 and ak > PACKED_ROWS
-    height = PACKED_ROWS if transposed or cols <= panel else 2 * TILE_ROWS
+    height = PACKED_ROWS if at == 1 or cols < panel else 2 * TILE_ROWS
     share = -(-upcoming[2] // min(-(-rows // height), 24))  # runs of the next block to prefetch per group of rows
     for i in range(0, rows, height):
         count, following = min(height, rows - i), max(0, min(height, rows - i - height))
@@ -191,8 +194,9 @@ def _multiply_packed_block(
         if transposed:
             _copy_transposed(pa + i, ak, count, terms, workspace + PACKED_A, PACKED_STRIDE)
             left = (workspace + PACKED_A, PACKED_STRIDE, 0, 1)
-        runs, length = (following, terms) if ak == 1 else (terms * (following > 0), following)
-        queue_prefetches(workspace, pa + (i + height) * at, max(at, ak), runs, length)
+        start, ahead = (pa + (i + height) * at, following) if following else (next_block, min(height, rows))
+        runs, length = (ahead, terms) if ak == 1 else (terms, ahead)
+        queue_prefetches(workspace, start, max(at, ak), runs, length)
         queue_prefetches(workspace, c[0] + (i + height) * c[1], c[1], following, cols)
         first = (rows - 1 - i) // height * share
         queue_prefetches(

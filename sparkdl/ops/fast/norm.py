@@ -24,7 +24,7 @@ from sparkdl.compiled.simd import (
     store_vector,
 )
 from sparkdl.ops.norm import Gate
-from sparkdl.ops.scratch import allocate_aligned
+from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
 __all__ = ["batch_norm", "batch_norm_grad", "batch_norm_grad_sums", "channel_sum", "moment_sums"]
 
@@ -71,12 +71,21 @@ def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = N
 
 
 def batch_norm_grad(
-    x: Array, dy: Array, mean: Array, inv: Array, scale: Array, sums: Array, n: int, relu: Gate | None = None
+    x: Array,
+    dy: Array,
+    mean: Array,
+    inv: Array,
+    scale: Array,
+    sums: Array,
+    n: int,
+    relu: Gate | None = None,
+    *,
+    overwrite: bool = False,
 ) -> Any:
     """Compiled version of `sparkdl.ops.norm.batch_norm_grad`."""
     if not supports_dtypes(x, dy) or x.shape != dy.shape:
         return NotImplemented
-    dx, means = allocate_aligned(x.shape, x.dtype), sums * (scale / -max(1, n))
+    dx, means = reuse_or_allocate(dy, overwrite), sums * (scale / -max(1, n))
     vectors = _stack_channel_vectors(x, mean, scale, 0 if relu is None else relu[1], means[1] * inv * inv, means[0])
     _compute_input_gradient(
         _view_as_matrix(x), _view_as_matrix(dy), vectors, int(relu is not None), _view_as_matrix(dx)

@@ -17,6 +17,7 @@ from sparkdl.compiled.simd import (
     get_pointer,
     load_bytes_as_vector,
     load_vector,
+    prefetch,
     select_if_equal,
     select_if_greater,
     store_vector,
@@ -80,6 +81,9 @@ def _find_window_maxima(x: Real2, height: int, c: int, y: Real2, at: Byte2) -> N
         for w in range(0, y.shape[1], c):
             for k in range(0, c, count_lanes(x)):
                 corner, count, position = top + (2 * w + k), c - k, r * y.shape[1] + w + k
+                for row in range(2, 4):  # the next pair of image rows
+                    prefetch(corner + row * line)
+                    prefetch(corner + (row * line + c))
                 best, argmax = load_vector(corner, count), fill_vector(x, 0)
                 for tap in range(1, 4):
                     candidate = load_vector(corner + (tap // 2 * line + tap % 2 * c), count)
@@ -100,5 +104,6 @@ def _route_grad_to_maxima(dy: Real2, at: Byte2, height: int, c: int, dx: Real2) 
                 grad = load_vector(get_pointer(dy) + position, count)
                 argmax = load_bytes_as_vector(dy, get_pointer(at) + position, count)
                 for tap in range(4):
+                    prefetch(corner + ((2 + tap // 2) * line + tap % 2 * c))
                     routed = select_if_equal(argmax, fill_vector(dy, tap), grad, fill_vector(dy, 0))
                     store_vector(corner + (tap // 2 * line + tap % 2 * c), routed, count)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import sys
 import types
 from typing import Any
 
-import numba
 import numpy as np
 import pytest
 
@@ -70,7 +70,7 @@ def test_all_kernel_arguments_are_annotated() -> None:
 def test_inline_functions_have_unique_symbol_names() -> None:
     """Equal names could collide when one process loads kernels that different processes compiled."""
     values = [value for module in list_kernel_modules() for value in vars(importlib.import_module(module)).values()]
-    functions = {value.py_func for value in values if numba.extending.is_jitted(value)}
+    functions = {value for value in values if inspect.isfunction(value)}
     assert len({(f.__module__, f.__qualname__) for f in functions}) == len(functions) > 10
 
 

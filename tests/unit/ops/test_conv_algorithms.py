@@ -49,7 +49,7 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Everything in one block, or in blocks so small that they cut images."""
     monkeypatch.setattr(winograd, "CHUNK_ELEMENTS", 1)
-    monkeypatch.setattr(winograd, "MIN_CHUNK_CHANNELS", 2)
+    monkeypatch.setattr(winograd, "MIN_CHUNK_CHANNELS", 1)
     if request.param == "many-blocks":
         monkeypatch.setattr(conv, "BLOCK_PIXELS", (1, 7))
         monkeypatch.setattr(direct, "BLOCK_ELEMENTS", 40)
