@@ -1,6 +1,6 @@
 """Measure Spark overhead: step time against treeAggregate, ingestion against df.rdd, and worker memory.
 
-python bench/spark_step.py [--json FILE] [--master local[2]] [--rows N]
+python bench/spark_step.py [--json FILE] [--master local[2]] [--rows N] [--only step]
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from sparkdl.train.update import apply_update
 DIGITS = Path(__file__).resolve().parents[1] / "data/digits/train.parquet"
 SPEC = DataSpec(features=("features",), label="label")
 WORKERS = 2
-RUNS = 7
+RUNS = 21
 SHARE = 256 << 20  # memory budget per worker, in bytes
 
 
@@ -68,7 +68,7 @@ def step_row(spark: SparkSession) -> Row:
             def rival() -> None:
                 vectors.treeAggregate(None, partial(_add_ones, size), _add)
 
-            seconds = alternate(ours, rival, RUNS)
+            seconds = alternate(ours, rival, RUNS, warm_up=3)
     return Row.less_is_better(f"step of a {size * 4 / 1e6:.0f} MB model vs bare treeAggregate", *seconds, "s")
 
 
@@ -146,6 +146,7 @@ def main() -> None:
     parser = arguments(__doc__ or "")
     parser.add_argument("--master", default="local[2]")
     parser.add_argument("--rows", type=int, default=60_000, help="number of rows to ingest")
+    parser.add_argument("--only", choices=("memory", "ingest", "step"), help="run one of the measurements")
     args = parser.parse_args()
     os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
     spark = (
@@ -159,8 +160,12 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         # Memory first: workers are reused, and the other trials need more of it.
-        memory, ingest = memory_row(spark, folder), ingest_row(spark, args.rows, folder)
-        report([step_row(spark), ingest, memory], args.json)
+        trials = {
+            "memory": partial(memory_row, spark, folder),
+            "ingest": partial(ingest_row, spark, args.rows, folder),
+            "step": partial(step_row, spark),
+        }
+        report([measure() for trial, measure in trials.items() if args.only in (None, trial)], args.json)
     spark.stop()
 
 
