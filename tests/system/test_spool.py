@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import gc
 import glob
 import logging
@@ -403,3 +404,13 @@ def test_mnist_is_ingested_completely(spark, shared_data: Path):
         assert x.dtype == np.float32
         assert 0.1 < x.mean() < 0.16  # of all MNIST: 0.13
         assert y.dtype == np.int64
+
+
+def test_column_statistics_reach_only_the_driver(spark):
+    df = spark.range(30).selectExpr("string(id % 7) as x", "id % 2 as y")
+    with write_shards(df, DataSpec(("x",), "y"), 2) as shards:
+        assert shards.info.class_counts == (15, 15)
+        assert shards.kept.rdd.map(lambda handle: handle.stats).collect() == ["", ""]
+        assert [handle.stats for handle in shards.handles] == ["", ""]
+        # Like a retried task, this job finds cached results, which have no statistics.
+        assert sum(json.loads(handle.stats)["rows"] for handle in shards.kept.write()) == 30

@@ -16,7 +16,7 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import PackingSpec, match_training_storage_types, resolve_column_storage
 from sparkdl.data.shards.pack import ShardWriterMessage, convert_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import ShardHandle
+from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.shards.writer import BATCH_BYTES, TrainValidWriter
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info
@@ -100,7 +100,8 @@ def write_local_shards(
             for block in blocks:
                 writers[block.part].add(block)
             handles = tuple(writer.close() for writer in writers)
-        return LocalShards(handles, build_data_info(handles, packing, labels, preprocess, placement), directory)
+        info = build_data_info(handles, packing, labels, preprocess, placement)
+        return LocalShards(drop_statistics(handles), info, directory)
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import mmap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,6 +23,7 @@ __all__ = [
     "attach_variable_length_bytes",
     "batch_to_columns",
     "batch_to_rows",
+    "drop_statistics",
 ]
 
 RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access
@@ -55,13 +56,18 @@ class ShardHandle(NamedTuple):
         part: Shard index.
         train: File of training rows.
         valid: File of validation rows.
-        stats: Dataset statistics collected while writing, as JSON.
+        stats: Dataset statistics collected while writing, as JSON. Empty once the driver has merged them.
     """
 
     part: int
     train: ShardFile
     valid: ShardFile
     stats: str
+
+
+def drop_statistics(handles: Iterable[ShardHandle]) -> tuple[ShardHandle, ...]:
+    """Return the shards' descriptions without their column statistics, which training tasks do not need."""
+    return tuple(handle._replace(stats="") for handle in handles)
 
 
 class StoredRows(NamedTuple):

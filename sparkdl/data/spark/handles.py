@@ -1,6 +1,7 @@
 """Cache the locations of the workers' data files (shards) in Spark, with one partition per shard.
 
 Spark prefers to run a task where its partition is cached, so training tasks run on the executor that has their files.
+A shard's column statistics can take megabytes, so they go to the driver once and are not passed to later tasks.
 """
 
 from __future__ import annotations
@@ -13,12 +14,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import pyarrow as pa
-from pyspark import StorageLevel
+from pyspark import Accumulator, AccumulatorParam, StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StringType, StructField, StructType
 
 from sparkdl.data.shards.shard import ShardFile, ShardHandle
 from sparkdl.data.spark.session import count_task_slots, is_connect_session, require_executors
+from sparkdl.errors import TrainingError
 
 if TYPE_CHECKING:
     from pyspark import RDD
@@ -34,17 +36,21 @@ __all__ = [
     "shard_handles_from_arrow",
 ]
 
-HANDLES = StructType([StructField("handle", StringType())])
+HANDLES = StructType([StructField("handle", StringType()), StructField("stats", StringType())])
 NOWHERE = ShardHandle(0, ShardFile("", 0, 0, 0), ShardFile("", 0, 0, 0), "")
 SWEPT = 1 << 14  # more rows than any cluster has cores
+WRITE_ATTEMPTS = 3
 _frozen_modules = 0  # number of loaded modules at the last call of `exclude_modules_from_gc`
 
 
 class CachedShardLocations(Protocol):
     """References to the executors' shard files, cached in a classic or Spark Connect session."""
 
+    def write(self) -> tuple[ShardHandle, ...]:
+        """Write the shards, and return their file locations and column statistics in shard order."""
+
     def collect(self) -> tuple[ShardHandle, ...]:
-        """Return the file locations and statistics of all shards, in shard order. The first call writes the shards."""
+        """Return the file locations of all shards, in shard order, rewriting lost shards if Spark can."""
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         """Call `fn` with each shard's file description (ShardHandle), on the executor that stores the shard."""
@@ -56,15 +62,41 @@ class CachedShardLocations(Protocol):
         """Remove the shard locations from Spark's cache, without deleting the shard files."""
 
 
+class _StatisticsByShard(AccumulatorParam[dict[int, str]]):
+    """Accumulates JSON column statistics by shard index, so that a repeated task replaces its earlier entry."""
+
+    def zero(self, value: dict[int, str]) -> dict[int, str]:
+        return {}
+
+    def addInPlace(self, value1: dict[int, str], value2: dict[int, str]) -> dict[int, str]:
+        value1.update(value2)
+        return value1
+
+
 class ShardLocationRdd:
     """Caches the locations of the shard files in an RDD, whose lineage lets Spark rewrite lost shards.
 
     A small job over an RDD takes about 60% of the time of one over a DataFrame.
     """
 
-    def __init__(self, written: DataFrame) -> None:
-        with require_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
-            self.rdd: RDD[ShardHandle] = written.rdd.map(_shard_handle_from_row).persist(StorageLevel.MEMORY_AND_DISK)
+    def __init__(self, written: DataFrame | RDD[ShardHandle]) -> None:
+        if isinstance(written, DataFrame):
+            with require_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
+                written = written.rdd.map(_shard_handle_from_row)
+        self._stats = written.context.accumulator(dict[int, str](), _StatisticsByShard())
+        self.rdd = written.map(partial(_send_statistics_to_driver, self._stats)).persist(StorageLevel.MEMORY_AND_DISK)
+
+    def write(self) -> tuple[ShardHandle, ...]:
+        for _ in range(WRITE_ATTEMPTS):
+            handles, stats = self.collect(), self._stats.value
+            if len(stats) == len(handles):
+                return tuple(handle._replace(stats=stats.pop(handle.part)) for handle in handles)
+            # A retried or speculative task that finds an earlier attempt's result in the cache reports nothing.
+            self.invalidate_cache()
+        raise TrainingError(
+            f"The column statistics of {len(handles) - len(stats)} shards did not reach the driver. Look for failed "
+            "accumulator updates in Spark's driver log."
+        )
 
     def collect(self) -> tuple[ShardHandle, ...]:
         with require_executors(self.rdd.context):
@@ -80,6 +112,7 @@ class ShardLocationRdd:
         self.rdd.persist(StorageLevel.MEMORY_AND_DISK)
 
     def unpersist(self) -> None:
+        self._stats.value.clear()  # rewritten shards report again, and PySpark never frees an accumulator
         self.rdd.unpersist()
 
 
@@ -100,9 +133,15 @@ class ShardLocationDataFrame:
 
         The first access writes the shards.
         """
+        return self._ensure_checkpoint().select("handle")
+
+    def _ensure_checkpoint(self) -> DataFrame:
         if self._checkpoint is None:
             self._checkpoint = self.written.localCheckpoint()
         return self._checkpoint
+
+    def write(self) -> tuple[ShardHandle, ...]:
+        return tuple(sorted(shard_handles_from_arrow(self._ensure_checkpoint().toArrow().to_batches())))
 
     def collect(self) -> tuple[ShardHandle, ...]:
         return tuple(sorted(shard_handles_from_arrow(self.frame.toArrow().to_batches())))
@@ -112,7 +151,7 @@ class ShardLocationDataFrame:
 
         If writing the shards failed, run one task per core and pass an empty description instead.
         """
-        frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self._checkpoint
+        frame = self.written.sparkSession.range(SWEPT) if self._checkpoint is None else self.frame
         frame.mapInArrow(partial(_call_for_each_shard, fn, self._checkpoint is not None), HANDLES).toArrow()
 
     def invalidate_cache(self) -> None:
@@ -128,14 +167,14 @@ def persist_shard_locations(written: DataFrame) -> ShardLocationRdd | ShardLocat
 
 
 def shard_handle_to_arrow(handle: ShardHandle) -> pa.RecordBatch:
-    """Serialize a shard's file locations and statistics as an Arrow batch that holds one JSON string."""
-    return pa.RecordBatch.from_arrays([pa.array([json.dumps(handle)])], ["handle"])
+    """Serialize a shard's file locations and statistics as an Arrow batch with one row of two JSON strings."""
+    return pa.record_batch({"handle": [json.dumps(handle[:3])], "stats": [handle.stats]})
 
 
 def shard_handles_from_arrow(batches: Any) -> Iterator[ShardHandle]:
     """Yield each shard's file locations and statistics from Arrow batches that `shard_handle_to_arrow` created."""
     for batch in batches:
-        yield from map(_shard_handle_from_json, batch.column(0).to_pylist())
+        yield from map(_shard_handle_from_json, *(column.to_pylist() for column in batch.columns))
 
 
 def exclude_modules_from_gc() -> None:
@@ -159,11 +198,17 @@ def _call_for_each_shard(
     return iter(())
 
 
-def _shard_handle_from_row(row: tuple[str]) -> ShardHandle:
+def _send_statistics_to_driver(stats: Accumulator[dict[int, str]], handle: ShardHandle) -> ShardHandle:
+    """Add a shard's column statistics to the accumulator, and return the shard's description without them."""
+    stats.add({handle.part: handle.stats})
     exclude_modules_from_gc()
-    return _shard_handle_from_json(row[0])
+    return handle._replace(stats="")
 
 
-def _shard_handle_from_json(text: str) -> ShardHandle:
-    part, train, valid, stats = json.loads(text)
+def _shard_handle_from_row(row: tuple[str, str]) -> ShardHandle:
+    return _shard_handle_from_json(*row)
+
+
+def _shard_handle_from_json(locations: str, stats: str = "") -> ShardHandle:
+    part, train, valid = json.loads(locations)
     return ShardHandle(part, ShardFile(*train), ShardFile(*valid), stats)

@@ -30,7 +30,7 @@ from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import PackingSpec, check_columns, match_training_storage_types, resolve_column_storage
 from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, convert_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import ShardHandle
+from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.shards.writer import TrainValidWriter
 from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, repartition_by_id
@@ -166,14 +166,14 @@ def write_shards(
             kept = persist_shard_locations(
                 _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=True)
             )
-            handles = kept.collect()
+            handles = kept.write()
         except SPARK_ERRORS as e:
             if not is_direct_read_error(e):
                 raise
             kept = persist_shard_locations(
                 _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=False)
             )
-            handles = kept.collect()
+            handles = kept.write()
         info = build_data_info(handles, packing, labels, preprocess, placement)
     except BaseException as e:
         if kept is not None:  # else nothing has been written
@@ -190,7 +190,7 @@ def write_shards(
     def reshard(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
         return write_shards(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess, share=share)
 
-    return SparkShards(kept, handles, info, folder, reshard)
+    return SparkShards(kept, drop_statistics(handles), info, folder, reshard)
 
 
 def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> PackingSpec:
