@@ -11,6 +11,7 @@ import pytest
 from pyspark.sql import functions as F
 
 from sparkdl.data import DataSpec
+from sparkdl.data.io.files import BATCH_BYTES, read_parquet_batches
 from sparkdl.data.spark import parquet_scan as spark_scan
 from sparkdl.data.spark.columns import prepare_arrow_transfer
 from sparkdl.data.spark.materialize import write_shards
@@ -112,3 +113,37 @@ def test_spark_reads_what_a_task_cannot(spark, path, monkeypatch):
     with write_shards(df, spec, 2) as shards:
         assert ([h[:1] + h.train[1:] + h.valid[1:] for h in shards.handles], shards.info.to_json()) == expected
     assert tried
+
+
+@pytest.mark.parametrize("writer", ["pyarrow", "spark", "legacy spark"])
+def test_tasks_read_array_columns_like_spark(spark, tmp_path, writer):
+    columns = {
+        "pixels": pa.array([[1, None], [], None], pa.list_(pa.int16())),
+        "fixed": pa.array([[1, 2], [3, 4], [5, 6]], pa.list_(pa.field("item", pa.float32(), nullable=False), 2)),
+        "nested": pa.array([[["a"], None], [[]], None], pa.large_list(pa.list_(pa.string()))),
+    }
+    pq.write_table(pa.table(columns), tmp_path / "pyarrow")
+    if writer != "pyarrow":
+        spark.conf.set("spark.sql.parquet.writeLegacyFormat", writer == "legacy spark")
+        try:
+            spark.read.parquet(str(tmp_path / "pyarrow")).write.parquet(str(tmp_path / writer))
+        finally:
+            spark.conf.unset("spark.sql.parquet.writeLegacyFormat")
+    df = spark.read.parquet(str(tmp_path / writer))
+    assert partitions(plan_pyarrow_parquet_read(df, df.columns)) == partitions(prepare_arrow_transfer(df, df.columns))
+
+
+def test_run_length_encoded_arrays_are_read_in_bounded_batches(tmp_path):
+    pq.write_table(pa.table({"x": list(np.zeros((100, 50_000), np.float32))}), tmp_path / "zeros")
+    assert max(batch.nbytes for batch in read_parquet_batches(str(tmp_path / "zeros"), ["x"])) <= BATCH_BYTES
+
+
+def test_shards_do_not_depend_on_who_reads_the_files(spark, path):
+    direct = spark.read.parquet(path)
+    filtered, results = direct.filter("part >= 0"), []
+    for train, valid in ((direct, direct), (direct, filtered), (filtered, filtered)):
+        with write_shards(train, DataSpec(("whole", "text"), "part"), 3, valid_df=valid) as shards:
+            assert (b"PairwiseRDD" in shards.kept.rdd.toDebugString()) == (valid is direct)
+            shards.rebuild()
+            results.append(([(h.train.checksum, h.valid.checksum) for h in shards.handles], shards.info.to_json()))
+    assert results[0] == results[1] == results[2]

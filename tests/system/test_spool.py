@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import gc
 import glob
+import json
 import logging
 import math
 import os

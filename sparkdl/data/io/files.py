@@ -346,9 +346,15 @@ def read_parquet_batches(
         groups = {i: file.metadata.row_group(i) for i in range(file.metadata.num_row_groups)}
         if part is not None:
             groups = {i: group for i, group in groups.items() if part[0] <= _find_row_group_midpoint(group) < part[1]}
-        row_bytes = max((g.total_byte_size / g.num_rows for g in groups.values() if g.num_rows), default=1)
+        row_bytes = max((_estimate_decoded_bytes(g) / g.num_rows for g in groups.values() if g.num_rows), default=1)
         batch_rows = int(max(1, min(rows, BATCH_BYTES / max(1, row_bytes))))
         yield from file.iter_batches(batch_rows, row_groups=list(groups), columns=list(names))
+
+
+def _estimate_decoded_bytes(group: pq.RowGroupMetaData) -> int:
+    """Estimate a row group's size in memory. Run-length encoding can make its stored size far smaller."""
+    values = sum(group.column(i).num_values for i in range(group.num_columns))
+    return int(max(group.total_byte_size, 8 * values))
 
 
 def _find_row_group_midpoint(group: pq.RowGroupMetaData) -> int:

@@ -39,12 +39,15 @@ from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.handles import (
     HANDLES,
     CachedShardLocations,
+    ShardLocationRdd,
     exclude_modules_from_gc,
     persist_shard_locations,
     shard_handle_to_arrow,
+    shard_handles_from_arrow,
 )
-from sparkdl.data.spark.parquet_scan import is_direct_read_error, plan_pyarrow_parquet_read
+from sparkdl.data.spark.parquet_scan import find_direct_scan, is_direct_read_error
 from sparkdl.data.spark.session import use_driver_python
+from sparkdl.data.spark.shuffle import shuffle_batches
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.finalize import build_data_info
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
@@ -163,16 +166,12 @@ def write_shards(
             valid_packing = match_training_storage_types(match_training_types(valid_packing, preprocess), packing)
             tables.append((valid_df, valid_packing, True))
         try:
-            kept = persist_shard_locations(
-                _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=True)
-            )
+            kept = _plan_shard_writing(tables, placement, folder, share, allow_direct_read=True)
             handles = kept.write()
         except SPARK_ERRORS as e:
             if not is_direct_read_error(e):
                 raise
-            kept = persist_shard_locations(
-                _build_shard_writing_dataframe(tables, placement, folder, share, allow_direct_read=False)
-            )
+            kept = _plan_shard_writing(tables, placement, folder, share, allow_direct_read=False)
             handles = kept.write()
         info = build_data_info(handles, packing, labels, preprocess, placement)
     except BaseException as e:
@@ -218,35 +217,38 @@ def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
     return converted
 
 
-def _build_shard_writing_dataframe(
+def _plan_shard_writing(
     datasets: Sequence[tuple[DataFrame, PackingSpec, bool | None]],
     placement: Placement,
     folder: str,
     broadcast: Share | None,
     allow_direct_read: bool,
-) -> DataFrame:
-    """Build a lazy DataFrame that writes the shard files when evaluated, with one result row describing each shard.
+) -> CachedShardLocations:
+    """Build the Spark job that writes the shard files and caches their locations.
 
     Each entry of `datasets` is (DataFrame, storage settings, whether it is validation data). If `allow_direct_read` is
     true, tasks may read Parquet files with PyArrow, bypassing the JVM.
     """
-    packed, packings = [], [packing for _, packing, _ in datasets]
+    packings, parts = [packing for _, packing, _ in datasets], len(placement.parts)
     shared = SimpleNamespace(value=packings) if broadcast is None else broadcast(packings)
-    for i, (df, packing, valid) in enumerate(datasets):
-        names = packing.spec.read_columns
-        source, read = (allow_direct_read and plan_pyarrow_parquet_read(df, names)) or prepare_arrow_transfer(df, names)
-        packed.append(
-            source.mapInArrow(
-                partial(
-                    _call_with_storage_settings, _group_partition_rows_by_shard, shared, i, (read, placement, valid)
-                ),
-                BLOCKS,
-            )
-        )
-    blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
-    return blocks.mapInArrow(
-        partial(_call_with_storage_settings, partial(_write_partition_to_shard, folder), shared, 0, ()), HANDLES
-    )
+    group = partial(_call_with_storage_settings, _group_partition_rows_by_shard, shared)
+    write = partial(_call_with_storage_settings, partial(_write_partition_to_shard, folder), shared, 0, ())
+    scans = [find_direct_scan(df, p.spec.read_columns) if allow_direct_read else None for df, p, _ in datasets]
+    spark = datasets[0][0].sparkSession
+    if all(scans):
+        sources = [
+            partial(group, i, (scan.read, placement, datasets[i][2]), [pa.record_batch({"id": [partition]})])
+            for i, scan in enumerate(filter(None, scans))
+            for partition in range(len(scan.partitions))
+        ]
+        shuffled = shuffle_batches(spark.sparkContext, sources, parts, "part")
+        return ShardLocationRdd(shuffled.mapPartitions(write).mapPartitions(shard_handles_from_arrow))
+    packed = []
+    for i, ((df, packing, valid), scan) in enumerate(zip(datasets, scans, strict=True)):
+        source, read = scan.to_dataframe(spark) if scan else prepare_arrow_transfer(df, packing.spec.read_columns)
+        packed.append(source.mapInArrow(partial(group, i, (read, placement, valid)), BLOCKS))
+    blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), parts, "part")
+    return persist_shard_locations(blocks.mapInArrow(write, HANDLES))
 
 
 def _call_with_storage_settings(
@@ -254,14 +256,14 @@ def _call_with_storage_settings(
     packings: Any,
     dataset_index: int,
     extra_args: Any,
-    batches: Iterator[pa.RecordBatch],
+    batches: Iterable[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     """Call `task` on a partition's Arrow batches, passing the column storage settings that the driver shared.
 
     `packings.value` lists the settings of the training and validation data, and `dataset_index` selects one of them.
     The call is `task(settings, *extra_args, batches)`.
     """
-    return task(packings.value[dataset_index], *extra_args, batches)
+    return task(packings.value[dataset_index], *extra_args, iter(batches))
 
 
 def _group_partition_rows_by_shard(

@@ -12,17 +12,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
-from functools import partial
+from dataclasses import dataclass
 from itertools import chain
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from pyspark.sql import DataFrame
-from pyspark.sql.types import BinaryType, BooleanType, NumericType, StringType, StructType
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql.types import ArrayType, BinaryType, BooleanType, DataType, NumericType, StringType, StructType
 
-from sparkdl.data.io.arrow import get_logical_type, is_text
+from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
 from sparkdl.data.io.files import read_parquet_batches
 from sparkdl.data.spark.columns import TableReader, quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS
@@ -30,7 +30,7 @@ from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import SparkdlError
 from sparkdl.versions import to_arrow_schema
 
-__all__ = ["DirectReadError", "is_direct_read_error", "plan_pyarrow_parquet_read"]
+__all__ = ["DirectReadError", "DirectScan", "find_direct_scan", "is_direct_read_error", "plan_pyarrow_parquet_read"]
 
 PLANS = "org.apache.spark.sql.execution."
 PASS_THROUGH_NODES = {PLANS + name for name in ("WholeStageCodegenExec", "ColumnarToRowExec", "InputAdapter")}
@@ -48,6 +48,30 @@ class DirectReadError(SparkdlError):
     """A task cannot read a Parquet file directly, so Spark's reader must be used."""
 
 
+@dataclass(frozen=True)
+class DirectScan:
+    """The Parquet byte ranges of each Spark partition, and the columns that tasks read from them with PyArrow."""
+
+    partitions: Sequence[Sequence[Extent]]
+    schema: pa.Schema
+
+    def to_dataframe(self, spark: SparkSession) -> tuple[DataFrame, TableReader]:
+        """Return a DataFrame of partition IDs, and the function that reads the rows of those partitions."""
+        return spark.range(0, len(self.partitions), 1, len(self.partitions)), self.read
+
+    def read(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Read the rows of the Spark partitions whose IDs are in the first column of `batches`."""
+        for number in chain.from_iterable(batch.column(0).to_pylist() for batch in batches):
+            for path, *part in self.partitions[number]:
+                try:
+                    for batch in read_parquet_batches(path, self.schema.names, part, BATCH_ROWS):
+                        yield batch.select(self.schema.names).cast(self.schema)
+                except (OSError, KeyError, pa.ArrowException) as e:
+                    raise DirectReadError(
+                        f"An executor cannot read {path} with PyArrow, so Spark's Parquet reader is needed: {e}"
+                    ) from e
+
+
 def is_direct_read_error(error: BaseException) -> bool:
     """Return whether a Spark job failed with `DirectReadError`. Spark passes on only the traceback text."""
     return f"{DirectReadError.__module__}.{DirectReadError.__name__}" in str(error)
@@ -59,6 +83,12 @@ def plan_pyarrow_parquet_read(df: DataFrame, names: Sequence[str]) -> tuple[Data
     Return a DataFrame of Spark partition IDs and a function that reads the rows of those partitions. Return None if
     Spark's own reader is required.
     """
+    scan = find_direct_scan(df, names)
+    return None if scan is None else scan.to_dataframe(df.sparkSession)
+
+
+def find_direct_scan(df: DataFrame, names: Sequence[str]) -> DirectScan | None:
+    """Find the Parquet files that hold a DataFrame's named columns. Return None if Spark's reader is required."""
     if is_connect_session(df.sparkSession):  # the physical plan is not accessible
         return None
     try:
@@ -73,9 +103,7 @@ def plan_pyarrow_parquet_read(df: DataFrame, names: Sequence[str]) -> tuple[Data
     schema = pa.schema([schema.field(name) for name in names])
     if not all(_file_matches_schema(path, schema) for path in {path for path, *_ in chain(*partitions)}):
         return None
-    return df.sparkSession.range(0, len(partitions), 1, len(partitions)), partial(
-        _read_partitions_with_pyarrow, partitions, schema
-    )
+    return DirectScan(partitions, schema)
 
 
 def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
@@ -89,7 +117,7 @@ def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
         return None
     read = StructType.fromJson(json.loads(plan.requiredSchema().json()))
     same = [(f.name, f.dataType) for f in read] == [(f.name, f.dataType) for f in df.schema]
-    known = all(isinstance(f.dataType, PORTABLE_TYPES) and "parquet.field.id" not in f.metadata for f in read)
+    known = all(_is_portable(f.dataType) and "parquet.field.id" not in f.metadata for f in read)
     return plan if same and known else None  # excludes partition columns, case mismatches and timestamps
 
 
@@ -120,22 +148,16 @@ def _file_matches_schema(path: str, schema: pa.Schema) -> bool:
         kinds = [get_logical_type(file_schema.field(name).type) for name in schema.names]
     except (OSError, KeyError, pa.ArrowException):
         return False
-    return all(a == b or (is_text(a) and is_text(b)) for a, b in zip(kinds, schema.types, strict=True))
+    return all(map(_is_same_type, kinds, schema.types))
 
 
-def _read_partitions_with_pyarrow(
-    partitions: Sequence[Sequence[Extent]], schema: pa.Schema, batches: Iterator[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    """Read the Parquet data of Spark partitions with PyArrow.
+def _is_same_type(stored: pa.DataType, wanted: pa.DataType) -> bool:
+    """Compare two Arrow types, ignoring offset widths, fixed list sizes and the nullability of list elements."""
+    if is_list(stored) and is_list(wanted):
+        return _is_same_type(stored.value_type, wanted.value_type)
+    return bool(stored == wanted) or (is_text(stored) and is_text(wanted))
 
-    The input `batches` hold only partition IDs. `partitions` lists the file byte ranges to read for each ID.
-    """
-    for number in chain.from_iterable(batch.column(0).to_pylist() for batch in batches):
-        for path, *part in partitions[number]:
-            try:
-                for batch in read_parquet_batches(path, schema.names, part, BATCH_ROWS):
-                    yield batch.select(schema.names).cast(schema)
-            except (OSError, KeyError, pa.ArrowException) as e:
-                raise DirectReadError(
-                    f"An executor cannot read {path} with PyArrow, so Spark's Parquet reader is needed: {e}"
-                ) from e
+
+def _is_portable(kind: DataType) -> bool:
+    """Return whether Spark and PyArrow read the same values from a Parquet column of this type."""
+    return _is_portable(kind.elementType) if isinstance(kind, ArrayType) else isinstance(kind, PORTABLE_TYPES)

@@ -1,0 +1,55 @@
+"""An RDD shuffle of Arrow batches, for jobs whose input does not come from Spark SQL.
+
+Spark keeps separate Python workers for DataFrame functions and for RDD functions. A job that uses only RDDs runs in the
+workers that later train, which saves starting a second set of processes and generating code for a query.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+from pyspark.serializers import NoOpSerializer
+
+if TYPE_CHECKING:
+    from pyspark import RDD, SparkContext
+
+__all__ = ["shuffle_batches"]
+
+BatchSource = Callable[[], Iterator[pa.RecordBatch]]
+
+
+def shuffle_batches(
+    context: SparkContext, sources: Sequence[BatchSource], parts: int, column: str
+) -> RDD[pa.RecordBatch]:
+    """Run each source as one Spark task, and send each row to the partition whose ID is in `column`.
+
+    Rows arrive as one-row batches, so they should be large. `RDD.partitionBy` would buffer ten rows per partition in
+    each task and pickle them, so this function calls the JVM classes beneath it.
+    """
+    from pyspark import RDD  # absent from the Connect-only client package
+
+    jvm: Any = context._jvm
+    tasks = context.parallelize(range(len(sources)), len(sources))
+    keyed: Any = tasks.flatMap(partial(_serialize_keyed_rows, sources, column))
+    keyed._bypass_serializer = True
+    pairs = jvm.PairwiseRDD(keyed._jrdd.rdd()).asJavaPairRDD()
+    shuffled = jvm.PythonRDD.valueOfPair(pairs.partitionBy(jvm.PythonPartitioner(parts, 0)))
+    return RDD(shuffled, context, NoOpSerializer()).map(_deserialize_row)
+
+
+def _serialize_keyed_rows(sources: Sequence[BatchSource], column: str, index: int) -> Iterator[bytes]:
+    """Yield each row's partition ID and then its bytes, which is the input format of Spark's PairwiseRDD."""
+    for batch in sources[index]():
+        for row, part in enumerate(batch.column(column).to_pylist()):
+            sink = pa.BufferOutputStream()
+            with pa.ipc.new_stream(sink, batch.schema) as stream:
+                stream.write_batch(batch.slice(row, 1))
+            yield part.to_bytes(8, "big")
+            yield sink.getvalue().to_pybytes()
+
+
+def _deserialize_row(data: bytes) -> pa.RecordBatch:
+    return pa.ipc.open_stream(data).read_next_batch()
