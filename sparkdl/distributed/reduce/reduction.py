@@ -38,6 +38,7 @@ __all__ = [
 HIERARCHICAL = ("hierarchical", "hierarchical_sliced")
 NAMES = ("auto", "fastest", *ALLREDUCE_ALGORITHMS, *HIERARCHICAL)
 BUDGET_S = 0.3  # time allowed for benchmarking the algorithms
+BUDGET_PER_STEP_S = 5e-5  # about what a better choice saves per step if the ranks share a host
 MEMORY = "memory/"  # key prefix of compressor state in the per-rank state
 FORMAT_1_PREFIX = "compress/"  # the prefix in checkpoint format 1
 
@@ -64,8 +65,7 @@ def create_reducer(name: str, context: WorkerContext, group: Transport | None = 
     """
     comm = context.comm if group is None else group
     if name == "auto":
-        budget_s = 0.0 if isinstance(context.comm, InProcessTransport) else BUDGET_S  # not worth it for threads
-        return AllReducer(comm, budget_s=budget_s, reproducible=True)
+        return AllReducer(comm, budget_s=_choose_benchmark_budget_s(context), reproducible=True)
     if name in HIERARCHICAL and name not in available_algorithms(Hosts.from_host_names(comm.hosts)):
         raise ConfigError(
             _explain_hierarchical_allreduce_requirements(
@@ -190,3 +190,12 @@ class CompressedSum:
         figures = {"sent_mb": self._sent / 1e6, "sent_ratio": self._sent / self._dense if self._dense else 1.0}
         self._sent = self._dense = 0
         return figures
+
+
+def _choose_benchmark_budget_s(context: WorkerContext) -> float:
+    """Return the seconds to spend on timing allreduce algorithms. A short fit on one host cannot win them back."""
+    if isinstance(context.comm, InProcessTransport):
+        return 0.0
+    if len(set(context.comm.hosts)) > 1:
+        return BUDGET_S
+    return min(BUDGET_S, BUDGET_PER_STEP_S * context.task.total_steps)
