@@ -191,8 +191,13 @@ class Vocabulary:
         order, known = self._sorted_category_hashes
         if not len(known):
             return np.where(codes == 0, MISSING, UNSEEN)
-        position = np.searchsorted(known, codes).clip(max=len(known) - 1)
-        index = np.where(known[position] == codes, order[position] + FIRST, UNSEEN)
+        shift, bucket_starts = self._hash_buckets
+        position = bucket_starts.take((codes >> shift).view(np.int64))
+        index = order.take(position) + FIRST
+        if (missed := known.take(position) != codes).any():  # unseen, or not the first of its bucket
+            others = codes[missed]
+            position = np.searchsorted(known[:-1], others)
+            index[missed] = np.where(known[position] == others, order[position] + FIRST, UNSEEN)
         return np.where(codes == 0, MISSING, index)
 
     def to_json(self) -> dict[str, Any]:
@@ -219,3 +224,14 @@ class Vocabulary:
         codes = hash_categories(normalize_text(self.values) if pa.types.is_string(self.values.type) else self.values)
         order = np.argsort(codes, kind="stable")
         return order, codes[order]
+
+    @cached_property
+    def _hash_buckets(self) -> tuple[np.uint64, Array]:
+        """The right shift that maps a hash to its bucket, and each bucket's first position in the sorted hashes.
+
+        There are two to four buckets per value, so most lookups need no binary search.
+        """
+        _, known = self._sorted_category_hashes
+        bits = len(known).bit_length() + 1
+        shift = np.uint64(64 - bits)
+        return shift, np.searchsorted(known[:-1], np.arange(1 << bits, dtype=np.uint64) << shift).astype(np.int32)

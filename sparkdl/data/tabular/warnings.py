@@ -70,7 +70,9 @@ def _build_categorical_column_warning(column: TableColumn, counts: pa.Table, non
         )
     if is_text and _compute_regex_match_fraction(counts, DATE) >= MIN_SHARE:
         return f'{start} holds dates. Write them all in ISO 8601 format and set its kind to "time" in data.columns.'
-    if is_text and _compute_regex_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
+    # Compiling the Unicode classes of FORMATTED_NUMBER takes milliseconds, so rule out most columns first.
+    has_digits = is_text and _compute_regex_match_fraction(counts, r"\d") >= MIN_SHARE
+    if has_digits and _compute_regex_match_fraction(counts, FORMATTED_NUMBER) >= MIN_SHARE:
         return f"{start} holds numbers with units or separators, such as {values[0].as_py()!r}. Remove those."
     if not isinstance(column.kind, Categories) and len(values) >= MIN_SHARE * non_null_rows >= MIN_SHARE * MIN_ID_ROWS:
         return (

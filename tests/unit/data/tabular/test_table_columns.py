@@ -359,3 +359,11 @@ def test_plain_numbers_stay_plain_arrays(tmp_path: Any) -> None:
         assert (shards.info.shape, type(shards.info.shape)) == ((2,), tuple)
     with write_local_shards(table.to_batches(), replace(spec, numbers=Number()), 1, tmp_path) as shards:
         assert [part.name for part in shards.info.shape.parts] == ["a", "b"]  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 1000])
+def test_vocabulary_lookup_finds_every_value_and_no_other(size):
+    codes = np.append(hash_categories(pa.array(range(2 * size))), np.array([2**64 - 1, 0], np.uint64))
+    indices = Vocabulary(pa.array(range(size))).encode(codes.reshape(-1, 2))
+    assert indices.dtype == np.int64
+    assert indices.ravel().tolist() == [*range(2, size + 2), *[1] * (size + 1), 0]
