@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import pairwise
 
@@ -19,6 +19,7 @@ __all__ = ["Batch", "ShardReader"]
 Batch = tuple[Array, Array, Array | None]
 KEPT_BYTES = 64 << 20  # shards up to this size are preprocessed once for all epochs
 CHUNK_ROWS = 8192
+PRELOAD_CHUNK_ROWS = 2048  # preprocessed together; their columns stay in the CPU cache
 BAG_EXPANSION = 24  # approximate bytes of n-grams per byte of stored text
 
 
@@ -36,6 +37,26 @@ class ShardReader:
     def __init__(self, handle: ShardHandle, info: DataInfo) -> None:
         self.handle, self.info = handle, info
         self.train_rows, self.valid_rows = handle.train.rows, handle.valid.rows
+        self._preloaded: dict[bytes, Batch] = {}  # by the bytes of the row indices
+
+    def preload(self, minibatches: Sequence[Array]) -> None:
+        """Read and preprocess several minibatches in one pass, and keep each until `train_batch` asks for it.
+
+        Args:
+            minibatches: The row indices (N,) within the shard of each minibatch. They replace any earlier ones.
+        """
+        self._preloaded.clear()
+        minibatches = [index for index in minibatches if len(index)]
+        if not minibatches or self._cached_train_rows is not None:
+            return
+        stored = self._train_shard.gather(np.concatenate(minibatches))
+        starts = np.cumsum([0, *map(len, minibatches)])
+        per_chunk = max(1, PRELOAD_CHUNK_ROWS // len(minibatches[0]))
+        for first in range(0, len(minibatches), per_chunk):
+            bounds = starts[first : first + per_chunk + 1]
+            chunk = self._preprocess(StoredRows(*_take_rows(stored, np.arange(bounds[0], bounds[-1]))))
+            for i, (start, stop) in enumerate(pairwise(bounds - bounds[0]), first):
+                self._preloaded[minibatches[i].tobytes()] = _take_rows(chunk, np.arange(start, stop))
 
     def train_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
         """Read and preprocess selected training rows.
@@ -51,6 +72,8 @@ class ShardReader:
             return self._make_empty_batch()
         if change is None and (cached := self._cached_train_rows) is not None:
             return _take_rows(cached, index)
+        if change is None and self._preloaded and (batch := self._preloaded.pop(index.tobytes(), None)) is not None:
+            return batch
         rows = self._train_shard.gather(index)
         return self._preprocess(rows if change is None else rows._replace(x=change(rows.x)))
 
@@ -100,6 +123,7 @@ class ShardReader:
 
     def close(self) -> None:
         """Unmap the shard files and drop cached rows."""
+        self._preloaded.clear()
         for name in ("_train", "_valid"):
             self.__dict__.pop(f"_cached{name}_rows", None)
             if (shard := self.__dict__.pop(f"{name}_shard", None)) is not None:

@@ -20,6 +20,7 @@ from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards, ShardedEmbeddingLookup
 from sparkdl.train import Step, StepVector
+from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.sparse.working_set import WorkingSet
 
@@ -49,6 +50,7 @@ class SparseEmbeddingSteps(_BaseEmbeddingSteps):
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
+        read_s = read_ahead(context.worker, epoch, index)
         own = context.worker.prefetch_minibatches(epoch, index)
         assert own is not None
         asked = time.perf_counter()
@@ -63,7 +65,7 @@ class SparseEmbeddingSteps(_BaseEmbeddingSteps):
         self.allreduce(sums.values)
         exposed_s += time.perf_counter() - sent
         summary = working.apply_optimizer_step(context.task, run, sums)
-        context.record_time(started, part.data_s, exposed_s)
+        context.record_time(started, read_s + part.data_s, exposed_s)
         context.stop_if_requested(sums.stop_requests)
         return Step(summary, part.metrics, part.profile, changed=working.rows)
 
@@ -83,6 +85,7 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
 
     def step(self, epoch: int, index: int) -> Step:
         context, run, started = self.context, self.context.run, time.perf_counter()
+        read_s = read_ahead(context.worker, epoch, index)
         needed_rows = context.worker.prefetch_minibatches(epoch, index)
         assert needed_rows is not None
         lookup_started = time.perf_counter()
@@ -100,7 +103,7 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
         summary = lookup.held.apply_optimizer_step(
             context.task, run, total, held, self._build_gradient_norm_function(lookup.held)
         )
-        context.record_time(started, part.data_s, exposed_s)
+        context.record_time(started, read_s + part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
         return Step(summary, part.metrics, part.profile)
 

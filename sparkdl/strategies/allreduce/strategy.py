@@ -36,6 +36,7 @@ from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, Step, StepSums, StepVector, apply_update
+from sparkdl.train.read_ahead import read_ahead
 
 __all__ = ["AllReduce"]
 
@@ -207,11 +208,12 @@ class _AllReduceSteps(WorkerSteps):
 
     def step(self, epoch: int, index: int) -> Step:
         context, sums, started = self.context, self._sums, time.perf_counter()
+        read_s = read_ahead(context.worker, epoch, index)
         part = context.worker.gradient(context.run.params, epoch, index, sums)
         sums.request_stop(context.stop_request is not None)
         summary, exposed_s = self._reduce_and_apply_update()
-        context.record_time(started, part.data_s, exposed_s)
-        if self._bucket_size is not None and self._bucket_size.record_step_time(time.perf_counter() - started):
+        context.record_time(started, read_s + part.data_s, exposed_s)
+        if self._bucket_size is not None and self._bucket_size.record_step_time(time.perf_counter() - started - read_s):
             self._rebuild_buckets(self._bucket_size.nbytes)
         context.stop_if_requested(sums.stop_requests)
         return Step(summary, part.metrics, part.profile)

@@ -1,0 +1,33 @@
+"""Read the minibatches of many steps in one pass over a shard that is too large to cache.
+
+A minibatch has rows in nearly every part of the shard file, and mapping a part has a fixed cost. Reading one minibatch
+at a time would therefore make each step slower as the data grows.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+
+from sparkdl.train.step.gradient import ShardWorker
+
+__all__ = ["read_ahead"]
+
+WINDOW_BYTES = 24 << 20  # of float64 network inputs and targets, per worker
+MIN_STEPS = 8  # shorter windows save less than the extra copy costs
+
+
+def read_ahead(worker: ShardWorker, epoch: int, step: int) -> float:
+    """Load the minibatches of the next window of steps if one begins at `step`. Return the seconds spent.
+
+    All ranks use the same windows, so that they read at the same time instead of waiting for each other in turn.
+    """
+    task, info = worker.task, worker.task.info
+    rows = task.rows_in_update(0) * max(info.train_counts) / info.train_rows
+    steps = int(WINDOW_BYTES / (8 * rows * (math.prod(info.shape) + math.prod(info.target_shape))))
+    has_variable_size = info.max_batch_rows is not None
+    if steps < MIN_STEPS or step % steps or task.training.augment or has_variable_size:
+        return 0.0
+    started, window = time.perf_counter(), range(step, min(step + steps, task.steps_per_epoch))
+    worker.reader.preload([index for i in window for index in worker.rows.get_minibatch_indices(epoch, i)])
+    return time.perf_counter() - started
