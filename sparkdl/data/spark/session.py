@@ -16,12 +16,13 @@ from pyspark.sql import functions as F
 from sparkdl.errors import TrainingError
 
 if TYPE_CHECKING:
-    from pyspark import SparkContext
+    from pyspark import SparkConf, SparkContext
 
 __all__ = [
     "add_job_tag",
     "count_task_slots",
     "get_default_parallelism",
+    "get_startup_conf",
     "get_worker_python",
     "is_connect_session",
     "require_executors",
@@ -44,6 +45,11 @@ def get_default_parallelism(spark: SparkSession) -> int:
     if is_connect_session(spark):  # a range defaults to that many partitions
         return spark.range(MANY).select(F.spark_partition_id()).distinct().count()
     return int(spark.sparkContext.defaultParallelism)
+
+
+def get_startup_conf(context: SparkContext) -> SparkConf:
+    """Return the application's settings for reading. `SparkContext.getConf` would copy each through the JVM gateway."""
+    return context._conf
 
 
 def count_task_slots(context: SparkContext) -> int:
@@ -105,7 +111,7 @@ def use_driver_python(spark: SparkSession) -> None:
             spark.conf.set(RUNTIME_PYTHON_KEY, sys.executable)
         return
     context: Any = spark.sparkContext
-    if str(context.master).startswith("local") and not context.getConf().get(STARTUP_PYTHON_KEY):
+    if str(context.master).startswith("local") and not get_startup_conf(context).get(STARTUP_PYTHON_KEY):
         context.pythonExec = sys.executable  # read whenever a function is made ready for workers
 
 

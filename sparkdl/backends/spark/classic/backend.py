@@ -18,12 +18,13 @@ from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.classic.peers import ClassicTrainingJob
+from sparkdl.backends.spark.classic.task_input import request_input_now
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
-from sparkdl.data.spark.session import count_task_slots
+from sparkdl.data.spark.session import count_task_slots, get_startup_conf
 
 __all__ = ["SparkBackend", "tree_sum"]
 
@@ -38,12 +39,13 @@ class SparkBackend(BaseSparkBackend):
     def __init__(self, spark: SparkSession) -> None:
         super().__init__(spark)
         self._context = spark.sparkContext
+        self._conf = get_startup_conf(self._context)
 
     @property
     def max_result_bytes(self) -> int | None:
         """`spark.driver.maxResultSize` in bytes, or None if unlimited."""
         jvm: Any = self._context._jvm
-        text = self._context.getConf().get("spark.driver.maxResultSize", "1g")
+        text = self._conf.get("spark.driver.maxResultSize", "1g")
         return int(jvm.org.apache.spark.network.util.JavaUtils.byteStringAsBytes(text)) or None
 
     def broadcast_value(self, value: T) -> SharedValue[T]:
@@ -56,7 +58,7 @@ class SparkBackend(BaseSparkBackend):
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         assert isinstance(shards.kept, ShardLocationRdd)
-        return tree_sum(shards.kept.rdd.map(fn), plus, depth)
+        return tree_sum(shards.kept.rdd.mapPartitions(request_input_now).map(fn), plus, depth)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         self._context.setJobDescription(description)
@@ -73,11 +75,11 @@ class SparkBackend(BaseSparkBackend):
     @property
     def driver_host(self) -> str:
         """`spark.driver.host`, without the brackets of an IPv6 address."""
-        return (self._context.getConf().get("spark.driver.host") or "127.0.0.1").strip("[]")
+        return (self._conf.get("spark.driver.host") or "127.0.0.1").strip("[]")
 
     def slots(self) -> Slots:
         """Return how many Spark tasks can run concurrently under the default resource profile."""
-        return estimate_task_capacity(count_task_slots(self._context), self._context.getConf().get)
+        return estimate_task_capacity(count_task_slots(self._context), self._conf.get)
 
     def poll_slot_count(self) -> int | None:
         return self.slots().tasks
@@ -94,7 +96,7 @@ class SparkBackend(BaseSparkBackend):
         writes_shards = not local and (self._needs_shard_rewrite(shards, rdd) or self._missed_shard)
         if writes_shards:
             shards.kept.invalidate_cache()
-        barrier = not is_dynamic(self._context.getConf().get)
+        barrier = not is_dynamic(self._conf.get)
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         return ClassicTrainingJob(rdd, task, writes_shards)
 

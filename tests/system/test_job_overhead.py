@@ -1,0 +1,30 @@
+"""The shortcuts that reduce the fixed cost of a Spark job."""
+
+import socket
+import sys
+from unittest import mock
+
+import pytest
+
+from sparkdl.backends.spark.classic.backend import SparkBackend
+from sparkdl.backends.spark.classic.task_input import request_input_now
+
+pytestmark = pytest.mark.versions
+
+
+def test_a_task_acknowledges_its_header(spark):
+    def count_acknowledgments(items):
+        with mock.patch.object(socket.socket, "setsockopt") as set_option:
+            return [(list(request_input_now(items)), set_option.call_count)]
+
+    results = spark.sparkContext.parallelize([5], 1).mapPartitions(count_acknowledgments).collect()
+    assert results == [([5], int(sys.platform == "linux"))]
+    assert count_acknowledgments([5]) == [([5], 0)]  # outside a Spark worker
+
+
+def test_the_backend_reads_settings_without_copying_them(spark, monkeypatch):
+    monkeypatch.delenv("PYSPARK_PYTHON", raising=False)
+    monkeypatch.setattr(spark.sparkContext, "getConf", None)
+    backend = SparkBackend(spark)
+    assert backend.driver_host == spark.conf.get("spark.driver.host")
+    assert backend.max_result_bytes == 1 << 30
