@@ -4,10 +4,12 @@ import socket
 import sys
 from unittest import mock
 
+import pyarrow as pa
 import pytest
 
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.classic.task_input import request_input_now
+from sparkdl.data.spark.shuffle import shuffle_batches
 
 pytestmark = pytest.mark.versions
 
@@ -28,3 +30,10 @@ def test_the_backend_reads_settings_without_copying_them(spark, monkeypatch):
     backend = SparkBackend(spark)
     assert backend.driver_host == spark.conf.get("spark.driver.host")
     assert backend.max_result_bytes == 1 << 30
+
+
+def test_a_shuffle_of_one_source_occupies_every_slot(spark):
+    batch = pa.record_batch({"part": [1, 0, 1], "text": ["a", "b", "c"]})
+    shuffled = shuffle_batches(spark.sparkContext, [lambda: iter([batch])], 2, "part")
+    assert shuffled.map(lambda row: row["text"].to_pylist()).glom().collect() == [[["b"]], [["a"], ["c"]]]
+    assert b"(2) PairwiseRDD" in shuffled.toDebugString()

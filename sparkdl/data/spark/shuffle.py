@@ -32,7 +32,10 @@ def shuffle_batches(
     from pyspark import RDD  # absent from the Connect-only client package
 
     jvm: Any = context._jvm
-    tasks = context.parallelize(range(len(sources)), len(sources))
+    # Empty tasks make idle slots start their Python workers during this stage instead of delaying the next one.
+    slots = min(parts, context.defaultParallelism)
+    count = max(len(sources), slots)
+    tasks = context.parallelize(range(count), count)
     keyed: Any = tasks.flatMap(partial(_serialize_keyed_rows, sources, column))
     keyed._bypass_serializer = True
     pairs = jvm.PairwiseRDD(keyed._jrdd.rdd()).asJavaPairRDD()
@@ -42,7 +45,7 @@ def shuffle_batches(
 
 def _serialize_keyed_rows(sources: Sequence[BatchSource], column: str, index: int) -> Iterator[bytes]:
     """Yield each row's partition ID and then its bytes, which is the input format of Spark's PairwiseRDD."""
-    for batch in sources[index]():
+    for batch in sources[index]() if index < len(sources) else ():
         for row, part in enumerate(batch.column(column).to_pylist()):
             sink = pa.BufferOutputStream()
             with pa.ipc.new_stream(sink, batch.schema) as stream:
