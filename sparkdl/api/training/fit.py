@@ -188,11 +188,8 @@ def fit(
     strategy = resolve_component("strategy", strategy) or Auto()
     check_compatibility(strategy, training, optimizer=config.resolved_components.optimizer, net=config.net)
     data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
-    data_spec, loss = resolve_targets(data, data_spec, resolve_loss(data_spec, loss))
-    config = replace(config, loss=loss)
+    data_spec, config = _adapt_to_data(data, data_spec, config, valid is not None)
     has_preset = config.hyperparameter_preset is not None
-    data_spec = expand_vector_features_in_spec(data, data_spec) if has_preset else data_spec
-    data_spec = config.adapt_data_spec(data_spec, valid is not None)
     settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
     runtime = create_backend(data, workers, backend)
@@ -222,11 +219,19 @@ def fit(
             del start  # frees the arrays read from the checkpoint
             Callbacks(callbacks).start_phase("starting the workers")
             trained = train_on_shards(task, run, strategy, shards, shard_backend, callbacks, writer)
-            model = replace(
-                calibrate_quantiles(trained, task, shards, shard_backend), record=display.collector.to_json_or_none()
-            )
+            trained = calibrate_quantiles(trained, task, shards, shard_backend)
+            model = replace(trained, record=display.collector.to_json_or_none())
     _report_untrained_or_interrupted_fit(model, run, plan, on_interrupt)
     return model
+
+
+def _adapt_to_data(data: Any, spec: DataSpec, config: FitSettings, has_valid: bool) -> tuple[DataSpec, FitSettings]:
+    """Choose the target type and the loss for the data, and apply the preset's defaults to the data spec."""
+    spec, loss = resolve_targets(data, spec, resolve_loss(spec, config.loss))
+    config = replace(config, loss=loss)
+    if config.hyperparameter_preset is not None:
+        spec = expand_vector_features_in_spec(data, spec)
+    return config.adapt_data_spec(spec, has_valid), config
 
 
 def _report_untrained_or_interrupted_fit(
