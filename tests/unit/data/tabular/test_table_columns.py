@@ -264,7 +264,7 @@ def test_growing_a_vocabulary_keeps_existing_indices() -> None:
     assert new.values.to_pylist() == ["b", "a", "z", "y"]
     assert Vocabulary.fit(counts("z", "z", "y"), size=3, known=old).values.to_pylist() == ["b", "a", "z"]
     assert Vocabulary.fit(counts("z"), size=1, known=old).values.to_pylist() == ["b", "a"]
-    with pytest.raises(TypeError, match="must have the type string; got int64"):
+    with pytest.raises(TypeError, match="must have the type string .*; got int64"):
         Vocabulary.fit(pa.table({"value": [1], "count": [1]}), known=old)
 
 
@@ -330,8 +330,9 @@ def test_unsupported_feature_types_are_rejected(tmp_path: Any, column: Any, kind
         (pa.array([None] * 4, pa.string()), "'c' has no value in any training row"),
         (["a", "b"] * 100, ""),
         ([f"id {i}" for i in range(20)], ""),
+        (["12 kg", "$1,200"] * 3, "holds numbers with units or separators"),
     ],
-    ids=["identifier", "numbers", "codes", "comma", "dates", "empty", "fine", "few"],
+    ids=["identifier", "numbers", "codes", "comma", "dates", "empty", "fine", "few", "units"],
 )
 def test_suspicious_columns_give_a_warning(tmp_path: Any, column: Any, words: str, caplog: Any) -> None:
     fit_info(tmp_path, column)
