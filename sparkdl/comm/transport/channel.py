@@ -11,7 +11,7 @@ from sparkdl.comm.transport.errors import Op
 from sparkdl.comm.transport.frames import FrameError, Header
 from sparkdl.errors import SparkdlError
 
-__all__ = ["Channel", "ChannelClosed", "Transfer", "UnexpectedMessage"]
+__all__ = ["COMPLETED_SEND", "Channel", "ChannelClosed", "Transfer", "UnexpectedMessage"]
 
 
 class ChannelClosed(SparkdlError):
@@ -38,6 +38,21 @@ class Transfer(Protocol):
 
     def poll_progress(self) -> bool:
         """Advance the transfer without blocking, and return whether it made progress."""
+
+
+class _CompletedSend:
+    """A send that needed no queueing, usable as both a `Transfer` and a `Pending`."""
+
+    done = True
+
+    def poll_progress(self) -> bool:
+        return False
+
+    def wait(self) -> None:
+        pass
+
+
+COMPLETED_SEND = _CompletedSend()
 
 
 class Channel(ABC):

@@ -50,7 +50,8 @@ class Header(NamedTuple):
 
     @classmethod
     def from_array(cls, sequence: int, tag: int, buf: Array) -> Header:
-        return cls(sequence, tag, _CODES[buf.dtype], buf.size)
+        # Runs for every message, so it skips the named tuple's constructor, which is a Python function.
+        return tuple.__new__(cls, (sequence, tag, _CODES[buf.dtype], buf.size, 0))
 
     def pack(self) -> bytes:
         return _HEADER.pack(_MAGIC, FRAME_VERSION, self.code, self.flags, self.sequence, self.tag, self.size)

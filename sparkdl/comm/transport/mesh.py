@@ -22,7 +22,7 @@ from sparkdl.comm.transport.base import (
     Pending,
     Transport,
 )
-from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
+from sparkdl.comm.transport.channel import COMPLETED_SEND, Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, Header, check_buffer, describe_operation
 from sparkdl.comm.transport.heartbeat import Heartbeat
 from sparkdl.comm.transport.options import TransportOptions
@@ -68,18 +68,18 @@ class FullMeshTransport(Transport):
         self.arena = self.subgroup_arena(range(self.size))
 
     def isend(self, peer: int, tag: int, buf: Array) -> Pending:
-        wait = self._begin_operation("isend", peer, tag, buf)
+        channel = self._get_checked_channel("isend", peer, tag, buf)
         header = Header.from_array(self._sent[peer], tag, buf)
         self._sent[peer] += 1
         self.sent_bytes += 0 if peer in self._local_channels else buf.nbytes
-        channel = self._channels[peer]
         try:
             transfer = channel.send(header, buf)
         except ChannelClosed as error:
-            raise self._handle_closed_channel(wait, peer, error) from error
-        if not transfer.done:
-            self._senders[peer] = channel
-        return _PendingSend(self, transfer, wait)
+            raise self._handle_closed_channel(_BlockingOperation("isend", peer, tag, buf), peer, error) from error
+        if transfer.done:
+            return COMPLETED_SEND
+        self._senders[peer] = channel
+        return _PendingSend(self, transfer, _BlockingOperation("isend", peer, tag, buf))
 
     def recv(self, peer: int, tag: int, out: Array) -> None:
         self._receive("recv", peer, tag, out, None)
@@ -121,12 +121,20 @@ class FullMeshTransport(Transport):
         self._disconnect(CommError("the transport is closed", rank=self.rank), ControlFrame(ControlFrameKind.LEAVE))
 
     def _receive(self, verb: str, peer: int, tag: int, out: Array, op: Op | None) -> None:
-        wait = self._begin_operation(verb, peer, tag, out)
+        channel = self._get_checked_channel(verb, peer, tag, out)
         header = Header.from_array(self._received[peer], tag, out)
         self._received[peer] += 1
+        wait = None  # not needed for a message that has already arrived
         try:
-            self.wait_for_transfer(self._channels[peer].start_receive(header, out, op), wait)
+            transfer = channel.start_receive(header, out, op)
+            if not self._senders:  # otherwise `wait_for_transfer` must run, to advance the pending sends
+                transfer.poll_progress()
+            if not transfer.done:
+                self.wait_for_transfer(transfer, wait := _BlockingOperation(verb, peer, tag, out))
+        except ChannelClosed as error:
+            raise self._handle_closed_channel(_BlockingOperation(verb, peer, tag, out), peer, error) from error
         except UnexpectedMessage as error:
+            wait = wait or _BlockingOperation(verb, peer, tag, out)
             reason = f"rank {self.rank} expects {header}, rank {peer} sent {error}"
             raise self._abort_and_build_error(MessageMismatch, wait, reason) from error
 
@@ -145,16 +153,17 @@ class FullMeshTransport(Transport):
         reason = f"rank {self.rank} expects {expected}, rank {peer} sent {received}"
         return self._abort_and_build_error(MessageMismatch, _BlockingOperation("share", peer, tag, vec), reason)
 
-    def _begin_operation(self, verb: str, peer: int, tag: int, buf: Array) -> _BlockingOperation:
+    def _get_checked_channel(self, verb: str, peer: int, tag: int, buf: Array) -> Channel:
+        """Return the channel for a send or receive. Raise if an argument is invalid or the transport has failed."""
         self._check_open()
         check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
         if peer not in self._channels:
             raise InvalidValueError(
                 f"rank {self.rank} is not connected with rank {peer}; include that rank in connect(peers=...)"
             )
-        wait = _BlockingOperation(verb, peer, tag, buf)
-        self._raise_if_failure_reported(wait)
-        return wait
+        if self._heartbeat.failure is not None:
+            self._raise_if_failure_reported(_BlockingOperation(verb, peer, tag, buf))
+        return self._channels[peer]
 
     def wait_for_transfer(self, transfer: Transfer, wait: _BlockingOperation) -> None:
         """Block until a send or receive is complete. Other pending sends keep progressing meanwhile."""

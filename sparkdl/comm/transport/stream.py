@@ -10,6 +10,7 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 from sparkdl.errors import SparkdlError
 
@@ -18,6 +19,7 @@ __all__ = ["PlainStream", "Stream", "TlsStream", "wrap_socket"]
 PARTS = 10  # number of intervals into which a timeout is split
 KEEPALIVE_S = 60  # there may be no data for hours, and firewalls forget connections that are idle for some minutes
 
+Buffer = Any  # bytes, memoryview or contiguous 1-D array; NumPy types arrays as buffers only from Python 3.12
 Tls = Callable[[bool], ssl.SSLContext]  # makes the context of a connection, given server_side
 
 
@@ -71,11 +73,11 @@ class Stream(ABC):
         """Advance connection setup, including TLS. Return the selector events to wait for, or 0 when ready."""
 
     @abstractmethod
-    def read(self, *views: memoryview) -> int:
+    def read(self, *views: Buffer) -> int:
         """Read the available bytes into the given buffers in order, and return the number of bytes read."""
 
     @abstractmethod
-    def write(self, *views: memoryview) -> int:
+    def write(self, *views: Buffer) -> int:
         """Write as many bytes from the given buffers as the socket accepts, and return the number written."""
 
     def _poll_socket(self, events: int, timeout_s: float) -> bool:
@@ -97,18 +99,18 @@ class PlainStream(Stream):
         self._check_connected()
         return 0
 
-    def read(self, *views: memoryview) -> int:
+    def read(self, *views: Buffer) -> int:
         try:
-            count = self._sock.recvmsg_into(views)[0] if len(views) > 1 else self._sock.recv_into(views[0])
+            count = os.readv(self._sock.fileno(), views)
         except BlockingIOError:
             return 0
         if not count:
             raise _StreamClosed("connection closed by the peer")
         return count
 
-    def write(self, *views: memoryview) -> int:
+    def write(self, *views: Buffer) -> int:
         try:
-            return self._sock.sendmsg(views)
+            return os.writev(self._sock.fileno(), views)
         except BlockingIOError:
             return 0
 
@@ -143,16 +145,16 @@ class TlsStream(Stream):
             return selectors.EVENT_WRITE
         return 0
 
-    def read(self, *views: memoryview) -> int:
+    def read(self, *views: Buffer) -> int:
         try:
-            count = self._sock.recv_into(next(view for view in views if view))
+            count = self._sock.recv_into(memoryview(next(filter(len, views))).cast("B"))
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return 0
         if not count:
             raise _StreamClosed("connection closed by the peer")
         return count
 
-    def write(self, *views: memoryview) -> int:
+    def write(self, *views: Buffer) -> int:
         total = 0
         for view in filter(len, views):  # all of them, so that a short message is sent at once
             try:
@@ -160,7 +162,7 @@ class TlsStream(Stream):
             except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
                 break
             total += count
-            if count < len(view):
+            if count < memoryview(view).nbytes:
                 break
         return total
 

@@ -7,6 +7,7 @@ KiB. Within a host the send buffer is kept small, because a large one only evict
 from __future__ import annotations
 
 import select
+import sys
 from collections import deque
 from collections.abc import Sequence
 
@@ -14,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Op, reduce_into
-from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
+from sparkdl.comm.transport.channel import COMPLETED_SEND, Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
 from sparkdl.comm.transport.stream import Stream
 
@@ -33,16 +34,13 @@ class TcpChannel(Channel):
             stream.limit_local_send_buffer(HOST_SEND_BYTES)
         self._writers = [_SocketFrameWriter(stream) for stream in streams]
         self._readers = [_SocketFrameReader(stream) for stream in streams]
+        self._min_split_bytes = len(streams) * MIN_PART_BYTES if len(streams) > 1 else sys.maxsize
 
     def send(self, header: Header, buf: Array) -> Transfer:
-        data = buf.view(np.uint8).data
-        parts = _split_message(buf.size, buf.itemsize, len(self._writers))
-        task = _OutgoingMessage(self, len(parts))
-        for index, (start, stop) in enumerate(parts):
-            part = data[start * buf.itemsize : stop * buf.itemsize]
-            self._writers[index].queue.append(_UnsentFrame(_with_stream_index(header, index).pack(), part, task))
-        task.poll_progress()
-        return task
+        if buf.nbytes < self._min_split_bytes:
+            return self._writers[0].send(header.pack(), buf)
+        parts = zip(self._writers, _split_message(header, buf, len(self._writers)), strict=True)
+        return _SplitTransfer([writer.send(*part) for writer, part in parts])
 
     def advance_sends(self) -> bool:
         return sum(writer.write_queued_frames() for writer in self._writers if writer.queue) > 0
@@ -52,11 +50,10 @@ class TcpChannel(Channel):
         return any(writer.queue for writer in self._writers)
 
     def start_receive(self, header: Header, out: Array, op: Op | None) -> Transfer:
-        parts = _split_message(out.size, out.itemsize, len(self._readers))
-        for index, (start, stop) in enumerate(parts):
-            self._readers[index].start_receive(_with_stream_index(header, index), out[start:stop], op)
-        readers = self._readers[: len(parts)]
-        return readers[0] if len(readers) == 1 else _IncomingMessage(readers)
+        if out.nbytes < self._min_split_bytes:
+            return self._readers[0].start_receive(header.pack(), out, op)
+        parts = zip(self._readers, _split_message(header, out, len(self._readers)), strict=True)
+        return _SplitTransfer([reader.start_receive(*part, op) for reader, part in parts])
 
     @property
     def readable(self) -> bool:
@@ -76,60 +73,62 @@ class TcpChannel(Channel):
             writer.stream.close()
 
 
-def _with_stream_index(header: Header, stream: int) -> Header:
-    """Return a message header whose flags say which of the parallel TCP connections carries the message."""
-    return header._replace(flags=stream) if stream else header
+def _split_message(header: Header, buf: Array, streams: int) -> list[tuple[bytes, Array]]:
+    """Split a message into a packed header and a slice of `buf` per TCP connection, whose index is in the flags."""
+    return [
+        (header._replace(flags=i).pack(), buf[buf.size * i // streams : buf.size * (i + 1) // streams])
+        for i in range(streams)
+    ]
 
 
-def _split_message(count: int, itemsize: int, streams: int) -> list[tuple[int, int]]:
-    """Split a message into one [start, stop) element range per TCP connection. Short messages are not split."""
-    if streams == 1 or count * itemsize < streams * MIN_PART_BYTES:
-        return [(0, count)]
-    return [(count * i // streams, count * (i + 1) // streams) for i in range(streams)]
+class _QueuedFrame:
+    """A send in progress: the header and payload bytes that have not yet been written to the socket."""
 
+    __slots__ = ("_writer", "done", "header", "payload")
 
-class _OutgoingMessage:
-    """A send in progress over parallel TCP connections. `parts` counts the pieces not yet written to a socket."""
+    def __init__(self, writer: _SocketFrameWriter, header: bytes, payload: Array) -> None:
+        self._writer, self.header, self.payload = writer, header, payload.view(np.uint8).data
+        self.done = False
 
-    def __init__(self, channel: TcpChannel, parts: int) -> None:
-        self._channel = channel
-        self.parts = parts
-
-    @property
-    def done(self) -> bool:
-        return not self.parts
+    def drop_written_bytes(self, count: int) -> None:
+        self.header, self.payload = self.header[count:], self.payload[max(0, count - len(self.header)) :]
+        self.done = not self.header and not self.payload
 
     def poll_progress(self) -> bool:
-        return self._channel.advance_sends()
-
-
-class _UnsentFrame:
-    """The header and payload bytes of a message that have not yet been written to the socket."""
-
-    __slots__ = ("header", "payload", "task")
-
-    def __init__(self, header: bytes, payload: memoryview, task: _OutgoingMessage) -> None:
-        self.header, self.payload, self.task = memoryview(header), payload, task
+        return self._writer.write_queued_frames()
 
 
 class _SocketFrameWriter:
-    """Queues outgoing messages and writes them to one TCP connection without blocking."""
+    """Writes messages to one TCP connection without blocking, and queues what the socket does not accept."""
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
-        self.queue: deque[_UnsentFrame] = deque()
+        self.queue: deque[_QueuedFrame] = deque()
+
+    def send(self, header: bytes, payload: Array) -> Transfer:
+        """Write a message at once unless earlier ones are still queued, and queue any unwritten bytes."""
+        if self.queue:
+            self.write_queued_frames()
+        try:
+            count = 0 if self.queue else self.stream.write(header, payload)
+        except OSError as error:
+            raise ChannelClosed(str(error)) from error
+        if count == HEADER_BYTES + payload.nbytes:
+            return COMPLETED_SEND
+        frame = _QueuedFrame(self, header, payload)
+        frame.drop_written_bytes(count)
+        self.queue.append(frame)
+        return frame
 
     def write_queued_frames(self) -> bool:
         frame = self.queue[0]
         try:
-            count = self.stream.write(frame.header, frame.payload) if frame.header else self.stream.write(frame.payload)
+            count = self.stream.write(frame.header, frame.payload)
         except OSError as error:
             raise ChannelClosed(str(error)) from error
-        in_header = min(count, len(frame.header))
-        frame.header, frame.payload = frame.header[in_header:], frame.payload[count - in_header :]
-        if not frame.header and not frame.payload:
+        frame.drop_written_bytes(count)
+        if frame.done:
             self.queue.popleft()
-            frame.task.parts -= 1
         return count > 0
 
 
@@ -138,76 +137,63 @@ class _SocketFrameReader:
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
-        self._header = memoryview(bytearray(HEADER_BYTES))
+        self._header = bytearray(HEADER_BYTES)
         self._scratch: Array = np.empty(0, np.uint8)
         self.done = True
 
-    def start_receive(self, expected: Header, out: Array, op: Op | None) -> None:
-        self._expected, self._packed = expected, expected.pack()
-        self._out, self._op = out, op
-        self._missing = HEADER_BYTES  # of the header
-        self._at = 0  # bytes of the message that are in place
-        self._fill = 0  # bytes in the scratch buffer
+    def start_receive(self, expected: bytes, out: Array, op: Op | None) -> Transfer:
+        self._expected, self._out, self._op = expected, out, op
+        self._target = out if op is None else self._get_scratch_for(out)
+        self._filled = -HEADER_BYTES  # bytes read into the target; negative until the header is complete
         self.done = False
-        if op is None:
-            self._view = out.view(np.uint8).data
-        else:
-            if not self._scratch.size:
-                self._scratch = np.empty(REDUCED_BYTES, np.uint8)
-            self._piece = self._scratch[: min(REDUCED_BYTES, out.nbytes)]
-            self._view = self._piece.data
+        return self
 
     def poll_progress(self) -> bool:
-        view = self._view[self._fill :]
+        filled, target = self._filled, self._target
         try:
-            if not self._missing:
-                count = self._stream.read(view)
-            elif view:
-                count = self._stream.read(self._header[-self._missing :], view)
+            if filled == -HEADER_BYTES:
+                count = self._stream.read(self._header, target)
+            elif filled < 0:
+                count = self._stream.read(memoryview(self._header)[filled:], target)
             else:
-                count = self._stream.read(self._header[-self._missing :])
+                count = self._stream.read(target.view(np.uint8)[filled:])
         except OSError as error:
             raise ChannelClosed(str(error)) from error
-        if not count:
-            return False
-        if self._missing:
-            count = self._consume_header(count)
-        self._fill += count
-        if not self._missing and self._fill == len(self._view):
-            self._consume_payload_chunk()
-        return True
-
-    def _consume_header(self, count: int) -> int:
-        """Account for `count` newly read bytes, and validate the message header once it is complete.
-
-        Return how many of those bytes belong to the payload.
-        """
-        taken = min(count, self._missing)
-        self._missing -= taken
-        if not self._missing and self._header != self._packed:
+        self._filled += count
+        if filled < 0 <= self._filled and self._header != self._expected:
             raise UnexpectedMessage.from_header_bytes(bytes(self._header))
-        return count - taken
+        if self._filled == target.nbytes:
+            if self._op is None:
+                self.done = True
+            else:
+                self._reduce_received_chunk(self._op)
+        return count > 0
 
-    def _consume_payload_chunk(self) -> None:
-        self._at += self._fill
-        if self._op is not None:
-            start, stop = (at // self._out.itemsize for at in (self._at - self._fill, self._at))
-            reduce_into(self._out[start:stop], self._piece.view(self._out.dtype), self._op)
-            self._piece = self._piece[: self._out.nbytes - self._at]
-            self._view = self._piece.data
-        self._fill = 0
-        self.done = self._at == self._out.nbytes
+    def _get_scratch_for(self, out: Array) -> Array:
+        """Return a scratch array for the first chunk of a message that is reduced into `out`."""
+        if not self._scratch.size:
+            self._scratch = np.empty(REDUCED_BYTES, np.uint8)
+        return self._scratch[: out.nbytes].view(out.dtype)
+
+    def _reduce_received_chunk(self, op: Op) -> None:
+        """Reduce the full scratch array into the output array, and prepare to read the next chunk, if any."""
+        count = self._target.size
+        reduce_into(self._out[:count], self._target, op)
+        self.done = count == self._out.size
+        if not self.done:
+            self._out = self._out[count:]
+            self._target, self._filled = self._target[: self._out.size], 0
 
 
-class _IncomingMessage:
-    """A receive in progress whose message is split across parallel TCP connections."""
+class _SplitTransfer:
+    """A send or receive in progress whose message is split across parallel TCP connections."""
 
-    def __init__(self, readers: Sequence[_SocketFrameReader]) -> None:
-        self._readers = readers
+    def __init__(self, parts: Sequence[Transfer]) -> None:
+        self._parts = parts
 
     @property
     def done(self) -> bool:
-        return all(reader.done for reader in self._readers)
+        return all(part.done for part in self._parts)
 
     def poll_progress(self) -> bool:
-        return sum(reader.poll_progress() for reader in self._readers if not reader.done) > 0
+        return sum(part.poll_progress() for part in self._parts if not part.done) > 0
