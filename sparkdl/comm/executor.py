@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, list_schedule_steps
-from sparkdl.comm.transport.base import CommError, Op, Pending, Transport
+from sparkdl.comm.transport.base import NO_DATA, CommError, Op, Pending, Transport
 from sparkdl.versions import add_note
 
 __all__ = ["MAX_IN_FLIGHT", "REDUCERS", "CompiledSchedule", "Instruction", "OpCode", "compile_schedule", "execute"]
@@ -32,6 +32,11 @@ class OpCode(Enum):
     MERGE_HIGHER = "merge higher"  # reduce scratch into the vector as the second operand: it came from a higher rank
     MERGE_LOWER = "merge lower"  # reduce scratch as the first operand: it came from a lower rank
     WAIT = "wait"  # wait for an earlier send to complete
+
+
+# Before Python 3.12, looking up an enum member on its class is too slow for the loop in `execute`.
+_SEND, _COPY, _REDUCE = OpCode.SEND, OpCode.COPY, OpCode.REDUCE
+_STAGE, _MERGE_HIGHER, _WAIT = OpCode.STAGE, OpCode.MERGE_HIGHER, OpCode.WAIT
 
 
 class Instruction(NamedTuple):
@@ -111,14 +116,19 @@ class _ScratchBuffer(threading.local):
 
     def __init__(self) -> None:
         self.block = np.empty(0, np.uint8)
+        self.last_view: Array = self.block  # training reduces the same length and dtype in every step
 
     def get_array(self, count: int, dtype: np.dtype[Any]) -> Array:
+        view = self.last_view
+        if len(view) == count and view.dtype is dtype:
+            return view
         nbytes = count * dtype.itemsize
         if nbytes > SCRATCH_BYTES:
             return np.empty(count, dtype)
         if nbytes > self.block.size:
             self.block = np.empty(nbytes, np.uint8)
-        return self.block[:nbytes].view(dtype)
+        self.last_view = self.block[:nbytes].view(dtype)
+        return self.last_view
 
 
 _scratch = _ScratchBuffer()
@@ -130,23 +140,28 @@ def execute(t: Transport, program: CompiledSchedule, vec: Array, op: Op = "sum",
     If communication fails, the CommError says which operation failed.
     """
     sends: list[Pending] = []
-    scratch = _scratch.get_array(program.scratch, vec.dtype)
+    count, staged = len(vec), program.scratch
+    scratch = _scratch.get_array(staged, vec.dtype) if staged else NO_DATA
     try:
         for act, peer, a, b, extra in program.instructions:
-            if act is OpCode.SEND:
-                sends.append(t.isend(peer, tag, vec[a:b]))
-            elif act is OpCode.REDUCE:
-                t.recv_reduce(peer, tag, vec[a:b], op)
-            elif act is OpCode.COPY:
-                t.recv(peer, tag, vec[a:b])
-            elif act is OpCode.WAIT:
+            if act is _WAIT:
                 sends[extra].wait()
-            elif act is OpCode.STAGE:
-                t.recv(peer, tag, scratch[extra : extra + b - a])
+                continue
+            own = vec if b - a == count else vec[a:b]  # small vectors are sent whole, and a view has a cost
+            if act is _SEND:
+                sends.append(t.isend(peer, tag, own))
+            elif act is _REDUCE:
+                t.recv_reduce(peer, tag, own, op)
+            elif act is _COPY:
+                t.recv(peer, tag, own)
             else:
-                own, other = vec[a:b], scratch[extra : extra + b - a]
-                first, second = (own, other) if act is OpCode.MERGE_HIGHER else (other, own)
-                REDUCERS[op](first, second, out=own)
+                other = scratch if b - a == staged else scratch[extra : extra + b - a]
+                if act is _STAGE:
+                    t.recv(peer, tag, other)
+                elif act is _MERGE_HIGHER:
+                    REDUCERS[op](own, other, out=own)
+                else:
+                    REDUCERS[op](other, own, out=own)
     except CommError as error:
         add_note(error, f"rank {t.rank}: failed to {act.value} elements {a} to {b} of {vec.size}, with rank {peer}")
         raise
