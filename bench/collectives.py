@@ -4,8 +4,9 @@
     python bench/collectives.py --throttle 1gbit 100mbit [--ranks 2 4]
 
 Every implementation sums the same float32 vectors with one thread per rank. sparkdl and Gloo (torch.distributed, over
-loopback TCP) alternate in the same processes; MPI runs afterwards, also over loopback TCP. Each time is the slowest
-rank's, as a median over several rounds. A ratio above 1 favors sparkdl.
+loopback TCP) alternate in the same processes; MPI runs afterwards, also over loopback TCP. One loop times them all: a
+round is a barrier and a batch of consecutive calls (one call for large vectors and on throttled links). Each time is
+the slowest rank's mean per call, as a median over the rounds. A ratio above 1 favors sparkdl.
 
 `--algorithms` times individual sparkdl algorithms beside the automatic choice; "zeros" is shared-memory allreduce on a
 vector from `AllReducer.zeros`. `--throttle` times all algorithms between network namespaces with the given link rates
@@ -25,6 +26,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from statistics import geometric_mean, median
 from typing import Any, NamedTuple
@@ -41,6 +43,7 @@ NBYTES = (1 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20, 10**7, 32 << 
 FEW_NBYTES = (1 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20)
 MIN_ROUNDS, MAX_ROUNDS = 9, 40
 MIN_THROTTLED_ROUNDS = 4  # throttled links have little noise
+MAX_BATCH_CALLS, MAX_BATCH_BYTES = 200, 4 << 20  # one short call would mostly time the skew after the barrier
 
 LOOPBACK = ("tcp", "shm")
 RIVALS = ("ours", "zeros", "gloo", "mpi")  # whatever else is timed is one of our algorithms
@@ -56,6 +59,13 @@ class Place(NamedTuple):
     size: int
     folder: str
     secret: str
+
+
+class Synchronizer(NamedTuple):
+    """The untimed collectives with which the ranks start a round and agree on its times."""
+
+    barrier: Callable[[], object]
+    allreduce_max: Run
 
 
 class Report(NamedTuple):
@@ -112,7 +122,7 @@ def _arguments() -> argparse.Namespace:
 
 def _work(args: argparse.Namespace, place: Place) -> None:
     """Run one rank: join the group, then time every implementation at every vector size."""
-    from sparkdl.comm import AllReducer, TransportOptions, allreduce, connect
+    from sparkdl.comm import AllReducer, TransportOptions, allreduce, barrier, connect
 
     cidr = "127.0.0.0/8" if place.channel in LOOPBACK else CIDR
     options = TransportOptions(shared_memory=place.channel == "shm", cidr=cidr)
@@ -120,7 +130,7 @@ def _work(args: argparse.Namespace, place: Place) -> None:
     secret = bytes.fromhex(place.secret)
     with connect(place.rank, place.size, gather, secret, job_id="bench", options=options) as t, _gloo(place) as gloo:
         start = time.perf_counter()
-        reducer = AllReducer(t)
+        reducer = AllReducer(t, reproducible=not args.algorithms)  # training defaults to reproducible algorithms
         tuned_s = time.perf_counter() - start
         contestants: dict[str, Run] = {"ours": reducer.allreduce}
         if place.channel == "shm":
@@ -130,9 +140,9 @@ def _work(args: argparse.Namespace, place: Place) -> None:
         for name in known if args.algorithms == ["all"] else args.algorithms:
             contestants[name] = lambda vec, name=name: allreduce(t, vec, "sum", reducer.schedules[name])
         contestants |= gloo
+        sync = Synchronizer(lambda: barrier(t), lambda vec: allreduce(t, vec, "max", "tree"))
         for nbytes in args.nbytes:
-            least = MIN_ROUNDS if place.channel in LOOPBACK else MIN_THROTTLED_ROUNDS
-            laps = _alternate(t, contestants, nbytes, args.seconds, least)
+            laps = _time_rounds(sync, contestants, nbytes, args.seconds, throttled=place.channel not in LOOPBACK)
             if place.rank == 0:
                 chosen = reducer.select_algorithm(nbytes).algorithm
                 seconds = {name: median(of) for name, of in laps.items()}
@@ -151,27 +161,30 @@ def _best(laps: dict[str, list[float]], chosen: str) -> tuple[str, float]:
     return best, median(ours[chosen][1::2]) / median(ours[best][1::2])
 
 
-def _alternate(t: Any, contestants: dict[str, Run], nbytes: int, budget_s: float, least: int) -> dict[str, list[float]]:
-    """Time all implementations and return the slowest rank's seconds per round.
+def _time_rounds(
+    sync: Synchronizer, contestants: dict[str, Run], nbytes: int, budget_s: float, *, throttled: bool
+) -> dict[str, list[float]]:
+    """Time all implementations and return the slowest rank's seconds per call in each round.
 
     The order changes every round, so that no implementation always runs after the same one.
     """
-    from sparkdl.comm import allreduce, barrier
-
+    least = MIN_THROTTLED_ROUNDS if throttled else MIN_ROUNDS
+    calls = 1 if throttled else int(np.clip(MAX_BATCH_BYTES // max(1, nbytes), 1, MAX_BATCH_CALLS))
     vec = np.zeros(nbytes // 4, np.float32)
     runs, laps = list(contestants.values()), []
     rounds = 1
     while len(laps) < rounds + 1:  # the first is a warm-up
         laps.append(np.zeros(len(contestants)))
         for at in np.random.default_rng(len(laps)).permutation(len(contestants)):
-            barrier(t)
+            sync.barrier()
             start = time.perf_counter()
-            runs[at](vec)
+            for _ in range(calls):
+                runs[at](vec)
             laps[-1][at] = time.perf_counter() - start
-        allreduce(t, laps[-1], "max", "tree")
+        sync.allreduce_max(laps[-1])
         if len(laps) == 2:
             rounds = int(np.clip(budget_s / max(laps[1]), least, MAX_ROUNDS))
-    return dict(zip(contestants, np.transpose(laps[1:]).tolist(), strict=True))
+    return dict(zip(contestants, (np.transpose(laps[1:]) / calls).tolist(), strict=True))
 
 
 @contextlib.contextmanager
@@ -195,19 +208,12 @@ def _work_mpi(args: argparse.Namespace, place: Place) -> None:
     from mpi4py import MPI
 
     comm = MPI.COMM_WORLD
+    sync = Synchronizer(comm.Barrier, lambda vec: comm.Allreduce(MPI.IN_PLACE, vec, MPI.MAX))
+    contestants: dict[str, Run] = {"mpi": partial(comm.Allreduce, MPI.IN_PLACE)}
     for nbytes in args.nbytes:
-        vec = np.zeros(nbytes // 4, np.float32)
-        laps: list[float] = []
-        rounds = 1
-        while len(laps) < rounds + 1:
-            comm.Barrier()
-            start = time.perf_counter()
-            comm.Allreduce(MPI.IN_PLACE, vec)
-            laps.append(comm.allreduce(time.perf_counter() - start, MPI.MAX))
-            if len(laps) == 2:
-                rounds = int(np.clip(args.seconds / laps[1], MIN_ROUNDS, MAX_ROUNDS))
+        laps = _time_rounds(sync, contestants, nbytes, args.seconds, throttled=False)
         if comm.rank == 0:
-            print(json.dumps(Report(nbytes, "", 0.0, {"mpi": median(laps[1:])})), flush=True)
+            print(json.dumps(Report(nbytes, "", 0.0, {"mpi": median(laps["mpi"])})), flush=True)
 
 
 def _allgather_by_files(folder: Path, rank: int, size: int) -> Callable[[str], list[str]]:
