@@ -307,8 +307,10 @@ def test_peer_that_finishes_between_two_polls_is_not_a_mismatch(monkeypatch):
         shared_allreduce(t, np.zeros(10))
         if t.rank == 0:
             t.arena.mark_stage_done(COPIED, t.arena.round)
-            look = t._local_channels[1].peek
-            monkeypatch.setattr(t._local_channels[1], "peek", lambda: (go.set(), gone.wait(100), look())[2])
+            look = t._local_channels[1].peek_unexpected_message
+            monkeypatch.setattr(
+                t._local_channels[1], "peek_unexpected_message", lambda: (go.set(), gone.wait(100), look())[2]
+            )
             t.arena.wait_for_stage(COPIED, t.arena.round, 0, np.zeros(1))
             t.recv(1, 0, np.zeros(1))
         else:
