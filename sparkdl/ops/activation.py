@@ -58,7 +58,7 @@ def tanh(x: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def tanh_grad(y: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy (1 - y^2)."""
+    """Compute the input gradient of tanh from its output y: dx = dy (1 - y^2)."""
     dx: Array = dy * (1 - y * y)
     return dx
 
@@ -73,7 +73,7 @@ def sigmoid(x: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def sigmoid_grad(y: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy y (1 - y)."""
+    """Compute the input gradient of the sigmoid from its output y: dx = dy y (1 - y)."""
     dx: Array = dy * y * (1 - y)
     return dx
 
@@ -92,42 +92,42 @@ def softplus_grad(y: Array, dy: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def leaky_relu(x: Array, slope: float) -> Array:
-    """Compute y = x where x > 0, else slope x."""
+    """Compute the leaky ReLU: y = x where x > 0, else slope * x."""
     y: Array = np.where(x > 0, x, slope * x)
     return y
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Array:
-    """Compute the gradient dx = dy where y > 0, else slope dy; slope >= 0, so that y has the sign of x."""
+    """Compute the leaky ReLU gradient from its output y: dx = dy where y > 0, else slope * dy. Needs slope >= 0."""
     dx: Array = np.where(y > 0, dy, slope * dy)
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def elu(x: Array, alpha: float) -> Array:
-    """Compute y = x where x > 0, else alpha (e^x - 1)."""
+    """Compute the ELU activation: y = x where x > 0, else alpha (e^x - 1)."""
     y: Array = np.where(x > 0, x, alpha * np.expm1(np.minimum(x, 0)))
     return y
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def elu_grad(y: Array, dy: Array, alpha: float) -> Array:
-    """Compute the gradient dx = dy where y > 0, else dy (y + alpha)."""
+    """Compute the input gradient of ELU from its output y: dx = dy where y > 0, else dy (y + alpha)."""
     dx: Array = np.where(y > 0, dy, dy * (y + alpha))
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def silu(x: Array) -> tuple[Array, Array]:
-    """Return y = x s and the sigmoid s = 1 / (1 + e^-x), which the gradient reuses."""
+    """Return the SiLU activation y = x s and the sigmoid s = 1 / (1 + e^-x), which the gradient reuses."""
     s = sigmoid(x)
     return x * s, s
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
 def silu_grad(x: Array, s: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy s (1 + x (1 - s))."""
+    """Compute the input gradient of SiLU, dx = dy s (1 + x (1 - s)), where s = sigmoid(x)."""
     dx: Array = dy * (s * (1 + x * (1 - s)))
     return dx
 
@@ -138,7 +138,7 @@ def log_sigmoid(x: Array) -> Array:
 
 
 def log_sigmoid_grad(y: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy (1 - e^y)."""
+    """Compute the input gradient of log-sigmoid from its output y: dx = dy (1 - e^y)."""
     dx: Array = dy * -np.expm1(y)
     return dx
 
@@ -149,7 +149,7 @@ def log(x: Array) -> Array:
 
 
 def log_grad(x: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy / x."""
+    """Compute the input gradient of the logarithm, dx = dy / x."""
     dx: Array = dy / x
     return dx
 
@@ -160,7 +160,7 @@ def arctan(x: Array) -> Array:
 
 
 def arctan_grad(x: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy / (1 + x^2)."""
+    """Compute the input gradient of arctan, dx = dy / (1 + x^2)."""
     dx: Array = dy / (1 + x * x)
     return dx
 

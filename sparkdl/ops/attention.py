@@ -46,7 +46,7 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
 
 @dispatch_to("sparkdl.ops.fast.attention")
 def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array) -> None:
-    """Write the gradients of q, k, v into dq, dk, dv, in place.
+    """Backpropagate through attention, writing the query, key and value gradients to dq, dk and dv.
 
     With dP = dy v^T: dS = P (dP - <dP, P>) / sqrt(d), dq = dS k, dk = dS^T q, dv = P^T dy.
     """

@@ -53,13 +53,13 @@ def _round_to_float16(x: Array) -> Array:
 
 
 def hard_swish(x: Array) -> Array:
-    """Compute y = x min(max(x / 6 + 1 / 2, 0), 1)."""
+    """Compute the hard swish activation y = x min(max(x / 6 + 1 / 2, 0), 1)."""
     y: Array = x * np.clip(x / 6 + 0.5, 0, 1)
     return y
 
 
 def hard_swish_grad(x: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy (x / 3 + 1 / 2) where -3 < x < 3; dy above, 0 below."""
+    """Compute the input gradient of hard swish: dx = dy (x / 3 + 1 / 2) where -3 < x < 3; dy above, 0 below."""
     dx: Array = dy * np.where(x < 3, np.where(x > -3, x / 3 + 0.5, 0), 1)
     return dx
 

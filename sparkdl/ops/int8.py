@@ -115,7 +115,7 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Array:
 
 
 def _compute_quantization_params(x: Array) -> tuple[Array, Array, Array]:
-    """Compute the inverse step, zero point and step, each (R,), that quantize the rows of x (R, K)."""
+    """Compute the inverse scale, zero point and scale, each (R,), that quantize the rows of x (R, K) to 8 bits."""
     low, high = (np.asarray(f(x, axis=1, initial=0), x.dtype) for f in (np.min, np.max))
     with np.errstate(invalid="ignore", over="ignore"):
         span = high - low
@@ -135,6 +135,6 @@ def _compute_accumulator_bounds(w: Array) -> Array:
 
 
 def _pad_to_tiles(w: Array) -> Array:
-    """Zero-pad w (K, M) to a multiple of the tile size."""
+    """Zero-pad the weights w (K, M) to a multiple of the block size of the int8 matrix product."""
     rows, columns = w.shape
     return np.pad(w, ((0, -rows % GROUP), (0, -columns % COLUMNS)))

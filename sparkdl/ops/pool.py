@@ -71,7 +71,7 @@ def largest(x: Array, win: Window) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.pool")
 def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Array:
-    """Compute the input gradient (N, *size, C) by routing dy to the argmax indices `at`."""
+    """Compute the input gradient (N, *size, C) of max pooling by routing dy to the argmax indices `at`."""
     dx = _allocate_grad(dy, size, win)
     for images in _iter_batch_slices(dy.shape):
         for tap in iter_kernel_taps(size, dy.shape[1:3], win):

@@ -19,7 +19,7 @@ def logsumexp(z: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def softmax(z: Array) -> Array:
-    """Compute y_k = e^z_k / sum_j e^z_j. z, y (..., K)."""
+    """Compute the softmax over the last axis of the logits z: y_k = e^z_k / sum_j e^z_j."""
     y: Array = np.exp(z - z.max(axis=-1, keepdims=True))
     y /= y.sum(axis=-1, keepdims=True)
     return y
@@ -36,14 +36,14 @@ def softmax_grad(y: Array, dy: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.softmax")
 def log_softmax(z: Array) -> Array:
-    """Compute y_k = z_k - log sum_j e^z_j. z, y (..., K)."""
+    """Compute the log-softmax over the last axis of the logits z: y_k = z_k - log sum_j e^z_j."""
     y: Array = z - z.max(axis=-1, keepdims=True)
     y -= np.log(np.exp(y).sum(axis=-1, keepdims=True))
     return y
 
 
 def log_softmax_grad(y: Array, dy: Array) -> Array:
-    """Compute dz = dy - e^y sum_k dy_k. y, dy, dz (..., K)."""
+    """Compute the input gradient of log-softmax from its output y (..., K): dz = dy - e^y sum_k dy_k."""
     dz: Array = dy - np.exp(y) * dy.sum(axis=-1, keepdims=True)
     return dz
 

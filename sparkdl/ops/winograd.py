@@ -259,7 +259,7 @@ class _TileBuffers:
 
 
 def _view_output_block(y: Array, block: Block, m: int) -> Array:
-    """Return the view of y (N, OH, OW, F) that a block of tiles covers."""
+    """Return the view of the convolution output y (N, OH, OW, F) that a block of m x m Winograd tiles covers."""
     images, rows = block
     return y[images, rows.start * m : rows.stop * m]
 

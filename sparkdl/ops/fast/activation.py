@@ -38,111 +38,111 @@ __all__ = [
 
 
 def relu(x: Array, out: Array | None = None) -> Any:
-    """Compiled version of `sparkdl.ops.activation.relu`."""
+    """Compute y = max(x, 0), propagating NaN. `out` may be x itself."""
     y = allocate_aligned(x.shape, x.dtype) if out is None else out
     if not supports_dtypes(x, y) or not y.flags.c_contiguous or y.shape != x.shape:
         return NotImplemented
-    _relu(x.ravel(), y.reshape(-1))
+    _compute_relu(x.ravel(), y.reshape(-1))
     return y
 
 
 def relu_grad(y: Array, dy: Array, *, overwrite: bool = False) -> Any:
-    """Compiled version of `sparkdl.ops.activation.relu_grad`."""
+    """Compute the ReLU gradient from the output y: dx = dy where y > 0, else 0. The derivative at x = 0 is 0."""
     if not supports_dtypes(y, dy) or y.shape != dy.shape:
         return NotImplemented
     dx = reuse_or_allocate(dy, overwrite)
-    _relu_grad(y.ravel(), dy.ravel(), dx.reshape(-1))
+    _compute_relu_grad(y.ravel(), dy.ravel(), dx.reshape(-1))
     return dx
 
 
 def tanh_grad(y: Array, dy: Array) -> Any:
-    """Compiled version of `sparkdl.ops.activation.tanh_grad`."""
+    """Compute the input gradient of tanh from its output y: dx = dy (1 - y^2)."""
     if not supports_dtypes(y, dy):
         return NotImplemented
     dx = allocate_aligned(y.shape, y.dtype)
-    _tanh_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
+    _compute_tanh_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
 
 def sigmoid(x: Array) -> Any:
-    """Compiled version of `sparkdl.ops.activation.sigmoid`."""
+    """Compute the sigmoid y = 1 / (1 + e^-x)."""
     if x.dtype != np.float32:
         return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
-    _sigmoid(x.reshape(-1), y.reshape(-1))
+    _compute_sigmoid(x.reshape(-1), y.reshape(-1))
     return y
 
 
 def sigmoid_grad(y: Array, dy: Array) -> Any:
-    """Compiled version of `sparkdl.ops.activation.sigmoid_grad`."""
+    """Compute the input gradient of the sigmoid from its output y: dx = dy y (1 - y)."""
     if not supports_dtypes(y, dy):
         return NotImplemented
     dx = allocate_aligned(y.shape, y.dtype)
-    _sigmoid_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
+    _compute_sigmoid_grad(y.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
 
 def log1pexp(x: Array) -> Any:
-    """Compiled version of `sparkdl.ops.activation.log1pexp`."""
+    """Compute the softplus y = log(1 + e^x), in the stable form max(x, 0) + log(1 + e^-|x|)."""
     if x.dtype != np.float32:
         return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
-    _log1pexp(x.reshape(-1), y.reshape(-1))
+    _compute_softplus(x.reshape(-1), y.reshape(-1))
     return y
 
 
 def leaky_relu(x: Array, slope: float) -> Any:
-    """Compiled version of `sparkdl.ops.activation.leaky_relu`."""
+    """Compute the leaky ReLU: y = x where x > 0, else slope * x."""
     return leaky_relu_grad(x, x, slope)
 
 
 def leaky_relu_grad(y: Array, dy: Array, slope: float) -> Any:
-    """Compiled version of `sparkdl.ops.activation.leaky_relu_grad`."""
+    """Compute the leaky ReLU gradient from its output y: dx = dy where y > 0, else slope * dy. Needs slope >= 0."""
     if not supports_dtypes(y, dy):
         return NotImplemented
     dx = allocate_aligned(y.shape, y.dtype)
-    _leaky(y.reshape(-1), dy.reshape(-1), y.dtype.type(slope), dx.reshape(-1))
+    _apply_leaky_relu_slope(y.reshape(-1), dy.reshape(-1), y.dtype.type(slope), dx.reshape(-1))
     return dx
 
 
 def elu(x: Array, alpha: float) -> Any:
-    """Compiled version of `sparkdl.ops.activation.elu`."""
+    """Compute the ELU activation: y = x where x > 0, else alpha (e^x - 1)."""
     if x.dtype != np.float32:
         return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
-    _elu(x.reshape(-1), x.dtype.type(alpha), y.reshape(-1))
+    _compute_elu(x.reshape(-1), x.dtype.type(alpha), y.reshape(-1))
     return y
 
 
 def elu_grad(y: Array, dy: Array, alpha: float) -> Any:
-    """Compiled version of `sparkdl.ops.activation.elu_grad`."""
+    """Compute the input gradient of ELU from its output y: dx = dy where y > 0, else dy (y + alpha)."""
     if not supports_dtypes(y, dy):
         return NotImplemented
     dx = allocate_aligned(y.shape, y.dtype)
-    _elu_grad(y.reshape(-1), dy.reshape(-1), y.dtype.type(alpha), dx.reshape(-1))
+    _compute_elu_grad(y.reshape(-1), dy.reshape(-1), y.dtype.type(alpha), dx.reshape(-1))
     return dx
 
 
 def silu(x: Array) -> Any:
-    """Compiled version of `sparkdl.ops.activation.silu`."""
+    """Return the SiLU activation y = x s and the sigmoid s = 1 / (1 + e^-x), which the gradient reuses."""
     if x.dtype != np.float32:
         return NotImplemented
     y, s = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
-    _silu(x.reshape(-1), y.reshape(-1), s.reshape(-1))
+    _compute_silu(x.reshape(-1), y.reshape(-1), s.reshape(-1))
     return y, s
 
 
 def silu_grad(x: Array, s: Array, dy: Array) -> Any:
-    """Compiled version of `sparkdl.ops.activation.silu_grad`."""
+    """Compute the input gradient of SiLU, dx = dy s (1 + x (1 - s)), where s = sigmoid(x)."""
     if any(a.dtype != np.float32 for a in (x, s, dy)):
         return NotImplemented
     dx = allocate_aligned(x.shape, x.dtype)
-    _silu_grad(x.reshape(-1), s.reshape(-1), dy.reshape(-1), dx.reshape(-1))
+    _compute_silu_grad(x.reshape(-1), s.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
 
 @kernel
-def _relu(x: Real1, y: Real1) -> None:
+def _compute_relu(x: Real1, y: Real1) -> None:
     zero = fill_vector(x, 0)
     for i in range(0, x.size, count_lanes(x)):  # LLVM would fall back to a scalar loop when y is x
         v = load_vector(get_pointer(x) + i, x.size - i)
@@ -150,7 +150,7 @@ def _relu(x: Real1, y: Real1) -> None:
 
 
 @kernel
-def _relu_grad(y: Real1, dy: Real1, dx: Real1) -> None:
+def _compute_relu_grad(y: Real1, dy: Real1, dx: Real1) -> None:
     zero = fill_vector(y, 0)
     for i in range(0, y.size, count_lanes(y)):
         output, grad = load_vector(get_pointer(y) + i, y.size - i), load_vector(get_pointer(dy) + i, y.size - i)
@@ -158,28 +158,28 @@ def _relu_grad(y: Real1, dy: Real1, dx: Real1) -> None:
 
 
 @float32_kernel
-def _sigmoid(x: Real1, y: Real1) -> None:
+def _compute_sigmoid(x: Real1, y: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         y[i] = elementary.sigmoid(x[i])
 
 
 @kernel
-def _tanh_grad(y: Real1, dy: Real1, dx: Real1) -> None:
+def _compute_tanh_grad(y: Real1, dy: Real1, dx: Real1) -> None:
     one = y.dtype.type(1)
     for i in range(y.size):
         dx[i] = dy[i] * (one - y[i] * y[i])
 
 
 @kernel
-def _sigmoid_grad(y: Real1, dy: Real1, dx: Real1) -> None:
+def _compute_sigmoid_grad(y: Real1, dy: Real1, dx: Real1) -> None:
     one = y.dtype.type(1)
     for i in range(y.size):
         dx[i] = dy[i] * y[i] * (one - y[i])
 
 
 @float32_kernel
-def _log1pexp(x: Real1, y: Real1) -> None:
+def _compute_softplus(x: Real1, y: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         v = x[i]
@@ -187,7 +187,7 @@ def _log1pexp(x: Real1, y: Real1) -> None:
 
 
 @kernel
-def _leaky(gate: Real1, x: Real1, slope: Real, y: Real1) -> None:
+def _apply_leaky_relu_slope(gate: Real1, x: Real1, slope: Real, y: Real1) -> None:
     zero = x.dtype.type(0)
     for i in range(x.size):
         v = x[i]
@@ -195,7 +195,7 @@ def _leaky(gate: Real1, x: Real1, slope: Real, y: Real1) -> None:
 
 
 @float32_kernel
-def _elu(x: Real1, alpha: Real, y: Real1) -> None:
+def _compute_elu(x: Real1, alpha: Real, y: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         v = x[i]
@@ -203,7 +203,7 @@ def _elu(x: Real1, alpha: Real, y: Real1) -> None:
 
 
 @kernel
-def _elu_grad(y: Real1, dy: Real1, alpha: Real, dx: Real1) -> None:
+def _compute_elu_grad(y: Real1, dy: Real1, alpha: Real, dx: Real1) -> None:
     zero = y.dtype.type(0)
     for i in range(y.size):
         d, v = dy[i], y[i]
@@ -211,7 +211,7 @@ def _elu_grad(y: Real1, dy: Real1, alpha: Real, dx: Real1) -> None:
 
 
 @float32_kernel
-def _silu(x: Real1, y: Real1, s: Real1) -> None:
+def _compute_silu(x: Real1, y: Real1, s: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         gate = elementary.sigmoid(x[i])
@@ -220,7 +220,7 @@ def _silu(x: Real1, y: Real1, s: Real1) -> None:
 
 
 @float32_kernel
-def _silu_grad(x: Real1, s: Real1, dy: Real1, dx: Real1) -> None:
+def _compute_silu_grad(x: Real1, s: Real1, dy: Real1, dx: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         dx[i] = dy[i] * s[i] * (ONE + x[i] * (ONE - s[i]))

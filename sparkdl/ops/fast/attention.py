@@ -30,7 +30,7 @@ __all__ = ["attention", "attention_grad"]
 
 
 def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, out: Array) -> Any:
-    """Compiled version of `sparkdl.ops.attention.attention`."""
+    """Compute scaled dot-product attention for h heads, writing the result to `out` (N, h, T, d)."""
     if not _are_heads_supported((q, out), (k, v)):
         return NotImplemented
     n, _, keys, d = k.shape
@@ -43,7 +43,7 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
 
 
 def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array, dk: Array, dv: Array) -> Any:
-    """Compiled version of `sparkdl.ops.attention.attention_grad`."""
+    """Backpropagate through attention, writing the query, key and value gradients to dq, dk and dv."""
     keys, d = k.shape[2:]
     if not _are_heads_supported((q, dy, dq), (k, v, dk, dv)) or P.shape != (*q.shape[:3], keys):
         return NotImplemented
@@ -63,7 +63,7 @@ def _are_heads_supported(per_query: tuple[Array, ...], per_key: tuple[Array, ...
 
 
 @inline
-def _locate_head(x: Any, sample: int, head: int) -> tuple[Any, int]:
+def _get_head_pointer_and_stride(x: Any, sample: int, head: int) -> tuple[Any, int]:
     """Return the pointer and row stride of the float32 matrix x[sample, head]."""
     return get_pointer(x) + (sample * x.strides[0] + head * x.strides[1]) // 4, x.strides[2] // 4
 
@@ -78,8 +78,12 @@ def _compute_attention(
     no_bias, work = (get_pointer(zeros), 0), get_pointer(workspace)
     for s in range(n):
         for h in range(heads):
-            (pq, sq), (pk, sk), (pv, sv) = _locate_head(q, s, h), _locate_head(k, s, h), _locate_head(v, s, h)
-            scores = _locate_head(P, s, h)[0]
+            (pq, sq), (pk, sk), (pv, sv) = (
+                _get_head_pointer_and_stride(q, s, h),
+                _get_head_pointer_and_stride(k, s, h),
+                _get_head_pointer_and_stride(v, s, h),
+            )
+            scores = _get_head_pointer_and_stride(P, s, h)[0]
             multiply_matrices((pq, sq, 1), (pk, 1, sk), (scores, keys), no_bias, queries, d, keys, d, d, work)
             for t in range(queries):
                 limit = min(t + 1, keys) if causal else keys
@@ -89,7 +93,16 @@ def _compute_attention(
             for t in range(queries):
                 _divide_by_row_sum(scores + t * keys, keys)
             multiply_matrices(
-                (scores, keys, 1), (pv, sv, 1), _locate_head(out, s, h), no_bias, queries, keys, d, 0, d, work
+                (scores, keys, 1),
+                (pv, sv, 1),
+                _get_head_pointer_and_stride(out, s, h),
+                no_bias,
+                queries,
+                keys,
+                d,
+                0,
+                d,
+                work,
             )
 
 
@@ -135,14 +148,42 @@ def _compute_attention_grad(
     no_bias, work, ds = (get_pointer(zeros), 0), get_pointer(workspace), get_pointer(dS)
     for s in range(n):
         for h in range(heads):
-            (pq, sq), (pk, sk), (pv, sv) = _locate_head(q, s, h), _locate_head(k, s, h), _locate_head(v, s, h)
-            (py, sy), p = _locate_head(dy, s, h), _locate_head(P, s, h)[0]
+            (pq, sq), (pk, sk), (pv, sv) = (
+                _get_head_pointer_and_stride(q, s, h),
+                _get_head_pointer_and_stride(k, s, h),
+                _get_head_pointer_and_stride(v, s, h),
+            )
+            (py, sy), p = _get_head_pointer_and_stride(dy, s, h), _get_head_pointer_and_stride(P, s, h)[0]
             multiply_matrices((py, sy, 1), (pv, 1, sv), (ds, keys), no_bias, queries, d, keys, d, d, work)
             for t in range(queries):
                 _backpropagate_softmax_row(ds + t * keys, p + t * keys, keys, scale)
-            multiply_matrices((p, 1, keys), (py, sy, 1), _locate_head(dv, s, h), no_bias, keys, queries, d, 0, d, work)
-            multiply_matrices((ds, keys, 1), (pk, sk, 1), _locate_head(dq, s, h), no_bias, queries, keys, d, 0, d, work)
-            multiply_matrices((ds, 1, keys), (pq, sq, 1), _locate_head(dk, s, h), no_bias, keys, queries, d, 0, d, work)
+            multiply_matrices(
+                (p, 1, keys), (py, sy, 1), _get_head_pointer_and_stride(dv, s, h), no_bias, keys, queries, d, 0, d, work
+            )
+            multiply_matrices(
+                (ds, keys, 1),
+                (pk, sk, 1),
+                _get_head_pointer_and_stride(dq, s, h),
+                no_bias,
+                queries,
+                keys,
+                d,
+                0,
+                d,
+                work,
+            )
+            multiply_matrices(
+                (ds, 1, keys),
+                (pq, sq, 1),
+                _get_head_pointer_and_stride(dk, s, h),
+                no_bias,
+                keys,
+                queries,
+                d,
+                0,
+                d,
+                work,
+            )
 
 
 @inline

@@ -22,7 +22,7 @@ SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one fi
 
 
 def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
-    """Compiled version of `sparkdl.ops.conv.gather_rows`."""
+    """Unfold an image region (n, h, w, C) into one matrix row per sliding window (im2row)."""
     if groups > 1 or win.kernel == (1, 1) or not supports_dtypes(seen, buffer):
         return NotImplemented
     (kh, kw), (sh, sw), (dh, dw), (eh, ew) = win.kernel, win.stride, win.dilation, win.extent
@@ -32,35 +32,35 @@ def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
     seen = np.ascontiguousarray(seen)
     if kw * c < SHORT_RUN:
         columns = buffer[: n * oh * ow * kh * kw * c].reshape(kh, kw, c, n, oh, ow)
-        _gather_columns(seen, columns, sh, sw, dh, dw)
+        _unfold_windows_to_columns(seen, columns, sh, sw, dh, dw)
         return columns.reshape(1, kh * kw * c, n * oh * ow).transpose(0, 2, 1)
     rows = buffer[: n * oh * ow * kh * kw * c].reshape(n * oh * ow, kh * kw * c)
-    run, taps = _contiguous_runs(win, c)
-    _gather(seen.reshape(n, height, width * c), oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, rows)
+    run, taps = _measure_contiguous_ranges(win, c)
+    _unfold_windows_to_rows(seen.reshape(n, height, width * c), oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, rows)
     return rows[None]
 
 
 def scatter_rows(rows: Array, shape: Shape, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.conv.scatter_rows`."""
+    """Sum flattened convolution windows, one per row, back into images of `shape` (n, H, W, C), as in col2im."""
     if not supports_dtypes(rows):
         return NotImplemented
     n, height, width, c = shape
     (kh, _), (sh, sw), (dh, dw), ((top, bottom), (left, right)) = win.kernel, win.stride, win.dilation, win.pads
     oh, ow = win.out_size((height, width))
     padded = np.zeros((n, height + top + bottom, (width + left + right) * c), rows.dtype)
-    run, taps = _contiguous_runs(win, c)
-    _scatter(np.ascontiguousarray(rows), oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, padded)
+    run, taps = _measure_contiguous_ranges(win, c)
+    _add_window_rows_to_images(np.ascontiguousarray(rows), oh, ow, kh, taps, run, sh, sw * c, dh, dw * c, padded)
     return padded.reshape(n, height + top + bottom, width + left + right, c)[:, top : top + height, left : left + width]
 
 
-def _contiguous_runs(win: Window, c: int) -> tuple[int, int]:
+def _measure_contiguous_ranges(win: Window, c: int) -> tuple[int, int]:
     """Return the length and count of the contiguous memory ranges that one row of a convolution window reads."""
     kw, dw = win.kernel[1], win.dilation[1]
     return (kw * c, 1) if dw == 1 else (c, kw)
 
 
 @kernel
-def _gather(
+def _unfold_windows_to_rows(
     lines: Real3, oh: int, ow: int, kh: int, taps: int, run: int, sh: int, step: int, dh: int, dc: int, rows: Real2
 ) -> None:
     r = 0
@@ -80,7 +80,7 @@ def _gather(
 
 
 @kernel
-def _gather_columns(seen: Real4, columns: Real6, sh: int, sw: int, dh: int, dw: int) -> None:
+def _unfold_windows_to_columns(seen: Real4, columns: Real6, sh: int, sw: int, dh: int, dw: int) -> None:
     kh, kw, c, _, oh, ow = columns.shape
     n, height, width = seen.shape[:3]
     planes = np.empty((c, height, width), seen.dtype)
@@ -104,7 +104,7 @@ def _gather_columns(seen: Real4, columns: Real6, sh: int, sw: int, dh: int, dw: 
 
 
 @kernel
-def _scatter(
+def _add_window_rows_to_images(
     rows: Real2, oh: int, ow: int, kh: int, taps: int, run: int, sh: int, step: int, dh: int, dc: int, lines: Real3
 ) -> None:
     n, height, line = lines.shape

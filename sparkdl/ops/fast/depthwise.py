@@ -28,17 +28,17 @@ _sum_masked_vector = build_tile_intrinsic(1, 1, lanewise=True)
 
 
 def depthwise(x: Array, filters: Array, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.depthwise.depthwise`."""
+    """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), in the filters' dtype."""
     return _multiply_and_sum(x, filters[None], (x.shape[1], x.shape[2]), win, (INPUT, FILTER, OUTPUT))
 
 
 def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.depthwise.depthwise_grad_weights`."""
+    """Compute the gradient of the depthwise filters, shape (kh, kw, C)."""
     return _multiply_and_sum(x, dy, (x.shape[1], x.shape[2]), win, (INPUT, OUTPUT, FILTER))
 
 
 def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.depthwise.depthwise_grad_data`."""
+    """Compute the input gradient of a depthwise convolution, shape (N, *size, C)."""
     return _multiply_and_sum(dy, filters[None], (size[0], size[1]), win, (OUTPUT, FILTER, INPUT))
 
 

@@ -30,7 +30,7 @@ __all__ = ["correlate", "direct_grad_weights"]
 
 
 def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first: Pair, step: Pair, size: Pair) -> Any:
-    """Compiled version of `sparkdl.ops.direct.correlate`."""
+    """Cross-correlate x (N, H, W, C) with W (kh, kw, C, F) into a strided region of y, and return y."""
     if win.dilation[1] != 1 or not supports_dtypes(x, W, y) or not y.flags.c_contiguous:
         return NotImplemented
     (kh, kw, c, f), (sh, sw), ((top, _), (left, _)) = W.shape, win.stride, win.pads
@@ -49,7 +49,7 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
 
 
 def direct_grad_weights(x: Array, dy: Array, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.direct.direct_grad_weights`."""
+    """Compute a convolution's filter gradient from its input x and output gradient dy, without unfolding x."""
     if win.dilation[1] != 1 or not supports_dtypes(x, dy):
         return NotImplemented
     (kh, kw), (sh, sw), ((top, _), (left, _)) = win.kernel, win.stride, win.pads

@@ -12,16 +12,16 @@ __all__ = ["drop"]
 
 
 def drop(x: Array, kept: Array, rate: float) -> Any:
-    """Compiled version of `sparkdl.ops.dropout.drop`."""
+    """Apply dropout: zero x where the mask `kept` is False, and scale the rest by 1 / (1 - rate)."""
     if not supports_dtypes(x):
         return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
     scale = x.dtype.type(1 / (1 - rate) if rate < 1 else 1)
-    _drop(x.reshape(-1), kept.reshape(-1), scale, y.reshape(-1))
+    _apply_dropout_mask(x.reshape(-1), kept.reshape(-1), scale, y.reshape(-1))
     return y
 
 
 @kernel
-def _drop(x: Real1, kept: Bool1, scale: Real, y: Real1) -> None:
+def _apply_dropout_mask(x: Real1, kept: Bool1, scale: Real, y: Real1) -> None:
     for i in range(x.size):
         y[i] = x[i] * scale * kept[i]

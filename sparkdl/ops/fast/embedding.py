@@ -13,15 +13,15 @@ __all__ = ["embed_grad"]
 
 
 def embed_grad(dtable: Array, at: Array, drows: Array) -> Any:
-    """Compiled version of `sparkdl.ops.embedding.embed_grad`."""
+    """Add the gradients `drows` of looked-up embeddings to the rows `at` of the table's gradient, in place."""
     if not supports_dtypes(dtable, drows) or not dtable.flags.c_contiguous:
         return NotImplemented
-    _scatter_add(dtable, np.ascontiguousarray(at), np.ascontiguousarray(drows))
+    _accumulate_embedding_grad(dtable, np.ascontiguousarray(at), np.ascontiguousarray(drows))
     return None
 
 
 @kernel
-def _scatter_add(dtable: Real2, at: Index1, drows: Real2) -> None:
+def _accumulate_embedding_grad(dtable: Real2, at: Index1, drows: Real2) -> None:
     for m in range(len(at)):
         target, row = dtable[at[m]], drows[m]
         for k in range(len(row)):

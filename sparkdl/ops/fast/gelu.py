@@ -25,43 +25,45 @@ SHIFT = np.float32((1 + MIN_T) / (1 - MIN_T))
 
 
 def gelu(x: Array) -> Any:
-    """Compiled version of `sparkdl.ops.gelu.gelu`."""
+    """Compiled GELU: return y = x cdf(x) and the standard normal cdf(x), which the gradient reuses."""
     if x.dtype != np.float32:
         return NotImplemented
     y, cdf = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
-    _gelu(x.reshape(-1), np.array(fit_erfc_coefficients(FLOAT32_DEGREE), np.float32), y.reshape(-1), cdf.reshape(-1))
+    _compute_gelu(
+        x.reshape(-1), np.array(fit_erfc_coefficients(FLOAT32_DEGREE), np.float32), y.reshape(-1), cdf.reshape(-1)
+    )
     return y, cdf
 
 
 def gelu_grad(x: Array, cdf: Array, dy: Array) -> Any:
-    """Compiled version of `sparkdl.ops.gelu.gelu_grad`."""
+    """Compute the GELU gradient dx = dy (cdf(x) + x pdf(x)), pdf(x) = e^(-x^2 / 2) / sqrt(2 pi)."""
     if any(a.dtype != np.float32 for a in (x, cdf, dy)):
         return NotImplemented
     dx = allocate_aligned(x.shape, x.dtype)
-    _gelu_grad(x.reshape(-1), cdf.reshape(-1), dy.reshape(-1), dx.reshape(-1))
+    _compute_gelu_grad(x.reshape(-1), cdf.reshape(-1), dy.reshape(-1), dx.reshape(-1))
     return dx
 
 
 def gelu_tanh(x: Array) -> Any:
-    """Compiled version of `sparkdl.ops.gelu.gelu_tanh`."""
+    """Return the tanh approximation of GELU and its tanh term, which the gradient reuses."""
     if x.dtype != np.float32:
         return NotImplemented
     y, t = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
-    _gelu_tanh(x.reshape(-1), y.reshape(-1), t.reshape(-1))
+    _compute_gelu_tanh(x.reshape(-1), y.reshape(-1), t.reshape(-1))
     return y, t
 
 
 def gelu_tanh_grad(x: Array, t: Array, dy: Array) -> Any:
-    """Compiled version of `sparkdl.ops.gelu.gelu_tanh_grad`."""
+    """Compute the input gradient of tanh-approximated GELU, given the tanh term `t` of the forward pass."""
     if not supports_dtypes(x, t, dy):
         return NotImplemented
     dx, slope, cubic = allocate_aligned(x.shape, x.dtype), x.dtype.type(SLOPE), x.dtype.type(3 * CUBIC * SLOPE)
-    _gelu_tanh_grad(x.reshape(-1), t.reshape(-1), dy.reshape(-1), slope, cubic, dx.reshape(-1))
+    _compute_gelu_tanh_grad(x.reshape(-1), t.reshape(-1), dy.reshape(-1), slope, cubic, dx.reshape(-1))
     return dx
 
 
 @float32_kernel
-def _gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
+def _compute_gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
     prefer_widest_vectors(x)
     p0, p1, p2, p3, p4, p5, p6, p7, p8, p9 = p[0], p[1], p[2], p[3], p[4], p[5], p[6], p[7], p[8], p[9]
     for i in range(x.size):
@@ -78,14 +80,14 @@ def _gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
 
 
 @float32_kernel
-def _gelu_grad(x: Real1, cdf: Real1, dy: Real1, dx: Real1) -> None:
+def _compute_gelu_grad(x: Real1, cdf: Real1, dy: Real1, dx: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         dx[i] = dy[i] * (cdf[i] + x[i] * exp(-HALF * x[i] * x[i]) * DENSITY)
 
 
 @float32_kernel
-def _gelu_tanh(x: Real1, y: Real1, t: Real1) -> None:
+def _compute_gelu_tanh(x: Real1, y: Real1, t: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         v = x[i]
@@ -95,7 +97,7 @@ def _gelu_tanh(x: Real1, y: Real1, t: Real1) -> None:
 
 
 @kernel
-def _gelu_tanh_grad(x: Real1, t: Real1, dy: Real1, slope: Real, cubic: Real, dx: Real1) -> None:
+def _compute_gelu_tanh_grad(x: Real1, t: Real1, dy: Real1, slope: Real, cubic: Real, dx: Real1) -> None:
     one, half = x.dtype.type(1), x.dtype.type(0.5)
     for i in range(x.size):
         v, tanh_v = x[i], t[i]

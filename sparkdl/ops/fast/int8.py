@@ -21,7 +21,7 @@ ROWS = 120  # input rows per block, sized for the L2 cache
 
 
 def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Any:
-    """Compiled version of `sparkdl.ops.int8.matmul_int8`."""
+    """Compute x @ W + bias (R, M) for x (R, K) and int8 weights W (K, M), quantizing x row by row."""
     if not (
         get_int8_register_bytes() and supports_dtypes(x, W.scale) and len(W) < MAX_TERMS and is_blas_single_threaded()
     ):
@@ -36,7 +36,7 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Any:
         get_scratch_buffer("int8", (ROWS, strips.shape[1] // COLUMNS), np.uint8),
         np.zeros((3, ROWS), x.dtype),
     )
-    _matmul(np.ascontiguousarray(x), x.dtype.type(STEPS), strips, column_params, y, q, row_params)
+    _quantize_and_multiply(np.ascontiguousarray(x), x.dtype.type(STEPS), strips, column_params, y, q, row_params)
     return y if y.shape[1] == columns else y[:, :columns].copy()
 
 
@@ -45,7 +45,7 @@ _row_tile, _full_tile = build_int8_tile_intrinsic(1), build_int8_tile_intrinsic(
 
 
 @inline
-def _value_range(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -> None:
+def _find_row_min_max(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -> None:
     """Write max(0, row) and min(0, row) to `out`, given integer views of a row of floats. Propagates NaN.
 
     Positive floats are ordered like their signed bits. The most negative float has the largest unsigned bits.
@@ -59,7 +59,9 @@ def _value_range(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -> Non
 
 
 @exact_kernel  # a rounding difference could change a quantized input by a whole step
-def _matmul(x: Real2, steps: Real, w: Byte2, column_params: Real2, y: Real2, q: Byte2, row_params: Real2) -> None:
+def _quantize_and_multiply(
+    x: Real2, steps: Real, w: Byte2, column_params: Real2, y: Real2, q: Byte2, row_params: Real2
+) -> None:
     rows, columns = y.shape
     size, strip = q.shape[1], w.shape[1]
     flat_q, flat_w, flat_y, flat_params = q.reshape(-1), w.reshape(-1), y.reshape(-1), column_params.reshape(-1)
@@ -69,9 +71,9 @@ def _matmul(x: Real2, steps: Real, w: Byte2, column_params: Real2, y: Real2, q: 
         for t in range(count):
             row = x[start + t]
             if row.itemsize == 4:
-                _value_range(row.view(np.int32), row.view(np.uint32), ends.view(np.int32), ends.view(np.uint32))
+                _find_row_min_max(row.view(np.int32), row.view(np.uint32), ends.view(np.int32), ends.view(np.uint32))
             else:
-                _value_range(row.view(np.int64), row.view(np.uint64), ends.view(np.int64), ends.view(np.uint64))
+                _find_row_min_max(row.view(np.int64), row.view(np.uint64), ends.view(np.int64), ends.view(np.uint64))
             span = ends[0] - ends[1]
             rate = steps / span if 0 < span < np.inf else x.dtype.type(0)
             offset, into = np.rint(-ends[1] * rate), q[t]

@@ -18,46 +18,50 @@ ROWS = 32  # rows summed in the dtype of x before the partial sum is added to a 
 
 
 def layer_norm(x: Array, gamma: Array, beta: Array, eps: float) -> Any:
-    """Compiled version of `sparkdl.ops.layer_norm.layer_norm`."""
+    """Apply layer normalization to the rows of x. Return the output and each row's mean and 1 / std."""
     if not supports_dtypes(x, gamma, beta):
         return NotImplemented
     y, mean, inv = allocate_aligned(x.shape, x.dtype), np.empty((len(x), 1), x.dtype), np.empty((len(x), 1), x.dtype)
-    _forward(np.ascontiguousarray(x), gamma, beta, x.dtype.type(eps), y, mean, inv)
+    _compute_layer_norm(np.ascontiguousarray(x), gamma, beta, x.dtype.type(eps), y, mean, inv)
     return y, mean, inv
 
 
 def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) -> Any:
-    """Compiled version of `sparkdl.ops.layer_norm.layer_norm_grad`."""
+    """Return the gradients of layer normalization for the input, the scale gamma and the shift beta."""
     if not supports_dtypes(x, dy, gamma, mean, inv):
         return NotImplemented
     dx, sums = allocate_aligned(x.shape, x.dtype), np.zeros((2, x.shape[1]))
-    _backward(np.ascontiguousarray(x), np.ascontiguousarray(dy), gamma, mean, inv, dx, sums)
+    _compute_layer_norm_grad(np.ascontiguousarray(x), np.ascontiguousarray(dy), gamma, mean, inv, dx, sums)
     return dx, sums[0].astype(x.dtype), sums[1].astype(x.dtype)
 
 
 def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> Any:
-    """Compiled version of `sparkdl.ops.layer_norm.group_norm`."""
+    """Apply group normalization to x (samples, pixels, channels). Return the output, the mean and 1 / std."""
     if not supports_dtypes(x, gamma, beta):
         return NotImplemented
     n, _, c = x.shape
-    wide = _widen_rows(x)
+    wide = _merge_pixels_for_simd(x)
     y, mean, inv = allocate_aligned(wide.shape, x.dtype), np.empty((n, c), x.dtype), np.empty((n, c), x.dtype)
-    _group_forward(wide, groups, tile_channels(gamma, wide), tile_channels(beta, wide), x.dtype.type(eps), y, mean, inv)
+    _compute_group_norm(
+        wide, groups, tile_channels(gamma, wide), tile_channels(beta, wide), x.dtype.type(eps), y, mean, inv
+    )
     return y.reshape(x.shape), mean[:, None], inv[:, None]
 
 
 def group_norm_grad(x: Array, dy: Array, groups: int, gamma: Array, mean: Array, inv: Array) -> Any:
-    """Compiled version of `sparkdl.ops.layer_norm.group_norm_grad`."""
+    """Return the gradients of group normalization for the input, the scale gamma and the shift beta."""
     if not supports_dtypes(x, dy, gamma, mean, inv):
         return NotImplemented
-    c, wide = x.shape[2], _widen_rows(x)
+    c, wide = x.shape[2], _merge_pixels_for_simd(x)
     dx, sums = allocate_aligned(wide.shape, x.dtype), np.zeros((2, wide.shape[2]))
-    _group_backward(wide, _widen_rows(dy), groups, tile_channels(gamma, wide), mean[:, 0], inv[:, 0], dx, sums)
+    _compute_group_norm_grad(
+        wide, _merge_pixels_for_simd(dy), groups, tile_channels(gamma, wide), mean[:, 0], inv[:, 0], dx, sums
+    )
     dgamma, dbeta = sum_per_channel(sums, c).astype(x.dtype)
     return dx.reshape(x.shape), dgamma, dbeta
 
 
-def _widen_rows(x: Array) -> Array:
+def _merge_pixels_for_simd(x: Array) -> Array:
     """Reshape (N, P, C) to (N, P / r, r C), so that rows are long enough to vectorize."""
     n, pixels, c = x.shape
     r = math.gcd(pixels, 1 << max(0, (ROW_ELEMENTS // c).bit_length() - 1))
@@ -65,7 +69,7 @@ def _widen_rows(x: Array) -> Array:
 
 
 @kernel
-def _forward(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2, mean: Real2, inv: Real2) -> None:
+def _compute_layer_norm(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2, mean: Real2, inv: Real2) -> None:
     rows, width = x.shape
     zero, inv_count = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
     for r in range(rows):
@@ -84,7 +88,9 @@ def _forward(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2, mean: Rea
 
 
 @kernel
-def _backward(x: Real2, dy: Real2, gamma: Real1, mean: Real2, inv: Real2, dx: Real2, sums: Double2) -> None:
+def _compute_layer_norm_grad(
+    x: Real2, dy: Real2, gamma: Real1, mean: Real2, inv: Real2, dx: Real2, sums: Double2
+) -> None:
     rows, width = x.shape
     zero, inv_count = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
     dgamma, dbeta, h = np.empty(width, x.dtype), np.empty(width, x.dtype), np.empty(width, x.dtype)
@@ -111,7 +117,7 @@ def _backward(x: Real2, dy: Real2, gamma: Real1, mean: Real2, inv: Real2, dx: Re
 
 
 @inline
-def _to_group_means(s: Any, channels: int, groups: int, inv_count: Any) -> None:
+def _convert_sums_to_group_means(s: Any, channels: int, groups: int, inv_count: Any) -> None:
     """Replace each per-channel sum in `s` by `inv_count` times the total of its channel group, in place."""
     size = channels // groups
     for group in range(groups):
@@ -125,7 +131,7 @@ def _to_group_means(s: Any, channels: int, groups: int, inv_count: Any) -> None:
 
 
 @kernel
-def _group_forward(
+def _compute_group_norm(
     x: Real3, groups: int, gamma: Real1, beta: Real1, eps: Real, y: Real3, mean: Real2, inv: Real2
 ) -> None:
     n, rows, width = x.shape
@@ -139,13 +145,13 @@ def _group_forward(
             row = x[image, r]
             for k in range(width):
                 m[k] += row[k]
-        _to_group_means(m, channels, groups, inv_count)
+        _convert_sums_to_group_means(m, channels, groups, inv_count)
         for r in range(rows):
             row = x[image, r]
             for k in range(width):
                 d = row[k] - m[k]
                 q[k] += d * d
-        _to_group_means(q, channels, groups, inv_count)
+        _convert_sums_to_group_means(q, channels, groups, inv_count)
         for k in range(width):
             q[k] = one / np.sqrt(q[k] + eps)
         for c in range(channels):
@@ -157,7 +163,7 @@ def _group_forward(
 
 
 @kernel
-def _group_backward(
+def _compute_group_norm_grad(
     x: Real3, dy: Real3, groups: int, gamma: Real1, mean: Real2, inv: Real2, dx: Real3, sums: Double2
 ) -> None:
     n, rows, width = x.shape
@@ -179,8 +185,8 @@ def _group_backward(
             sums[1, k] += s[k]
             q[k] *= gamma[k]
             s[k] *= gamma[k]
-        _to_group_means(s, channels, groups, inv_count)
-        _to_group_means(q, channels, groups, inv_count)
+        _convert_sums_to_group_means(s, channels, groups, inv_count)
+        _convert_sums_to_group_means(q, channels, groups, inv_count)
         for k in range(width):  # dx = d (gamma inv) - (x - mean) (inv^2 <d h>) - inv <d>
             q[k] *= a[k] * a[k]
             s[k] *= a[k]

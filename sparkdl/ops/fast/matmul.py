@@ -78,7 +78,7 @@ def get_matmul_workspace(dtype: np.dtype[Any]) -> Array:
 
 
 def _should_use_kernel(a: Array, b: Array) -> bool:
-    """Return whether to use the kernel instead of the BLAS.
+    """Return whether to compute a @ b with the compiled kernel instead of the BLAS.
 
     The BLAS is faster for small products and with several threads, but it is not batch-invariant.
     """

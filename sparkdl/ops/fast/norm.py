@@ -33,7 +33,7 @@ AHEAD = 1024  # elements between the current position and the prefetched one
 
 
 def channel_sum(x: Array) -> Any:
-    """Compiled version of `sparkdl.ops.norm.channel_sum`."""
+    """Sum x (N, ..., C) over all but the channel axis, in the dtype of x."""
     if not supports_dtypes(x):
         return NotImplemented
     total = np.zeros(x.shape[-1])
@@ -42,7 +42,7 @@ def channel_sum(x: Array) -> Any:
 
 
 def moment_sums(x: Array) -> Any:
-    """Compiled version of `sparkdl.ops.norm.moment_sums`."""
+    """Return the per-channel sums of x and x^2, shape (2, C), for x (N, ..., C)."""
     if not supports_dtypes(x):
         return NotImplemented
     sums = np.zeros((2, x.shape[-1]))
@@ -51,7 +51,7 @@ def moment_sums(x: Array) -> Any:
 
 
 def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False) -> Any:
-    """Compiled version of `sparkdl.ops.norm.batch_norm`."""
+    """Compute y = (x - mean) scale + shift with per-channel vectors (C,), optionally followed by ReLU."""
     if not supports_dtypes(x):
         return NotImplemented
     y = allocate_aligned(x.shape, x.dtype)
@@ -62,7 +62,7 @@ def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = F
 
 
 def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = None) -> Any:
-    """Compiled version of `sparkdl.ops.norm.batch_norm_grad_sums`."""
+    """Return the per-channel sums of dy and dy (x - mean), shape (2, C), for BatchNorm's backward pass."""
     if not supports_dtypes(x, dy) or x.shape != dy.shape:
         return NotImplemented
     sums, vectors = np.zeros((2, x.shape[-1])), _stack_channel_vectors(x, mean, *(relu or (0, 0)))
@@ -82,7 +82,7 @@ def batch_norm_grad(
     *,
     overwrite: bool = False,
 ) -> Any:
-    """Compiled version of `sparkdl.ops.norm.batch_norm_grad`."""
+    """Compute the input gradient of batch normalization, given the per-channel sums of dy and dy (x - mean)."""
     if not supports_dtypes(x, dy) or x.shape != dy.shape:
         return NotImplemented
     dx, means = reuse_or_allocate(dy, overwrite), sums * (scale / -max(1, n))

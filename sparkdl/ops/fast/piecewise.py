@@ -13,27 +13,27 @@ __all__ = ["piecewise", "piecewise_grad"]
 
 
 def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Any:  # noqa: E741  # as in the formula
-    """Compiled version of `sparkdl.ops.piecewise.piecewise`."""
+    """Compute the piecewise-linear embeddings (N, J, D) of J numeric features."""
     if not supports_dtypes(z, w, v, l):
         return NotImplemented
-    b, f, z, w, v, l = map(np.ascontiguousarray, (*_split_position(position, w.dtype), z, w, v, l))  # noqa: E741
+    b, f, z, w, v, l = map(np.ascontiguousarray, (*_split_bin_and_fraction(position, w.dtype), z, w, v, l))  # noqa: E741
     y = np.empty((*position.shape, w.shape[2]), w.dtype)
-    _forward(b, f, z, w, v, l, np.empty_like(w), y)
+    _compute_embeddings(b, f, z, w, v, l, np.empty_like(w), y)
     return y
 
 
 def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> Any:
-    """Compiled version of `sparkdl.ops.piecewise.piecewise_grad`."""
+    """Compute the parameter gradients of a piecewise-linear embedding from the output gradient dy (N, J, D)."""
     if not supports_dtypes(z, dy):
         return NotImplemented
     features, dim = dy.shape[1:]
     dw, dv, dl = (np.zeros(shape, dy.dtype) for shape in ((features, bins + 1, dim), (features, dim), (features, dim)))
-    b, f, z, dy = map(np.ascontiguousarray, (*_split_position(position, dy.dtype), z, dy))
-    _backward(b, f, z, dy, np.zeros_like(dw), dw, dv, dl)
+    b, f, z, dy = map(np.ascontiguousarray, (*_split_bin_and_fraction(position, dy.dtype), z, dy))
+    _compute_parameter_grads(b, f, z, dy, np.zeros_like(dw), dw, dv, dl)
     return dw, dv, dl
 
 
-def _split_position(position: Array, dtype: Any) -> tuple[Array, Array]:
+def _split_bin_and_fraction(position: Array, dtype: Any) -> tuple[Array, Array]:
     """Split fractional bin numbers, such as 2.25, into the bin index and the fraction within that bin.
 
     A missing value gets the index -1.
@@ -43,7 +43,7 @@ def _split_position(position: Array, dtype: Any) -> tuple[Array, Array]:
 
 
 @kernel
-def _forward(b: Index2, f: Real2, z: Real2, w: Real3, v: Real2, l: Real2, prefix: Real3, y: Real3) -> None:  # noqa: E741
+def _compute_embeddings(b: Index2, f: Real2, z: Real2, w: Real3, v: Real2, l: Real2, prefix: Real3, y: Real3) -> None:  # noqa: E741
     features, rows, dim = w.shape
     for j in range(features):  # prefix[j, b] = v + sum_{m<b} w_m
         for k in range(dim):
@@ -67,7 +67,9 @@ def _forward(b: Index2, f: Real2, z: Real2, w: Real3, v: Real2, l: Real2, prefix
 
 
 @kernel
-def _backward(b: Index2, f: Real2, z: Real2, dy: Real3, prefix: Real3, dw: Real3, dv: Real2, dl: Real2) -> None:
+def _compute_parameter_grads(
+    b: Index2, f: Real2, z: Real2, dy: Real3, prefix: Real3, dw: Real3, dv: Real2, dl: Real2
+) -> None:
     features, rows, dim = dw.shape
     for n in range(len(b)):
         for j in range(features):

@@ -32,86 +32,116 @@ class _RowIndices(NamedTuple):
 
 
 def max_pool(x: Array, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.pool.max_pool`."""
+    """Max-pool the images x (N, H, W, C). Return the maxima and their argmax indices within each window."""
     if supports_2x2(x, win):
         return max_pool_2x2(x)
-    if not _is_supported(x, x.shape[2], win) or win.kernel[0] * win.kernel[1] > 255:
+    if not _can_use_pooling_kernel(x, x.shape[2], win) or win.kernel[0] * win.kernel[1] > 255:
         return NotImplemented
     n, height, width, c = x.shape
     oh, ow = win.out_size((height, width))
     y, at = np.empty((n, oh, ow, c), x.dtype), np.empty((n, oh, ow, c), np.uint8)
-    columns = _row_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _build_window_gather_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _max_with_indices(_as_rows(x), *rows, columns.order, columns.runs, _as_rows(y), _as_rows(at))
+    _max_pool_with_argmax(
+        _flatten_to_image_rows(x),
+        *rows,
+        columns.order,
+        columns.runs,
+        _flatten_to_image_rows(y),
+        _flatten_to_image_rows(at),
+    )
     return y, at
 
 
 def largest(x: Array, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.pool.largest`."""
+    """Max-pool x without computing argmax indices, for inference."""
     if supports_2x2(x, win):
         return max_values_2x2(x)
-    if not _is_supported(x, x.shape[2], win):
+    if not _can_use_pooling_kernel(x, x.shape[2], win):
         return NotImplemented
     n, height, width, c = x.shape
     oh, ow = win.out_size((height, width))
     y = np.empty((n, oh, ow, c), x.dtype)
-    columns = _row_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _build_window_gather_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _max_values(_as_rows(x), *rows, columns.order, columns.runs, _as_rows(y))
+    _max_pool_without_argmax(_flatten_to_image_rows(x), *rows, columns.order, columns.runs, _flatten_to_image_rows(y))
     return y
 
 
 def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Any:
-    """Compiled version of `sparkdl.ops.pool.max_pool_grad`."""
+    """Compute the input gradient (N, *size, C) of max pooling by routing dy to the argmax indices `at`."""
     if supports_2x2(dy, win) and at.dtype == np.uint8:
         return max_pool_2x2_grad(dy, at, size)
-    if not _is_supported(dy, size[1], win) or at.dtype != np.uint8:
+    if not _can_use_pooling_kernel(dy, size[1], win) or at.dtype != np.uint8:
         return NotImplemented
     n, oh, ow, c = dy.shape
     dx = np.empty((n, *size, c), dy.dtype)
-    columns = _row_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _build_window_gather_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = size[0], oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _max_grad(_as_rows(dy), _as_rows(at), *rows, columns.back, columns.runs, _as_rows(dx))
+    _compute_max_pool_grad(
+        _flatten_to_image_rows(dy),
+        _flatten_to_image_rows(at),
+        *rows,
+        columns.back,
+        columns.runs,
+        _flatten_to_image_rows(dx),
+    )
     return dx
 
 
 def avg_pool(x: Array, win: Window, counts: Array) -> Any:
-    """Compiled version of `sparkdl.ops.pool.avg_pool`."""
-    if not _is_supported(x, x.shape[2], win):
+    """Average-pool x with zero padding, dividing each window's sum by its entry in `counts` (OH, OW)."""
+    if not _can_use_pooling_kernel(x, x.shape[2], win):
         return NotImplemented
     n, height, width, c = x.shape
     oh, ow = win.out_size((height, width))
     y = np.empty((n, oh, ow, c), x.dtype)
-    columns = _row_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _build_window_gather_indices(width, ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = height, oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _avg(_as_rows(x), build_averaging_weights(counts, y), *rows, columns.order, columns.runs, _as_rows(y))
+    _compute_avg_pool(
+        _flatten_to_image_rows(x),
+        build_averaging_weights(counts, y),
+        *rows,
+        columns.order,
+        columns.runs,
+        _flatten_to_image_rows(y),
+    )
     return y
 
 
 def avg_pool_grad(dy: Array, size: Pair, win: Window, counts: Array) -> Any:
-    """Compiled version of `sparkdl.ops.pool.avg_pool_grad`."""
-    if not _is_supported(dy, size[1], win):
+    """Compute the input gradient of average pooling by spreading the output gradient dy over each window."""
+    if not _can_use_pooling_kernel(dy, size[1], win):
         return NotImplemented
     n, oh, ow, c = dy.shape
     dx = np.empty((n, *size, c), dy.dtype)
-    columns = _row_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
+    columns = _build_window_gather_indices(size[1], ow, c, win.kernel[1], win.stride[1], win.pads[1][0])
     rows = size[0], oh, win.kernel[0], win.stride[0], win.pads[0][0]
-    _avg_grad(_as_rows(dy), build_averaging_weights(counts, dy), *rows, columns.back, columns.runs, _as_rows(dx))
+    _compute_avg_pool_grad(
+        _flatten_to_image_rows(dy),
+        build_averaging_weights(counts, dy),
+        *rows,
+        columns.back,
+        columns.runs,
+        _flatten_to_image_rows(dx),
+    )
     return dx
 
 
-def _is_supported(x: Array, width: int, win: Window) -> bool:
+def _can_use_pooling_kernel(x: Array, width: int, win: Window) -> bool:
     return supports_dtypes(x) and win.dilation == (1, 1) and width * x.shape[3] >= MIN_ROW_ELEMENTS
 
 
-def _as_rows(x: Array) -> Array:
+def _flatten_to_image_rows(x: Array) -> Array:
     """Reshape (N, H, W, C) to contiguous image rows (N H, W C)."""
     n, h, w, c = x.shape
     return np.ascontiguousarray(x).reshape(n * h, w * c)
 
 
 @functools.lru_cache(64)
-def _row_indices(width: int, out: int, channels: int, kernel: int, stride: int, left: int) -> _RowIndices:
+def _build_window_gather_indices(
+    width: int, out: int, channels: int, kernel: int, stride: int, left: int
+) -> _RowIndices:
     order = np.argsort(np.arange(width) % stride, kind="stable")
     place, at = np.argsort(order), np.arange(kernel) - left
     first = np.maximum(0, -(at // stride))
@@ -123,7 +153,7 @@ def _row_indices(width: int, out: int, channels: int, kernel: int, stride: int, 
 
 
 @kernel
-def _max_with_indices(
+def _max_pool_with_argmax(
     x: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2, at: Byte2
 ) -> None:
     line, place = np.empty(x.shape[1], x.dtype), np.empty(y.shape[1], x.dtype)
@@ -154,7 +184,7 @@ def _max_with_indices(
 
 
 @kernel
-def _max_values(
+def _max_pool_without_argmax(
     x: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2
 ) -> None:
     best, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
@@ -178,7 +208,7 @@ def _max_values(
 
 
 @kernel
-def _max_grad(
+def _compute_max_pool_grad(
     dy: Real2, at: Byte2, height: int, out: int, kh: int, sh: int, top: int, back: Index1, runs: Index2, dx: Real2
 ) -> None:
     zero, line = dx.dtype.type(0), np.empty(dx.shape[1], dx.dtype)
@@ -202,7 +232,7 @@ def _max_grad(
 
 
 @kernel
-def _avg(
+def _compute_avg_pool(
     x: Real2, weights: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2
 ) -> None:
     total, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
@@ -226,7 +256,7 @@ def _avg(
 
 
 @kernel
-def _avg_grad(
+def _compute_avg_pool_grad(
     dy: Real2, weights: Real2, height: int, out: int, kh: int, sh: int, top: int, back: Index1, runs: Index2, dx: Real2
 ) -> None:
     total, line = np.empty(dy.shape[1], dx.dtype), np.empty(dx.shape[1], dx.dtype)

@@ -40,7 +40,7 @@ def max_values_2x2(x: Array) -> Array:
     """Max-pool x (N, H, W, C) to (N, H // 2, W // 2, C), without argmax indices."""
     n, h, w, c = x.shape
     y = allocate_aligned((n, h // 2, w // 2, c), x.dtype)
-    _find_window_maxima(_as_rows(x), h, c, _as_rows(y), np.empty((0, 0), np.uint8))
+    _find_window_maxima(_flatten_to_image_rows(x), h, c, _flatten_to_image_rows(y), np.empty((0, 0), np.uint8))
     return y
 
 
@@ -48,7 +48,7 @@ def max_pool_2x2(x: Array) -> tuple[Array, Array]:
     """Max-pool x (N, H, W, C) over 2x2 windows. Return the maxima and their argmax indices, 0 to 3."""
     n, h, w, c = x.shape
     y, at = allocate_aligned((n, h // 2, w // 2, c), x.dtype), allocate_aligned((n, h // 2, w // 2, c), np.uint8)
-    _find_window_maxima(_as_rows(x), h, c, _as_rows(y), _as_rows(at))
+    _find_window_maxima(_flatten_to_image_rows(x), h, c, _flatten_to_image_rows(y), _flatten_to_image_rows(at))
     return y, at
 
 
@@ -56,11 +56,13 @@ def max_pool_2x2_grad(dy: Array, at: Array, size: Pair) -> Array:
     """Route dy (N, OH, OW, C) to the argmax positions `at`. Return dx (N, *size, C)."""
     c, whole = dy.shape[3], size == (2 * dy.shape[1], 2 * dy.shape[2])
     dx = (allocate_aligned if whole else np.zeros)((len(dy), *size, c), dy.dtype)
-    _route_grad_to_maxima(_as_rows(dy), _as_rows(at), size[0], c, _as_rows(dx))
+    _route_grad_to_maxima(
+        _flatten_to_image_rows(dy), _flatten_to_image_rows(at), size[0], c, _flatten_to_image_rows(dx)
+    )
     return dx
 
 
-def _as_rows(x: Array) -> Array:
+def _flatten_to_image_rows(x: Array) -> Array:
     """Reshape (N, H, W, C) to contiguous image rows (N H, W C)."""
     n, h, w, c = x.shape
     return np.ascontiguousarray(x).reshape(n * h, w * c)

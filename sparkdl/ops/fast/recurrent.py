@@ -32,12 +32,12 @@ PANEL = 16 * TILE_VECTORS  # columns per panel of the packed recurrent weights
 
 def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> Any:
     """Run all time steps of a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
-    if keep is not None or len(U) > MAX_FUSED_UNITS or not _is_supported(G, U):
+    if keep is not None or len(U) > MAX_FUSED_UNITS or not _can_use_recurrent_kernel(G, U):
         return NotImplemented
     steps, shape = len(G), (G.shape[1], len(U))
     h, c, squashed = (allocate_aligned((length, *shape), G.dtype) for length in (steps + 1, steps + 1, steps))
     h[0], c[0] = h0, c0
-    _run_lstm_sequence(G, U, h, c, squashed, _get_packing_buffer(U), get_matmul_workspace(G.dtype))
+    _run_lstm_sequence(G, U, h, c, squashed, _get_weight_scratch_buffer(U), get_matmul_workspace(G.dtype))
     return h, c, squashed
 
 
@@ -45,49 +45,54 @@ def lstm_grad(
     gates: Array, U: Array, c: Array, squashed: Array, dy: Array, dh: Array, dc: Array, keep: Array | None
 ) -> Any:
     """Backpropagate through a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
-    if keep is not None or len(U) > MAX_FUSED_UNITS or not _is_supported(gates, U, c, squashed) or not len(gates):
+    if (
+        keep is not None
+        or len(U) > MAX_FUSED_UNITS
+        or not _can_use_recurrent_kernel(gates, U, c, squashed)
+        or not len(gates)
+    ):
         return NotImplemented
     dy, dG = np.ascontiguousarray(dy, U.dtype).reshape(squashed.shape), allocate_aligned(gates.shape, U.dtype)
     dh, dc = (np.full(dy.shape[1:], grad, U.dtype) for grad in (dh + dy[-1], dc))
-    buffers = np.zeros(len(U), U.dtype), _get_packing_buffer(U), get_matmul_workspace(U.dtype)
+    buffers = np.zeros(len(U), U.dtype), _get_weight_scratch_buffer(U), get_matmul_workspace(U.dtype)
     _backpropagate_lstm_sequence(gates, U, c, squashed, dy, dh, dc, dG, *buffers)
     return dG, dh, dc
 
 
 def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Array) -> Any:
-    """Compiled version of `sparkdl.ops.recurrent.lstm_step`."""
-    if not _is_supported(G, a, c, new_c, squashed, h):
+    """Run one LSTM step in place, given the input and recurrent projections G and a (N, 4 H)."""
+    if not _can_use_recurrent_kernel(G, a, c, new_c, squashed, h):
         return NotImplemented
     G += a
     return _run_lstm_step(G, c, new_c, squashed, h)
 
 
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> Any:
-    """Compiled version of `sparkdl.ops.recurrent.lstm_step_grad`."""
-    if not _is_supported(gates, c, squashed, dh, dc, dG):
+    """Backpropagate through one LSTM time step, in place."""
+    if not _can_use_recurrent_kernel(gates, c, squashed, dh, dc, dG):
         return NotImplemented
     return _backpropagate_lstm_step(gates, c, squashed, dh, dc, dG)
 
 
 def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> Any:
-    """Compiled version of `sparkdl.ops.recurrent.gru_step`."""
-    if not _is_supported(G, a, b, h, q, new_h):
+    """Run one GRU time step in place, replacing the input projections G (N, 3 H) by the gate values."""
+    if not _can_use_recurrent_kernel(G, a, b, h, q, new_h):
         return NotImplemented
-    return _gru(G, a, b, h, q, new_h)
+    return _run_gru_step(G, a, b, h, q, new_h)
 
 
 def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Array, d: Array) -> Any:
-    """Compiled version of `sparkdl.ops.recurrent.gru_step_grad`."""
-    if not _is_supported(gates, h, q, dh, dG, dq, d):
+    """Backpropagate one GRU step in place."""
+    if not _can_use_recurrent_kernel(gates, h, q, dh, dG, dq, d):
         return NotImplemented
-    return _gru_grad(gates, h, q, dh, dG, dq, d)
+    return _backpropagate_gru_step(gates, h, q, dh, dG, dq, d)
 
 
-def _is_supported(*arrays: Array) -> bool:
+def _can_use_recurrent_kernel(*arrays: Array) -> bool:
     return all(v.dtype == np.float32 and v.flags.c_contiguous for v in arrays)
 
 
-def _get_packing_buffer(U: Array) -> Array:
+def _get_weight_scratch_buffer(U: Array) -> Array:
     return get_scratch_buffer("lstm", (U.shape[1] * (len(U) + PANEL),), U.dtype)
 
 
@@ -189,7 +194,7 @@ def _backpropagate_lstm_gates(gates: Any, c: Any, squashed: Any, dh: Any, dc: An
 
 
 @float32_kernel
-def _gru(G: Real2, a: Real2, b: Real1, h: Real2, q: Real2, new_h: Real2) -> None:
+def _run_gru_step(G: Real2, a: Real2, b: Real1, h: Real2, q: Real2, new_h: Real2) -> None:
     rows, units = h.shape
     for m in range(rows):
         gates, part, inner, old, out = G[m], a[m], q[m], h[m], new_h[m]
@@ -205,7 +210,7 @@ def _gru(G: Real2, a: Real2, b: Real1, h: Real2, q: Real2, new_h: Real2) -> None
 
 
 @float32_kernel
-def _gru_grad(gates: Real2, h: Real2, q: Real2, dh: Real2, dG: Real2, dq: Real2, d: Real2) -> None:
+def _backpropagate_gru_step(gates: Real2, h: Real2, q: Real2, dh: Real2, dG: Real2, dq: Real2, d: Real2) -> None:
     rows, units = h.shape
     one = gates.dtype.type(1)
     for m in range(rows):

@@ -15,26 +15,28 @@ __all__ = ["nearest_grad", "resample_separable"]
 
 
 def nearest_grad(dy: Array, scale: Pair) -> Any:
-    """Compiled version of `sparkdl.ops.resample.nearest_grad`."""
+    """Compute the input gradient of nearest-neighbor upsampling by summing each block of dy."""
     sizes = [n // s for n, s in zip(dy.shape[1:3], scale, strict=True)]
     rows, cols = (np.eye(n, dtype=dy.dtype).repeat(s, axis=1) for n, s in zip(sizes, scale, strict=True))
     return resample_separable(dy, rows, cols)
 
 
 def resample_separable(x: Array, rows: Array, cols: Array) -> Any:
-    """Compiled version of `sparkdl.ops.resample.resample_separable`."""
+    """Resample x (N, H, W, C) to (N, OH, OW, C) with the matrices rows (OH, H) and cols (OW, W)."""
     if not supports_dtypes(x, rows, cols):
         return NotImplemented
     n, h, w, c = x.shape
     y = np.empty((n, len(rows), len(cols), c), x.dtype)
-    (row, row_weight), (pixel, weight) = _nonzero_entries(rows), _nonzero_entries(cols)
+    (row, row_weight), (pixel, weight) = _list_nonzeros_per_row(rows), _list_nonzeros_per_row(cols)
     starts = np.stack([block_offsets(v, c) for v in pixel.T])
     flat = np.ascontiguousarray(x).reshape(n * h, w * c)
-    _resample(flat, h, row, row_weight, starts, weight.T.repeat(c, axis=1), y.reshape(n * len(rows), len(cols) * c))
+    _resample_images(
+        flat, h, row, row_weight, starts, weight.T.repeat(c, axis=1), y.reshape(n * len(rows), len(cols) * c)
+    )
     return y
 
 
-def _nonzero_entries(matrix: Array) -> tuple[Array, Array]:
+def _list_nonzeros_per_row(matrix: Array) -> tuple[Array, Array]:
     """Return the column indices and values of each row's nonzero entries, zero-padded to equal length."""
     used = matrix != 0
     max_entries = int(used.sum(axis=1).max(initial=0))
@@ -44,7 +46,9 @@ def _nonzero_entries(matrix: Array) -> tuple[Array, Array]:
 
 
 @kernel
-def _resample(x: Real2, height: int, row: Index2, row_weight: Real2, starts: Index2, weight: Real2, y: Real2) -> None:
+def _resample_images(
+    x: Real2, height: int, row: Index2, row_weight: Real2, starts: Index2, weight: Real2, y: Real2
+) -> None:
     out, line, moved = len(row), np.empty(x.shape[1], x.dtype), np.empty(y.shape[1], x.dtype)
     for r in range(len(y)):
         image, h, target = r // out, r % out, y[r]

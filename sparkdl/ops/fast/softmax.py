@@ -15,56 +15,56 @@ __all__ = ["cross_entropy", "log_softmax", "scores_grad", "softmax", "to_probabi
 
 
 def softmax(z: Array) -> Any:
-    """Compiled version of `sparkdl.ops.softmax.softmax`."""
+    """Compute the softmax over the last axis of the logits z: y_k = e^z_k / sum_j e^z_j."""
     if z.dtype != np.float32 or not z.size:
         return NotImplemented
     y = np.empty(z.shape, z.dtype)
     np.copyto(y, z)
-    _softmax(_as_rows(y), ONE, z.max(axis=-1).reshape(-1))
+    _apply_softmax_in_place(_flatten_leading_axes(y), ONE, z.max(axis=-1).reshape(-1))
     return y
 
 
 def log_softmax(z: Array) -> Any:
-    """Compiled version of `sparkdl.ops.softmax.log_softmax`."""
+    """Compute the log-softmax over the last axis of the logits z: y_k = z_k - log sum_j e^z_j."""
     if z.dtype != np.float32 or not z.size:
         return NotImplemented
     y = np.empty(z.shape, z.dtype)
     np.copyto(y, z)
-    _log_softmax(_as_rows(y), z.max(axis=-1).reshape(-1))
+    _compute_log_softmax(_flatten_leading_axes(y), z.max(axis=-1).reshape(-1))
     return y
 
 
 def cross_entropy(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> Any:
-    """Compiled version of `sparkdl.ops.softmax.cross_entropy`."""
+    """Return the summed softmax cross-entropy and its gradient dz (N, K)."""
     if z.dtype != np.float32:
         return NotImplemented
     dz, u = np.empty(z.shape, z.dtype), np.zeros(0) if u is None else u
     z, y, a, w = map(np.ascontiguousarray, (z, y.astype(np.int64, copy=False), a, w))
-    return _cross_entropy(z, y, a, w, u, dz), dz
+    return _compute_cross_entropy_and_grad(z, y, a, w, u, dz), dz
 
 
 def to_probabilities(S: Array, scale: float) -> Any:
-    """Compiled version of `sparkdl.ops.attention.to_probabilities`."""
+    """Replace the scores S (..., T) by softmax(scale S), in place. A fully masked row becomes zeros."""
     if S.dtype != np.float32 or not S.size or not S.flags.c_contiguous:
         return NotImplemented
-    _softmax(_as_rows(S), np.float32(scale), S.max(axis=-1).reshape(-1))
+    _apply_softmax_in_place(_flatten_leading_axes(S), np.float32(scale), S.max(axis=-1).reshape(-1))
     return None
 
 
 def scores_grad(S: Array, P: Array, scale: float) -> Any:
-    """Compiled version of `sparkdl.ops.attention.scores_grad`."""
+    """Convert S, the gradient of the attention probabilities P, to the gradient of the scores, in place."""
     if S.dtype != np.float32 or P.dtype != np.float32 or not (S.flags.c_contiguous and P.flags.c_contiguous):
         return NotImplemented
-    _softmax_grad(_as_rows(S), _as_rows(P), np.float32(scale))
+    _compute_softmax_grad(_flatten_leading_axes(S), _flatten_leading_axes(P), np.float32(scale))
     return None
 
 
-def _as_rows(a: Array) -> Array:
+def _flatten_leading_axes(a: Array) -> Array:
     return a.reshape(math.prod(a.shape[:-1]), a.shape[-1])
 
 
 @float32_kernel
-def _softmax(S: Real2, scale: Real, top: Real1) -> None:
+def _apply_softmax_in_place(S: Real2, scale: Real, top: Real1) -> None:
     rows, width = S.shape
     for r in range(rows):
         row, total = S[r], ZERO
@@ -79,7 +79,7 @@ def _softmax(S: Real2, scale: Real, top: Real1) -> None:
 
 
 @float32_kernel
-def _log_softmax(z: Real2, top: Real1) -> None:
+def _compute_log_softmax(z: Real2, top: Real1) -> None:
     rows, width = z.shape
     for r in range(rows):
         row, total = z[r], ZERO
@@ -93,12 +93,12 @@ def _log_softmax(z: Real2, top: Real1) -> None:
 
 
 @float32_kernel
-def _cross_entropy(z: Real2, y: Index1, a: Double1, w: Double1, u: Double1, dz: Real2) -> float:
+def _compute_cross_entropy_and_grad(z: Real2, y: Index1, a: Double1, w: Double1, u: Double1, dz: Real2) -> float:
     rows, width = z.shape
     loss, smooth = 0.0, u.sum()
     for r in range(rows):
         row, out, total, dot = z[r], dz[r], ZERO, 0.0
-        top = _row_max(row, out)
+        top = _find_row_max(row, out)
         for k in range(width):
             out[k] = exp(row[k] - top)
         for k in range(width):
@@ -117,7 +117,7 @@ def _cross_entropy(z: Real2, y: Index1, a: Double1, w: Double1, u: Double1, dz: 
 
 
 @inline
-def _row_max(row: Any, work: Any) -> Any:
+def _find_row_max(row: Any, work: Any) -> Any:
     """Compute a row's maximum by pairwise halving in the buffer `work`. May ignore NaN."""
     for k in range(row.size):
         work[k] = row[k]
@@ -132,7 +132,7 @@ def _row_max(row: Any, work: Any) -> Any:
 
 
 @float32_kernel
-def _softmax_grad(S: Real2, P: Real2, scale: Real) -> None:
+def _compute_softmax_grad(S: Real2, P: Real2, scale: Real) -> None:
     rows, width = S.shape
     for r in range(rows):
         row, p, dot = S[r], P[r], ZERO

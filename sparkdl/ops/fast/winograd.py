@@ -57,9 +57,9 @@ def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Any:
     if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, W):
         return NotImplemented
     y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), f), W.dtype)
-    U = _get_plane_buffer("winograd_U", (m + 2) ** 2, c * f, W.dtype)
+    U = _get_transform_buffer("winograd_U", (m + 2) ** 2, c * f, W.dtype)
     get_entry_point(_transform_filter_planes, W.dtype)(np.ascontiguousarray(W), m, U)
-    planes = _get_plane_buffer("winograd_0", len(U) + 1, FUSED_TILES * max(c, f), W.dtype)
+    planes = _get_transform_buffer("winograd_0", len(U) + 1, FUSED_TILES * max(c, f), W.dtype)
     zeros, ((top, _), (left, _)) = np.zeros(f, W.dtype), win.pads
     bias = zeros if b is None else np.ascontiguousarray(b, W.dtype).reshape(f)
     _convolve_in_cache(np.ascontiguousarray(x), U, bias, m, top, left, y, planes, zeros, get_matmul_workspace(W.dtype))
@@ -77,8 +77,10 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int, *, buffer: A
     c, f, count = x.shape[3], dy.shape[3], (m + 2) ** 2
     if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, dy):
         return NotImplemented
-    V, dM = (_get_plane_buffer(f"winograd_{i}", count, FUSED_TILES * width, x.dtype) for i, width in enumerate((c, f)))
-    dU, ((top, _), (left, _)) = _get_plane_buffer("winograd_dU", count, c * f, x.dtype), win.pads
+    V, dM = (
+        _get_transform_buffer(f"winograd_{i}", count, FUSED_TILES * width, x.dtype) for i, width in enumerate((c, f))
+    )
+    dU, ((top, _), (left, _)) = _get_transform_buffer("winograd_dU", count, c * f, x.dtype), win.pads
     dU[...] = 0
     x, dy = np.ascontiguousarray(x), np.ascontiguousarray(dy)
     _accumulate_filter_grad_in_cache(x, dy, m, top, left, dU, V, dM, get_matmul_workspace(x.dtype))
@@ -86,7 +88,7 @@ def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int, *, buffer: A
 
 
 def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> Any:
-    """Compiled version of `sparkdl.ops.winograd.transform_inputs`."""
+    """Transform a block of the input images x to the Winograd domain, writing to the buffer `planes`."""
     if not supports_dtypes(x, planes):
         return NotImplemented
     (images, rows), ((top, _), (left, _)) = block, win.pads
@@ -96,7 +98,7 @@ def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Arr
 
 
 def transform_outputs(planes: Array, y: Array, b: Array, m: int) -> Any:
-    """Compiled version of `sparkdl.ops.winograd.transform_outputs`."""
+    """Convert Winograd-domain products to output pixels and add the bias, writing to y (n, OH, OW, F)."""
     if not supports_dtypes(planes, y, b) or not y.flags.c_contiguous:
         return NotImplemented
     transform = get_entry_point(_transform_output_tiles, y.dtype)
@@ -104,7 +106,7 @@ def transform_outputs(planes: Array, y: Array, b: Array, m: int) -> Any:
 
 
 def transform_output_grads(dy: Array, planes: Array, m: int) -> Any:
-    """Compiled version of `sparkdl.ops.winograd.transform_output_grads`."""
+    """Transform the output gradient dy (n, OH, OW, F) to the Winograd domain, writing to the buffer `planes`."""
     if not supports_dtypes(dy, planes):
         return NotImplemented
     transform = get_entry_point(_transform_output_grad_tiles, dy.dtype)
@@ -112,17 +114,17 @@ def transform_output_grads(dy: Array, planes: Array, m: int) -> Any:
 
 
 def transform_filters(W: Array, G: Array) -> Any:
-    """Compiled version of `sparkdl.ops.winograd.transform_filters`."""
+    """Transform the 3x3 filters W to the Winograd domain: G W G^T, where G is the transform matrix."""
     if not supports_dtypes(W, G) or W.strides[3] != W.itemsize:
         return NotImplemented
     _, _, c, f = W.shape
-    U = _get_plane_buffer("winograd_U", len(G) ** 2, c * f, W.dtype)
+    U = _get_transform_buffer("winograd_U", len(G) ** 2, c * f, W.dtype)
     get_entry_point(_transform_filter_planes, W.dtype)(W, len(G) - 2, U)
     return U[:, : c * f].reshape(len(U), c, f)
 
 
 def transform_filter_grads(dU: Array, G: Array) -> Any:
-    """Compiled version of `sparkdl.ops.winograd.transform_filter_grads`."""
+    """Convert the gradient of Winograd-transformed filters to the gradient of the original 3x3 filters."""
     if not supports_dtypes(dU) or not dU[0].flags.c_contiguous:
         return NotImplemented
     dW = allocate_aligned((3, 3, *dU.shape[1:]), dU.dtype)
@@ -130,7 +132,7 @@ def transform_filter_grads(dU: Array, G: Array) -> Any:
     return dW
 
 
-def _get_plane_buffer(name: str, planes: int, elements: int, dtype: np.dtype[Any]) -> Array:
+def _get_transform_buffer(name: str, planes: int, elements: int, dtype: np.dtype[Any]) -> Array:
     return get_scratch_buffer(name, (planes, elements + SKEW), dtype)
 
 
