@@ -283,7 +283,7 @@ def test_class_weights_must_match_the_outputs() -> None:
 
 
 def test_one_hot_targets_get_a_hint() -> None:
-    with pytest.raises(ValueError, match=r"y \(N,\); got \(N, 3\).*argmax of one-hot"):
+    with pytest.raises(ValueError, match=r"shape \(N,\); got \(N, 3\).*argmax of one-hot"):
         SoftmaxCrossEntropy().check((3,), target_shape=(3,))
 
 
