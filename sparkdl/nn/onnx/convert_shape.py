@@ -47,7 +47,8 @@ def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -
     step = which[1] - which[0] if len(which) > 1 else 1
     if step and list(which) == list(range(which[0], which[-1] + (1 if step > 0 else -1), step)):
         stop = which[-1] + (1 if step > 0 else -1)
-        return r.tensors.apply_layer(Slice(place, which[0] or None, None if stop in (n, -1) else stop, step), x)
+        start = -1 if n > 1 and list(which) == [n - 1] else which[0] or None  # operator fusion looks for the -1
+        return r.tensors.apply_layer(Slice(place, start, None if stop in (n, -1) else stop, step), x)
     return r.tensors.apply_layer(Take(place, which), x)
 
 

@@ -63,7 +63,7 @@ def _fuse_rnn_last_step(graph: _OperatorFusionGraph, flatten_node: Node) -> None
     layer, part = recurrent.layer, cut.layer
     assert isinstance(layer, GRU | LSTM | SimpleRNN)
     assert isinstance(part, Slice)
-    if not layer.bidirectional and part.axis == 0 and part.start and part.stop is None:
+    if not layer.bidirectional and part.axis == 0 and part.start == -1 and part.stop is None:
         _replace_nodes_with_fused_layer(
             graph, flatten_node, recurrent, replace(layer, return_sequences=False), [cut, recurrent]
         )

@@ -253,6 +253,17 @@ def test_last_step_slice_is_fused_into_the_recurrent_layer() -> None:
     assert check(17, (5, 3), last).net == Sequential([LSTM(2, bias=False), Dense(3, bias=False)])
 
 
+@pytest.mark.parametrize("steps", [[3, 4], [4, 3, 2, 1, 0]])
+def test_slice_of_several_steps_is_not_fused_as_the_last_step(steps: list[int]) -> None:
+    def several(f: Foreign) -> str:
+        x = f.add("Transpose", "in", perm=[1, 0, 2])
+        y = f.add("LSTM", x, f.weight(1, 8, 3), f.weight(1, 8, 2), hidden_size=2)
+        y = f.add("Transpose", f.add("Squeeze", y, f.constant([1])), perm=[1, 0, 2])
+        return f.add("Flatten", f.add("Gather", y, f.constant(steps), axis=1))
+
+    assert check(17, (5, 3), several).net.out_shape((5, 3)) == (2 * len(steps),)
+
+
 @pytest.mark.parametrize("rows", [1, 2])
 def test_fixed_batch_models_accept_any_batch_size(rows: int) -> None:
     f = Foreign((3, 4, 4))
