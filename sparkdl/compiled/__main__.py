@@ -19,7 +19,7 @@ from sparkdl.resources import available_cpus
 __all__ = ["compile_modules", "main"]
 
 MAX_PROCESSES = 8  # each takes 300 MB, and more would only wait for the slowest module
-SLOWEST = ("winograd", "direct", "depthwise", "matmul")  # compiled first, so that all processes finish together
+SLOWEST = ("winograd", "products", "matmul", "recurrent")  # compiled first, so that all processes finish together
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -51,6 +51,8 @@ def _multiply_and_sum(a: Array, b: Array, size: Pair, win: Window, roles: tuple[
     if not supports_dtypes(a, b) or (a.shape[1:3], b.shape[1:3]) != (sizes[roles[0]], sizes[roles[1]]):
         return NotImplemented
     shape, over_batch = (*sizes[roles[2]], a.shape[3]), roles[2] == FILTER
+    if a.shape[3] != b.shape[3] or (over_batch and len(a) != len(b)):
+        return NotImplemented
     out = np.zeros((1, *shape), a.dtype) if over_batch else allocate_aligned((len(a), *shape), a.dtype)
     rows, cols = (_build_index_table(size, win, axis, roles) for axis in range(2))
     zeros = np.zeros(a.shape[3], a.dtype)

@@ -5,7 +5,7 @@ therefore a matrix product whose left operand has overlapping rows. The filter g
 operand.
 
 If the filters fill at most half of a SIMD vector, adjacent output pixels are computed as one pixel with more filters,
-which are shifted copies in a wider window.
+which are shifted copies in a wider window. As in Winograd convolution, a NaN then also reaches those neighbors.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
     """Cross-correlate x (N, H, W, C) with W (kh, kw, C, F) into a strided region of y, and return y."""
     if win.dilation[1] != 1 or not supports_dtypes(x, W, y) or not y.flags.c_contiguous:
         return NotImplemented
+    if W.shape != (*win.kernel, x.shape[3], y.shape[3]) or len(x) != len(y):
+        return NotImplemented
     (kh, kw, c, f), (sh, sw), ((top, _), (left, _)) = W.shape, win.stride, win.pads
     merged = _count_merged_pixels(y, win) if size[1] == y.shape[2] else 1
     filters = allocate_aligned((kh, kw + (merged - 1) * sw, c, merged * f), W.dtype)
@@ -50,7 +52,7 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
 
 def direct_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     """Compute a convolution's filter gradient from its input x and output gradient dy, without unfolding x."""
-    if win.dilation[1] != 1 or not supports_dtypes(x, dy):
+    if win.dilation[1] != 1 or not supports_dtypes(x, dy) or len(x) != len(dy):
         return NotImplemented
     (kh, kw), (sh, sw), ((top, _), (left, _)) = win.kernel, win.stride, win.pads
     merged, (_, oh, ow, f) = _count_merged_pixels(dy, win), dy.shape

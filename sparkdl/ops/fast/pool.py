@@ -70,6 +70,8 @@ def largest(x: Array, win: Window) -> Any:
 
 def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Any:
     """Compute the input gradient (N, *size, C) of max pooling by routing dy to the argmax indices `at`."""
+    if at.shape != dy.shape or dy.shape[1:3] != win.out_size(size):
+        return NotImplemented
     if supports_2x2(dy, win) and at.dtype == np.uint8:
         return max_pool_2x2_grad(dy, at, size)
     if not _can_use_pooling_kernel(dy, size[1], win) or at.dtype != np.uint8:

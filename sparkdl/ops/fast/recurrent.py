@@ -34,6 +34,8 @@ def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> Any:
     """Run all time steps of a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
     if keep is not None or len(U) > MAX_FUSED_UNITS or not _can_use_recurrent_kernel(G, U):
         return NotImplemented
+    if not G.shape[2] == U.shape[1] == 4 * len(U):
+        return NotImplemented
     steps, shape = len(G), (G.shape[1], len(U))
     h, c, squashed = (allocate_aligned((length, *shape), G.dtype) for length in (steps + 1, steps + 1, steps))
     h[0], c[0] = h0, c0
@@ -51,6 +53,8 @@ def lstm_grad(
         or not _can_use_recurrent_kernel(gates, U, c, squashed)
         or not len(gates)
     ):
+        return NotImplemented
+    if not (gates.shape[2] == U.shape[1] == 4 * len(U) and c[1:].shape == squashed.shape == (*gates.shape[:2], len(U))):
         return NotImplemented
     dy, dG = np.ascontiguousarray(dy, U.dtype).reshape(squashed.shape), allocate_aligned(gates.shape, U.dtype)
     dh, dc = (np.full(dy.shape[1:], grad, U.dtype) for grad in (dh + dy[-1], dc))

@@ -54,7 +54,7 @@ _transform_filter_grad2, _transform_filter_grad4 = (build_transform_intrinsic(G[
 def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Any:
     """Run a Winograd convolution with few channels in one kernel. Return NotImplemented for wider layers."""
     c, f = W.shape[2:]
-    if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, W):
+    if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, W) or W.shape[:3] != (3, 3, x.shape[3]):
         return NotImplemented
     y = allocate_aligned((len(x), *win.out_size((x.shape[1], x.shape[2])), f), W.dtype)
     U = _get_transform_buffer("winograd_U", (m + 2) ** 2, c * f, W.dtype)
@@ -75,7 +75,7 @@ def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> 
 def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int, *, buffer: Array | None = None) -> Any:
     """Compute the filter gradient of a Winograd convolution with few channels, or return NotImplemented."""
     c, f, count = x.shape[3], dy.shape[3], (m + 2) ** 2
-    if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, dy):
+    if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, dy) or len(x) != len(dy):
         return NotImplemented
     V, dM = (
         _get_transform_buffer(f"winograd_{i}", count, FUSED_TILES * width, x.dtype) for i, width in enumerate((c, f))

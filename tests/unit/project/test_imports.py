@@ -45,7 +45,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "storage": set(),
     "simulate": {"comm"},
     "samplers": set(),
-    "train": {"nn", "optim", "data", "storage"},
+    "train": {"nn", "ops", "optim", "data", "storage"},
     "backends": {"comm", "data", "storage"},
     "distributed": {*CORE, "backends"},
     "strategies": {*CORE, "simulate", "backends", "distributed"},

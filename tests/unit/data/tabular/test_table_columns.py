@@ -264,7 +264,7 @@ def test_growing_a_vocabulary_keeps_existing_indices() -> None:
     assert new.values.to_pylist() == ["b", "a", "z", "y"]
     assert Vocabulary.fit(counts("z", "z", "y"), size=3, known=old).values.to_pylist() == ["b", "a", "z"]
     assert Vocabulary.fit(counts("z"), size=1, known=old).values.to_pylist() == ["b", "a"]
-    with pytest.raises(TypeError, match="must have the type string .*; got int64"):
+    with pytest.raises(TypeError, match=r"must have the type string .*; got int64"):
         Vocabulary.fit(pa.table({"value": [1], "count": [1]}), known=old)
 
 

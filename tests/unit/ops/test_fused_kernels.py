@@ -1,0 +1,139 @@
+"""Compare the SIMD kernels with NumPy at sizes that reach full vectors, partial vectors and several cache blocks."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from sparkdl import nn, optim
+from sparkdl.compiled import compiling
+from sparkdl.compiled.blas import single_threaded_blas
+from sparkdl.compiled.tiles import has_avx512
+from sparkdl.ops.attention import attention, attention_grad
+from sparkdl.ops.scratch import allocate_aligned
+from sparkdl.optim.blocks import divide_and_compute_norm
+
+BLOCK = [nn.Residual(nn.Sequential([nn.Conv2D(20, 1), nn.BatchNorm(), nn.ReLU(), nn.Conv2D(20, 1)])), nn.ReLU()]
+LAYERS = {
+    "dense-blocks": (nn.Dense(1111), (23, 531)),
+    "merged-pixels": (nn.Conv2D(5, 5, algorithm="direct"), (7, 12, 2)),
+    "merged-strided": (nn.Conv2D(4, 5, 2, algorithm="direct"), (9, 16, 16)),
+    "direct-one-vector": (nn.Conv2D(16, 3, algorithm="direct"), (5, 32, 16)),
+    "direct-wide": (nn.Conv2D(115, 3, 2, algorithm="direct"), (9, 29, 19)),
+    "winograd2": (nn.Conv2D(35, 3, algorithm="winograd2"), (13, 18, 17)),
+    "winograd4": (nn.Conv2D(16, 3, algorithm="winograd4"), (13, 18, 70)),
+    "winograd-chunks": (nn.Conv2D(150, 3, algorithm="winograd4"), (5, 6, 140)),
+    "unpadded": (nn.Conv2D(130, 3, 2, algorithm="unpadded"), (3, 4, 140)),
+    "depthwise": (nn.Conv2D(115, 3, groups=115), (5, 7, 115)),
+    "depthwise-strided": (nn.Conv2D(40, 5, (2, 3), dilation=2, groups=40), (11, 13, 40)),
+    "batch-norm": (nn.BatchNorm(), (7, 3, 37)),
+    "pool-narrow": (nn.MaxPool2D(), (7, 9, 6)),
+    "pool-wide": (nn.MaxPool2D(), (4, 6, 37)),
+    "lstm": (nn.LSTM(83, return_sequences=True), (4, 9)),
+    "lstm-stepwise": (nn.LSTM(260), (3, 9)),
+    "in-place-gradients": (nn.Sequential(BLOCK * 2), (3, 3, 20)),
+}
+
+
+def draw(*shape, seed=0):
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+def assert_kernels_match_numpy(compute, tolerance=5e-5):
+    with compiling(False):
+        expected = compute()
+    with compiling(True), single_threaded_blas():
+        actual = compute()
+    for got, want in zip(actual, expected, strict=True):
+        np.testing.assert_allclose(got, want, rtol=0, atol=tolerance * np.abs(want).max(), equal_nan=False)
+
+
+@pytest.mark.parametrize("name", LAYERS)
+def test_layer_matches_numpy_and_keeps_its_inputs(name):
+    layer, shape = LAYERS[name]
+    layout, ctx = nn.Layout(layer.specs(shape)), nn.Ctx(train=True)
+    p = layout.view_by_layer(layout.init(np.random.default_rng(1)) + 0.01 * draw(layout.size))
+    x, dy = draw(7, *shape), draw(7, *layer.out_shape(shape), seed=1)
+
+    def compute():
+        grad = np.zeros(layout.size + 1, np.float32)
+        y, cache = layer.forward(p, x, ctx)
+        return y, layer.backward(p, cache, dy, layout.view_by_layer(grad), ctx), grad, x.copy(), dy.copy()
+
+    assert_kernels_match_numpy(compute)
+
+
+@pytest.mark.parametrize(("queries", "keys", "width"), [(1, 1, 4), (19, 35, 24), (70, 300, 32)])
+@pytest.mark.parametrize("causal", [False, True])
+def test_attention_matches_numpy(queries, keys, width, causal):
+    (q, dy), (k, v) = (draw(2, 3, n, 2, width, seed=i).swapaxes(2, 3) for i, n in enumerate((queries, keys)))
+    keep = draw(3, keys) > -0.5
+    keep[1] = False
+
+    def compute():
+        out, *grads = map(np.empty_like, (q, q, k, v))
+        P = attention(q, k, v, keep, causal, out)
+        attention_grad(q, k, v, P, dy, *grads)
+        return P, out, *grads
+
+    assert_kernels_match_numpy(compute)
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        optim.SGD(0.1, 0.9, weight_decay=0.1),
+        optim.SGD(0.1, 0.9, True, weight_decay=0.1, decoupled=True),
+        optim.Adam(weight_decay=0.1),
+        optim.AdamW(),
+    ],
+)
+@pytest.mark.parametrize("size", [5, 70_001])
+def test_update_is_bitwise_identical_to_numpy(optimizer, size):
+    def compute():
+        params, norms = draw(size), []
+        state = optimizer.init(params)
+        for grad in draw(3, size, seed=1):
+            norms.append(divide_and_compute_norm(grad, 7.0))
+            optimizer.step(params, grad, state, 0.1, ())
+        return params, norms, *state.values()
+
+    assert_kernels_match_numpy(compute, tolerance=0)
+
+
+def test_optimizer_subclass_keeps_its_own_update():
+    class SignSGD(optim.SGD):
+        def update(self, w, g, slots, s, lr, t):
+            w -= lr * np.sign(g)
+
+    optimizer, params = SignSGD(momentum=0.9), np.zeros(2, np.float32)
+    optimizer.step(params, np.array([3, -5], np.float32), optimizer.init(params), 1.0, ())
+    assert params.tolist() == [-1, 1]
+
+
+@pytest.mark.parametrize("name", ["direct-wide", "winograd2", "depthwise", "batch-norm", "pool-wide"])
+def test_gradient_with_wrong_channels_raises_instead_of_reaching_a_kernel(name):
+    layer, shape = LAYERS[name]
+    layout, ctx = nn.Layout(layer.specs(shape)), nn.Ctx(train=True)
+    p, g = (layout.view_by_layer(np.ones(layout.size, np.float32)) for _ in range(2))
+    y, cache = layer.forward(p, draw(2, *shape), ctx)
+    with pytest.raises(ValueError, match=r"broadcast|shape"):
+        layer.backward(p, cache, np.tile(y, 3), g, ctx)
+
+
+def test_large_arrays_start_on_a_cache_line():
+    arrays = [allocate_aligned((100, width), dtype) for width in range(100, 108) for dtype in ("u1", "f4", "f8")]
+    assert {array.ctypes.data % 64 for array in arrays} == {0}
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not has_avx512(), reason="not applicable: the other tests already run without AVX-512")
+def test_kernels_are_correct_when_compiled_for_avx2():
+    avx2 = {"NUMBA_CPU_NAME": "haswell", "NUMBA_CPU_FEATURES": "+sse4.2,+avx,+avx2,+fma,+bmi,+bmi2"}
+    command = [sys.executable, "-m", "pytest", "-q", "-m", "not long", __file__]
+    subprocess.run(command, env=os.environ | avx2, cwd=Path(__file__).parents[3], check=True)
