@@ -12,6 +12,13 @@ from typing import Any
 
 import numpy as np
 
+from sparkdl import nn, optim
+from sparkdl.ops.norm import channel_sum
+from sparkdl.optim.blocks import divide_and_compute_norm
+from sparkdl.train.step import allocator as memory
+from sparkdl.train.step.threads import Threads
+from sparkdl.train.step.vector import StepVector
+
 __all__ = ["Side"]
 
 LR, MOMENTUM = 1e-4, 0.9  # a higher rate memorizes the batch, and the gradients then underflow
@@ -53,8 +60,6 @@ def _serve(pipe: Connection, kind: str, net: str, threads: int) -> None:
     import torch._dynamo  # optimizers import this, which must not count as training memory
     from _nets import SUITE
 
-    from sparkdl.ops.norm import channel_sum
-
     torch.set_num_threads(threads)
     channel_sum(np.ones((2, 2), np.float32))  # loads what compiled kernels need, as torch's are loaded
 
@@ -80,11 +85,6 @@ def _megabytes() -> float:
 
 def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
     """Build a sparkdl training step that matches a worker's."""
-    from sparkdl import nn, optim
-    from sparkdl.optim.blocks import divide_and_compute_norm
-    from sparkdl.train.step import allocator as memory
-    from sparkdl.train.step.threads import Threads
-    from sparkdl.train.step.vector import StepVector
 
     memory.retain_freed_memory()
     shared = Threads(threads)

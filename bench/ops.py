@@ -6,7 +6,7 @@ Both libraries train the same networks on the same batches in separate processes
 retains freed memory as a worker does, and uses compiled kernels if they are ready (SPARKDL_COMPILED=0 selects NumPy).
 PyTorch uses fused optimizers and the fastest of its modes: eager in either memory format, torch.compile, and bfloat16
 autocast if the CPU has bfloat16 instructions. Compiling takes minutes, so the result is cached in out/torch-compile.
-Memory is the peak above the process's initial level, compared with PyTorch's most frugal mode.
+Memory is the peak above the level after both libraries are imported, compared with PyTorch's most frugal mode.
 
 OPENBLAS_CORETYPE can force kernels for another processor, so it is ignored unless --as-set is given.
 """

@@ -130,12 +130,12 @@ class KernelCache:
     def load_overload(self, signature: tuple[Any, ...], target_context: Any) -> Any:
         """Return numba's cached compilation result for the argument types, or None on a cache miss."""
         from numba.core.compiler import CompileResult
-        from numba.core.runtime import rtsys
+        from numba.core.runtime.nrt import rtsys
 
         if (payload := self.read(signature)) is None:
             return None
         # Machine code needs only numba's runtime. Refreshing the context would import the compiler's whole library.
-        rtsys.initialize(target_context)
+        rtsys.initialize(target_context)  # type: ignore[no-untyped-call]
         return CompileResult._rebuild(target_context, *pickle.loads(payload))  # type: ignore[no-untyped-call]
 
     def save_overload(self, signature: tuple[Any, ...], result: Any) -> None:

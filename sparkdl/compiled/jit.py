@@ -32,7 +32,8 @@ def create_dispatcher(
     """
     import numba
 
-    dispatcher: Any = numba.njit(no_cfunc_wrapper=True, **options)(function)
+    options["no_cfunc_wrapper"] = True  # unused, and takes time to compile
+    dispatcher: Any = numba.njit(**options)(function)
     # This hook scans sys.path, including Spark's jars, for numba plugins. The compiler does so itself if it runs.
     dispatcher._compilation_chain_init_hook = lambda: None
     load_or_compile = dispatcher.compile

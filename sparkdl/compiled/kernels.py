@@ -236,9 +236,7 @@ def inline(function: F) -> F:
     """
     from numba.extending import register_jitable
 
-    return cast(
-        F, register_jitable(fastmath=FAST_MATH, error_model="numpy", forceinline=True, no_cfunc_wrapper=True)(function)
-    )
+    return register_jitable(fastmath=FAST_MATH, error_model="numpy", forceinline=True, no_cfunc_wrapper=True)(function)
 
 
 def supports_dtypes(*arrays: Array) -> bool:

@@ -95,7 +95,9 @@ def _compute_log_softmax(z: Real2, top: Real1) -> None:
 @float32_kernel
 def _compute_cross_entropy_and_grad(z: Real2, y: Index1, a: Double1, w: Double1, u: Double1, dz: Real2) -> float:
     rows, width = z.shape
-    loss, smooth = 0.0, u.sum()
+    loss, smooth = 0.0, 0.0
+    for k in range(u.size):  # with u.sum(), loading this kernel would make numba import SciPy
+        smooth += u[k]
     for r in range(rows):
         row, out, total, dot = z[r], dz[r], ZERO, 0.0
         top = _find_row_max(row, out)
