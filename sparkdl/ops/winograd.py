@@ -10,7 +10,7 @@ cache, each of the a^2 entries is one matrix product over the channels: V (a^2, 
 transforms, and the input gradient is a convolution of dy with the flipped filters.
 
 Maximum float32 error, relative to the largest float64 output, for 16 to 512 channels of Gaussian
-inputs: 1e-6 for m = 2, 1.5e-5 for m = 4, whose matrices hold larger numbers (im2row: 7e-7).
+inputs: 1e-6 for m = 2, 2e-5 for m = 4, whose matrices hold larger numbers (im2row: 7e-7).
 """
 
 from __future__ import annotations

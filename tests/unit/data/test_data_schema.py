@@ -92,7 +92,7 @@ def test_invalid_spec_arguments_are_rejected(options, words):
             {"features": ("pixels",)},
             "nested 2 deep, which needs a data.shape of 2 sizes, one per level; none was given",
         ),
-        ({"features": ("pixels",), "shape": (4,)}, r"of 2 sizes; got \(4,\)"),
+        ({"features": ("pixels",), "shape": (4,)}, r"of 2 sizes, one per level; got \(4,\)"),
         (
             {"features": ("a", "b"), "shape": (3,)},
             r"data.shape \(3,\) holds 3 values, but .* names 2 columns",

@@ -254,7 +254,7 @@ def test_other_final_layers_are_accepted(net: Layer, loss: Loss) -> None:
 
 
 def test_net_that_does_not_fit_is_rejected_when_the_model_is_made() -> None:
-    with pytest.raises(ValueError, match="Add a Flatten layer"):
+    with pytest.raises(ValueError, match="Flatten first"):
         Model(Dense(3), SoftmaxCrossEntropy(), (8, 8))
     with pytest.raises(ValueError, match=r"needs outputs of shape \(K,\)"):
         Model(Sequential([]), SoftmaxCrossEntropy(), (8, 8))

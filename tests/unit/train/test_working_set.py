@@ -311,7 +311,7 @@ def test_invalid_index_is_reported(wrong: float) -> None:
     known = SparseEmbeddings.find_in_model(embedding(), rows=100)
     assert known is not None
     with pytest.raises(ValueError, match=rf"embedding_0/E has rows 0\.\.999; got index {wrong:g}"):
-        known.rows([np.array([[1.0, 2.0], [3.0, wrong]])])
+        known.find_used_rows([np.array([[1.0, 2.0], [3.0, wrong]])])
 
 
 def test_only_large_tables_are_updated_sparsely(monkeypatch: pytest.MonkeyPatch) -> None:

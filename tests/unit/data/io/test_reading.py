@@ -57,7 +57,7 @@ def test_incompatible_column_types_name_both_files(tmp_path):
         read(tmp_path)
     assert read(tmp_path, ["z"])["z"].to_pylist() == [1, 1]  # unselected columns may conflict
     write(tmp_path, {"a": [2**53 + 1]}, {"a": [0.5]})
-    with pytest.raises(DataError, match=r"column 'a' is int64 in .*0\.parquet and double in all .*9007199254740993"):
+    with pytest.raises(DataError, match=r"column 'a' is int64 in .*0\.parquet .* cast to double .*9007199254740993"):
         read(tmp_path)
 
 
