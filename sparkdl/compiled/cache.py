@@ -135,7 +135,7 @@ class KernelCache:
         if (payload := self.read(signature)) is None:
             return None
         # Machine code needs only numba's runtime. Refreshing the context would import the compiler's whole library.
-        rtsys.initialize(target_context)  # type: ignore[no-untyped-call]
+        rtsys.initialize(target_context)
         return CompileResult._rebuild(target_context, *pickle.loads(payload))  # type: ignore[no-untyped-call]
 
     def save_overload(self, signature: tuple[Any, ...], result: Any) -> None:
