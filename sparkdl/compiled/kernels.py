@@ -104,7 +104,7 @@ class Kernel:
     def compiled(self) -> Any:
         """The numba dispatcher of this kernel."""
         fastmath = False if self.exact else FAST_MATH
-        return create_dispatcher(
+        dispatcher = create_dispatcher(
             self.function,
             self.cache,
             prepare=self._link_subroutines,
@@ -112,6 +112,8 @@ class Kernel:
             error_model="numpy",
             fastmath=fastmath,
         )
+        # From Python 3.12, cached_property has no lock. Threads must share one dispatcher, which owns the machine code.
+        return vars(self).setdefault("compiled", dispatcher)
 
     def load_or_compile(self, dtype: str) -> None:
         """Load or compile the machine code for `dtype`. Do nothing if the kernel does not support that dtype."""

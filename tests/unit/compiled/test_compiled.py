@@ -14,7 +14,7 @@ import pytest
 from sparkdl import compiled
 from sparkdl.compiled import compiling, dispatch, dispatch_to, enabled, kernel_status, supports_dtypes
 from sparkdl.compiled.fingerprint import list_kernel_modules
-from sparkdl.compiled.kernels import KERNELS
+from sparkdl.compiled.kernels import KERNELS, Kernel
 
 
 def test_dispatch_falls_back_when_disabled_or_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,3 +78,9 @@ def test_invalid_environment_setting_is_rejected(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("SPARKDL_COMPILED", "yes")
     with pytest.raises(ValueError, match=r"SPARKDL_COMPILED must be auto .* got 'yes'"):
         dispatch.are_kernels_requested()
+
+
+def test_racing_first_calls_share_one_dispatcher() -> None:
+    """From Python 3.12, two threads can both run the body of a cached property."""
+    shared = Kernel(lambda x: x, exact=False, dtypes=("float32",))
+    assert Kernel.compiled.func(shared) is Kernel.compiled.func(shared) is shared.compiled
