@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 from datetime import datetime, timezone
 
+import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 from pyspark.sql import functions as F
@@ -158,6 +160,19 @@ def test_backup_files_are_not_data(spark, tmp_path, caplog):
     with pytest.raises(DataError, match="pathGlobFilter"):
         read_files(spark, tmp_path, options={"comment": "%"})
     assert read_files(spark, tmp_path, options={"comment": "%", "pathGlobFilter": "a*.csv"}).count() == 1
+
+
+def test_parquet_backup_files_are_not_data(spark, tmp_path):
+    for name in ("a.parquet", "a.parquet.bak"):
+        pd.DataFrame({"x": np.arange(8.0), "y": [0, 1] * 4}).to_parquet(tmp_path / name)
+    with pytest.raises(DataError, match=r"a\.parquet\.bak .*pathGlobFilter"):
+        read_files(spark, tmp_path)
+    assert read_files(spark, tmp_path, options={"pathGlobFilter": "*.parquet"}).count() == 8
+    fits = []
+    sparkdl.fit(
+        tmp_path, "mlp", {"features": ["x"], "label": "y"}, workers=1, training={"epochs": 1}, on_start=fits.append
+    )
+    assert fits[0].info.train_rows + fits[0].info.valid_rows == 8
 
 
 @pytest.mark.long

@@ -24,7 +24,7 @@ from sparkdl.errors import DataError
 SEPARATORS = (",", ";", "\t", "|")
 HEAD_ROWS = 50  # examined to find the separator and the header
 MIN_ROWS_BELOW_UNITS = 5  # fewer do not show that a column is numeric
-HEAD_FIELDS = 5000  # wide files are judged on fewer rows
+HEAD_FIELDS = 5000  # format detection reads fewer rows of wide files
 
 Row = tuple[list[str], int]  # the fields, and the byte offset of the row's end
 

@@ -172,10 +172,9 @@ def open_files(
     )
     _check_readable_without_spark(reader, source.options)
     name = redact(os.fspath(source))
-    if file_format in TEXT_FORMATS:
-        backups = {file.name for file in files if file.name != name and is_backup_file(file.path)}
-        report_skipped_backups(name, backups, len(files))
-        files = [file for file in files if file.name not in backups]
+    backups = {file.name for file in files if file.name != name and is_backup_file(file.path)}
+    report_skipped_backups(name, backups, len(files))
+    files = [file for file in files if file.name not in backups]
     partitions = infer_partition_types([file.partitions for file in files], reader.text_columns)
     if file_format == "parquet":
         return _open_parquet(files, columns, partitions)

@@ -113,11 +113,7 @@ def read_files(
         uris = lines.inputFiles()
         backups = _find_backup_files(uris, paths)
         if unsupported := ", ".join(reader.options.unsupported):
-            if backups:
-                raise DataError(
-                    f"{_to_display_path(min(backups))} is a backup or temporary file, which Spark's own parser (needed "
-                    f"for {unsupported}) would read as data. Remove the file, or set the reader option pathGlobFilter."
-                )
+            _reject_backup_files(backups, f"own parser (needed for {unsupported})")
             log.warning("%s is read by Spark's own parser, without format detection, because of: %s", name, unsupported)
             rows = read_with_spark_parser(spark, paths, reader, listing)
             choices = SavedReaderSettings(select_options_saved_with_model(reader.all_options), {"format": file_format})
@@ -162,6 +158,8 @@ def _read_binary_format(
     """
     source = spark.read.format(reader.format).options(**options)
     rows = source.load(paths[0] if len(paths) == 1 else paths)
+    if reader.format in ("parquet", "orc", "avro"):
+        _reject_backup_files(_find_backup_files(rows.inputFiles(), paths), f"{reader.format} reader")
     text = {f.name for f in rows.schema if f.name in reader.text_columns and f.dataType != T.StringType()}
     if not text or reader.format not in ("parquet", "orc", "avro"):
         return rows
@@ -173,6 +171,15 @@ def _read_binary_format(
 def _load_raw_lines(spark: SparkSession, paths: list[str], options: Mapping[str, Any]) -> DataFrame:
     """Load text files as a DataFrame with one raw line per row, plus partition columns. Carriage returns are kept."""
     return spark.read.format("text").schema(f"{LINE} string").options(**options, lineSep="\n").load(paths)
+
+
+def _reject_backup_files(backup_uris: Sequence[str], reader_name: str) -> None:
+    """Raise DataError if there are backup files, because Spark's built-in readers cannot skip them."""
+    if backup_uris:
+        raise DataError(
+            f"{_to_display_path(min(backup_uris))} is a backup or temporary file, which Spark's {reader_name} would "
+            "read as data. Remove the file, or set the reader option pathGlobFilter."
+        )
 
 
 def _find_backup_files(uris: Sequence[str], requested_paths: Sequence[str]) -> list[str]:

@@ -12,7 +12,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from sparkdl.backends.spark.hadoop_fs import HadoopFiles
-from sparkdl.data.io.options import DELTA_LOG, FORMAT_NAMES, NEVER_DATA, is_backup_file
+from sparkdl.data.io.options import DELTA_LOG, NEVER_DATA, is_backup_file
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
@@ -91,7 +91,7 @@ def _list_files_with_spark(spark: SparkSession, path: str) -> list[LakeFile]:
 def _is_data_file(path: str, format: str) -> bool:
     if any(map(_is_hidden, path.split("/"))) or re.fullmatch(NEVER_DATA, posixpath.basename(path)):
         return False
-    if format in FORMAT_NAMES and is_backup_file(path):
+    if is_backup_file(path):
         log.warning("Skipping %s, which is a backup or temporary file", path)
         return False
     if format in BINARY_FORMATS and path.lower().endswith(DOCUMENT_SUFFIXES):
