@@ -1,6 +1,6 @@
-"""Float32 numba kernels for LSTM and GRU time steps, which process one cache-resident row at a time.
+"""Float32 numba kernels for LSTM and GRU time steps, and for whole sequences of small LSTMs.
 
-Each loop writes to a single array, so that LLVM can vectorize it with few aliasing checks.
+Each scalar loop writes to a single array, so that LLVM can vectorize it with few aliasing checks.
 """
 
 from __future__ import annotations
