@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import operator
 import sys
 import warnings
 from collections.abc import Callable, Mapping
@@ -162,8 +163,14 @@ def _redirect_deprecated_method_overrides(cls: Any, old: str, new: str, warn: Ca
 
     def copy_override_to_new_name(subclass: Any, /, **kwargs: Any) -> None:
         (previous.__get__(None, subclass) if previous else super(cls, subclass).__init_subclass__)(**kwargs)
-        if old in vars(subclass) and new not in vars(subclass):
-            warn()
-            setattr(subclass, new, vars(subclass)[old])
+        owner = next(base for base in subclass.__mro__ if vars(base).keys() & {old, new})  # may be a mixin
+        if owner is cls or new in vars(owner):
+            return
+        warn()
+        override = vars(owner)[old]
+        setattr(subclass, old, override)
+        if isinstance(vars(cls).get(new), property):  # the override may be a field, whose value varies by instance
+            override = property(operator.attrgetter(old))
+        setattr(subclass, new, override)
 
     cls.__init_subclass__ = classmethod(copy_override_to_new_name)
