@@ -86,15 +86,17 @@ def rival(run: Run) -> tuple[float, float]:
     optimizer, loss = torch.optim.SGD(groups, run.lr, MOMENTUM), torch.nn.CrossEntropyLoss()
     plan = BatchPlan(run.rows, run.batch, run.seed)
     total = plan.steps * run.epochs
-    rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: run.schedule.factor(step, plan.steps, total, {}))
+    rates = torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda step: run.schedule.compute_lr_factor(step, plan.steps, total, {})
+    )
     with tempfile.TemporaryDirectory() as folder:
         train = write_local_shards(run.table("train").to_batches(), SPEC, 1, folder)
         reader = ShardReader(train.handles[0], train.info)
         started = time.perf_counter()
         for epoch in range(run.epochs):
-            for index in plan.batches(0, run.rows, epoch):
+            for index in plan.select_batch_rows(0, run.rows, epoch):
                 changed = partial(augment, CHANGES, rows=index, seed=run.seed, epoch=epoch)
-                x, y, _ = reader.train_batch(index, changed)
+                x, y, _ = reader.read_training_batch(index, changed)
                 optimizer.zero_grad()
                 loss(net(_images(x)), torch.from_numpy(y)).backward()
                 optimizer.step()

@@ -16,7 +16,7 @@ from sparkdl import nn, optim
 from sparkdl.ops.norm import channel_sum
 from sparkdl.optim.blocks import divide_and_compute_norm
 from sparkdl.train.step import allocator as memory
-from sparkdl.train.step.threads import Threads
+from sparkdl.train.step.threads import MinibatchThreadPool
 from sparkdl.train.step.vector import StepVector
 
 __all__ = ["Side"]
@@ -87,7 +87,7 @@ def _ours(entry: Any, x: Any, y: Any, threads: int) -> Callable[[], object]:
     """Build a sparkdl training step that matches a worker's."""
 
     memory.retain_freed_memory()
-    shared = Threads(threads)
+    shared = MinibatchThreadPool(threads)
     net, loss = entry.ours(), nn.SoftmaxCrossEntropy()
     model = nn.Model(net, nn.MemberMean(loss) if len(net.out_shape(entry.in_shape)) > 1 else loss, entry.in_shape)
     layout, rng = model.layout, np.random.default_rng(0)

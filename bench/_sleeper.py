@@ -15,7 +15,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.nn import Ctx, Layer, Params
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layer import ParamSpec
-from sparkdl.simulate import Compute
+from sparkdl.simulate import ComputeTimeModel
 
 __all__ = ["Lap", "Sleeper", "laps_in"]
 
@@ -34,19 +34,19 @@ class Sleeper(Layer):
     Its `ballast` unused parameters add network traffic. Each process logs its steps to a separate file in `folder`.
     """
 
-    compute: Compute
+    compute: ComputeTimeModel
     ballast: int
     folder: str
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"ballast": ParamSpec((self.ballast,), Zeros())}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         if ctx.train:
-            lap = Lap(time.monotonic(), float(self.compute.draw(_generator(), 1, 1)[0, 0]))
+            lap = Lap(time.monotonic(), float(self.compute.sample_step_times(_generator(), 1, 1)[0, 0]))
             with (Path(self.folder) / f"{os.getpid()}").open("a") as file:
                 file.write(f"{lap.start} {lap.slept_s}\n")
             time.sleep(lap.slept_s)

@@ -28,7 +28,7 @@ class Pause(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((1,), Zeros())}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:

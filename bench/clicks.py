@@ -106,7 +106,7 @@ def measure_fit(args: argparse.Namespace, folder: Path) -> dict[str, float]:
 def quality(model: sparkdl.TrainedModel, ids: int) -> dict[str, float]:
     """Return the model's AUC on new rows and the AUC of the true click probabilities."""
     rows, best = Truth(ids, SEED).group(np.random.default_rng(SEED + 1), 50_000), AUC()
-    sums, chance = np.zeros(best.size((1,))), rows["chance"].to_numpy()[:, None]
+    sums, chance = np.zeros(best.accumulator_size((1,))), rows["chance"].to_numpy()[:, None]
     best.update(sums, chance, chance, rows["click"].to_numpy().astype(np.int64), np.ones(rows.num_rows))
     return {"AUC of new rows": model.evaluate(rows)["auc"], "best possible": best.result(sums)}
 

@@ -9,8 +9,9 @@ round is a barrier and a batch of consecutive calls (one call for large vectors 
 the slowest rank's mean per call, as a median over the rounds. A ratio above 1 favors sparkdl.
 
 `--algorithms` times individual sparkdl algorithms beside the automatic choice; "zeros" is shared-memory allreduce on a
-vector from `AllReducer.zeros`. `--throttle` times all algorithms between network namespaces with the given link rates
-(needs root). When all are timed, the report names the fastest and the automatic choice's slowdown relative to it.
+vector from `AllReducer.allocate_shared_zeros`. `--throttle` times all algorithms between network namespaces with the
+given link rates (needs root). When all are timed, the report names the fastest and the automatic choice's slowdown
+relative to it.
 """
 
 from __future__ import annotations
@@ -134,7 +135,7 @@ def _work(args: argparse.Namespace, place: Place) -> None:
         tuned_s = time.perf_counter() - start
         contestants: dict[str, Run] = {"ours": reducer.allreduce}
         if place.channel == "shm":
-            common = reducer.zeros(max(args.nbytes) // 4)
+            common = reducer.allocate_shared_zeros(max(args.nbytes) // 4)
             contestants["zeros"] = lambda vec: reducer.allreduce(common[: vec.size])
         known = [name for name in reducer.schedules if name != "shared" or place.channel == "shm"]
         for name in known if args.algorithms == ["all"] else args.algorithms:

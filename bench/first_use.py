@@ -34,7 +34,7 @@ def run_first_step(name: str) -> None:
     params, size = model.init(rng, np.float32), model.layout.num_trainable
     x, y = rng.standard_normal((BATCH_SIZE, *shape), np.float32), rng.integers(CLASSES, size=BATCH_SIZE)
     grad, start = np.zeros_like(params), time.process_time()
-    model.accumulate(params, grad, x, y, None, nn.Ctx(train=True, rng=rng))
+    model.accumulate_gradients(params, grad, x, y, None, nn.Ctx(train=True, rng=rng))
     optimizer.step(params[:size], grad[:size], optimizer.init(params[:size]), optimizer.lr, ())
     print(f"{time.process_time() - start:.1f}", kernel_status().loaded, hashlib.sha256(params.tobytes()).hexdigest())
 

@@ -123,12 +123,12 @@ class Replay:
         return self.retrain(as_of)()
 
     def run_with_kill(self, as_of: date) -> RetrainResult:
-        before = self.registry.current()
+        before = self.registry.get_production_version()
         job = self.job(as_of)
         _wait(lambda: any((self.out / "registry/sales" / "work").glob("*/*")), job)
         os.killpg(job.pid, signal.SIGKILL)
         job.wait()
-        assert self.registry.current() == before
+        assert self.registry.get_production_version() == before
         return self.retrain(as_of)()
 
     def run_concurrently(self, as_of: date) -> RetrainResult:

@@ -115,7 +115,9 @@ def main() -> None:
     for name in args.nets or SUITE:
         row, mb = measure(name, 1 if args.quick else args.seconds, args.threads, args.eager)
         entry = SUITE[name]
-        work = 6 * entry.ours().madds(entry.in_shape)  # a multiply-add is two operations; backward makes two for each
+        work = 6 * entry.ours().count_multiply_adds(
+            entry.in_shape
+        )  # a multiply-add is two operations; backward makes two for each
         print(f"{name}: {row.ours * work / peak:.0%} of that, ratio {row.ratio:.2f}", flush=True)
         rows.append(row)
         memory.append(mb)

@@ -67,7 +67,7 @@ def build_income_case() -> Case:
     """Build a case with the default tabular network, sized for 10,000 rows or more."""
     table = pc.read_csv(INCOME)
     spec = sparkdl.DataSpec(tuple(name for name in table.column_names if name != "income"), "income")
-    recipe = sparkdl.api.training.presets.TabularRecipe({"members": 4, "hidden": 128})
+    recipe = sparkdl.api.training.presets.TabularModelPreset({"members": 4, "hidden": 128})
     return Case(sparkdl.fit(table, recipe, spec, training=sparkdl.Training(epochs=1), workers=1), table, 200_000)
 
 

@@ -42,7 +42,7 @@ from sparkdl.config import load_network_speeds
 from sparkdl.data import DataSpec, synthetic
 from sparkdl.nn import Dense, Sequential
 from sparkdl.optim import SGD
-from sparkdl.simulate import Cluster, Compute, simulate
+from sparkdl.simulate import Cluster, ComputeTimeModel, simulate
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer, Strategy
 from sparkdl.train import Training
 
@@ -66,7 +66,7 @@ MODES: dict[str, Strategy] = {
     "parameter_server, 1 server": ParameterServer("bsp", servers=1, **TCP),
 }
 ALONE = ModelAveraging(period=10**6, **TCP)
-TIMES = {"constant": Compute(SLEEP_S), "lognormal": Compute(SLEEP_S, "lognormal", cv=0.5)}
+TIMES = {"constant": ComputeTimeModel(SLEEP_S), "lognormal": ComputeTimeModel(SLEEP_S, "lognormal", cv=0.5)}
 
 
 class Replayed:
@@ -76,7 +76,7 @@ class Replayed:
         self.table, self.at = slept_s + besides_s, 0
         self.seconds = float(self.table.mean())
 
-    def draw(self, rng: np.random.Generator, workers: int, steps: int) -> np.ndarray:
+    def sample_step_times(self, rng: np.random.Generator, workers: int, steps: int) -> np.ndarray:
         """Return the next recorded steps, wrapping around at the end."""
         rows = np.arange(self.at, self.at + steps) % len(self.table)
         self.at += steps
@@ -84,7 +84,7 @@ class Replayed:
 
 
 def measure_fit(
-    strategy: Strategy, compute: Compute, backend: ProcessBackend, processes: int, data: pa.Table
+    strategy: Strategy, compute: ComputeTimeModel, backend: ProcessBackend, processes: int, data: pa.Table
 ) -> tuple[float, np.ndarray]:
     """Run a real fit. Return its seconds per step after warm-up and the recorded sleep times."""
     with tempfile.TemporaryDirectory() as folder:
@@ -151,7 +151,7 @@ def compare_step_times(args: argparse.Namespace, processes: int, data: pa.Table,
     """Compare and print real and simulated times for each strategy and compute time distribution."""
     rows = []
     with throttled_hosts(processes, args.rate, QUEUE, args.tcp) as hosts:
-        link = load_network_speeds(measure(hosts, folder)).between.link
+        link = load_network_speeds(measure(hosts, folder)).between.link_cost_model
         print(f"{processes} hosts: {1e6 * link.alpha:.0f} us, {8e-9 / link.beta:.3f} Gbit/s,", end=" ", flush=True)
         backend = ProcessBackend(processes, Enter(tuple(hosts)), DRIVER)
         alone_s, _ = measure_fit(ALONE, TIMES["constant"], backend, processes, data)

@@ -107,7 +107,7 @@ def compare_embedding() -> None:
 
     def run_onnxruntime() -> None:
         for batch in batches:
-            x = encoder.processor.tokenize(batch).padded().astype(np.int64)
+            x = encoder.processor.tokenize(batch).to_padded_matrix().astype(np.int64)
             inputs = {"input_ids": np.maximum(x - 1, 0), "attention_mask": np.sign(x), "token_type_ids": 0 * x}
             (session.run(None, inputs)[0] * (x > 0)[..., None]).sum(axis=1)
 

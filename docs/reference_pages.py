@@ -14,7 +14,7 @@ from typing import Any, get_type_hints
 
 from sparkdl import config, errors
 from sparkdl._compat import aliases, list_public_names
-from sparkdl.codec import NamedVariants
+from sparkdl.codec import ClassRegistry
 from sparkdl.codec.annotations import describe_type, list_config_keys, split_annotated, split_union
 from sparkdl.nn.zoo import ZOO
 
@@ -46,7 +46,7 @@ def render_keys() -> Iterator[str]:
         plain = split_annotated(kind)[0]
         choice = config.SCHEMA.choices.get(plain)
         yield f"\n## [{section.name}]\n"
-        if isinstance(choice, NamedVariants):
+        if isinstance(choice, ClassRegistry):
             yield from _render_choices(choice)
         elif is_dataclass(plain):
             yield from _render_dataclass(plain)
@@ -54,7 +54,7 @@ def render_keys() -> Iterator[str]:
             yield from (f'\n### name = "{name}"\n\n{_render_docstring(builder)}' for name, builder in ZOO.items())
     yield "\n## Nested objects\n"
     for kind, choice in config.SCHEMA.choices.items():
-        if isinstance(choice, NamedVariants) and kind.__name__.lower() not in {f.name for f in fields(config.Config)}:
+        if isinstance(choice, ClassRegistry) and kind.__name__.lower() not in {f.name for f in fields(config.Config)}:
             yield f"\n### {kind.__name__}\n"
             yield from _render_choices(choice)
 
@@ -113,7 +113,7 @@ def render_messages() -> Iterator[str]:
             yield from (f"- {_escape_markdown(text)} ({severity})" for text, severity in templates)
 
 
-def _render_choices(choice: NamedVariants) -> Iterator[str]:
+def _render_choices(choice: ClassRegistry) -> Iterator[str]:
     for name, cls in choice.classes.items():
         yield f'\n### {choice.tag} = "{name}"\n'
         yield from _render_dataclass(cls) if is_dataclass(cls) else [_render_docstring(cls)]

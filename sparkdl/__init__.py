@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from sparkdl import _compat, versions
 from sparkdl.lazy import make_lazy_getattr
 
-versions.check()  # fail with a clear message before an unsupported Python or Spark causes an obscure one
+versions.check_supported_versions()  # before an unsupported Python or Spark causes an obscure error
 
 __version__ = "0.2.0"
 

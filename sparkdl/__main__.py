@@ -49,10 +49,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name not in COMMANDS:
         parser.error(f"unknown command {name!r}. {format_suggestion(name, COMMANDS, noun='commands')}")
 
-    from sparkdl.cli.command import run_job  # imports PySpark, which --help and --version should not wait for
+    from sparkdl.cli.command import (
+        run_command_reporting_errors,  # imports PySpark, which --help and --version should not wait for
+    )
 
     command = importlib.import_module(f"sparkdl.cli.commands.{name}")
-    return run_job(command.run, command.parse_args(argv[1:]))
+    return run_command_reporting_errors(command.run, command.parse_args(argv[1:]))
 
 
 if __name__ == "__main__":

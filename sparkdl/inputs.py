@@ -4,7 +4,7 @@ Tabular features reach a network as one float64 array (N, width), in which each 
 indices are stored there too, since float64 is exact up to 2**53.
 
 A sparse input, such as the n-grams of a text, varies in length. It takes one column, whose cells each hold a whole
-sparse vector (see `Bags`). The array then has dtype object, and can be sliced and shuffled like any other.
+sparse vector (see `SparseVectorBatch`). The array then has dtype object, and can be sliced and shuffled like any other.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["Bags", "Input", "Inputs"]
+__all__ = ["Input", "Inputs", "SparseVectorBatch"]
 
 BAG_ENTRY = np.dtype([("index", "<u4"), ("weight", "<f4")])
 
@@ -96,7 +96,7 @@ class Inputs(tuple[int, ...]):
         return cls(Input(**{**part, "shape": tuple(part["shape"])}) for part in data)
 
 
-class Bags(NamedTuple):
+class SparseVectorBatch(NamedTuple):
     """N sparse vectors with M nonzero entries in total, in compressed sparse row (CSR) form.
 
     Attributes:
@@ -115,7 +115,7 @@ class Bags(NamedTuple):
         return len(column) > 0 and isinstance(column[0], bytes)
 
     @classmethod
-    def deserialize_vectors(cls, column: Array) -> Bags:
+    def deserialize_vectors(cls, column: Array) -> SparseVectorBatch:
         """Unpack a column (N,) of byte strings, as written by `serialize_vectors`, into sparse vectors.
 
         In a column of plain integers, each integer becomes a one-hot vector.

@@ -1,7 +1,7 @@
 """Supported Python and Spark versions, and shims for the differences between them.
 
-This is the only module that branches on a version. It must stay importable on unsupported interpreters, so that `check`
-can report them, and it imports PySpark and PyArrow only inside functions.
+This is the only module that branches on a version. It must stay importable on unsupported interpreters, so that
+`check_supported_versions` can report them, and it imports PySpark and PyArrow only inside functions.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 __all__ = [
     "StrEnum",
     "add_note",
-    "check",
     "check_connect_supported",
+    "check_supported_versions",
     "create_dataframe",
     "from_arrow_schema",
     "from_arrow_type",
@@ -44,7 +44,7 @@ SPARK = (3, 5)
 FIRST_UNSUPPORTED_SPARK = (5, 0)
 
 
-def check() -> None:
+def check_supported_versions() -> None:
     """Check that the Python and PySpark versions are supported. PySpark is optional and is not imported.
 
     Raises:

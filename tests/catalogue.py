@@ -144,7 +144,7 @@ def workers_of(strategy: Strategy, readers: int) -> int:
     """Return the fewest workers that give the requested number of data readers, besides servers and later stages."""
     for workers in range(readers, 100):
         with suppress(ConfigError):
-            if len(strategy.placement(workers).partition_ranks) >= readers:
+            if len(strategy.placement(workers).rank_by_partition) >= readers:
                 return workers
     raise AssertionError(strategy)
 
@@ -916,7 +916,7 @@ METRICS = [
 
 def golden_layers() -> dict[str, dict[str, list[int]]]:
     """Return the parameter names and shapes of each layer case, as stored in golden/layers.json."""
-    layouts = {case.id: nn.Layout(case.layer.specs(case.in_shape)) for case in LAYERS}
+    layouts = {case.id: nn.Layout(case.layer.declare_params(case.in_shape)) for case in LAYERS}
     return {name: {key: list(shape) for key, shape in layout.shapes().items()} for name, layout in layouts.items()}
 
 

@@ -62,7 +62,7 @@ def restore_deprecated_config_hash_argument(cls: Any) -> Any:
 
 
 def restore_deprecated_residual_flush(cls: Any) -> Any:
-    """Add the deprecated `flush` method to `Memory`, the error-feedback class of gradient compression."""
+    """Add the deprecated `flush` method to `ErrorFeedbackPolicy`, the error-feedback class of gradient compression."""
 
     def flush(self: Any, vec: Any, state: dict[str, Any]) -> None:
         """Deprecated: add the gradient that compression has held back to `vec` in place, and zero that residual."""

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 
 from sparkdl.storage.files import Files, LocalFiles
-from sparkdl.storage.filesystems import is_remote, open_files
+from sparkdl.storage.filesystems import is_remote, open_filesystem
 
 __all__ = ["resolve_filesystem", "resolve_read_path"]
 
@@ -15,14 +15,14 @@ __all__ = ["resolve_filesystem", "resolve_read_path"]
 def resolve_filesystem(path: str) -> Files:
     """Return the file system (local, Hadoop or object store) for a path, using the active Spark session if any."""
     if sys.modules.get("pyspark.sql") is None:
-        return open_files(path)
+        return open_filesystem(path)
     from pyspark.errors import PySparkException
     from pyspark.sql import SparkSession
 
     try:
         spark = SparkSession.active()  # unlike getActiveSession, this also works in other driver threads
     except PySparkException:
-        return open_files(path)
+        return open_filesystem(path)
     from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
 
     return get_session_filesystem(path, spark)

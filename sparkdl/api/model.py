@@ -16,7 +16,7 @@ import numpy as np
 from sparkdl._typing import Array, Label
 from sparkdl.api._filesystem import resolve_filesystem, resolve_read_path
 from sparkdl.api.inference import embeddings
-from sparkdl.api.inference.inputs import read_features
+from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.single_row import RowEncoder
 from sparkdl.api.inspection.attributions import PERMUTATIONS, Attributions, Explainer
@@ -27,7 +27,7 @@ from sparkdl.data.text.encoders import encoders_to_tensors, restore_encoders
 from sparkdl.errors import ConfigError, DataError, InvalidValueError, ModelFormatError
 from sparkdl.fields import check_choice
 from sparkdl.nn import Layer, Loss, Model, summary
-from sparkdl.nn.summary import DisplayText
+from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.train import History, Metric, Profile
 from sparkdl.train.checkpoint.model_io import FILES, ModelState, load_model, save_model, serialize_model_files
@@ -95,15 +95,18 @@ class TrainedModel:
 
         Returns:
             An array with one row per input row. Probabilities are in the order of `classes`. Invalid rows that the
-                model skips (see `tolerant`) are NaN.
+                model skips (see `with_invalid_rows_allowed`) are NaN.
 
         Raises:
-            DataError: If a column is missing, a type or shape is wrong, or a row is invalid (see `tolerant`).
+            DataError: If a column is missing, a type or shape is wrong, or a row is invalid (see
+                `with_invalid_rows_allowed`).
         """
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
             return self._scorer.predict_encoded(encoded)
-        return self._scorer.apply_to_preprocessed_rows(self._scorer.predict_encoded, read_features(x, self.data))
+        return self._scorer.apply_to_preprocessed_rows(
+            self._scorer.predict_encoded, convert_prediction_input(x, self.data)
+        )
 
     def predict_labels(self, x: Features) -> Array:
         """Predict the most likely class of each row.
@@ -168,7 +171,7 @@ class TrainedModel:
         """
         explainer = Explainer.create(self._scorer, baseline, target, permutations)
         result = self._scorer.apply_to_preprocessed_rows(
-            partial(explainer.explain, self._scorer), read_features(x, self.data)
+            partial(explainer.explain, self._scorer), convert_prediction_input(x, self.data)
         )
         return Attributions(tuple(explainer.features), result[:, :-1], result[:, -1])
 
@@ -224,7 +227,7 @@ class TrainedModel:
             permutations: Number of feature orders that attributions average. See `explain`.
 
         Returns:
-            `df` with the new columns, which are null for skipped rows (see `tolerant`).
+            `df` with the new columns, which are null for skipped rows (see `with_invalid_rows_allowed`).
 
         Raises:
             DataError: If a feature is missing, has the wrong type or is encoded differently than in training, or an
@@ -296,7 +299,7 @@ class TrainedModel:
 
         return create_sql_function(self._scorer, outputs or ("prediction",))
 
-    def measure_unseen(self, data: Dataset) -> dict[str, float]:
+    def measure_unseen_categories(self, data: Dataset) -> dict[str, float]:
         """Measure how often categories fall outside the training vocabulary. This does not run the network.
 
         Args:
@@ -305,7 +308,9 @@ class TrainedModel:
         Returns:
             For each categorical feature that is not hashed, the fraction of rows with an unseen value.
         """
-        scorer = replace(self.tolerant()._scorer, outputs=OutputColumns("", "", unseen="__sparkdl_unseen"))
+        scorer = replace(
+            self.with_invalid_rows_allowed()._scorer, outputs=OutputColumns("", "", unseen="__sparkdl_unseen")
+        )
         if not (names := scorer.categorical_input_slices):
             return {}
         if is_spark_frame(data):
@@ -314,13 +319,13 @@ class TrainedModel:
             counts, rows = count_unseen_categories(data, scorer)
         else:
             totals, rows = Counter[str](), 0
-            for scored in scorer.score_batches(read_features(data, self.data)):
+            for scored in scorer.score_batches(convert_prediction_input(data, self.data)):
                 totals.update(scored.field("unseen").flatten().to_pylist())
                 rows += len(scored)
             counts = [totals[name] for name in names]
         return {name: count / max(rows, 1) for name, count in zip(names, counts, strict=True)}
 
-    def tolerant(self) -> TrainedModel:
+    def with_invalid_rows_allowed(self) -> TrainedModel:
         """Return a copy of the model that gives invalid rows a missing prediction instead of raising DataError."""
         return replace(self, data=replace(self.data, spec=replace(self.data.spec, handle_invalid="skip")))
 
@@ -483,7 +488,7 @@ class TrainedModel:
     def _scorer(self) -> Scorer:
         return Scorer(self.model, self.params, self.data)
 
-    def summary(self, cost: bool = False) -> DisplayText:
+    def summary(self, cost: bool = False) -> UnquotedReprString:
         """Summarize the network's layers, output shapes and parameter counts.
 
         Args:
@@ -518,7 +523,7 @@ def load(
     info, model = restore_encoders(parse_data_info(state.data, path), state.encoders), state.model
     classes = None if info.labels is None else len(info.labels.classes)
     try:
-        model.loss.check(model.out_shape, classes, None if classes else info.target_shape)
+        model.loss.check_shapes(model.out_shape, classes, None if classes else info.target_shape)
         if info.shape != model.in_shape:
             raise InvalidValueError(f"the network expects shape {model.in_shape}, but the features have {info.shape}")
     except ValueError as e:

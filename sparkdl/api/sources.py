@@ -16,7 +16,7 @@ import pyarrow as pa
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
-from sparkdl.data.io.files import FileTable, open_files
+from sparkdl.data.io.files import FileDataset, open_files
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
 from sparkdl.data.tabular.column_types import Kind, PretrainedKind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
@@ -122,7 +122,7 @@ def materialize_shards(
         from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
 
         if info is not None:
-            check_ml_attributes(data, info, spec.read_columns)
+            check_ml_attributes(data, info, spec.required_columns)
         ranks = placement(workers or get_default_parallelism(data.sparkSession))
         spec = spec if refine is None else refine(spec, partial(detect_column_kinds, data))
         has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
@@ -131,7 +131,7 @@ def materialize_shards(
         with write_with_nonempty_splits(lambda split: write_shards(data, split, ranks, **options), spec) as shards:
             shards.info = record_ml_attributes(data, shards.info)
             if valid is not None:
-                check_ml_attributes(valid, shards.info, spec.read_columns)
+                check_ml_attributes(valid, shards.info, spec.required_columns)
             yield create_backend(data), shards
         return
     workers = workers or available_cpus()
@@ -158,7 +158,7 @@ def _write_temporary_local_shards(
 ) -> Iterator[LocalShards]:
     train = _open_local_data(data, spec, info)
     spec = spec if refine is None else refine(spec, partial(_detect_text_and_sparse_columns, train))
-    files = train if isinstance(train, FileTable) else None
+    files = train if isinstance(train, FileDataset) else None
     held_out = None if valid is None else _open_local_data(valid, spec, info, files)
     with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
 
@@ -177,7 +177,7 @@ def _write_temporary_local_shards(
 
 
 def _detect_text_and_sparse_columns(
-    table: FileTable | pa.Table, names: Sequence[str], missing: Sequence[str]
+    table: FileDataset | pa.Table, names: Sequence[str], missing: Sequence[str]
 ) -> dict[str, Kind]:
     """Find free text and wide sparse vectors among the named columns, from the first rows."""
     schema, batches, remaining = table.schema, [], SAMPLE_ROWS
@@ -207,17 +207,17 @@ def read_rows(data: object, info: DataInfo, labelled: bool = False) -> Iterator[
 
 
 def _open_local_data(
-    data: object, spec: DataSpec, info: DataInfo | None, like: FileTable | None = None
-) -> FileTable | pa.Table:
+    data: object, spec: DataSpec, info: DataInfo | None, like: FileDataset | None = None
+) -> FileDataset | pa.Table:
     if not isinstance(data, str | os.PathLike):
-        return to_arrow_table(data, spec.read_columns)
-    files = open_files(data, spec=spec, info=info, like=like, columns=spec.read_columns)
-    files.require_columns(spec.read_columns, data)
+        return to_arrow_table(data, spec.required_columns)
+    files = open_files(data, spec=spec, info=info, like=like, columns=spec.required_columns)
+    files.require_columns(spec.required_columns, data)
     return files
 
 
-def _iterate_batches(table: FileTable | pa.Table) -> Iterator[pa.RecordBatch]:
-    return table.batches() if isinstance(table, FileTable) else iter(table.to_batches())
+def _iterate_batches(table: FileDataset | pa.Table) -> Iterator[pa.RecordBatch]:
+    return table.batches() if isinstance(table, FileDataset) else iter(table.to_batches())
 
 
 def to_arrow_table(data: Any, needed: Sequence[str] = ()) -> pa.Table:

@@ -14,13 +14,13 @@ __all__ = [
     "AdaptiveTimeout",
     "Backend",
     "BroadcastRef",
-    "Endpoint",
-    "GroupId",
+    "GroupMembership",
     "LaunchHandle",
     "LaunchedRank",
+    "ProcessGroupCredentials",
     "ScheduledLaunchHandle",
     "Shards",
-    "Slots",
+    "TaskSlots",
     "WorkerStartupProgress",
 ]
 
@@ -50,7 +50,7 @@ class Shards(Protocol):
         """Delete the shard files."""
 
 
-class Slots(NamedTuple):
+class TaskSlots(NamedTuple):
     """How many tasks a backend can run concurrently. A task slot is the capacity to run one Spark task.
 
     Attributes:
@@ -96,7 +96,7 @@ class AdaptiveTimeout:
         return min(self.timeout_s, known)
 
 
-class GroupId(NamedTuple):
+class ProcessGroupCredentials(NamedTuple):
     """Identifies one process group. The ranks use these values to authenticate their connections.
 
     Attributes:
@@ -110,10 +110,10 @@ class GroupId(NamedTuple):
     secret: bytes
 
     def __repr__(self) -> str:
-        return f"GroupId({self.job_id}, attempt {self.attempt})"
+        return f"ProcessGroupCredentials({self.job_id}, attempt {self.attempt})"
 
 
-class Endpoint(NamedTuple):
+class GroupMembership(NamedTuple):
     """One member of a process group: its rank, the group's size and the ranks that it connects to.
 
     Attributes:
@@ -137,7 +137,11 @@ class LaunchedRank(Protocol):
     @property
     def handle(self) -> ShardHandle: ...
     def connect(
-        self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
+        self,
+        group: ProcessGroupCredentials,
+        options: TransportOptions,
+        allgather: AllGather,
+        endpoint: GroupMembership | None = None,
     ) -> Transport:
         """Join a process group. All ranks call this together.
 
@@ -263,8 +267,8 @@ class Backend(Protocol):
     def driver_host(self) -> str:
         """The host name or address at which workers reach the driver."""
 
-    def slots(self) -> Slots:
-        """Return a `Slots` record that says how many tasks the backend can currently run concurrently."""
+    def slots(self) -> TaskSlots:
+        """Return a `TaskSlots` record that says how many tasks the backend can currently run concurrently."""
 
     def poll_slot_count(self) -> int | None:
         """Return how many tasks the cluster can run concurrently, including the workers that are running.

@@ -16,7 +16,15 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, LaunchedRank, LaunchHandle, Shards, Slots
+from sparkdl.backends.base import (
+    BroadcastRef,
+    GroupMembership,
+    LaunchedRank,
+    LaunchHandle,
+    ProcessGroupCredentials,
+    Shards,
+    TaskSlots,
+)
 from sparkdl.backends.errors import WorkerExitError
 from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.threads import LocalBackend
@@ -59,9 +67,9 @@ class ProcessBackend(LocalBackend):
         """The address at which the worker processes reach the driver."""
         return self._driver_host
 
-    def slots(self) -> Slots:
+    def slots(self) -> TaskSlots:
         """Report that any number of workers can run concurrently, since each gets a new process."""
-        return Slots(None, within="host" if self._prepare is None else "cluster")  # it may switch namespaces
+        return TaskSlots(None, within="host" if self._prepare is None else "cluster")  # it may switch namespaces
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
@@ -128,7 +136,11 @@ class _ProcessRank:
     driver_host: str
 
     def connect(
-        self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
+        self,
+        group: ProcessGroupCredentials,
+        options: TransportOptions,
+        allgather: AllGather,
+        endpoint: GroupMembership | None = None,
     ) -> Transport:
         return join_process_group(self, group, options, allgather, endpoint, self.driver_host)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank
+from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCredentials
 from sparkdl.comm import AllGather, Transport, TransportOptions, connect
 
 __all__ = ["join_process_group", "select_interface_toward_driver"]
@@ -12,14 +12,14 @@ __all__ = ["join_process_group", "select_interface_toward_driver"]
 
 def join_process_group(
     member: LaunchedRank,
-    group: GroupId,
+    group: ProcessGroupCredentials,
     options: TransportOptions,
     allgather: AllGather,
-    endpoint: Endpoint | None,
+    endpoint: GroupMembership | None,
     driver_host: str,
 ) -> Transport:
     """Join a process group over TCP or shared memory. See `LaunchedRank.connect` for the arguments."""
-    rank, size, peers = endpoint or Endpoint(member.rank, member.size)
+    rank, size, peers = endpoint or GroupMembership(member.rank, member.size)
     return connect(
         rank,
         size,

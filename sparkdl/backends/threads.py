@@ -13,18 +13,18 @@ from typing import Generic, TypeVar
 from sparkdl.backends.base import (
     AdaptiveTimeout,
     BroadcastRef,
-    Endpoint,
-    GroupId,
+    GroupMembership,
     LaunchedRank,
     LaunchHandle,
+    ProcessGroupCredentials,
     Shards,
-    Slots,
+    TaskSlots,
 )
 from sparkdl.comm import AllGather, Transport, TransportOptions, in_process_group
 from sparkdl.data import LocalShards, Placement, ShardHandle
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files
-from sparkdl.storage.filesystems import open_files
+from sparkdl.storage.filesystems import open_filesystem
 
 __all__ = ["LocalBackend"]
 
@@ -65,7 +65,7 @@ class LocalBackend:
         Returns:
             An object that reads, writes and lists files on that file system.
         """
-        return open_files(path)
+        return open_filesystem(path)
 
     @contextmanager
     def share(self, value: T) -> Iterator[BroadcastRef[T]]:
@@ -107,9 +107,9 @@ class LocalBackend:
         """The loopback address, since the workers run in this process."""
         return "127.0.0.1"
 
-    def slots(self) -> Slots:
+    def slots(self) -> TaskSlots:
         """Report that any number of workers can run concurrently, since each gets a new thread."""
-        return Slots(None, within="process")
+        return TaskSlots(None, within="process")
 
     def poll_slot_count(self) -> None:
         """Return None, since the number of concurrent local workers is not limited."""
@@ -148,10 +148,10 @@ class _ProcessGroupRegistry:
     """Holds the connections between worker threads for each process group, and creates them on first use."""
 
     size: int
-    transports: dict[GroupId, list[Transport]] = field(default_factory=dict)
+    transports: dict[ProcessGroupCredentials, list[Transport]] = field(default_factory=dict)
     lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def get_or_create(self, group: GroupId, size: int, options: TransportOptions) -> list[Transport]:
+    def get_or_create(self, group: ProcessGroupCredentials, size: int, options: TransportOptions) -> list[Transport]:
         with self.lock:
             if group not in self.transports:
                 self.transports[group] = in_process_group(size, options)
@@ -169,9 +169,13 @@ class _ThreadRank:
         return self.groups.size
 
     def connect(
-        self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
+        self,
+        group: ProcessGroupCredentials,
+        options: TransportOptions,
+        allgather: AllGather,
+        endpoint: GroupMembership | None = None,
     ) -> Transport:
-        rank, size, _ = endpoint or Endpoint(self.rank, self.size)
+        rank, size, _ = endpoint or GroupMembership(self.rank, self.size)
         return self.groups.get_or_create(group, size, options)[rank]
 
 

@@ -25,18 +25,18 @@ from sparkdl.errors import ConfigError, Interrupted, SparkdlError
 
 __all__ = [
     "INTERRUPT_CODE",
+    "add_allow_code_option",
     "add_config_options",
     "add_key_value_option",
     "add_master_option",
-    "add_model_options",
     "add_reader_options",
     "add_verbose_option",
+    "build_quiet_jvm_env_vars",
     "create_parser",
     "import_allowed_modules",
     "parse_columns",
     "parse_worker_counts",
-    "quiet_jvm_environment",
-    "run_job",
+    "run_command_reporting_errors",
     "start_session",
 ]
 
@@ -69,10 +69,10 @@ def add_config_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--set", action="append", default=[], metavar="SECTION.KEY=VALUE", help="override a configuration key"
     )
-    add_model_options(parser)
+    add_allow_code_option(parser)
 
 
-def add_model_options(parser: argparse.ArgumentParser) -> None:
+def add_allow_code_option(parser: argparse.ArgumentParser) -> None:
     """Add the `--allow-code` option, which permits importing a module with custom networks, layers or losses."""
     parser.add_argument(
         "--allow-code",
@@ -141,7 +141,7 @@ def import_allowed_modules(modules: Sequence[str]) -> None:
             ) from e
 
 
-def quiet_jvm_environment() -> dict[str, str]:
+def build_quiet_jvm_env_vars() -> dict[str, str]:
     """Return environment variables that silence Spark's startup log.
 
     The log is left on if the user configured log4j or asked for verbose output.
@@ -162,7 +162,7 @@ def start_session(name: str, master: str | None = None) -> SparkSession:
         builder = builder.master(master)
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
     if not launched and SparkSession.getActiveSession() is None:  # this process starts the JVM
-        os.environ.update(quiet_jvm_environment())
+        os.environ.update(build_quiet_jvm_env_vars())
         # PySpark's default, "pyspark-shell", would turn on a progress bar that overwrites ours.
         builder = builder.config("spark.ui.showConsoleProgress", "false")
     spark = builder.getOrCreate()
@@ -207,7 +207,9 @@ def _handle_interrupts_quietly() -> Iterator[None]:
             handler.removeFilter(is_unrelated_to_interrupt)
 
 
-def run_job(main: Callable[[argparse.Namespace], int], args: argparse.Namespace, argv: Sequence[str] = ()) -> int:
+def run_command_reporting_errors(
+    main: Callable[[argparse.Namespace], int], args: argparse.Namespace, argv: Sequence[str] = ()
+) -> int:
     """Run a command and turn any failure into one message on stderr. With --verbose, also log the traceback.
 
     Returns:

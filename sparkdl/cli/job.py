@@ -20,7 +20,7 @@ from sparkdl.cli.saving import (
     METRICS,
     check_model_can_be_saved,
     check_output_paths,
-    find_legacy_metrics,
+    find_legacy_metrics_file,
     save,
     save_report,
 )
@@ -45,7 +45,7 @@ __all__ = [
     "JobOutcome",
     "create_trackers",
     "format_config",
-    "format_network",
+    "format_layer_summary",
     "infer_file_format",
     "open_dataset",
     "open_splits",
@@ -93,7 +93,7 @@ def format_config(config: Config) -> str:
     )
 
 
-def format_network(task: FitSpec, parameters: bool = False) -> str:
+def format_layer_summary(task: FitSpec, parameters: bool = False) -> str:
     """Format the layer summary and, if `parameters` is true, the list of parameter arrays."""
     return summary(task.model) + (f"\n\n{format_parameter_table(task.model)}" if parameters else "")
 
@@ -174,7 +174,7 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> JobOu
         save_report(model, output.model, None)
         raise type(e)(f"Evaluation on data.test failed: {e} The trained model was saved to {output.model}.") from e
     finally:
-        for path in filter(None, (metrics_path, find_legacy_metrics(output))):
+        for path in filter(None, (metrics_path, find_legacy_metrics_file(output))):
             write_json(resolve_filesystem(path), path, metrics)
     report_path = None if output.model is None else save_report(model, output.model, test)
     return JobOutcome(model, metrics, output.model, metrics_path, checkpoints, report_path)
@@ -230,7 +230,7 @@ def open_splits(data: DataConfig, spark: SparkSession | None, *, weights: str | 
     def open_split(path: str | None, like: Any = None) -> Any:
         if path is None or spark is None:
             return path and open_dataset(None, path, data.format, data.options)
-        path, columns = to_spark_url(path, spark), data.spec.read_columns
+        path, columns = to_spark_url(path, spark), data.spec.required_columns
         return read_files(spark, path, data.format, data.options, spec=data.spec, info=info, like=like, columns=columns)
 
     train = open_split(data.train)

@@ -127,14 +127,14 @@ def _update_mlflow_champion_alias(registry: Registry, version: Version, registry
 def _get_named_or_production_version(registry: Registry, name: str | None) -> Version:
     if name is not None:
         return registry.version(name)
-    if (current := registry.current()) is None:
+    if (current := registry.get_production_version()) is None:
         raise ConfigError(f"{registry.root} has no production version. Specify a version number.")
     return current
 
 
 def _format_versions(registry: Registry) -> str:
     """Format the registry's model versions as a text table, oldest first."""
-    current = registry.current()
+    current = registry.get_production_version()
     promoted_at = {promotion.version: promotion.when for promotion in registry.promotions()}
     rows = [("version", "as of", "parent", "metric", "status")]
     for version in registry.versions():

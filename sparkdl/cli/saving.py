@@ -20,7 +20,7 @@ from sparkdl.nn.codec import encode
 from sparkdl.train import FitSpec
 from sparkdl.train.checkpoint.model_io import model_exists
 
-__all__ = ["check_model_can_be_saved", "check_output_paths", "find_legacy_metrics", "save", "save_report"]
+__all__ = ["check_model_can_be_saved", "check_output_paths", "find_legacy_metrics_file", "save", "save_report"]
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +91,7 @@ def save(model: TrainedModel, path: str, overwrite: bool) -> None:
         raise
 
 
-def find_legacy_metrics(output: OutputConfig) -> str | None:
+def find_legacy_metrics_file(output: OutputConfig) -> str | None:
     """Find a metrics.json beside the model folder that overwriting the model would leave stale.
 
     The first release wrote the metrics there. A file that sparkdl did not write, or that describes another model in the

@@ -1,15 +1,22 @@
 """Conversion between dataclasses and plain data, shared by configurations, saved models and Spark ML params."""
 
-from sparkdl.codec.annotations import ConfigKey, Inline, describe_type, list_config_keys, split_annotated, split_union
+from sparkdl.codec.annotations import (
+    ConfigKey,
+    FlattenKeysMarker,
+    describe_type,
+    list_config_keys,
+    split_annotated,
+    split_union,
+)
 from sparkdl.codec.location import ConfigLocation, SectionOverride, format_value, resolve_path
-from sparkdl.codec.schema import Codec, NamedVariants, NotSerializableError, Schema
+from sparkdl.codec.schema import ClassRegistry, Codec, NotSerializableError, Schema
 
 __all__ = [
+    "ClassRegistry",
     "Codec",
     "ConfigKey",
     "ConfigLocation",
-    "Inline",
-    "NamedVariants",
+    "FlattenKeysMarker",
     "NotSerializableError",
     "Schema",
     "SectionOverride",

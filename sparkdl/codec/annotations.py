@@ -21,10 +21,10 @@ NOUNS: dict[Any, tuple[str, str]] = {
 }
 
 
-class Inline(NamedTuple):
+class FlattenKeysMarker(NamedTuple):
     """Annotation marker that flattens the keys of a nested dataclass into its parent's section.
 
-    Dataclasses nested deeper get a prefix: with `settings: Annotated[Training, Inline()]`, the field
+    Dataclasses nested deeper get a prefix: with `settings: Annotated[Training, FlattenKeysMarker()]`, the field
     `Training.clip.norm` is read from the key `clip_norm`.
 
     Args:
@@ -147,7 +147,7 @@ def is_variable_length_sequence(plain: Any) -> bool:
 
 
 def _iter_dataclass_config_keys(
-    cls: type, path: tuple[str, ...], prefix: str, inline: Inline | None
+    cls: type, path: tuple[str, ...], prefix: str, inline: FlattenKeysMarker | None
 ) -> Iterator[tuple[str, ConfigKey]]:
     hints = get_type_hints(cls, include_extras=True)
     for f in fields(cls):
@@ -155,7 +155,7 @@ def _iter_dataclass_config_keys(
             continue
         kind, field_path = hints[f.name], (*path, f.name)
         plain, markers = split_annotated(kind)
-        if marker := next((m for m in markers if isinstance(m, Inline)), None):
+        if marker := next((m for m in markers if isinstance(m, FlattenKeysMarker)), None):
             yield from _iter_dataclass_config_keys(plain, field_path, prefix, marker)
         elif inline and isinstance(plain, type) and is_dataclass(plain):
             yield from _iter_dataclass_config_keys(plain, field_path, f"{prefix}{f.name}_", inline)

@@ -39,7 +39,7 @@ class NotSerializableError(InvalidValueError):
     """An object cannot be converted to plain data, because its class is not registered or a field holds code."""
 
 
-class NamedVariants(NamedTuple):
+class ClassRegistry(NamedTuple):
     """A registry of classes that a configuration selects by name, as `"adam"` or `{"name": "adam", "lr": 0.01}`.
 
     Args:
@@ -162,11 +162,11 @@ class Schema:
         omit_defaults: Whether `dump` leaves out fields that have their default value.
     """
 
-    choices: Mapping[Any, NamedVariants | Codec] = field(default_factory=dict)
-    tagged: NamedVariants | None = field(default=None, kw_only=True)
+    choices: Mapping[Any, ClassRegistry | Codec] = field(default_factory=dict)
+    tagged: ClassRegistry | None = field(default=None, kw_only=True)
     omit_defaults: bool = field(default=False, kw_only=True)
 
-    def from_python(self, kind: Any, value: Any, name: str) -> Any:
+    def convert_argument(self, kind: Any, value: Any, name: str) -> Any:
         """Convert an argument given as an object, a dict or a name. Errors use Python's terms, not TOML's.
 
         Args:
@@ -184,7 +184,7 @@ class Schema:
         where.check_nesting_depth(value)
         return self.convert(kind, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
 
-    def build(self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
+    def build_dataclass(self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
         """Construct a dataclass from a mapping.
 
         Args:
@@ -243,7 +243,7 @@ class Schema:
             hint = f" Write {format_value([part.strip() for part in value.split(',')])}." if listed else ""
             raise where.build_value_error(describe_type(kind, python=where.python), value, hint)
         if is_dataclass(plain):
-            return self.build(plain, value, where)  # type: ignore[arg-type]
+            return self.build_dataclass(plain, value, where)  # type: ignore[arg-type]
         if origin in LISTS:
             kinds = args[:1] * len(value) if is_variable_length_sequence(plain) else args
             items = (
@@ -304,10 +304,10 @@ class Schema:
             return {f.name: ConfigKey((f.name,), Any, get_field_default(f) is MISSING) for f in fields(cls) if f.init}
         return list_config_keys(cls)
 
-    def _find_type_codec(self, annotation: Any) -> NamedVariants | Codec | None:
+    def _find_type_codec(self, annotation: Any) -> ClassRegistry | Codec | None:
         return self.choices.get(split_annotated(annotation)[0])
 
-    def _deserialize_with_codec(self, codec: NamedVariants | Codec, value: Any, location: ConfigLocation) -> Any:
+    def _deserialize_with_codec(self, codec: ClassRegistry | Codec, value: Any, location: ConfigLocation) -> Any:
         if isinstance(codec, Codec):
             return codec.read(value, location)
         if type(value) in codec.classes.values():
@@ -316,7 +316,7 @@ class Schema:
             raise location.build_value_error(f"a name or {location.mapping_type_name}", value)
         arguments = {codec.tag: value} if isinstance(value, str) else dict(value)
         name = arguments.pop(codec.tag) if codec.tag in arguments else codec.infer_class_name(arguments, location)
-        return self.build(
+        return self.build_dataclass(
             codec.find_class(name, location), codec.drop_keys_of_replaced_class(name, arguments, location), location
         )
 
@@ -341,7 +341,7 @@ class Schema:
     def _construct_dataclass(
         self, cls: type[T], values: Mapping[tuple[str, ...], Any], path: tuple[str, ...], location: ConfigLocation
     ) -> T:
-        """Instantiate a dataclass from parsed field values, building its nested `Inline` dataclasses recursively."""
+        """Instantiate a dataclass from parsed field values, including nested dataclasses with flattened keys."""
         arguments = {}
         for name in dict.fromkeys(p[len(path)] for p in values if p[: len(path)] == path):
             if (field_path := (*path, name)) in values:

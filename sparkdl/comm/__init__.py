@@ -19,13 +19,13 @@ from sparkdl.comm.collectives import (
     reduce_scatter,
     ring_allreduce,
     segmented_ring_allreduce,
-    shared_allreduce,
+    shared_memory_allreduce,
     star_allreduce,
     tree_allreduce,
 )
 from sparkdl.comm.rendezvous import AllGather, connect
 from sparkdl.comm.schedules import chunk_bounds
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport import (
     CommError,
     MessageMismatch,
@@ -34,8 +34,8 @@ from sparkdl.comm.transport import (
     OperationTimeout,
     PeerAborted,
     PeerLost,
-    Pending,
     RendezvousError,
+    SendHandle,
     Transport,
     TransportOptions,
     in_process_group,
@@ -45,16 +45,16 @@ __all__ = [
     "AllGather",
     "AllReducer",
     "CommError",
-    "Hosts",
     "MessageMismatch",
     "MeteredTransport",
     "Op",
     "OperationTimeout",
     "PeerAborted",
     "PeerLost",
-    "Pending",
+    "RankPlacement",
     "Reduction",
     "RendezvousError",
+    "SendHandle",
     "Transport",
     "TransportOptions",
     "allgather",
@@ -74,7 +74,7 @@ __all__ = [
     "reduce_scatter",
     "ring_allreduce",
     "segmented_ring_allreduce",
-    "shared_allreduce",
+    "shared_memory_allreduce",
     "star_allreduce",
     "tree_allreduce",
 ]

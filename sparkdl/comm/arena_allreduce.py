@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.executor import REDUCERS, compile_schedule, execute
+from sparkdl.comm.executor import REDUCERS, compile_schedule, execute_schedule
 from sparkdl.comm.schedules import (
     CollectiveSchedule,
     RingAllgather,
@@ -32,7 +32,7 @@ from sparkdl.comm.schedules import (
     restrict_schedule_to_ranks,
     split_range,
 )
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.arena import (
     COPIED,
     REDUCED,
@@ -75,7 +75,7 @@ class SharedMemoryAllreduce:
         if not vec.size or t.size == 1:
             return
         if t.arena is None or len(layout.ranks_by_host) == t.size:
-            execute(t, compile_schedule(self.between, t.rank, t.size, vec.size, vec.size), vec, op, tag)
+            execute_schedule(t, compile_schedule(self.between, t.rank, t.size, vec.size, vec.size), vec, op, tag)
             return
         try:
             if (
@@ -99,14 +99,14 @@ def is_small_vector(size: int, nbytes: int) -> bool:
     return (size - 1) * nbytes <= SHORT_BYTES
 
 
-def group_ranks_by_shared_memory(t: Transport, tag: int = 0) -> Hosts:
+def group_ranks_by_shared_memory(t: Transport, tag: int = 0) -> RankPlacement:
     """Group the ranks that share a memory region (arena).
 
     The first call creates the regions, so all ranks must make that call together.
     """
     arena = t.arena
     if arena is None:
-        return Hosts(tuple(range(t.size)))
+        return RankPlacement(tuple(range(t.size)))
     if arena.layout is None:
         rows = np.zeros((t.size, t.size), np.uint8)  # row r marks the ranks that rank r can share memory with
         rows[t.rank, list(arena.members)] = 1
@@ -122,7 +122,7 @@ def group_ranks_by_shared_memory(t: Transport, tag: int = 0) -> Hosts:
         firsts = np.zeros((t.size, 1), np.int64)
         firsts[t.rank] = arena.members[0]
         _allgather_rows(t, firsts, tag)
-        arena.layout = Hosts.from_host_names(firsts[:, 0].tolist())
+        arena.layout = RankPlacement.from_host_names(firsts[:, 0].tolist())
     return arena.layout
 
 
@@ -139,7 +139,7 @@ def allocate_allreduce_vector(t: Transport, count: int, dtype: np.dtype[Any], ta
     return np.zeros(count, dtype) if memory is None else arena.register_shared_vectors(memory, nbytes).view(dtype)
 
 
-def matches_recursive_doubling_sum_order(layout: Hosts) -> bool:
+def matches_recursive_doubling_sum_order(layout: RankPlacement) -> bool:
     """Return whether shared-memory allreduce gives bitwise the same result as recursive doubling.
 
     The answer depends on `layout`, the assignment of ranks to hosts.
@@ -155,7 +155,9 @@ def matches_recursive_doubling_sum_order(layout: Hosts) -> bool:
 def _allgather_rows(t: Transport, rows: Array, tag: int) -> None:
     """Allgather a matrix in which rank r has filled row r."""
     bounds = tuple(rows.shape[1] * rank for rank in range(t.size + 1))
-    execute(t, compile_schedule(RingAllgather(bounds), t.rank, t.size, rows.size, 1), rows.reshape(-1), tag=tag)
+    execute_schedule(
+        t, compile_schedule(RingAllgather(bounds), t.rank, t.size, rows.size, 1), rows.reshape(-1), tag=tag
+    )
 
 
 def _choose_shared_buffer_bytes(members: int) -> int:
@@ -186,7 +188,7 @@ class _PipelinedAllreduce:
         self,
         t: Transport,
         arena: SharedMemoryArena,
-        layout: Hosts,
+        layout: RankPlacement,
         between: CollectiveSchedule,
         vec: Array,
         op: Op,
@@ -229,7 +231,7 @@ class _PipelinedAllreduce:
         for c, d in pairwise(bounds):
             yield slice(c, d), slice(a + c, a + d)
 
-    def _view_rank_data(self, index: int, chunk: int, buffer_slice: slice, vector_slice: slice) -> Array:
+    def _view_rank_chunk_slice(self, index: int, chunk: int, buffer_slice: slice, vector_slice: slice) -> Array:
         """Return a view of one rank's elements in a chunk of the vector that is being allreduced.
 
         The view points into that rank's vector if the vector is in shared memory, otherwise into its staging buffer.
@@ -268,13 +270,13 @@ class _PipelinedAllreduce:
         arena = self.arena
         buffer_slice, vector_slice = list(self._iter_rank_slices(chunk))[arena.index]
         operands = [
-            self._view_rank_data(index, chunk, buffer_slice, vector_slice) for index in range(len(arena.members))
+            self._view_rank_chunk_slice(index, chunk, buffer_slice, vector_slice) for index in range(len(arena.members))
         ]
         operands[arena.index] = own = self.vec[vector_slice]
         _reduce_arrays(operands, own, self.op)
         self._reduce_between_hosts(own)
         if not self.zero_copy:
-            self._view_rank_data(arena.index, chunk, buffer_slice, vector_slice)[:] = own
+            self._view_rank_chunk_slice(arena.index, chunk, buffer_slice, vector_slice)[:] = own
         arena.mark_stage_done(REDUCED, self.first + chunk)
 
     def _gather_reduced_slices(self, chunk: int) -> None:
@@ -282,13 +284,13 @@ class _PipelinedAllreduce:
         arena.wait_for_stage(REDUCED, round_index, self.tag, self.vec)
         for index, (buffer_slice, vector_slice) in enumerate(self._iter_rank_slices(chunk)):
             if index != arena.index:
-                self.vec[vector_slice] = self._view_rank_data(index, chunk, buffer_slice, vector_slice)
+                self.vec[vector_slice] = self._view_rank_chunk_slice(index, chunk, buffer_slice, vector_slice)
         arena.mark_stage_done(TAKEN, round_index)
 
     def _reduce_between_hosts(self, part: Array) -> None:
         if self.between is not None:
             program = compile_schedule(self.between, self.t.rank, self.t.size, part.size, max(1, part.size))
-            execute(self.t, program, part, self.op, self.tag)
+            execute_schedule(self.t, program, part, self.op, self.tag)
 
 
 @dataclass(frozen=True)

@@ -35,7 +35,7 @@ from sparkdl.comm.cost import (
 )
 from sparkdl.comm.measure import AlgorithmCandidate, benchmark_allreduce_algorithms, measure_latency_and_bandwidth
 from sparkdl.comm.schedules import HierarchicalSchedule
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.base import Transport
 from sparkdl.errors import InvalidValueError
 
@@ -87,11 +87,11 @@ class NetworkMeasurements(NamedTuple):
     pair: LinkCost | None = None
     within: LinkCost | None = None
     between: LinkCost | None = None
-    arenas: Hosts | None = None
+    arenas: RankPlacement | None = None
     names: frozenset[str] | None = None
 
 
-def available_algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
+def available_algorithms(hosts: RankPlacement) -> dict[str, AllreduceName]:
     """Return the allreduce algorithms that can run with the given assignment of ranks to hosts, by name."""
     available = dict(ALLREDUCE_ALGORITHMS)
     if hosts.is_hierarchical:
@@ -101,7 +101,7 @@ def available_algorithms(hosts: Hosts) -> dict[str, AllreduceName]:
     return available
 
 
-def sort_algorithms_by_cost(hosts: Hosts, links: NetworkMeasurements, nbytes: int) -> list[AlgorithmCandidate]:
+def sort_algorithms_by_cost(hosts: RankPlacement, links: NetworkMeasurements, nbytes: int) -> list[AlgorithmCandidate]:
     """Return the allowed allreduce algorithms and their predicted times for a vector of `nbytes`, fastest first."""
     p = len(hosts.groups)
     estimates = []
@@ -121,7 +121,9 @@ def sort_algorithms_by_cost(hosts: Hosts, links: NetworkMeasurements, nbytes: in
     return sorted(allowed, key=lambda e: (e.predicted_s, e.name))
 
 
-def select_benchmark_candidates(hosts: Hosts, links: NetworkMeasurements, nbytes: int) -> list[AlgorithmCandidate]:
+def select_benchmark_candidates(
+    hosts: RankPlacement, links: NetworkMeasurements, nbytes: int
+) -> list[AlgorithmCandidate]:
     """Select the allreduce algorithms to benchmark: those with the lowest predicted time.
 
     If there are more ranks than cores, the algorithms with the least total CPU work are included too.
@@ -133,7 +135,9 @@ def select_benchmark_candidates(hosts: Hosts, links: NetworkMeasurements, nbytes
     return [e for i, e in enumerate(ranked) if i < TIMED or e.name in cheap]
 
 
-def choose_algorithms_by_size(hosts: Hosts, links: NetworkMeasurements, times: Times) -> tuple[AlgorithmChoice, ...]:
+def choose_algorithms_by_size(
+    hosts: RankPlacement, links: NetworkMeasurements, times: Times
+) -> tuple[AlgorithmChoice, ...]:
     """Choose the fastest allreduce algorithm for each range of vector sizes.
 
     Predictions from the cost model are first corrected with the measured durations in `times`.
@@ -165,7 +169,7 @@ def choose_algorithms_by_size(hosts: Hosts, links: NetworkMeasurements, times: T
 
 
 def _compute_cost_corrections(
-    hosts: Hosts, links: NetworkMeasurements, times: Times, uncorrected_bytes: int
+    hosts: RankPlacement, links: NetworkMeasurements, times: Times, uncorrected_bytes: int
 ) -> dict[str, tuple[list[float], list[float]]]:
     """Compute factors that correct the predicted time of each allreduce algorithm with benchmark results.
 
@@ -229,7 +233,7 @@ class AllReducer:
         table: Sequence[AlgorithmChoice] | None = None,
     ) -> None:
         self.transport = t
-        self.hosts = Hosts.from_host_names(t.hosts if hosts is None else hosts)
+        self.hosts = RankPlacement.from_host_names(t.hosts if hosts is None else hosts)
         if len(self.hosts.groups) != t.size:
             raise InvalidValueError(
                 f"hosts must name one host for each of {t.size} ranks; got {len(self.hosts.groups)}"
@@ -275,7 +279,7 @@ class AllReducer:
             name = "shared"
         allreduce(self.transport, vec, op, self.schedules[name], segment_bytes, tag)
 
-    def zeros(self, count: int, dtype: DTypeLike = np.float32) -> Array:
+    def allocate_shared_zeros(self, count: int, dtype: DTypeLike = np.float32) -> Array:
         """Allocate a vector that ranks on one host can reduce without copying.
 
         All ranks must call this with the same arguments. The memory is held until the transport is closed.

@@ -17,7 +17,7 @@ import numpy as np
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Array
 from sparkdl.comm.arena_allreduce import SharedMemoryAllreduce
-from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute
+from sparkdl.comm.executor import MAX_IN_FLIGHT, compile_schedule, execute_schedule
 from sparkdl.comm.schedules import (
     ALLREDUCE,
     CollectiveSchedule,
@@ -32,8 +32,8 @@ from sparkdl.comm.schedules import (
     tree_broadcast,
     tree_reduce,
 )
-from sparkdl.comm.topology import Hosts
-from sparkdl.comm.transport.base import Pending, Transport
+from sparkdl.comm.topology import RankPlacement
+from sparkdl.comm.transport.base import SendHandle, Transport
 from sparkdl.errors import InvalidValueError
 
 __all__ = [
@@ -54,7 +54,7 @@ __all__ = [
     "reduce_scatter",
     "ring_allreduce",
     "segmented_ring_allreduce",
-    "shared_allreduce",
+    "shared_memory_allreduce",
     "star_allreduce",
     "tree_allreduce",
 ]
@@ -210,7 +210,7 @@ def rabenseifner_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag:
 
 
 def hierarchical_allreduce(
-    t: Transport, vec: Array, hosts: Hosts, op: Reduction = "sum", leaders: int | None = None, tag: int = 0
+    t: Transport, vec: Array, hosts: RankPlacement, op: Reduction = "sum", leaders: int | None = None, tag: int = 0
 ) -> None:
     """Allreduce in place, first within each host and then between hosts.
 
@@ -225,7 +225,7 @@ def hierarchical_allreduce(
     allreduce(t, vec, op, HierarchicalSchedule(hosts, leaders or hosts.max_leaders_per_host), tag=tag)
 
 
-def shared_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
+def shared_memory_allreduce(t: Transport, vec: Array, op: Reduction = "sum", tag: int = 0) -> None:
     """Allreduce in place, through shared memory within each host and by messages between hosts.
 
     Args:
@@ -366,7 +366,7 @@ def alltoallv(t: Transport, parts: Sequence[Array], counts: Sequence[int] | None
         counts = [int(size[0]) for size in sizes]
     received = [np.empty(count, parts[0].dtype) for count in counts]
     received[t.rank][...] = parts[t.rank]
-    pending: deque[Pending] = deque()
+    pending: deque[SendHandle] = deque()
     for shift in range(1, t.size):
         to, source = (t.rank + shift) % t.size, (t.rank - shift) % t.size
         if parts[to].size:
@@ -397,7 +397,7 @@ def _run_schedule(
     t: Transport, schedule: CollectiveSchedule, vec: Array, op: Literal["sum", "max"], segment_bytes: int, tag: int
 ) -> None:
     segment = max(1, segment_bytes // vec.itemsize)
-    execute(t, compile_schedule(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)
+    execute_schedule(t, compile_schedule(schedule, t.rank, t.size, vec.size, segment), vec, op, tag)
 
 
 def _change_root_rank(t: Transport, schedule: CollectiveSchedule, root: int) -> CollectiveSchedule:

@@ -13,7 +13,7 @@ from math import sqrt
 from typing import NamedTuple
 
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 
 __all__ = [
     "COSTS",
@@ -119,7 +119,9 @@ def chain_allreduce_cost(p: int, n: float, link: LinkCost, segment: float) -> fl
     return (p - 2 + s) * (2 * link.alpha + n / s * (2 * link.beta + link.gamma)) if p > 1 else 0.0
 
 
-def hierarchical_allreduce_cost(hosts: Hosts, n: float, within: LinkCost, between: LinkCost, leaders: int = 1) -> float:
+def hierarchical_allreduce_cost(
+    hosts: RankPlacement, n: float, within: LinkCost, between: LinkCost, leaders: int = 1
+) -> float:
     """Predict the seconds that an allreduce takes when it runs first within hosts and then between them.
 
     `leaders` is the number of ranks per host that communicate with other hosts. Within a host, a tree is assumed for
@@ -133,7 +135,7 @@ def hierarchical_allreduce_cost(hosts: Hosts, n: float, within: LinkCost, betwee
 
 
 def shared_memory_allreduce_cost(
-    arenas: Hosts, n: float, within: LinkCost, between: LinkCost, short: bool = False
+    arenas: RankPlacement, n: float, within: LinkCost, between: LinkCost, short: bool = False
 ) -> float:
     """Predict the seconds that a shared-memory allreduce of `n` bytes takes.
 

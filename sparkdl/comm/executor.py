@@ -12,10 +12,18 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.schedules.base import CollectiveSchedule, Recv, ScheduleStep, Send, list_schedule_steps
-from sparkdl.comm.transport.base import NO_DATA, CommError, Op, Pending, Transport
+from sparkdl.comm.transport.base import NO_DATA, CommError, Op, SendHandle, Transport
 from sparkdl.versions import add_note
 
-__all__ = ["MAX_IN_FLIGHT", "REDUCERS", "CompiledSchedule", "Instruction", "OpCode", "compile_schedule", "execute"]
+__all__ = [
+    "MAX_IN_FLIGHT",
+    "REDUCERS",
+    "CompiledSchedule",
+    "Instruction",
+    "OpCode",
+    "compile_schedule",
+    "execute_schedule",
+]
 
 REDUCERS = {"sum": np.add, "max": np.maximum}
 MAX_IN_FLIGHT = 8  # enough outstanding sends to keep a link busy, while bounding the queue
@@ -34,7 +42,7 @@ class OpCode(Enum):
     WAIT = "wait"  # wait for an earlier send to complete
 
 
-# Before Python 3.12, looking up an enum member on its class is too slow for the loop in `execute`.
+# Before Python 3.12, looking up an enum member on its class is too slow for the loop in `execute_schedule`.
 _SEND, _COPY, _REDUCE = OpCode.SEND, OpCode.COPY, OpCode.REDUCE
 _STAGE, _MERGE_HIGHER, _WAIT = OpCode.STAGE, OpCode.MERGE_HIGHER, OpCode.WAIT
 
@@ -134,12 +142,12 @@ class _ScratchBuffer(threading.local):
 _scratch = _ScratchBuffer()
 
 
-def execute(t: Transport, program: CompiledSchedule, vec: Array, op: Op = "sum", tag: int = 0) -> None:
+def execute_schedule(t: Transport, program: CompiledSchedule, vec: Array, op: Op = "sum", tag: int = 0) -> None:
     """Run this rank's instructions for a collective on `vec`, in place.
 
     If communication fails, the CommError says which operation failed.
     """
-    sends: list[Pending] = []
+    sends: list[SendHandle] = []
     count, staged = len(vec), program.scratch
     scratch = _scratch.get_array(staged, vec.dtype) if staged else NO_DATA
     try:

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 
 from sparkdl.comm.transport.addresses import listen
-from sparkdl.comm.transport.auth import Identity
+from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.base import CommError, RendezvousError, Transport
 from sparkdl.comm.transport.channel import Channel
 from sparkdl.comm.transport.connector import Connector
@@ -82,7 +82,7 @@ def connect(
         RendezvousError: On all ranks, if any of them cannot connect.
     """
     options = options or TransportOptions()
-    identity = Identity.from_job_credentials(rank, size, job_id, attempt, secret)
+    identity = RankCredentials.from_job_credentials(rank, size, job_id, attempt, secret)
     if size == 1:
         return FullMeshTransport(rank, (host_id(),), {}, {}, WakeEvent(), options, 0.0)
     listener, infos = _exchange_addresses(rank, size, allgather, options, peers)
@@ -182,7 +182,7 @@ def _reject_loopback_across_hosts(rank: int, infos: list[_RankInfo]) -> None:
 
 
 def _create_connector(
-    identity: Identity,
+    identity: RankCredentials,
     listener: socket.socket,
     infos: list[_RankInfo],
     wake_event: WakeEvent,

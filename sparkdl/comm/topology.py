@@ -6,11 +6,11 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-__all__ = ["Hosts"]
+__all__ = ["RankPlacement"]
 
 
 @dataclass(frozen=True)
-class Hosts:
+class RankPlacement:
     """The assignment of ranks to hosts. A host's ranks need not be consecutive.
 
     Attributes:
@@ -20,7 +20,7 @@ class Hosts:
     groups: tuple[Hashable, ...]
 
     @classmethod
-    def from_host_names(cls, groups: Sequence[Hashable]) -> Hosts:
+    def from_host_names(cls, groups: Sequence[Hashable]) -> RankPlacement:
         """Build the assignment of ranks to hosts from each rank's host name.
 
         Args:

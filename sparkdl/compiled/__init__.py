@@ -1,6 +1,6 @@
 """Compile kernels with numba on first use, and cache the machine code on each host."""
 
-from sparkdl.compiled.dispatch import compiling, dispatch_to, enabled, kernels_in_use
+from sparkdl.compiled.dispatch import are_kernels_enabled, describe_kernel_backend, dispatch_to, use_compiled_kernels
 from sparkdl.compiled.kernels import (
     Bool1,
     Byte2,
@@ -20,12 +20,12 @@ from sparkdl.compiled.kernels import (
     Real6,
     Strided3,
     Strided4,
-    exact_kernel,
     flat_view,
     float32_kernel,
     get_entry_point,
     inline,
     kernel,
+    kernel_without_fastmath,
     subroutine,
     supports_dtypes,
 )
@@ -51,17 +51,17 @@ __all__ = [
     "Real6",
     "Strided3",
     "Strided4",
-    "compiling",
+    "are_kernels_enabled",
+    "describe_kernel_backend",
     "dispatch_to",
-    "enabled",
-    "exact_kernel",
     "flat_view",
     "float32_kernel",
     "get_entry_point",
     "inline",
     "kernel",
     "kernel_status",
-    "kernels_in_use",
+    "kernel_without_fastmath",
     "subroutine",
     "supports_dtypes",
+    "use_compiled_kernels",
 ]

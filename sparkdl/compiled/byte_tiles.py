@@ -44,11 +44,11 @@ def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
     from numba.extending import intrinsic
 
     def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> Any:
-        def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        def generate_ir(context: Any, builder: Any, signature: Any, args: Any) -> Any:
             _TileEmitter(context, builder, signature, rows).emit_tile(*args)
             return context.get_dummy_value()
 
-        return types.void(a, b, c, d, e, count), generate
+        return types.void(a, b, c, d, e, count), generate_ir
 
     operation: Callable[..., None] = intrinsic(infer_types)
     return operation

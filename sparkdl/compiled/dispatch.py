@@ -21,16 +21,23 @@ from numpy.typing import DTypeLike
 from sparkdl.compiled.fingerprint import hash_all_kernels
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["are_kernels_requested", "compiling", "diagnose_numba", "dispatch_to", "enabled", "kernels_in_use"]
+__all__ = [
+    "are_kernels_enabled",
+    "are_kernels_requested",
+    "describe_kernel_backend",
+    "diagnose_numba",
+    "dispatch_to",
+    "use_compiled_kernels",
+]
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 log = logging.getLogger(__name__)
-_override: bool | None = None  # set by `compiling`
+_override: bool | None = None  # set by `use_compiled_kernels`
 
 
-def enabled(dtype: DTypeLike = "float32") -> bool:
+def are_kernels_enabled(dtype: DTypeLike = "float32") -> bool:
     """Check whether this process uses compiled kernels.
 
     Args:
@@ -45,7 +52,7 @@ def enabled(dtype: DTypeLike = "float32") -> bool:
     return np.dtype(dtype).char in "fd" and _are_kernels_active()
 
 
-def kernels_in_use(dtype: DTypeLike = "float32") -> str:
+def describe_kernel_backend(dtype: DTypeLike = "float32") -> str:
     """Identify the kernel implementation, so that a resumed run can detect a change.
 
     Args:
@@ -54,11 +61,11 @@ def kernels_in_use(dtype: DTypeLike = "float32") -> str:
     Returns:
         "NumPy", or "compiled" followed by a hash of the kernels' source code.
     """
-    return f"compiled {hash_all_kernels()}" if enabled(dtype) else "NumPy"
+    return f"compiled {hash_all_kernels()}" if are_kernels_enabled(dtype) else "NumPy"
 
 
 @contextmanager
-def compiling(on: bool) -> Iterator[None]:
+def use_compiled_kernels(on: bool) -> Iterator[None]:
     """Turn compiled kernels on or off inside a `with` block, for all threads of this process.
 
     Args:
@@ -68,8 +75,8 @@ def compiling(on: bool) -> Iterator[None]:
         ModuleNotFoundError: If `on` is True and numba is not installed.
 
     Example:
-        >>> with compiling(False):
-        ...     enabled()
+        >>> with use_compiled_kernels(False):
+        ...     are_kernels_enabled()
         False
     """
     global _override
@@ -108,7 +115,7 @@ def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
 
 
 def are_kernels_requested() -> bool:
-    """Return False if the user turned compiled kernels off, with `compiling` or SPARKDL_COMPILED=0."""
+    """Return False if the user turned compiled kernels off, with `use_compiled_kernels` or SPARKDL_COMPILED=0."""
     if _override is not None:
         return _override
     setting = os.environ.get("SPARKDL_COMPILED") or "auto"

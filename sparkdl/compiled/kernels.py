@@ -41,12 +41,12 @@ __all__ = [
     "Real6",
     "Strided3",
     "Strided4",
-    "exact_kernel",
     "flat_view",
     "float32_kernel",
     "get_entry_point",
     "inline",
     "kernel",
+    "kernel_without_fastmath",
     "subroutine",
     "supports_dtypes",
 ]
@@ -96,12 +96,12 @@ class Kernel:
 
     def __call__(self, *args: Any) -> Any:
         """Run the kernel, first loading or compiling its machine code if necessary."""
-        return self.compiled(
+        return self.numba_dispatcher(
             *[_as_writable(arg) if isinstance(arg, np.ndarray) and not arg.flags.writeable else arg for arg in args]
         )
 
     @cached_property
-    def compiled(self) -> Any:
+    def numba_dispatcher(self) -> Any:
         """The numba dispatcher of this kernel."""
         fastmath = False if self.exact else FAST_MATH
         dispatcher = create_dispatcher(
@@ -113,12 +113,12 @@ class Kernel:
             fastmath=fastmath,
         )
         # From Python 3.12, cached_property has no lock. Threads must share one dispatcher, which owns the machine code.
-        return vars(self).setdefault("compiled", dispatcher)
+        return vars(self).setdefault("numba_dispatcher", dispatcher)
 
     def load_or_compile(self, dtype: str) -> None:
         """Load or compile the machine code for `dtype`. Do nothing if the kernel does not support that dtype."""
         if dtype in self.dtypes:
-            self.compiled.compile(self.signature(dtype))
+            self.numba_dispatcher.compile(self.signature(dtype))
 
     def signature(self, dtype: str) -> tuple[Any, ...]:
         """Return the numba types of the kernel's arguments for `dtype`."""
@@ -135,9 +135,9 @@ class Kernel:
 
         for callee in _find_called_subroutines(self.function):
             dtype = _find_float_dtype(signature)
-            if callee.signature(dtype) not in callee.compiled.overloads:
+            if callee.signature(dtype) not in callee.numba_dispatcher.overloads:
                 callee.load_or_compile(dtype)
-            code = callee.compiled.overloads[callee.signature(dtype)]
+            code = callee.numba_dispatcher.overloads[callee.signature(dtype)]
             address = code.library.get_pointer_to_function(code.fndesc.llvm_func_name)
             binding.add_symbol(callee.get_symbol_name(dtype), address)
 
@@ -154,7 +154,7 @@ def get_entry_point(function: Callable[..., Any], dtype: np.dtype[Any]) -> Calla
     """
     wrapper = _SUBROUTINES.get(id(function)) or cast(Kernel, function)
     if dtype.char not in wrapper._entry_points:
-        wrapper._entry_points[dtype.char] = wrapper.compiled.compile(wrapper.signature(dtype.name))
+        wrapper._entry_points[dtype.char] = wrapper.numba_dispatcher.compile(wrapper.signature(dtype.name))
     return wrapper._entry_points[dtype.char]
 
 
@@ -170,7 +170,7 @@ def kernel(function: F) -> F:
     return _register_kernel(function)
 
 
-def exact_kernel(function: F) -> F:
+def kernel_without_fastmath(function: F) -> F:
     """Turn a function into a numba kernel without fast-math, so that it rounds identically on every CPU.
 
     Args:

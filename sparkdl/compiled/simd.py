@@ -82,7 +82,7 @@ _register_operator(operator.sub, VectorType, VectorType, ir.IRBuilder.fsub)
 _register_operator(operator.mul, VectorType, VectorType, ir.IRBuilder.fmul)
 
 
-class _CallEmitter(VectorEmitter):
+class _IntrinsicCallEmitter(VectorEmitter):
     """Emits the LLVM IR of one call of an intrinsic, for the element type of the call's first argument."""
 
     def __init__(self, context: Any, builder: Any, argument_types: tuple[Any, ...]) -> None:
@@ -100,7 +100,7 @@ def _define_intrinsic(result_type: Callable[[Any], Any]) -> Callable[[Callable[.
         def infer_types(typing_context: Any, *argument_types: Any) -> Any:
             def generate_ir(context: Any, builder: Any, signature: Any, args: Any) -> Any:
                 values = [builder.extract_value(args[0], i) for i in range(len(argument_types))]
-                result = emit(_CallEmitter(context, builder, argument_types), *values)
+                result = emit(_IntrinsicCallEmitter(context, builder, argument_types), *values)
                 return context.get_dummy_value() if result is None else result
 
             return result_type(argument_types[0].dtype)(types.StarArgTuple.from_types(argument_types)), generate_ir
@@ -117,106 +117,106 @@ _returns_integer, _returns_none = _define_intrinsic(lambda _: types.int64), _def
 
 
 @_define_intrinsic(PointerType)
-def get_pointer(emitter: _CallEmitter, array: Any) -> Any:
+def get_pointer(emitter: _IntrinsicCallEmitter, array: Any) -> Any:
     """Return a raw pointer to an array's first element."""
     return emitter.context.make_array(emitter.argument_types[0])(emitter.context, emitter.builder, array).data
 
 
 @_define_intrinsic(lambda _: PointerType(types.int64))
-def as_index_pointer(emitter: _CallEmitter, pointer: Any) -> Any:
+def as_index_pointer(emitter: _IntrinsicCallEmitter, pointer: Any) -> Any:
     """Reinterpret a pointer as a pointer to int64 values."""
     return emitter.builder.bitcast(pointer, emitter.index.as_pointer())
 
 
 @_returns_integer
-def get_address(emitter: _CallEmitter, pointer: Any) -> Any:
+def get_address(emitter: _IntrinsicCallEmitter, pointer: Any) -> Any:
     """Return a pointer's memory address as an integer."""
     return emitter.builder.ptrtoint(pointer, emitter.index)
 
 
 @_returns_integer
-def count_lanes(emitter: _CallEmitter, array_or_pointer: Any) -> Any:
+def count_lanes(emitter: _IntrinsicCallEmitter, array_or_pointer: Any) -> Any:
     """Return the number of elements in a SIMD vector of the argument's dtype: 16 for float32, 8 for float64."""
     return emitter.index(emitter.lanes)
 
 
 @_returns_vector
-def fill_vector(emitter: _CallEmitter, like: Any, value: Any) -> Any:
+def fill_vector(emitter: _IntrinsicCallEmitter, like: Any, value: Any) -> Any:
     """Return a SIMD vector with `value` in every element, in the dtype of the array or pointer `like`."""
     like_type, value_type = emitter.argument_types
     return emitter.broadcast_scalar(emitter.context.cast(emitter.builder, value, value_type, like_type.dtype))
 
 
 @_returns_vector
-def load_vector(emitter: _CallEmitter, pointer: Any, count: Any = None) -> Any:
+def load_vector(emitter: _IntrinsicCallEmitter, pointer: Any, count: Any = None) -> Any:
     """Load a SIMD vector. If `count` is given, at most that many elements are read and the rest are zero."""
     return emitter.load_vector(pointer, count)
 
 
 @_returns_none
-def store_vector(emitter: _CallEmitter, pointer: Any, vector: Any, count: Any = None) -> None:
+def store_vector(emitter: _IntrinsicCallEmitter, pointer: Any, vector: Any, count: Any = None) -> None:
     """Store a SIMD vector, or at most its first `count` elements."""
     emitter.store_vector(pointer, vector, count)
 
 
 @_returns_vector
-def load_bytes_as_vector(emitter: _CallEmitter, like: Any, pointer: Any, count: Any) -> Any:
+def load_bytes_as_vector(emitter: _IntrinsicCallEmitter, like: Any, pointer: Any, count: Any) -> Any:
     """Load up to `count` uint8 values, and convert them to a SIMD vector in the dtype of `like`."""
     return emitter.builder.uitofp(emitter.load_vector(pointer, count), emitter.vector)
 
 
 @_returns_none
-def store_vector_as_bytes(emitter: _CallEmitter, vector: Any, pointer: Any, count: Any) -> None:
+def store_vector_as_bytes(emitter: _IntrinsicCallEmitter, vector: Any, pointer: Any, count: Any) -> None:
     """Convert a SIMD vector of whole numbers from 0 to 255 to uint8, and store up to `count` of them."""
     emitter.store_vector(pointer, emitter.builder.fptoui(vector, ir.VectorType(ir.IntType(8), emitter.lanes)), count)
 
 
 @_returns_none
-def add_to_float64(emitter: _CallEmitter, vector: Any, totals: Any, count: Any) -> None:
+def add_to_float64(emitter: _IntrinsicCallEmitter, vector: Any, totals: Any, count: Any) -> None:
     """Add up to `count` elements of a SIMD vector to the float64 values at the pointer `totals`, in place."""
     previous = emitter.load_vector(totals, count)
     emitter.store_vector(totals, emitter.builder.fadd(previous, emitter.builder.fpext(vector, previous.type)), count)
 
 
 @_returns_vector
-def multiply_add(emitter: _CallEmitter, a: Any, b: Any, addend: Any) -> Any:
+def multiply_add(emitter: _IntrinsicCallEmitter, a: Any, b: Any, addend: Any) -> Any:
     """Return `a * b + addend` for SIMD vectors, rounded once if the CPU has fused multiply-add."""
     return emitter.multiply_add(a, b, addend)
 
 
 @_returns_vector
-def select_if_greater(emitter: _CallEmitter, a: Any, b: Any, if_true: Any, if_false: Any) -> Any:
+def select_if_greater(emitter: _IntrinsicCallEmitter, a: Any, b: Any, if_true: Any, if_false: Any) -> Any:
     """Return `np.where(a > b, if_true, if_false)` for SIMD vectors."""
     return emitter.builder.select(emitter.builder.fcmp_ordered(">", a, b), if_true, if_false)
 
 
 @_returns_vector
-def select_if_equal(emitter: _CallEmitter, a: Any, b: Any, if_true: Any, if_false: Any) -> Any:
+def select_if_equal(emitter: _IntrinsicCallEmitter, a: Any, b: Any, if_true: Any, if_false: Any) -> Any:
     """Return `np.where(a == b, if_true, if_false)` for SIMD vectors."""
     return emitter.builder.select(emitter.builder.fcmp_ordered("==", a, b), if_true, if_false)
 
 
 @_returns_scalar
-def sum_of_elements(emitter: _CallEmitter, vector: Any) -> Any:
+def sum_of_elements(emitter: _IntrinsicCallEmitter, vector: Any) -> Any:
     """Return the sum of a SIMD vector's elements."""
     return _reduce_vector(emitter, vector, emitter.builder.fadd)
 
 
 @_returns_scalar
-def max_of_elements(emitter: _CallEmitter, vector: Any) -> Any:
+def max_of_elements(emitter: _IntrinsicCallEmitter, vector: Any) -> Any:
     """Return the largest element of a SIMD vector. NaN may be ignored."""
     is_greater = functools.partial(emitter.builder.fcmp_ordered, ">")
     return _reduce_vector(emitter, vector, lambda a, b: emitter.builder.select(is_greater(a, b), a, b))
 
 
 @_returns_none
-def prefetch(emitter: _CallEmitter, pointer: Any) -> None:
+def prefetch(emitter: _IntrinsicCallEmitter, pointer: Any) -> None:
     """Start loading the cache line at `pointer` into the L2 cache. The address need not be valid."""
     emitter.prefetch(pointer, cache_level=2)
 
 
 @_returns_none
-def prefer_widest_vectors(emitter: _CallEmitter, array: Any) -> None:
+def prefer_widest_vectors(emitter: _IntrinsicCallEmitter, array: Any) -> None:
     """Let LLVM vectorize the calling kernel's loops with 64-byte registers, which it avoids on Intel CPUs."""
     set.add(emitter.builder.function.attributes, '"prefer-vector-width"="512"')  # llvmlite's `add` rejects the name
 

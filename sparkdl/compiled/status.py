@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from sparkdl.compiled.dispatch import are_kernels_requested, diagnose_numba, enabled
+from sparkdl.compiled.dispatch import are_kernels_enabled, are_kernels_requested, diagnose_numba
 from sparkdl.compiled.fingerprint import cpu_name
 from sparkdl.compiled.jit import COMPILE_SECONDS
 
@@ -39,12 +39,12 @@ def kernel_status() -> KernelStatus:
         The current status. Calling this function does not compile anything.
 
     Example:
-        >>> from sparkdl.compiled import compiling
-        >>> with compiling(False):
+        >>> from sparkdl.compiled import use_compiled_kernels
+        >>> with use_compiled_kernels(False):
         ...     kernel_status().path
         'numpy'
     """
-    if not enabled():
+    if not are_kernels_enabled():
         return KernelStatus("numpy", problem=diagnose_numba() if are_kernels_requested() else "")
     seconds = list(COMPILE_SECONDS.values())
     return KernelStatus("compiled", cpu_name(), loaded=len(seconds), compile_s=sum(seconds, 0.0))

@@ -16,11 +16,11 @@ from sparkdl.compiled.emitter import BYTES, VectorEmitter, has_avx512
 
 __all__ = [
     "BYTES",
+    "build_block_copy_intrinsic",
     "build_row_loop_intrinsic",
     "build_tile_intrinsic",
-    "build_transform_intrinsic",
+    "build_winograd_transform_intrinsic",
     "has_avx512",
-    "make_block_copy",
 ]
 
 MIN_PREFETCHING_ROWS = 6  # lower tiles only handle leftover rows, so their code is kept small
@@ -78,7 +78,7 @@ def build_row_loop_intrinsic(
     return _create_intrinsic(emit_row_loops, operands=4)
 
 
-def make_block_copy(turned: bool) -> Callable[..., None]:
+def build_block_copy_intrinsic(turned: bool) -> Callable[..., None]:
     """Build a numba intrinsic that copies or transposes a square matrix block as wide as one SIMD vector.
 
     The intrinsic is called as square(a, b) and computes:
@@ -97,7 +97,7 @@ def make_block_copy(turned: bool) -> Callable[..., None]:
     return _create_intrinsic(emit_block_copy, operands=2)
 
 
-def build_transform_intrinsic(matrix: Array) -> Callable[..., None]:
+def build_winograd_transform_intrinsic(matrix: Array) -> Callable[..., None]:
     """Build a numba intrinsic that computes `matrix @ patch @ matrix.T + bias` for a small square patch of an image.
 
     The intrinsic is called as transform(source, target, bias, channels), and processes one SIMD vector of channels, or
@@ -109,7 +109,9 @@ def build_transform_intrinsic(matrix: Array) -> Callable[..., None]:
         matrix: Constant coefficients. Their zeros cost nothing.
     """
     return _create_intrinsic(
-        lambda base, *args: _TransformEmitter(base.context, base.builder, base.dtype).emit_transform(matrix, *args),
+        lambda base, *args: _WinogradTransformEmitter(base.context, base.builder, base.dtype).emit_transform(
+            matrix, *args
+        ),
         operands=2,
     )
 
@@ -145,7 +147,7 @@ def _transpose_in_registers(emitter: VectorEmitter, rows: list[Any]) -> list[Any
     return rows
 
 
-class _TransformEmitter(VectorEmitter):
+class _WinogradTransformEmitter(VectorEmitter):
     """Emits the LLVM IR of a Winograd transform, which multiplies an image patch by a constant matrix on both sides."""
 
     def emit_transform(self, matrix: Array, source: list[Any], target: list[Any], bias: Any, channels: Any) -> None:

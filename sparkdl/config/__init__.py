@@ -1,23 +1,30 @@
 """Load and validate TOML configurations as frozen dataclasses."""
 
-from sparkdl.codec import Codec, ConfigLocation, NamedVariants, Schema
+from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema
 from sparkdl.config.changes import apply_overrides
 from sparkdl.config.choices import SCHEMA, ModelConfig
-from sparkdl.config.load import find_relative_paths, from_dict, from_python, load, load_network_speeds, to_dict
+from sparkdl.config.load import (
+    convert_argument_to_config,
+    find_relative_paths,
+    from_dict,
+    load,
+    load_network_speeds,
+    to_dict,
+)
 from sparkdl.config.retraining import (
-    ChecksConfig,
-    EvaluationConfig,
+    DataCheckThresholds,
+    DataQualityChecksConfig,
     LakeConfig,
-    Limits,
+    PromotionRulesConfig,
     RegistryConfig,
-    WindowConfig,
+    TrainingWindowConfig,
 )
 from sparkdl.config.sections import (
     CheckpointConfig,
     Config,
     DataConfig,
-    LinkConfig,
-    LinksConfig,
+    MeasuredNetworkSpeeds,
+    NetworkLinkConfig,
     OutputConfig,
     SimulateConfig,
     TrackingConfig,
@@ -28,30 +35,30 @@ from sparkdl.config.sections import (
 __all__ = [
     "SCHEMA",
     "CheckpointConfig",
-    "ChecksConfig",
+    "ClassRegistry",
     "Codec",
     "Config",
     "ConfigLocation",
+    "DataCheckThresholds",
     "DataConfig",
-    "EvaluationConfig",
+    "DataQualityChecksConfig",
     "LakeConfig",
-    "Limits",
-    "LinkConfig",
-    "LinksConfig",
+    "MeasuredNetworkSpeeds",
     "ModelConfig",
-    "NamedVariants",
+    "NetworkLinkConfig",
     "OutputConfig",
+    "PromotionRulesConfig",
     "RegistryConfig",
     "Schema",
     "SimulateConfig",
     "TrackingConfig",
     "TrainingConfig",
+    "TrainingWindowConfig",
     "TuneConfig",
-    "WindowConfig",
     "apply_overrides",
+    "convert_argument_to_config",
     "find_relative_paths",
     "from_dict",
-    "from_python",
     "load",
     "load_network_speeds",
     "to_dict",

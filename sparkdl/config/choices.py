@@ -10,10 +10,10 @@ from typing import Annotated, Any, get_type_hints
 
 from sparkdl._text import find_closest_choice
 from sparkdl._typing import Shape
-from sparkdl.codec import Codec, ConfigLocation, NamedVariants, Schema, describe_type, list_config_keys
+from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, Schema, describe_type, list_config_keys
 from sparkdl.comm.compress import COMPRESSORS, Compressor
 from sparkdl.comm.gossip import TOPOLOGIES, Topology
-from sparkdl.config.search_space import read_space, write_space
+from sparkdl.config.search_space import parse_search_space, serialize_search_space
 from sparkdl.data import AUGMENTATIONS, KINDS, Augmentation, Kind
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
@@ -77,7 +77,7 @@ class ModelConfig:
             }
         )
 
-    def net(self, in_shape: Shape, classes: int) -> Layer:
+    def build_network(self, in_shape: Shape, classes: int) -> Layer:
         """Build the network that this [model] section describes.
 
         Args:
@@ -243,7 +243,7 @@ def _parse_lr_schedule(value: Any, where: ConfigLocation) -> Schedule:
     rest = {key: item for key, item in value.items() if key not in WARM_UP} or {"name": "constant"}
     name = rest.get("name")
     if isinstance(name, str) and name in SCHEDULES:
-        rest = {"name": name, **NamedVariants(SCHEDULES).drop_keys_of_replaced_class(name, rest, where)}
+        rest = {"name": name, **ClassRegistry(SCHEDULES).drop_keys_of_replaced_class(name, rest, where)}
         known = ("name", *list_config_keys(SCHEDULES[name]), *WARM_UP)
         for key in rest:
             if key not in known:
@@ -268,24 +268,24 @@ def _serialize_lr_schedule(schedule: Schedule) -> dict[str, Any]:
     return {**_SCHEDULES.dump(schedule.then, Schedule), **warm}
 
 
-_SCHEDULES = Schema({Schedule: NamedVariants(SCHEDULES)})
+_SCHEDULES = Schema({Schedule: ClassRegistry(SCHEDULES)})
 SCHEMA = Schema(
     {
-        Callback: NamedVariants(CALLBACKS),
-        Compressor: NamedVariants(COMPRESSORS),
-        Augmentation: NamedVariants(AUGMENTATIONS),
-        Initializer: NamedVariants(INITIALIZERS, tag="kind"),
-        Kind: NamedVariants(KINDS, tag="kind"),
-        Layer: NamedVariants(LAYERS, tag="kind"),
-        Loss: NamedVariants(LOSSES, usual="softmax_cross_entropy"),
-        Metric: NamedVariants(METRICS),
+        Callback: ClassRegistry(CALLBACKS),
+        Compressor: ClassRegistry(COMPRESSORS),
+        Augmentation: ClassRegistry(AUGMENTATIONS),
+        Initializer: ClassRegistry(INITIALIZERS, tag="kind"),
+        Kind: ClassRegistry(KINDS, tag="kind"),
+        Layer: ClassRegistry(LAYERS, tag="kind"),
+        Loss: ClassRegistry(LOSSES, usual="softmax_cross_entropy"),
+        Metric: ClassRegistry(METRICS),
         ModelConfig: Codec(_parse_model_section, _serialize_model_section),
-        Optimizer: NamedVariants(OPTIMIZERS, usual="adam"),
-        OuterOptimizer: NamedVariants(OUTER),
-        Sampler: NamedVariants(SAMPLERS),
+        Optimizer: ClassRegistry(OPTIMIZERS, usual="adam"),
+        OuterOptimizer: ClassRegistry(OUTER),
+        Sampler: ClassRegistry(SAMPLERS),
         Schedule: Codec(_parse_lr_schedule, _serialize_lr_schedule),
-        Space: Codec(read_space, write_space),
-        Strategy: NamedVariants(STRATEGIES),
-        Topology: NamedVariants(TOPOLOGIES),
+        Space: Codec(parse_search_space, serialize_search_space),
+        Strategy: ClassRegistry(STRATEGIES),
+        Topology: ClassRegistry(TOPOLOGIES),
     }
 )

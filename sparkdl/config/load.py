@@ -15,7 +15,7 @@ from typing import Annotated, Any, get_type_hints
 from sparkdl._compat import check_format_version, translate_deprecated_key, upgrade_keys
 from sparkdl.codec import ConfigLocation, SectionOverride, format_value, list_config_keys, split_annotated, split_union
 from sparkdl.config.choices import SCHEMA
-from sparkdl.config.sections import Config, LinksConfig
+from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError
 from sparkdl.fields import PATH
@@ -115,7 +115,7 @@ def from_dict(
     return _build_config(upgrade_keys(table), ConfigLocation(source, "", folder, allow_code))
 
 
-def from_python(kind: Any, value: Any, name: str) -> Any:
+def convert_argument_to_config(kind: Any, value: Any, name: str) -> Any:
     """Convert a Python argument, given as an object, a dict or a name, to a configuration object.
 
     Args:
@@ -131,19 +131,19 @@ def from_python(kind: Any, value: Any, name: str) -> Any:
 
     Example:
         >>> from sparkdl import Training
-        >>> from_python(Training, {"epochs": 3}, "training").epochs
+        >>> convert_argument_to_config(Training, {"epochs": 3}, "training").epochs
         3
     """
     if kind is Training and isinstance(value, Mapping) and "clip" not in value:  # accept the [training] spelling too
         value = dict(value)
         value["clip"] = {key: value.pop(f"clip_{key}") for key in ("norm", "value") if f"clip_{key}" in value}
-    return None if value is None else SCHEMA.from_python(kind, value, name)
+    return None if value is None else SCHEMA.convert_argument(kind, value, name)
 
 
 def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
     where.check_nesting_depth(table)
     redact(table)  # registers the credentials, so that later error messages mask them too
-    config = SCHEMA.build(Config, table, where)
+    config = SCHEMA.build_dataclass(Config, table, where)
     keys = (
         f"{section}.{key}" for section, keys in table.items() for key in (keys if isinstance(keys, Mapping) else ())
     )
@@ -165,7 +165,7 @@ def to_dict(config: Config) -> dict[str, Any]:
     return SCHEMA.dump(config)  # type: ignore[no-any-return]
 
 
-def load_network_speeds(path: str | Path) -> LinksConfig:
+def load_network_speeds(path: str | Path) -> MeasuredNetworkSpeeds:
     """Read measured network latency and bandwidth for the cluster simulator.
 
     Args:
@@ -180,7 +180,7 @@ def load_network_speeds(path: str | Path) -> LinksConfig:
     table = _parse_file(path, "JSON" if str(path).endswith(".json") else "TOML")
     check_format_version(table, LINKS_FORMAT_VERSION, str(path), error=ConfigError)
     table.pop("format_version", None)
-    return SCHEMA.build(LinksConfig, table, ConfigLocation(str(path)))
+    return SCHEMA.build_dataclass(MeasuredNetworkSpeeds, table, ConfigLocation(str(path)))
 
 
 def _parse_file(path: str | Path, file_format: str = "TOML") -> dict[str, Any]:

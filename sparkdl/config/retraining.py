@@ -11,13 +11,13 @@ from sparkdl.fields import COUNT, FRACTION, NATURAL, NON_NEGATIVE, OPEN_UNIT, PA
 from sparkdl.train.metrics import Metric
 
 __all__ = [
-    "ChecksConfig",
-    "EvaluationConfig",
+    "DataCheckThresholds",
+    "DataQualityChecksConfig",
     "LakeConfig",
-    "Limits",
     "PartitionType",
+    "PromotionRulesConfig",
     "RegistryConfig",
-    "WindowConfig",
+    "TrainingWindowConfig",
 ]
 
 PartitionType = Literal["date", "timestamp", "int", "string"]
@@ -70,7 +70,7 @@ class LakeConfig:
 
 
 @dataclass(frozen=True)
-class WindowConfig:
+class TrainingWindowConfig:
     """The `[window]` section: how much previously seen data each retraining run uses besides new and changed data.
 
     A partition here is the table's rows for one value of `lake.partition`, typically one day.
@@ -89,7 +89,7 @@ class WindowConfig:
 
 
 @dataclass(frozen=True)
-class Limits:
+class DataCheckThresholds:
     """Warning and failure thresholds for one data quality check that runs before retraining.
 
     Args:
@@ -112,7 +112,7 @@ class Limits:
 
 
 @dataclass(frozen=True)
-class ChecksConfig:
+class DataQualityChecksConfig:
     """The `[checks]` section: data quality and drift checks on new table partitions, before retraining.
 
     New data is compared with the training data of the model version that is in production.
@@ -130,18 +130,18 @@ class ChecksConfig:
     """
 
     min_rows: int = field(default=1, metadata=COUNT)
-    rows: Limits = field(default_factory=lambda: Limits(warn=3.0))
-    duplicates: Limits = field(default_factory=lambda: Limits(warn=0.05))
-    nulls: Limits = field(default_factory=lambda: Limits(warn=0.1))
-    outside: Limits = field(default_factory=lambda: Limits(warn=0.01))
-    unseen: Limits = field(default_factory=lambda: Limits(warn=0.05))
-    drift: Limits = field(default_factory=lambda: Limits(warn=0.25))
-    label_drift: Limits = field(default_factory=lambda: Limits(warn=0.25))
+    rows: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=3.0))
+    duplicates: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.05))
+    nulls: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.1))
+    outside: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.01))
+    unseen: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.05))
+    drift: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.25))
+    label_drift: DataCheckThresholds = field(default_factory=lambda: DataCheckThresholds(warn=0.25))
     ranges: Mapping[str, tuple[float, float]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
-class EvaluationConfig:
+class PromotionRulesConfig:
     """The `[evaluation]` section: the rules for promoting a retrained model version to production.
 
     Args:

@@ -14,19 +14,19 @@ from sparkdl._compat import translate_deprecated_key
 from sparkdl.codec import ConfigLocation
 from sparkdl.samplers import DISTRIBUTIONS, Distribution, OneOf, Space
 
-__all__ = ["read_space", "write_space"]
+__all__ = ["parse_search_space", "serialize_search_space"]
 
 RULE = "a list of values, or a range such as { log = [0.001, 0.1] }"
 
 
-def read_space(table: Any, where: ConfigLocation) -> Space:
+def parse_search_space(table: Any, where: ConfigLocation) -> Space:
     """Parse the [tune.space] section. Raise ConfigError if an entry is neither a list nor a range."""
     if not isinstance(table, Mapping):
         raise where.build_value_error(where.mapping_type_name, table)
     return Space(dict(_flatten_space(table, "", where)))
 
 
-def write_space(space: Space) -> dict[str, Any]:
+def serialize_search_space(space: Space) -> dict[str, Any]:
     """Convert a hyperparameter search space to a dict in the format of the [tune.space] section."""
     return {key: _serialize_distribution(distribution) for key, distribution in space.distributions.items()}
 

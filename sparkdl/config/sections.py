@@ -6,10 +6,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
-from sparkdl.codec import Inline, format_value
+from sparkdl.codec import FlattenKeysMarker, format_value
 from sparkdl.comm.cost import LinkCost
 from sparkdl.config.choices import DEFAULT, SCHEMA, ModelConfig
-from sparkdl.config.retraining import ChecksConfig, EvaluationConfig, LakeConfig, RegistryConfig, WindowConfig
+from sparkdl.config.retraining import (
+    DataQualityChecksConfig,
+    LakeConfig,
+    PromotionRulesConfig,
+    RegistryConfig,
+    TrainingWindowConfig,
+)
 from sparkdl.data import DataSpec
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NON_NEGATIVE, PATH, POSITIVE, Interval
@@ -18,7 +24,7 @@ from sparkdl.nn import Loss
 from sparkdl.nn.losses.basic import SoftmaxCrossEntropy
 from sparkdl.optim import Adam, ConstantRate, Optimizer, Schedule
 from sparkdl.samplers import Sampler, Space, SuccessiveHalving
-from sparkdl.simulate import Compute
+from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
@@ -29,8 +35,8 @@ __all__ = [
     "CheckpointConfig",
     "Config",
     "DataConfig",
-    "LinkConfig",
-    "LinksConfig",
+    "MeasuredNetworkSpeeds",
+    "NetworkLinkConfig",
     "OutputConfig",
     "SimulateConfig",
     "TrackingConfig",
@@ -59,7 +65,7 @@ class DataConfig:
         synthetic: Number of random rows to train on instead of reading data, for benchmarks.
     """
 
-    spec: Annotated[DataSpec, Inline(without=("target", "task", "dtype", "entries", "unlabelled"))]
+    spec: Annotated[DataSpec, FlattenKeysMarker(without=("target", "task", "dtype", "entries", "unlabelled"))]
     train: Path | None = None
     valid: Path | None = None
     test: Path | None = None
@@ -98,7 +104,7 @@ class TrainingConfig:
         workers: Number of workers. 0 uses one per available task slot.
     """
 
-    settings: Annotated[Training, Inline()] = field(default_factory=Training)
+    settings: Annotated[Training, FlattenKeysMarker()] = field(default_factory=Training)
     metrics: tuple[Metric, ...] = ()
     early_stopping: EarlyStopping | None = None
     best_model: BestModel | None = None
@@ -181,7 +187,7 @@ class TrackingConfig:
 
 
 @dataclass(frozen=True)
-class LinkConfig:
+class NetworkLinkConfig:
     """Latency and bandwidth of a simulated network link.
 
     Args:
@@ -195,13 +201,13 @@ class LinkConfig:
     gamma: float = field(default=1e-10, metadata=NON_NEGATIVE)
 
     @property
-    def link(self) -> LinkCost:
+    def link_cost_model(self) -> LinkCost:
         """The network latency and bandwidth, converted to seconds per message and seconds per byte."""
         return LinkCost(self.alpha_us * 1e-6, 8e-9 / self.gbit_s, self.gamma)
 
 
 @dataclass(frozen=True)
-class LinksConfig:
+class MeasuredNetworkSpeeds:
     """Measured network latency and bandwidth for the cluster simulator, as stored in `simulate.link_file`.
 
     Args:
@@ -209,8 +215,8 @@ class LinksConfig:
         within: The link between workers on one host, if it differs.
     """
 
-    between: LinkConfig
-    within: LinkConfig | None = None
+    between: NetworkLinkConfig
+    within: NetworkLinkConfig | None = None
 
 
 @dataclass(frozen=True)
@@ -230,9 +236,11 @@ class SimulateConfig:
 
     compute_s: float = field(default=0.0, metadata=NON_NEGATIVE)
     rows: Natural = 0
-    compute: Annotated[Compute, Inline(without=("seconds",))] = field(default_factory=Compute)
+    compute: Annotated[ComputeTimeModel, FlattenKeysMarker(without=("seconds",))] = field(
+        default_factory=ComputeTimeModel
+    )
     per_host: Count = 1
-    link: Annotated[LinkConfig, Inline()] = field(default_factory=LinkConfig)
+    link: Annotated[NetworkLinkConfig, FlattenKeysMarker()] = field(default_factory=NetworkLinkConfig)
     link_file: Path | None = None
     steps: Count = 20
     seed: Natural = 0
@@ -295,9 +303,9 @@ class Config:
     simulate: SimulateConfig = field(default_factory=SimulateConfig)
     tune: TuneConfig = field(default_factory=TuneConfig)
     lake: LakeConfig | None = None
-    window: WindowConfig = field(default_factory=WindowConfig)
-    checks: ChecksConfig = field(default_factory=ChecksConfig)
-    evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
+    window: TrainingWindowConfig = field(default_factory=TrainingWindowConfig)
+    checks: DataQualityChecksConfig = field(default_factory=DataQualityChecksConfig)
+    evaluation: PromotionRulesConfig = field(default_factory=PromotionRulesConfig)
     registry: RegistryConfig | None = None
     given: ClassVar[frozenset[str]] = frozenset()  # set per instance by load() and from_dict()
 

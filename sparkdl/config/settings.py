@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._compat import translate_deprecated_key
-from sparkdl.codec import NamedVariants, format_value, list_config_keys
+from sparkdl.codec import ClassRegistry, format_value, list_config_keys
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import TrainingConfig
@@ -173,7 +173,7 @@ def _to_json(value: Any) -> Any:
 
 NAMES = {
     cls: (choice.tag, name)
-    for choice in (*SCHEMA.choices.values(), NamedVariants(SCHEDULES))
-    if isinstance(choice, NamedVariants)
+    for choice in (*SCHEMA.choices.values(), ClassRegistry(SCHEDULES))
+    if isinstance(choice, ClassRegistry)
     for name, cls in choice.classes.items()
 }

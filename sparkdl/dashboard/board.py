@@ -42,7 +42,7 @@ class DashboardRegistry:
                     del self.fits[number]
 
     @property
-    def is_open(self) -> bool:
+    def is_serving(self) -> bool:
         """Whether a dashboard server is listening."""
         return any(self._servers.values())
 

@@ -15,7 +15,7 @@ import numpy as np
 from typing_extensions import Self
 
 from sparkdl.credentials import redact_text
-from sparkdl.dashboard.diagnostics import diagnose
+from sparkdl.dashboard.diagnostics import diagnose_performance
 from sparkdl.dashboard.log_capture import LogEntry, listener
 from sparkdl.dashboard.metadata import describe_fit
 from sparkdl.dashboard.series import EpochSeries, StepSeries, round_for_display
@@ -143,7 +143,7 @@ class Collector(Callback):
         self._record_final_status("done" if run.stop_reason is None else "stopped", run.stop_reason or "")
 
     @_log_and_suppress_errors
-    def failed(self, run: TrainState, error: BaseException) -> None:
+    def on_failure(self, run: TrainState, error: BaseException) -> None:
         self._record_final_status("failed", f"{type(error).__name__}: {error}")
 
     def to_json_or_none(self) -> dict[str, Any] | None:
@@ -184,7 +184,7 @@ class Collector(Callback):
             }
             if about and self._about is not None:
                 record["about"] = self._about
-        return record | {"remarks": [diagnostic._asdict() for diagnostic in diagnose(record)]}
+        return record | {"remarks": [diagnostic._asdict() for diagnostic in diagnose_performance(record)]}
 
     def summarize(self, keys: Sequence[str]) -> dict[str, Any]:
         """Return the status, a subsample of the epochs, and the hyperparameters in `keys`, for comparing fits."""
@@ -211,7 +211,7 @@ class Collector(Callback):
         if run.workers is not None:
             self._kernels = [status and status._asdict() for status in run.workers.kernels]
         if run.profile is not None:
-            times = run.profile.layers()
+            times = run.profile.get_seconds_by_layer()
             self._layers = {
                 path: {direction: round(s, 6) for direction, s in layer.items()} for path, layer in times.items()
             }

@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-__all__ = ["Diagnostic", "diagnose"]
+__all__ = ["Diagnostic", "diagnose_performance"]
 
 MIN_WAIT_FRACTION = 0.1  # a straggler makes the others wait at least this fraction of the time
 MIN_SLOWDOWN = 1.2  # and is at least this many times slower than the median worker
@@ -21,7 +21,7 @@ class Diagnostic(NamedTuple):
     about: str
 
 
-def diagnose(record: Mapping[str, Any]) -> list[Diagnostic]:
+def diagnose_performance(record: Mapping[str, Any]) -> list[Diagnostic]:
     """Return performance warnings, such as slow workers, from a run's dashboard data, most important first."""
     return [*_diagnose_workers(record.get("workers"))]
 

@@ -65,7 +65,7 @@ class _LayerGraphBuilder:
         `sources` holds the indices of the nodes that supply the layer's inputs.
         """
         if not isinstance(layer, Container) or depth == self._depth:
-            cost = layer.cost(shape)
+            cost = layer.estimate_cost(shape)
             label = path or config_name_of(type(layer))
             return (
                 self.add_node(
@@ -86,7 +86,16 @@ class _LayerGraphBuilder:
         if isinstance(layer, Residual) and layer.shortcut is None:
             ends += sources
         kind = "add" if isinstance(layer, Residual) else "concat"
-        return (self.add_node(f"{prefix}{kind}", kind, layer.out_shape(shape), ends, 0, layer.own_cost(shape).work),)
+        return (
+            self.add_node(
+                f"{prefix}{kind}",
+                kind,
+                layer.out_shape(shape),
+                ends,
+                0,
+                layer.estimate_cost_excluding_children(shape).work,
+            ),
+        )
 
     def _add_graph_layer_nodes(
         self, graph: Graph, shape: Shape, prefix: str, sources: Sequence[int], depth: int

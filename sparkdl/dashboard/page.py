@@ -16,7 +16,7 @@ from sparkdl._compat import check_format_version
 from sparkdl.dashboard.collector import FORMAT_VERSION
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["extract_data", "render_page"]
+__all__ = ["extract_embedded_report_data", "render_page"]
 
 SCRIPTS = ("dom.js", "chart.js", "panels.js", "workers.js", "network.js", "evaluation.js", "compare.js", "main.js")
 
@@ -29,7 +29,7 @@ def render_page(data: Mapping[str, Any] | None = None) -> str:
     return _load_template().render(data=data)
 
 
-def extract_data(text: str) -> dict[str, Any]:
+def extract_embedded_report_data(text: str) -> dict[str, Any]:
     """Extract the data embedded in a saved report.
 
     Raises:

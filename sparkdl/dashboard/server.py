@@ -66,7 +66,7 @@ class PageServer:
         return f"http://{name}:{self.port}/?token={self.token}"
 
     @property
-    def connections(self) -> int:
+    def num_open_connections(self) -> int:
         """The number of open connections."""
         return len(self._open)
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.train.profiling.usage import Usage, WorkerUsage
+from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 
 __all__ = ["WorkerTimeline", "split_time_by_activity"]
 
@@ -16,7 +16,7 @@ RECENT_S = 15.0  # length of the sliding window
 WARMUP_S = 2.0  # after the first report; imports, kernel compilation and cold caches distort this period
 MIN_STEADY_S = 5.0  # of measurements after warm-up, before a bottleneck is reported
 MIN_INTERVAL_S = 1.0  # between snapshots
-DATA, COMPUTE, EXPOSED, CPU, SENT, MEMORY = range(len(Usage._fields))
+DATA, COMPUTE, EXPOSED, CPU, SENT, MEMORY = range(len(ResourceUsage._fields))
 
 
 class _ResourceUsageSnapshot(NamedTuple):
@@ -38,11 +38,11 @@ class WorkerTimeline:
         self.capacity = capacity
         self._interval = MIN_INTERVAL_S
         self._warm_at = np.inf
-        self._table: WorkerUsage | None = None
+        self._table: ResourceUsageByRank | None = None
         self._timeline: list[_ResourceUsageSnapshot] = []
         self._recent: list[_ResourceUsageSnapshot] = []
 
-    def record_usage_snapshot(self, table: WorkerUsage | None, now: float) -> None:
+    def record_usage_snapshot(self, table: ResourceUsageByRank | None, now: float) -> None:
         """Record the workers' resource usage if a snapshot is due. The timeline resets when workers restart."""
         if table is None or (table is self._table and now < self._recent[-1].time + MIN_INTERVAL_S):
             return

@@ -5,10 +5,10 @@ from sparkdl.data.io.files import read_path
 from sparkdl.data.io.options import DataFiles
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import PackingSpec, resolve_column_storage
+from sparkdl.data.schema import RowStorageSpec, resolve_column_storage
 from sparkdl.data.shards.batch_plan import BatchPlan
 from sparkdl.data.shards.local import LocalShards, write_local_shards
-from sparkdl.data.shards.pack import pack_features
+from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.reader import ShardReader
 from sparkdl.data.shards.shard import Shard, ShardFile, ShardHandle, ShardMissing
@@ -47,11 +47,11 @@ __all__ = [
     "LabelMap",
     "LocalShards",
     "Number",
-    "PackingSpec",
     "Placement",
     "Preparation",
     "Preprocess",
     "RandomCrop",
+    "RowStorageSpec",
     "Sequence",
     "Shard",
     "ShardFile",
@@ -63,7 +63,7 @@ __all__ = [
     "Text",
     "Time",
     "augment",
-    "pack_features",
+    "features_to_array",
     "read_path",
     "resolve_column_storage",
     "synthetic",

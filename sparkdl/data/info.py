@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._typing import Shape
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import PackingSpec
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import PretrainedKind, kind_from_json, kind_to_json
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder, match_training_types
@@ -72,7 +72,7 @@ class DataInfo:
     @property
     def encoders(self) -> dict[str, Encoder]:
         """The pretrained encoders by column name. A fine-tuned encoder's weights are in the model's parameters."""
-        kinds = self.preprocess.kinds if isinstance(self.preprocess, TableEncoder) else {}
+        kinds = self.preprocess.column_kinds if isinstance(self.preprocess, TableEncoder) else {}
         return {name: k.get_encoder() for name, k in kinds.items() if isinstance(k, PretrainedKind) and k.encoder}
 
     @property
@@ -88,7 +88,7 @@ class DataInfo:
         """The DataSpec for reading features for prediction, with the sample shape and column encodings of training."""
         spec = self.spec.for_scoring()
         if isinstance(self.preprocess, TableEncoder):
-            return replace(spec, columns=self.preprocess.kinds, numbers=None)
+            return replace(spec, columns=self.preprocess.column_kinds, numbers=None)
         return replace(spec, shape=self.shape)
 
     @property
@@ -105,7 +105,7 @@ class DataInfo:
             standardize_target=False,
         )
 
-    def match_training_column_types(self, packing: PackingSpec) -> PackingSpec:
+    def match_training_column_types(self, packing: RowStorageSpec) -> RowStorageSpec:
         """Check the column types of new data against the training data.
 
         Args:

@@ -31,7 +31,7 @@ from sparkdl.data.tabular.identifiers import declare_integer_categories
 from sparkdl.errors import DataError
 
 __all__ = [
-    "PackingSpec",
+    "RowStorageSpec",
     "Shape",
     "StorageField",
     "check_columns",
@@ -101,7 +101,7 @@ class StorageField:
 
 
 @dataclass(frozen=True)
-class PackingSpec:
+class RowStorageSpec:
     """Describes how feature and label columns are read and converted to fixed-size arrays for storage.
 
     `resolve_column_storage` creates it from a DataSpec and the data's Arrow schema.
@@ -124,7 +124,7 @@ class PackingSpec:
         return replace(self.spec, columns={column.name: column.kind for column in self.features.table}, numbers=None)
 
 
-def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
+def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
     """Validate a spec against a schema and choose how features and label are stored.
 
     Args:
@@ -132,12 +132,12 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
         schema: Arrow schema of the data.
 
     Returns:
-        The storage dtypes and shapes of the features and label, to pass to `pack_features`.
+        The storage dtypes and shapes of the features and label, to pass to `features_to_array`.
 
     Raises:
         DataError: If a column is missing, duplicated or has an unsupported type.
     """
-    check_columns(spec.read_columns, schema.names)
+    check_columns(spec.required_columns, schema.names)
     features = _choose_feature_storage(spec, _add_column_per_vector_element(spec, schema))
     label = None if spec.label is None else _choose_target_storage(spec, schema)
     if spec.weight is not None and not is_number(get_logical_type(schema.field(spec.weight).type)):
@@ -158,7 +158,7 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> PackingSpec:
             raise _build_type_error(
                 name, schema, "a key must be a number, a string, bytes, a date or a time", PARTS_REMEDY
             )
-    return PackingSpec(spec, features, label)
+    return RowStorageSpec(spec, features, label)
 
 
 def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
@@ -174,7 +174,7 @@ def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
             raise DataError(f"{counts[name]} columns are called {name!r}. Rename or drop all but one.")
 
 
-def match_training_storage_types(packing: PackingSpec, first: PackingSpec) -> PackingSpec:
+def match_training_storage_types(packing: RowStorageSpec, first: RowStorageSpec) -> RowStorageSpec:
     """Make the validation data use the training data's storage types. Raise DataError if they are incompatible.
 
     `packing` describes the validation data, and `first` the training data.

@@ -84,7 +84,7 @@ class DataSpec:
 
     Example:
         >>> spec = DataSpec(["area", "zip"], "price", task="regression", columns={"zip": "category"})
-        >>> spec.read_columns
+        >>> spec.required_columns
         ('area', 'zip', 'price')
     """
 
@@ -242,7 +242,7 @@ class DataSpec:
         return ", ".join(self.label_columns)
 
     @property
-    def read_columns(self) -> tuple[str, ...]:
+    def required_columns(self) -> tuple[str, ...]:
         """Names of all source columns that the spec uses, without duplicates."""
         single = (*self.label_columns, self.weight, self.valid_column)
         sources = {entry: name for name, entries in self.entries.items() for entry in entries}
@@ -286,7 +286,7 @@ def _parse_numeric_column_encoding(value: object) -> Number | None:
     """Build the `Number` encoding for numeric columns from a dict of its arguments or a scaling name ("quantile")."""
     if value is None or isinstance(value, Number):
         return value
-    number: Number = Schema().from_python(Number, {"scale": value} if isinstance(value, str) else value, "numbers")
+    number: Number = Schema().convert_argument(Number, {"scale": value} if isinstance(value, str) else value, "numbers")
     return number
 
 

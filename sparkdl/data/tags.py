@@ -17,12 +17,14 @@ from sparkdl.data.spec import DataSpec
 from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.errors import ConfigError
 
-__all__ = ["encode_tags", "reuse_trained_tags"]
+__all__ = ["encode_multi_hot_labels", "reuse_multilabel_classes"]
 
 log = logging.getLogger(__name__)
 
 
-def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: InvalidRows) -> Array:
+def encode_multi_hot_labels(
+    batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: InvalidRows
+) -> Array:
     """Convert a column of label lists to a multi-hot matrix (N, len(tags)).
 
     `tags` lists the known labels. Other labels are ignored, and a null list makes its row invalid.
@@ -39,7 +41,7 @@ def encode_tags(batch: pa.RecordBatch, name: str, tags: Sequence[int | str], pro
     return y
 
 
-def reuse_trained_tags(spec: DataSpec, trained: DataSpec) -> DataSpec:
+def reuse_multilabel_classes(spec: DataSpec, trained: DataSpec) -> DataSpec:
     """Copy the initial model's multi-label classes into the data spec, so that fine-tuning keeps their order."""
     if not (spec.tags and trained.tags):
         return spec

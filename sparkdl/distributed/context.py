@@ -17,11 +17,19 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, broadcast
 from sparkdl.distributed.worker.groups import NewGroup
-from sparkdl.train import FitSpec, ShardWorker, Steps, TrainState
-from sparkdl.train.profiling.usage import Usage
+from sparkdl.train import FitSpec, ShardWorker, StepRunner, TrainState
+from sparkdl.train.profiling.usage import ResourceUsage
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 
-__all__ = ["BY_RANK", "SPENT", "PeerMode", "WorkerContext", "WorkerSteps", "gather_rank_state", "split_rank_state"]
+__all__ = [
+    "BY_RANK",
+    "SPENT",
+    "WorkerContext",
+    "WorkerSteps",
+    "WorkerStepsFactory",
+    "gather_rank_state",
+    "split_rank_state",
+]
 
 BY_RANK = "own/"  # key prefix of per-rank state that is stacked into one array (P, ...)
 OF_RANK = "own@"  # key prefix, followed by "RANK:SIZE/", of per-rank state whose shape differs between ranks
@@ -56,7 +64,7 @@ class WorkerContext:
     spent_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
     total_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
 
-    def record_time(self, started: float, data_s: float, exposed_s: float) -> None:
+    def record_time_breakdown(self, started: float, data_s: float, exposed_s: float) -> None:
         """Split the time since `started` into data loading, communication and compute, and accumulate it."""
         compute_s = time.perf_counter() - started - data_s - exposed_s
         for name, seconds in (("data", data_s), ("compute", compute_s), ("exposed", exposed_s)):
@@ -66,7 +74,7 @@ class WorkerContext:
     def build_usage_report(self, sent_bytes: float) -> dict[str, Any]:
         """Report this worker's time, memory and network usage since it started, for the driver. Thread-safe."""
         spent, profile = self.total_s, self.run.profile
-        usage = Usage.measure_current_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
+        usage = ResourceUsage.measure_current_process(spent["data"], spent["compute"], spent["exposed"], sent_bytes)
         return usage._asdict() | {"profile": None if profile is None else profile.to_dict()}
 
     def restore_rank_state(self, arrays: Mapping[str, Array], rank: int | None = None) -> bool:
@@ -90,7 +98,7 @@ class WorkerContext:
             self.run.stop(self.stop_request or "the driver asked for it")
 
 
-class WorkerSteps(Steps):
+class WorkerSteps(StepRunner):
     """A strategy's training step on one rank, and its reduction of metrics and state across ranks."""
 
     def __init__(self, context: WorkerContext) -> None:
@@ -115,7 +123,7 @@ class WorkerSteps(Steps):
         """Return the per-rank arrays that a restart needs, by name. Shapes may differ between ranks."""
         return {}
 
-    def partition_state(self) -> Mapping[str, Array]:
+    def get_per_parameter_compressor_state(self) -> Mapping[str, Array]:
         """Return the accumulated gradient compression errors of the parameters that this rank stores.
 
         Each vector has one entry per trainable parameter on this rank. Ranks send the vectors directly to the driver.
@@ -123,7 +131,7 @@ class WorkerSteps(Steps):
         """
         return {}
 
-    def changed_rows(self) -> EmbeddingRowSelection | None:
+    def changed_embedding_rows(self) -> EmbeddingRowSelection | None:
         """Return the embedding rows changed since the driver last received the weights, or None if unknown.
 
         The result must be identical on all ranks.
@@ -186,10 +194,10 @@ class WorkerSteps(Steps):
         self.context.stop_if_requested(float(flag[0]))
 
 
-class PeerMode(Protocol):
+class WorkerStepsFactory(Protocol):
     """The interface that worker processes need from a strategy: creating their training step."""
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the training step implementation for one rank. All ranks call this together."""
 
 

@@ -18,7 +18,7 @@ from sparkdl.distributed.protocol.messages import Message
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.versions import add_note
 
-__all__ = ["Failure", "FailureEvidence", "RankFailure"]
+__all__ = ["FailureEvidence", "LaunchFailure", "RankFailure"]
 
 TRACEBACK_CHARS = 16_384
 # Spark's messages for a task that died with its process. Other job errors that no rank reported are permanent.
@@ -31,7 +31,7 @@ LOST = (
 
 
 @dataclass(frozen=True)
-class Failure:
+class LaunchFailure:
     """The root cause of a failed attempt to run the workers.
 
     Attributes:
@@ -104,34 +104,34 @@ class FailureEvidence:
     failed: dict[int, RankFailure] = field(default_factory=dict)
     lost: dict[int, str] = field(default_factory=dict)
 
-    def find_root_cause(self, job_error: Exception) -> Failure:
+    def find_root_cause(self, job_error: Exception) -> LaunchFailure:
         """Find the root cause: a rank's own exception, otherwise a lost rank, otherwise the job's error."""
         # A rank's own server thread also aborts when it loses a peer, so such a report is the weakest evidence.
         for rank, failure in sorted(self.failed.items(), key=lambda item: item[1].kind == PeerAborted.__name__):
             if failure.own and not (failure.kind == PeerAborted.__name__ and self.lost):
                 return self._reconstruct_worker_exception(rank, failure)
         if isinstance(job_error, DriverUnreachableError):  # if no rank reached the driver, a restart will not help
-            return Failure(job_error, transient=bool(self.hosts), unreachable=True)
+            return LaunchFailure(job_error, transient=bool(self.hosts), unreachable=True)
         unreachable = any(failure.kind == RendezvousError.__name__ for failure in self.failed.values())
         blamed = [
             rank for rank, _ in Counter(f.culprit for f in self.failed.values()).most_common() if rank is not None
         ]
         lost = [rank for rank in blamed if rank not in self.failed] or list(self.lost) or blamed
         if lost:
-            return Failure(self._build_lost_rank_error(lost[0]), transient=True, unreachable=unreachable)
+            return LaunchFailure(self._build_lost_rank_error(lost[0]), transient=True, unreachable=unreachable)
         if first := next(iter(self.failed.values()), None):
-            return Failure(TrainingError(first.text), transient=True, unreachable=unreachable)
+            return LaunchFailure(TrainingError(first.text), transient=True, unreachable=unreachable)
         crashed = any(sign in f"{job_error} {job_error.__cause__}" for sign in LOST)
-        return Failure(job_error, transient=crashed or isinstance(job_error, WorkerExitError))
+        return LaunchFailure(job_error, transient=crashed or isinstance(job_error, WorkerExitError))
 
-    def _reconstruct_worker_exception(self, rank: int, failure: RankFailure) -> Failure:
+    def _reconstruct_worker_exception(self, rank: int, failure: RankFailure) -> LaunchFailure:
         cls = getattr(errors, failure.kind, None)
         if isinstance(cls, type) and issubclass(cls, SparkdlError):
             error: Exception = cls(failure.text)
         else:
             error = TrainingError(f"{self._describe_rank(rank)} failed: {failure.kind}: {failure.text}")
         add_note(error, f"On {self._describe_rank(rank)}:\n{failure.traceback}")
-        return Failure(error, failure.transient, failure.missing)
+        return LaunchFailure(error, failure.transient, failure.missing)
 
     def _build_lost_rank_error(self, rank: int) -> TrainingError:
         """Build the error for a rank that died or hung ("lost") or that only the driver can reach ("cut off")."""

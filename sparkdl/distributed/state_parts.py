@@ -19,17 +19,17 @@ from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.reduce.reduction import MEMORY
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Layout
-from sparkdl.storage.mapped import mapped_zeros
+from sparkdl.storage.mapped import allocate_spillable_zeros
 from sparkdl.train import TrainState
 
-__all__ = ["ModelPart", "ParameterSlice", "StatePartitionCollector", "StatePartitioning", "is_partitioned"]
+__all__ = ["ModelPart", "ParameterSlice", "StatePartitionCollector", "StatePartitioning", "is_partitioned_state_key"]
 
 STATES = (MessageKind.STATE, MessageKind.EPOCH)
 MEMORIES = f"strategy/{BY_RANK}{MEMORY}"
 """Key prefix of error-feedback residuals, which have shape (replicas, trainable parameters)."""
 
 
-def is_partitioned(name: str) -> bool:
+def is_partitioned_state_key(name: str) -> bool:
     """Return whether the named training state array is split across ranks when the model is.
 
     This holds for the weights and for the optimizer state, except its step counter.
@@ -68,7 +68,7 @@ class ModelPart:
 
     def extract_from_full_vector(self, whole: Array) -> Array:
         """Return a copy of this rank's entries of the full model's parameter or optimizer state vector."""
-        own = mapped_zeros((self._count_local_values(whole),), whole.dtype)
+        own = allocate_spillable_zeros((self._count_local_values(whole),), whole.dtype)
         for local, full in self._iter_local_and_full_views(own, whole):
             local[...] = full
         return own
@@ -117,7 +117,7 @@ class StatePartitioning:
         """Yield a training state's (name, array) pairs, keeping only the parameters in `self.parts[part]`."""
         partition = self.parts[part]
         for name, a in arrays.items():
-            if is_partitioned(name):
+            if is_partitioned_state_key(name):
                 yield name, partition.extract_from_full_vector(a)
             elif name.startswith(MEMORIES) and a.shape[1:] == (partition.whole.num_trainable,):
                 yield name, np.stack([partition.extract_from_full_vector(row) for row in a])
@@ -132,7 +132,7 @@ class StatePartitioning:
                 if name not in whole:
                     whole[name] = np.zeros((max(self.rows) + 1, part.whole.num_trainable), a.dtype)
                 part.write_into_full_vector(a, whole[name][self.rows[rank]])
-            elif is_partitioned(name):
+            elif is_partitioned_state_key(name):
                 part.write_into_full_vector(a, whole[name])
             else:
                 np.copyto(whole[name], a)

@@ -26,13 +26,15 @@ from sparkdl.doctor.tasks import (
 )
 from sparkdl.errors import ConfigError, SparkdlError
 
-__all__ = ["examine"]
+__all__ = ["check_cluster_readiness"]
 
 MAX_TASKS = 512  # the network probe connects every pair of tasks
 PREREQUISITES = ("Python", "packages", "sparkdl")  # checks that must pass before the network probe can run
 
 
-def examine(spark: SparkSession, workers: int = 0, network: TransportOptions | None = None) -> Diagnosis:
+def check_cluster_readiness(
+    spark: SparkSession, workers: int = 0, network: TransportOptions | None = None
+) -> Diagnosis:
     """Check that a cluster is ready for training by running two short Spark jobs.
 
     Args:

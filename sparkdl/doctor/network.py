@@ -25,7 +25,7 @@ from sparkdl.comm import TransportOptions, connect
 from sparkdl.comm.arena_allreduce import group_ranks_by_shared_memory
 from sparkdl.comm.cost import LinkCost
 from sparkdl.comm.measure import measure_latency_and_bandwidth
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.errors import SparkdlError
 
@@ -174,7 +174,7 @@ def _measure_latency_and_bandwidth(
     options = replace(setup.options, connect_timeout_s=CONNECT_S, timeout_s=CONNECT_S, operation_timeout_s=CONNECT_S)
     try:
         with connect(rank, size, allgather, setup.secret, job_id="doctor", options=options) as t:
-            hosts = Hosts.from_host_names(t.hosts)
+            hosts = RankPlacement.from_host_names(t.hosts)
             leaders = [ranks[0] for ranks in hosts.ranks_by_host]
             return result._replace(
                 between=measure_latency_and_bandwidth(t, [leaders]) if len(leaders) > 1 else None,

@@ -13,8 +13,8 @@ from py4j.protocol import Py4JError
 from pyspark import SparkContext, cloudpickle
 
 from sparkdl import resources
-from sparkdl.backends.base import Slots
-from sparkdl.backends.spark.allocation import is_dynamic
+from sparkdl.backends.base import TaskSlots
+from sparkdl.backends.spark.allocation import uses_dynamic_allocation
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.errors import translate_spark_error
@@ -61,7 +61,7 @@ def run_in_spark_tasks(
         with suppress(Py4JError, OSError):  # the JVM has ended, and the job with it
             jobs.cancel()
 
-    timeout_s = JOB_S + (SCALE_UP_S if is_dynamic(context.getConf().get) else 0)
+    timeout_s = JOB_S + (SCALE_UP_S if uses_dynamic_allocation(context.getConf().get) else 0)
     timer = threading.Timer(timeout_s, cancel_on_timeout)
     timer.start()
     try:
@@ -94,12 +94,12 @@ def inspect_executors(context: SparkContext, count: int) -> list[HostInfo]:
 
 def run_network_probe(context: SparkContext, count: int, options: TransportOptions) -> list[NetworkProbeResult]:
     """Measure connectivity and compute speed in `count` concurrent Spark tasks."""
-    dynamic = is_dynamic(context.getConf().get)
+    dynamic = uses_dynamic_allocation(context.getConf().get)
     with run_network_test_server(options, count, SCALE_UP_S if dynamic else START_TIMEOUT_S) as setup:
         return run_in_spark_tasks(context, partial(probe_network, setup), count, barrier=not dynamic)
 
 
-def wait_for_slots(backend: SparkBackend, wanted: int) -> Slots:
+def wait_for_slots(backend: SparkBackend, wanted: int) -> TaskSlots:
     """Wait until the cluster can run `wanted` Spark tasks concurrently, or until no more executors register.
 
     Return a description of the cluster's task capacity at that time.

@@ -111,7 +111,7 @@ def retrain_range(
     )
     with LakeTable(config, spark) as lake:
         seen = lake.list_partitions(end)
-    partitions = [value for value in seen.values if parse_value(value, kind) >= start]  # type: ignore[operator]
+    partitions = [value for value in seen.partition_values if parse_value(value, kind) >= start]  # type: ignore[operator]
     if not partitions:
         raise DataError(f"The lake has no partitions from {first} to {last}. Check the range and lake.path.")
     for value in partitions:

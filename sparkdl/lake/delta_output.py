@@ -27,7 +27,7 @@ from sparkdl.credentials import redact
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.sources.delta import READER_FEATURES, import_deltalake
-from sparkdl.lake.sources.snapshots import translate_errors
+from sparkdl.lake.sources.snapshots import reraise_as_data_error
 from sparkdl.storage.files import to_local_path
 from sparkdl.storage.filesystems import is_remote
 
@@ -77,7 +77,7 @@ class DeltaOutput:
 
     def is_up_to_date(self) -> bool:
         """Return whether the table's partition was already written from the same model and input data."""
-        with translate_errors(f"Cannot open {self.path}"):
+        with reraise_as_data_error(f"Cannot open {self.path}"):
             table = self._open_table()
             if table is None or table.transaction_version(self._transaction_app_id) != self._transaction_version:
                 return False
@@ -92,7 +92,7 @@ class DeltaOutput:
             ConfigError: If the path holds other files, or the table uses an unsupported feature.
             DataError: If the rows do not match the table's column types or violate one of its constraints.
         """
-        with translate_errors(f"Cannot open {self.path}"):
+        with reraise_as_data_error(f"Cannot open {self.path}"):
             table = self._open_table()
         rows = _vectors_to_arrays(rows)
         existing = [] if table is None else json.loads(table.schema().to_json())["fields"]
@@ -110,7 +110,7 @@ class DeltaOutput:
                 self._open_filesystem().delete_dir(folder)
             raise
         if files:  # keep them even if the commit raises: it may have succeeded with its response lost
-            with translate_errors(f"Cannot commit {self.column} = {self.value} to {self.path}"):
+            with reraise_as_data_error(f"Cannot commit {self.column} = {self.value} to {self.path}"):
                 self._commit_partition_files(table, fields, files)
         return sum(file.rows for file in files)
 
@@ -177,7 +177,7 @@ class DeltaOutput:
         if first is None:
             return
         name, last, count = f"{folder}/{uuid.uuid4().hex}.parquet", first.num_columns - 1, 0
-        with translate_errors(f"Cannot write to {self.path}"):
+        with reraise_as_data_error(f"Cannot write to {self.path}"):
             filesystem = self._open_filesystem()
             with pq.ParquetWriter(name, first.schema.remove(last), filesystem, store_schema=False) as writer:
                 for batch in itertools.chain([first], batches):

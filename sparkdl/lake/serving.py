@@ -41,7 +41,8 @@ class ServedModel:
     Args:
         registry: Registry to load versions from.
         int8: Whether to score with int8 weights, as `TrainedModel.quantized` does.
-        tolerant: Whether to give invalid rows null predictions instead of raising, as `TrainedModel.tolerant` does.
+        tolerant: Whether to give invalid rows null predictions instead of raising, as
+            `TrainedModel.with_invalid_rows_allowed` does.
     """
 
     def __init__(self, registry: Registry, int8: bool = False, tolerant: bool = False) -> None:
@@ -49,7 +50,7 @@ class ServedModel:
         self._loaded: tuple[str, TrainedModel] | None = None
         self._about: Mapping[str, Any] = {}  # a recreated registry reuses version names
 
-    def current(self) -> tuple[str, TrainedModel]:
+    def load_production_model(self) -> tuple[str, TrainedModel]:
         """Load the production version, unless it is already loaded.
 
         Returns:
@@ -58,13 +59,13 @@ class ServedModel:
         Raises:
             ConfigError: If no version is in production.
         """
-        version = self.registry.current()
+        version = self.registry.get_production_version()
         if version is None:
             raise ConfigError(f"The registry {self.registry.root} has no production version. Run retraining first.")
         if self._loaded is None or (self._loaded[0], self._about) != (version.name, version.about):
-            model = load(version.model)
+            model = load(version.model_path)
             model = model.quantized() if self.int8 else model
-            self._loaded = version.name, model.tolerant() if self.tolerant else model
+            self._loaded = version.name, model.with_invalid_rows_allowed() if self.tolerant else model
             self._about = version.about
             log.info("scoring with version %s of %s", version.name, self.registry.root)
         return self._loaded
@@ -82,7 +83,7 @@ class ServedModel:
             ConfigError: If no version is in production.
             DataError: If `df` lacks a feature or already has a `model_version` column.
         """
-        return _predict_with_version_column(df, *self.current())
+        return _predict_with_version_column(df, *self.load_production_model())
 
 
 def score_partition(
@@ -121,7 +122,7 @@ def score_partition(
         ConfigError: If no version is in production, `out` is the lake, a required `lake_sql` is missing, or the Delta
             table cannot be written.
     """
-    version, model = served.current()
+    version, model = served.load_production_model()
     stored = served.registry.version(version).about["config"]["lake"]
     config = _restore_lake_config(stored if lake_sql is None else {**stored, "sql": lake_sql}, lake, lake_options or {})
     if config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out)):
@@ -131,7 +132,7 @@ def score_partition(
         manifest = source.list_partitions(value)
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)
         if digest is None:
-            latest = f" The latest before it is {manifest.values[-1]}." if manifest.values else ""
+            latest = f" The latest before it is {manifest.partition_values[-1]}." if manifest.partition_values else ""
             raise DataError(f"The lake has no partition {value}.{latest} Set as_of (--as-of) to an existing partition.")
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
         inputs = f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table} {digest}"

@@ -17,11 +17,11 @@ from pyspark.sql import types as T
 
 from sparkdl._typing import Shape
 from sparkdl.api import TrainedModel, load
-from sparkdl.api.inference.spark import is_case_sensitive, match_column_names
+from sparkdl.api.inference.spark import is_case_sensitive, match_column_name_case
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.data import DataSpec
 from sparkdl.data.spark.sampling import detect_column_kinds
-from sparkdl.data.spark.vector_metadata import expand_vector_columns, list_indexed_classes
+from sparkdl.data.spark.vector_metadata import expand_vector_columns, list_string_indexer_classes
 from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
@@ -44,7 +44,7 @@ def match_column_case_to_params(params: Params, df: DataFrame) -> DataFrame:
     for columns in (values.get(name, ()) for name in COLUMN_PARAMS.values()):
         wanted += [columns] if isinstance(columns, str) else columns
     wanted += values.get("data", {}).get("key", ())
-    names = match_column_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
+    names = match_column_name_case(df.columns, wanted, is_case_sensitive(df.sparkSession))
     return df if names == df.columns else df.toDF(*names)
 
 
@@ -59,7 +59,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
     options |= {key: values[p] for key, p in (("epochs", "maxIter"), ("batch_size", "batchSize")) if p in values}
     if "seed" not in options or params.isSet("seed"):
         options["seed"] = values["seed"] % SEED_MODULUS
-    training = SCHEMA.build(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
+    training = SCHEMA.build_dataclass(TrainingConfig, options, ConfigLocation(SOURCE, "training"))
     loss = _choose_loss(values.get("loss"), default_loss)
     spec, network = _choose_network(df, _build_data_spec(df, list_feature_columns(params), values), values, full_batch)
     optimizer = values.get("optimizer")
@@ -139,7 +139,7 @@ def _list_declared_classes(df: DataFrame, label: object, values: Mapping[str, An
         return None
     if "layers" in values and label in df.columns and isinstance(df.schema[label].dataType, T.NumericType):
         return tuple(map(float, range(values["layers"][-1])))
-    return list_indexed_classes(df, label)
+    return list_string_indexer_classes(df, label)
 
 
 def _build_data_spec(df: DataFrame, features: list[str], values: Mapping[str, Any]) -> DataSpec:
@@ -148,7 +148,7 @@ def _build_data_spec(df: DataFrame, features: list[str], values: Mapping[str, An
     dtype = df.schema[features[0]].dataType if len(features) == 1 and features[0] in df.columns else None
     if isinstance(dtype, T.StructType) and set(dtype.names) >= IMAGE_FIELDS:
         options = {"image": "spark", **options}
-    return SCHEMA.build(DataSpec, options, ConfigLocation(SOURCE, "data"))
+    return SCHEMA.build_dataclass(DataSpec, options, ConfigLocation(SOURCE, "data"))
 
 
 def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], full_batch: bool) -> tuple[DataSpec, Any]:

@@ -165,7 +165,7 @@ class NeuralNetworkClassifier(NetworkEstimator, _ClassifierParams, Probabilistic
         """
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
-    def create_model(self) -> tuple[NeuralNetworkClassificationModel, None]:
+    def create_model_and_default_loss(self) -> tuple[NeuralNetworkClassificationModel, None]:
         """Return an unfitted classification model, and None as the loss so that `fit` chooses its default."""
         return NeuralNetworkClassificationModel(), None
 

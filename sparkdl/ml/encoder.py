@@ -22,7 +22,7 @@ from typing_extensions import Self
 
 from sparkdl import pretrained
 from sparkdl.api.inference.arrow_function import create_udf
-from sparkdl.api.inference.spark import is_case_sensitive, match_column_names
+from sparkdl.api.inference.spark import is_case_sensitive, match_column_name_case
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.schema import check_columns
@@ -121,7 +121,7 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
         if not self.isDefined(self.inputCol):
             raise ConfigError("PretrainedEncoder needs a column to embed. Set inputCol.")
         spark, source, output = dataset.sparkSession, self.getInputCol(), self.getOutputCol()
-        columns = match_column_names(dataset.columns, [source, output], is_case_sensitive(spark))
+        columns = match_column_name_case(dataset.columns, [source, output], is_case_sensitive(spark))
         check_columns([source], columns)
         if output in columns:
             raise DataError(f"Output column {output!r} already exists. Drop it, or choose another outputCol.")

@@ -21,7 +21,7 @@ from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
 from sparkdl.storage.folders import publish_folder
-from sparkdl.storage.records import jsonable
+from sparkdl.storage.records import stringify_non_finite
 
 __all__ = ["StageReader", "StageWriter"]
 
@@ -68,7 +68,7 @@ class StageWriter(MLWriter):
                 contents |= {f"{folder}/{name}": data for name, data in writer.serialize_to_files().items()}
         extra: dict[str, Any] = {"format_version": FORMAT_VERSION}
         extra |= {} if summary is None else {SUMMARY: {"seconds": summary.seconds, "stopReason": summary.stopReason}}
-        extra |= {name: jsonable(getattr(stage, name)) for name in SEARCH_RESULTS if hasattr(stage, name)}
+        extra |= {name: stringify_non_finite(getattr(stage, name)) for name in SEARCH_RESULTS if hasattr(stage, name)}
         metadata = DefaultParamsWriter._get_metadata_to_save(
             stage, _get_session_or_context(self.sparkSession), extra, values
         )

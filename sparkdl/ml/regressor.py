@@ -84,7 +84,7 @@ class NeuralNetworkRegressor(NetworkEstimator, Regressor["NeuralNetworkRegressio
         """
         return self._set(**{name: value for name, value in params.items() if value is not None})
 
-    def create_model(self) -> tuple[NeuralNetworkRegressionModel, MSE]:
+    def create_model_and_default_loss(self) -> tuple[NeuralNetworkRegressionModel, MSE]:
         """Return an empty regression model and the default loss, mean squared error."""
         return NeuralNetworkRegressionModel(), MSE()
 

@@ -13,7 +13,7 @@ from pyspark.sql import DataFrame
 from typing_extensions import Self
 
 from sparkdl.config import SCHEMA, ConfigLocation
-from sparkdl.config.search_space import read_space, write_space
+from sparkdl.config.search_space import parse_search_space, serialize_search_space
 from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.arguments import match_column_case_to_params
 from sparkdl.ml.objects import SOURCE
@@ -32,8 +32,8 @@ def _serialize_search_space(value: Any) -> dict[str, Any]:
             f"space must be a dict from configuration keys to candidate values; got {type(value).__name__}."
         )
     dicts = {key: choices for key, choices in value.items() if isinstance(choices, Mapping)}
-    parsed = read_space(dicts, ConfigLocation(SOURCE, "space")).distributions if dicts else {}
-    return write_space(Space.from_dict({key: parsed.get(key, choices) for key, choices in value.items()}))
+    parsed = parse_search_space(dicts, ConfigLocation(SOURCE, "space")).distributions if dicts else {}
+    return serialize_search_space(Space.from_dict({key: parsed.get(key, choices) for key, choices in value.items()}))
 
 
 def _serialize_search_algorithm(value: Any) -> dict[str, Any]:
@@ -132,7 +132,7 @@ class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetwo
         if estimator is None or not self.isSet("space"):
             raise ConfigError("NeuralNetworkSearch requires both estimator and space. Pass them to the constructor.")
         options: dict[str, Any] = {param.name: value for param, value in self.extractParamMap().items()}
-        options["space"] = read_space(options["space"], ConfigLocation(SOURCE, "space")).distributions
+        options["space"] = parse_search_space(options["space"], ConfigLocation(SOURCE, "space")).distributions
         if "sampler" in options:
             options["sampler"] = SCHEMA.convert(Sampler, options["sampler"], ConfigLocation(SOURCE, "sampler"))
         if "parallelism" in options:

@@ -18,7 +18,7 @@ from typing_extensions import Self
 
 from sparkdl.api import TrainedModel, fit
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
-from sparkdl.api.inference.spark import select_inputs, transform
+from sparkdl.api.inference.spark import rename_inputs_to_training_names, transform
 from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.errors import ConfigError, DataError
@@ -51,7 +51,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
     """Base class of the classifier and the regressor. Several threads may call `fit` concurrently."""
 
     @abstractmethod
-    def create_model(self) -> tuple[Any, Loss | None]:
+    def create_model_and_default_loss(self) -> tuple[Any, Loss | None]:
         """Return an empty Spark ML model of the matching class, and the default loss (None for classification)."""
 
     def _fit(self, dataset: DataFrame) -> Any:
@@ -71,7 +71,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
         Yields:
             Keyword arguments. They may refer to temporary files that exist until the context exits.
         """
-        arguments = build_fit_arguments(self, dataset, self.create_model()[1])
+        arguments = build_fit_arguments(self, dataset, self.create_model_and_default_loss()[1])
         with open_initial_model(get_param_values(self).get("initialModel", arguments["weights"])) as weights:
             yield arguments | {"weights": weights}
 
@@ -85,7 +85,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
         Returns:
             A Spark ML model with this estimator's uid and params.
         """
-        model = self.create_model()[0]
+        model = self.create_model_and_default_loss()[0]
         model.trained, model.summary = trained, TrainingSummary(trained.history, seconds, trained.stop_reason)
         return self._copyValues(model._resetUid(self.uid))
 
@@ -139,8 +139,8 @@ class NetworkModel(NetworkParams, PersistentStage):
         """
         info = self.trained.data
         if is_spark_frame(dataset):
-            dataset = select_inputs(
-                dataset, info, info.evaluation_spec.read_columns, self._map_training_columns_to_current_names()
+            dataset = rename_inputs_to_training_names(
+                dataset, info, info.evaluation_spec.required_columns, self._map_training_columns_to_current_names()
             )
         return self.trained.evaluate(dataset)
 
@@ -178,7 +178,7 @@ class NetworkModel(NetworkParams, PersistentStage):
     def _map_training_columns_to_current_names(self) -> dict[str, str]:
         """Map column names from training to the names in the current params."""
         info, values = self.trained.data, get_param_values(self)
-        trained, current = info.scoring_spec.read_columns, list_feature_columns(self)
+        trained, current = info.scoring_spec.required_columns, list_feature_columns(self)
         if len(current) != len(trained):
             raise ConfigError(f"featuresCol must name one column for each of {list(trained)}; got {current}.")
         # Columns that kept their name are matched by name, and the others in order.
@@ -190,7 +190,7 @@ class NetworkModel(NetworkParams, PersistentStage):
         return {name: column for name, column in targets.items() if name and isinstance(column, str)} | mapping
 
     def _score_vector(self, value: Vector, output: str) -> Any:
-        columns = self.trained.data.scoring_spec.read_columns
+        columns = self.trained.data.scoring_spec.required_columns
         if len(columns) != 1:
             raise ConfigError(f"This model takes {len(columns)} feature columns, not a vector. Call transform instead.")
         outputs = replace(self._get_output_columns(), prediction="prediction", probability="probability", raw="raw")

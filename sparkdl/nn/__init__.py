@@ -9,7 +9,7 @@ from sparkdl.nn._aliases import build_attribute_error
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.containers.checkpointed import Checkpointed
 from sparkdl.nn.containers.graph import Graph, Node
-from sparkdl.nn.containers.sequential import Child, Concat, Container, Residual, Sequential
+from sparkdl.nn.containers.sequential import Concat, Container, NamedSublayer, Residual, Sequential
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.initializers import (
     Constant,
@@ -27,7 +27,6 @@ from sparkdl.nn.initializers import (
     Zeros,
 )
 from sparkdl.nn.layer import (
-    Clock,
     CommunicationHooks,
     Ctx,
     Grads,
@@ -35,6 +34,7 @@ from sparkdl.nn.layer import (
     Layer,
     Params,
     ParamSpec,
+    SpanProfiler,
     config_name_of,
 )
 from sparkdl.nn.layers.activation import (
@@ -84,7 +84,7 @@ from sparkdl.nn.layers.shape import Flatten, Pad, Permute, Reduce, Reshape, Slic
 from sparkdl.nn.layers.tabular import TableEmbedding
 from sparkdl.nn.layers.tokens import FeatureTokens, ListTokens
 from sparkdl.nn.layers.transformer import TransformerBlock
-from sparkdl.nn.layout import Layout, Segment
+from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.nn.losses.basic import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 from sparkdl.nn.losses.joint import Joint, Reconstruction
 from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
@@ -94,9 +94,9 @@ from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
 from sparkdl.nn.model import BatchTotals, Model
 from sparkdl.nn.summary import format_parameter_table, summary
 from sparkdl.nn.testing import check_layer
-from sparkdl.nn.transforms.fold import for_inference
+from sparkdl.nn.transforms.fold import fuse_for_inference
 from sparkdl.nn.transforms.torchvision import from_torchvision
-from sparkdl.nn.transforms.transfer import WeightLoadReport, copy_matching_weights, freeze, replace_head, thaw
+from sparkdl.nn.transforms.transfer import WeightLoadReport, copy_matching_weights, freeze, replace_head, unfreeze
 
 __all__ = [
     "ELU",
@@ -121,9 +121,7 @@ __all__ = [
     "BinaryCrossEntropy",
     "BinaryHinge",
     "Checkpointed",
-    "Child",
     "Clip",
-    "Clock",
     "CommunicationHooks",
     "Concat",
     "Constant",
@@ -184,6 +182,7 @@ __all__ = [
     "Members",
     "Model",
     "MultiHeadAttention",
+    "NamedSublayer",
     "Node",
     "Ones",
     "Orthogonal",
@@ -192,6 +191,7 @@ __all__ = [
     "PadChannels",
     "ParamSpec",
     "Parameter",
+    "ParameterSegment",
     "Params",
     "Permute",
     "Poisson",
@@ -205,7 +205,6 @@ __all__ = [
     "Reduce",
     "Reshape",
     "Residual",
-    "Segment",
     "Sequential",
     "Shape",
     "SiLU",
@@ -216,6 +215,7 @@ __all__ = [
     "Softmax",
     "SoftmaxCrossEntropy",
     "Softplus",
+    "SpanProfiler",
     "Standardized",
     "TableEmbedding",
     "Take",
@@ -236,15 +236,15 @@ __all__ = [
     "decode_layer",
     "decode_loss",
     "encode",
-    "for_inference",
     "format_parameter_table",
     "freeze",
     "from_torchvision",
+    "fuse_for_inference",
     "has_affine_output",
     "initializers",
     "replace_head",
     "summary",
-    "thaw",
+    "unfreeze",
     "unwrap_loss",
 ]
 

@@ -13,7 +13,7 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from sparkdl._text import format_suggestion
-from sparkdl.codec import ConfigLocation, NamedVariants, Schema
+from sparkdl.codec import ClassRegistry, ConfigLocation, Schema
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Input
 from sparkdl.nn import initializers
@@ -257,7 +257,7 @@ def decode_loss(data: Mapping[str, Any], custom: CustomClasses | None = None, *,
 
 def _build_class_registry(
     built_in: Mapping[str, type], base: type | None, custom: CustomClasses | None, legacy: bool
-) -> NamedVariants:
+) -> ClassRegistry:
     """Build the registry that maps stored class names to built-in and custom classes.
 
     Custom classes must derive from `base`. If `base` is None, layers, losses and initializers are all allowed.
@@ -290,7 +290,7 @@ def _build_class_registry(
             f"before loading, or pass it explicitly: load(path, {argument}={{{to_snake_case(name)!r}: YourClass}})."
         )
 
-    return NamedVariants(classes, tag="kind", find_custom=find_custom_class)
+    return ClassRegistry(classes, tag="kind", find_custom=find_custom_class)
 
 
 def _list_candidate_classes(module: str, qualname: str) -> list[type]:

@@ -27,7 +27,7 @@ class Cost:
     moved: int = 0
     parameters: int = 0
 
-    def then(self, other: Cost) -> Cost:
+    def in_series_with(self, other: Cost) -> Cost:
         """Combine the costs of two computations that run one after the other.
 
         Args:

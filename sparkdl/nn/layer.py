@@ -25,7 +25,6 @@ from sparkdl.nn.cost import Cost
 
 __all__ = [
     "Array",
-    "Clock",
     "CommunicationHooks",
     "Ctx",
     "Grads",
@@ -34,6 +33,7 @@ __all__ = [
     "ParamSpec",
     "Params",
     "Shape",
+    "SpanProfiler",
     "TensorParallelOps",
     "add_memory_cost",
     "check_interface_implemented",
@@ -59,7 +59,7 @@ class ParamSpec(NamedTuple):
     trainable: bool = True
 
 
-class Clock(Protocol):
+class SpanProfiler(Protocol):
     """A profiler whose `span(name)` context manager times the enclosed code."""
 
     def span(self, name: str) -> AbstractContextManager[None]: ...
@@ -128,13 +128,13 @@ class Ctx:
 
     train: bool = False
     rng: np.random.Generator | None = None
-    clock: Clock | None = None
+    clock: SpanProfiler | None = None
     path: str = ""
     exchange: CommunicationHooks = CommunicationHooks()
     dx: bool = True
     keep: bool = True
 
-    def child(self, name: str, dx: bool = True) -> Ctx:
+    def for_sublayer(self, name: str, dx: bool = True) -> Ctx:
         """Derive the forward or backward pass options for a sublayer from those of its parent layer.
 
         Args:
@@ -153,7 +153,7 @@ class Ctx:
         vars(child).update(vars(self), path=path, dx=dx)
         return child
 
-    def span(self, name: str) -> AbstractContextManager[None]:
+    def profile_span(self, name: str) -> AbstractContextManager[None]:
         """Time a `with` block for the profiler.
 
         Args:
@@ -170,10 +170,10 @@ class Ctx:
 class Layer(ABC):
     """Base class for layers: differentiable functions with named parameters.
 
-    Subclass it as a frozen dataclass and implement `out_shape`, `forward` and `backward`, plus `specs` if the layer has
-    parameters. There is no autograd; `check_layer` verifies a backward pass numerically.
+    Subclass it as a frozen dataclass and implement `out_shape`, `forward` and `backward`, plus `declare_params` if the
+    layer has parameters. There is no autograd; `check_layer` verifies a backward pass numerically.
 
-    Arrays are batch-first and channels-last. The shapes in `out_shape` and `specs` exclude the batch axis.
+    Arrays are batch-first and channels-last. The shapes in `out_shape` and `declare_params` exclude the batch axis.
 
     Example:
         >>> from dataclasses import dataclass
@@ -212,7 +212,7 @@ class Layer(ABC):
             ValueError: If the layer does not support `in_shape`.
         """
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         """Declare the name, shape and initializer of each of the layer's parameters.
 
         The names of a sublayer's parameters are prefixed with the sublayer's name, as in "dense_0/W".
@@ -230,7 +230,7 @@ class Layer(ABC):
         """Compute the layer's output without modifying any parameter.
 
         Args:
-            p: The parameters declared by `specs`, by name.
+            p: The parameters declared by `declare_params`, by name.
             x: Input batch of shape (N, *in_shape).
             ctx: Options of this pass, such as training mode and the random generator.
 
@@ -256,7 +256,7 @@ class Layer(ABC):
             The gradient of shape (N, *in_shape). It is ignored if `ctx.dx` is False.
         """
 
-    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         """Declare which input columns the layer uses as embedding indices, to enable sparse updates.
 
         The layer must not use these columns in any other way.
@@ -269,7 +269,7 @@ class Layer(ABC):
         """
         return {}
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the compute cost of the forward pass. The default assumes one operation per output element.
 
         Args:
@@ -280,16 +280,16 @@ class Layer(ABC):
         """
         return add_memory_cost(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
 
-    def madds(self, in_shape: Shape) -> int:
+    def count_multiply_adds(self, in_shape: Shape) -> int:
         """Return the multiply-adds per sample in the forward pass, excluding element-wise operations.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
 
         Returns:
-            The number of multiply-adds, which equals `cost(in_shape).madds`.
+            The number of multiply-adds, which equals `estimate_cost(in_shape).madds`.
         """
-        return self.cost(in_shape).madds
+        return self.estimate_cost(in_shape).madds
 
 
 def check_interface_implemented(cls: type, base: type, constants: tuple[str, ...] = ()) -> None:
@@ -311,9 +311,9 @@ def check_interface_implemented(cls: type, base: type, constants: tuple[str, ...
 
 def add_memory_cost(layer: Layer, in_shape: Shape, operations: Cost) -> Cost:
     """Add a layer's parameter count and memory traffic (input, parameters, output) to its arithmetic cost."""
-    size = sum(math.prod(spec.shape) for spec in layer.specs(in_shape).values())
+    size = sum(math.prod(spec.shape) for spec in layer.declare_params(in_shape).values())
     moved = math.prod(in_shape) + size + math.prod(layer.out_shape(in_shape))
-    return operations.then(Cost(moved=moved, parameters=size))
+    return operations.in_series_with(Cost(moved=moved, parameters=size))
 
 
 @functools.cache

@@ -17,10 +17,10 @@ from sparkdl.nn.initializers import initialize_in_place
 from sparkdl.nn.layer import Params, ParamSpec
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["FrozenParameters", "Layout", "Segment", "has_frozen_parameter"]
+__all__ = ["FrozenParameters", "Layout", "ParameterSegment", "has_frozen_parameter"]
 
 
-class Segment(NamedTuple):
+class ParameterSegment(NamedTuple):
     """The position of one parameter in the flat vector: `vec[start:stop].reshape(shape)`.
 
     Args:
@@ -89,7 +89,7 @@ class Layout:
         segments, offset = [], 0
         for name, spec in ordered:
             stop = offset + math.prod(spec.shape)
-            segments.append(Segment(name, offset, stop, tuple(spec.shape), spec.trainable))
+            segments.append(ParameterSegment(name, offset, stop, tuple(spec.shape), spec.trainable))
             offset = stop
         if offset > MAX_PARAMETERS:
             largest = max(segments, key=lambda s: s.stop - s.start)
@@ -103,7 +103,7 @@ class Layout:
         self.num_trainable = max((s.stop for s in self.trainable_segments), default=0)
         self._specs = dict(ordered)
 
-    def with_row_counts(self, rows: Mapping[str, int]) -> Layout:
+    def with_resized_embeddings(self, rows: Mapping[str, int]) -> Layout:
         """Change the length of the first axis of some parameters, such as embedding tables.
 
         Args:
@@ -154,12 +154,12 @@ class Layout:
         return root
 
     @cached_property
-    def _tree_entries(self) -> list[tuple[int, str, Segment | None]]:
+    def _tree_entries(self) -> list[tuple[int, str, ParameterSegment | None]]:
         """The entries of the nested parameter dicts, as (index of the parent dict, key, parameter or None for a dict).
 
         Every training step builds these dicts three times, so the parameter names are split only once.
         """
-        entries, dict_indices = list[tuple[int, str, Segment | None]](), dict[tuple[int, str], int]()
+        entries, dict_indices = list[tuple[int, str, ParameterSegment | None]](), dict[tuple[int, str], int]()
         for segment in self.segments:
             (*path, leaf), parent = segment.name.split("/"), 0
             for key in path:

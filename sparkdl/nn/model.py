@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import enabled
+from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
@@ -82,7 +82,7 @@ class Model:
     def __post_init__(self) -> None:
         if not isinstance(self.in_shape, Inputs):
             object.__setattr__(self, "in_shape", tuple(self.in_shape))
-        self.loss.check(self.out_shape)
+        self.loss.check_shapes(self.out_shape)
         last = self.net
         while isinstance(last, Sequential) and last.layers:
             last = last.layers[-1]
@@ -95,14 +95,14 @@ class Model:
     @cached_property
     def layout(self) -> Layout:
         """The position and shape of each parameter in the flat vector."""
-        return Layout(self.net.specs(self.in_shape), self.constants)
+        return Layout(self.net.declare_params(self.in_shape), self.constants)
 
     @cached_property
     def out_shape(self) -> Shape:
         """Shape of the network's raw output for one sample, without the batch axis."""
         return self.net.out_shape(self.in_shape)
 
-    def with_embedding_rows(self, rows: Mapping[str, int]) -> Model:
+    def with_resized_embeddings(self, rows: Mapping[str, int]) -> Model:
         """Copy the model with resized embedding tables, so that a sparse update can work on only the rows it needs.
 
         Args:
@@ -112,7 +112,7 @@ class Model:
             A copy of the model with the same network and different parameter shapes.
         """
         model = copy.copy(self)
-        vars(model)["layout"] = self.layout.with_row_counts(rows)  # the other cached properties stay valid
+        vars(model)["layout"] = self.layout.with_resized_embeddings(rows)  # the other cached properties stay valid
         return model
 
     def init(self, rng: np.random.Generator, dtype: DTypeLike = np.float32) -> Array:
@@ -127,7 +127,7 @@ class Model:
         """
         return self.layout.init(rng, dtype)
 
-    def inference_chunk_rows(self, dtype: DTypeLike) -> int:
+    def choose_inference_batch_size(self, dtype: DTypeLike) -> int:
         """Choose how many samples each forward pass processes during inference.
 
         Args:
@@ -137,17 +137,17 @@ class Model:
             The number of samples: 1,024, or fewer if the inputs or activations are large.
         """
         max_values: int = CHUNK_BYTES // np.dtype(dtype).itemsize
-        factor = NON_AVX512_FACTOR if enabled(dtype) and not has_avx512() else 1
+        factor = NON_AVX512_FACTOR if are_kernels_enabled(dtype) and not has_avx512() else 1
         cached_rows = max(MIN_CHUNK_ROWS, factor * max_values // max(self._activations_per_sample, 1))
         return max(1, min(CHUNK_ROWS, cached_rows, max_values // max(math.prod(self.in_shape), 1)))
 
     @cached_property
     def _activations_per_sample(self) -> int:
         """Number of activation values that the layers read and write per sample."""
-        cost = self.net.cost(self.in_shape)
+        cost = self.net.estimate_cost(self.in_shape)
         return cost.moved - cost.parameters
 
-    def outputs(self, params: Array, x: Array) -> Array:
+    def predict_raw(self, params: Array, x: Array) -> Array:
         """Run the network in evaluation mode.
 
         Args:
@@ -163,7 +163,7 @@ class Model:
         self._check_input(x)
         p, ctx = self.layout.view_by_layer(params), Ctx(keep=False)
         z = np.empty((len(x), *self.out_shape), params.dtype)
-        step = self.inference_chunk_rows(params.dtype)
+        step = self.choose_inference_batch_size(params.dtype)
         for start in range(0, len(x), step):
             rows = slice(start, start + step)
             z[rows] = self.net.forward(p, self.cast_input(x[rows], params.dtype), ctx)[0]
@@ -194,9 +194,9 @@ class Model:
         Raises:
             ValueError: If x does not have the shape (N, *in_shape).
         """
-        return self.loss.link(self.outputs(params, x))
+        return self.loss.to_predictions(self.predict_raw(params, x))
 
-    def accumulate(
+    def accumulate_gradients(
         self,
         params: Array,
         grad: Array,
@@ -230,7 +230,7 @@ class Model:
                 grad[: self.layout.size] = 0
             return BatchTotals(0.0, 0.0, 0), np.zeros((0, *self.out_shape), params.dtype)
         z, cache = self.forward(params, x, ctx)
-        with ctx.span("loss"):
+        with ctx.profile_span("loss"):
             loss, weight, dz = (objective or self.loss)(z, y, w)
         self.backward(params, cache, dz, grad, replace(ctx, dx=False), first)  # no input gradient is needed
         return BatchTotals(loss, weight, len(x)), z

@@ -7,20 +7,20 @@ from dataclasses import replace
 
 from sparkdl._text import format_table
 from sparkdl._typing import Shape
-from sparkdl.nn.containers.sequential import Child, Container
+from sparkdl.nn.containers.sequential import Container, NamedSublayer
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import config_name_of
 from sparkdl.nn.model import Model
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["DisplayText", "format_parameter_table", "summary"]
+__all__ = ["UnquotedReprString", "format_parameter_table", "summary"]
 
 INDENT = "  "
 ITEM_BYTES = 4  # of a float32
 Row = tuple[str, ...]
 
 
-class DisplayText(str):
+class UnquotedReprString(str):
     """A multi-line string that notebooks display without quotes or escapes."""
 
     __slots__ = ()
@@ -29,7 +29,7 @@ class DisplayText(str):
         return str(self)
 
 
-def summary(model: Model, cost: bool = False) -> DisplayText:
+def summary(model: Model, cost: bool = False) -> UnquotedReprString:
     """Format a table of a model's layers, with output shapes, parameter counts and multiply-adds per sample.
 
     Sublayers are indented below their container, whose own row excludes them.
@@ -49,8 +49,8 @@ def summary(model: Model, cost: bool = False) -> DisplayText:
     if isinstance(net, Container):
         rows += _build_layer_rows(net, model.in_shape, "", cost)
     else:
-        rows.append(_build_layer_row(Child(config_name_of(type(net)), net, model.in_shape), "", cost))
-    total = ("total", "", *(f"{n:,}" for n in _list_cost_columns(net.cost(model.in_shape), cost)))
+        rows.append(_build_layer_row(NamedSublayer(config_name_of(type(net)), net, model.in_shape), "", cost))
+    total = ("total", "", *(f"{n:,}" for n in _list_cost_columns(net.estimate_cost(model.in_shape), cost)))
     note = f"{layout.num_trainable:,} trainable parameters"
     if layout.size > layout.num_trainable:
         note += f", {layout.size - layout.num_trainable:,} statistics"
@@ -59,10 +59,10 @@ def summary(model: Model, cost: bool = False) -> DisplayText:
         note += f", {frozen:,} frozen"
     if int8_count:
         note += f", {int8_count:,} in int8"
-    return DisplayText(_format_table_with_totals(head, rows, total, "<<" + ">" * (len(head) - 2)) + "\n" + note)
+    return UnquotedReprString(_format_table_with_totals(head, rows, total, "<<" + ">" * (len(head) - 2)) + "\n" + note)
 
 
-def format_parameter_table(model: Model) -> DisplayText:
+def format_parameter_table(model: Model) -> UnquotedReprString:
     """Format a table of each parameter's name, shape, size and trainability. Frozen parameters come last.
 
     Args:
@@ -81,7 +81,9 @@ def format_parameter_table(model: Model) -> DisplayText:
         for name, value in layout.constants.items()
     ]
     total = ("total", "", f"{layout.num_parameters:,}", "")
-    return DisplayText(_format_table_with_totals(("parameter", "shape", "size", "trainable"), rows, total, "<<><"))
+    return UnquotedReprString(
+        _format_table_with_totals(("parameter", "shape", "size", "trainable"), rows, total, "<<><")
+    )
 
 
 def _build_layer_rows(container: Container, in_shape: Shape, indent: str, cost: bool) -> Iterator[Row]:
@@ -94,12 +96,16 @@ def _build_layer_rows(container: Container, in_shape: Shape, indent: str, cost: 
             yield from _build_layer_rows(child.layer, child.in_shape, indent + INDENT, cost)
 
 
-def _build_layer_row(child: Child, indent: str, cost: bool, shared: bool = False) -> Row:
+def _build_layer_row(child: NamedSublayer, indent: str, cost: bool, shared: bool = False) -> Row:
     name, layer, in_shape = child
     if shared:
-        name, own = f"{name} (shared)", replace(layer.cost(in_shape), parameters=0)
+        name, own = f"{name} (shared)", replace(layer.estimate_cost(in_shape), parameters=0)
     else:
-        own = layer.own_cost(in_shape) if isinstance(layer, Container) else layer.cost(in_shape)
+        own = (
+            layer.estimate_cost_excluding_children(in_shape)
+            if isinstance(layer, Container)
+            else layer.estimate_cost(in_shape)
+        )
     counts = (f"{n:,}" if n else "" for n in _list_cost_columns(own, cost))
     return (indent + name, _format_shape(layer.out_shape(in_shape)), *counts)
 

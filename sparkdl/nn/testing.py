@@ -37,7 +37,7 @@ def check_layer(layer: Layer, in_shape: Shape, seed: int = 0) -> None:
         >>> nn.check_layer(nn.Conv2D(4, 3), (8, 8, 3))
     """
     rng = np.random.default_rng(seed)
-    layout = Layout(layer.specs(in_shape))
+    layout = Layout(layer.declare_params(in_shape))
     vec = layout.init(rng, np.float64)
     vec += 0.1 * rng.standard_normal(vec.shape) * (np.arange(vec.size) < layout.num_trainable)
     x: Any = rng.standard_normal((ROWS, *in_shape))

@@ -20,7 +20,6 @@ __all__ = [
     "leaky_relu",
     "leaky_relu_grad",
     "log",
-    "log1pexp",
     "log_grad",
     "log_sigmoid",
     "log_sigmoid_grad",
@@ -30,6 +29,7 @@ __all__ = [
     "sigmoid_grad",
     "silu",
     "silu_grad",
+    "softplus",
     "softplus_grad",
     "tanh",
     "tanh_grad",
@@ -79,7 +79,7 @@ def sigmoid_grad(y: Array, dy: Array) -> Array:
 
 
 @dispatch_to("sparkdl.ops.fast.activation")
-def log1pexp(x: Array) -> Array:
+def softplus(x: Array) -> Array:
     """Compute the softplus y = log(1 + e^x), in the stable form max(x, 0) + log(1 + e^-|x|)."""
     return np.maximum(x, 0) + np.log1p(np.exp(-np.abs(x)))
 
@@ -134,7 +134,7 @@ def silu_grad(x: Array, s: Array, dy: Array) -> Array:
 
 def log_sigmoid(x: Array) -> Array:
     """Compute y = log(1 / (1 + e^-x)) = -log(1 + e^-x)."""
-    return -log1pexp(-x)
+    return -softplus(-x)
 
 
 def log_sigmoid_grad(y: Array, dy: Array) -> Array:

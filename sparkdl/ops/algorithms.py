@@ -6,7 +6,7 @@ and `winograd4` (3x3 at stride 1).
 The default, "rule", is a cost heuristic that depends only on the shapes, the CPU type and whether kernels are compiled,
 so runs are bitwise reproducible. "tuned" benchmarks the candidates once per shape and process, and is not reproducible.
 Choose per layer with `Conv2D(algorithm=...)`, or globally with SPARKDL_CONV or
-`default_algorithm`. SPARKDL_CONV_STRICT=1 excludes the less accurate `winograd4` and `fft` from automatic selection.
+`use_conv_algorithm`. SPARKDL_CONV_STRICT=1 excludes the less accurate `winograd4` and `fft` from automatic selection.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import numpy as np
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import enabled
+from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.ops import conv, direct, fft, small_images, winograd
@@ -38,8 +38,8 @@ __all__ = [
     "choose_algorithm_name",
     "choose_by_heuristic",
     "choose_conv_algorithm",
-    "default_algorithm",
     "find_fastest_algorithm",
+    "use_conv_algorithm",
 ]
 
 REPEATS = 5  # timings per candidate; only one if it is SLOW_FACTOR times slower than the best so far
@@ -88,7 +88,7 @@ class ConvAlgorithm(NamedTuple):
 def _build_winograd_algorithm(m: int, coarse: bool) -> ConvAlgorithm:
     return ConvAlgorithm(
         winograd.supports_convolution,
-        lambda x, W, win, groups, b: winograd.winograd(x, W, win, b, m),
+        lambda x, W, win, groups, b: winograd.winograd_conv2d(x, W, win, b, m),
         lambda x, dy, win, groups, buffer=None: winograd.winograd_grad_weights(x, dy, win, m, buffer=buffer),
         lambda dy, W, size, win, groups: winograd.winograd_grad_data(dy, W, size, win, m),
         coarse,
@@ -99,13 +99,13 @@ ALGORITHMS = {
     "im2row": ConvAlgorithm(lambda win, groups: True, conv.conv2d, conv.conv2d_grad_weights, conv.conv2d_grad_data),
     "direct": ConvAlgorithm(
         direct.supports_convolution,
-        lambda x, W, win, groups, b: direct.direct(x, W, win, b),
+        lambda x, W, win, groups, b: direct.direct_conv2d(x, W, win, b),
         lambda x, dy, win, groups, buffer=None: direct.direct_grad_weights(x, dy, win),
         lambda dy, W, size, win, groups: direct.direct_grad_data(dy, W, size, win),
     ),
     "fft": ConvAlgorithm(
         fft.supports_convolution,
-        fft.fft,
+        fft.fft_conv2d,
         lambda x, dy, win, groups, buffer=None: fft.fft_grad_weights(x, dy, win, groups),
         fft.fft_grad_data,
         coarse=True,
@@ -114,9 +114,9 @@ ALGORITHMS = {
     "winograd4": _build_winograd_algorithm(4, coarse=True),
     "unpadded": ConvAlgorithm(
         direct.supports_convolution,
-        lambda x, W, win, groups, b: small_images.convolve_unpadded(x, W, win, b),
-        lambda x, dy, win, groups, buffer=None: small_images.unpadded_grad_weights(x, dy, win, buffer),
-        lambda dy, W, size, win, groups: small_images.unpadded_grad_data(dy, W, size, win),
+        lambda x, W, win, groups, b: small_images.conv2d_skip_padding(x, W, win, b),
+        lambda x, dy, win, groups, buffer=None: small_images.conv2d_skip_padding_grad_weights(x, dy, win, buffer),
+        lambda dy, W, size, win, groups: small_images.conv2d_skip_padding_grad_data(dy, W, size, win),
     ),
 }
 ALGORITHM_CHOICES = ("auto", "rule", "tuned", *ALGORITHMS)
@@ -126,7 +126,7 @@ _strict = os.environ.get("SPARKDL_CONV_STRICT", "0") == "1"
 
 
 @contextmanager
-def default_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterator[None]:
+def use_conv_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterator[None]:
     """Set the default convolution algorithm inside a `with` block, for all threads.
 
     Args:
@@ -162,7 +162,7 @@ def choose_algorithm_name(wish: str, problem: ConvProblem) -> str:
     """Select the convolution algorithm for the given shapes, and return its name."""
     name = _preferred if wish == "auto" else wish
     if name == "tuned":
-        name = find_fastest_algorithm(problem, _strict, enabled(problem.dtype))
+        name = find_fastest_algorithm(problem, _strict, are_kernels_enabled(problem.dtype))
     elif name in ("rule", "auto"):
         name = choose_by_heuristic(problem, _strict)
     elif name not in ALGORITHMS:
@@ -182,7 +182,7 @@ def choose_algorithm_name(wish: str, problem: ConvProblem) -> str:
 
 def choose_by_heuristic(problem: ConvProblem, strict: bool = False) -> str:
     """Return the name of the convolution algorithm with the lowest estimated cost."""
-    return _choose_cheapest_algorithm(problem, strict, enabled(problem.dtype))
+    return _choose_cheapest_algorithm(problem, strict, are_kernels_enabled(problem.dtype))
 
 
 @functools.lru_cache(maxsize=1024)

@@ -18,7 +18,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 
-__all__ = ["attention", "attention_grad", "scores_grad", "to_probabilities"]
+__all__ = ["attention", "attention_grad", "softmax_grad_in_place", "softmax_in_place"]
 
 
 BLOCK_ELEMENTS = 1 << 16  # scores in one block
@@ -39,7 +39,7 @@ def attention(q: Array, k: Array, v: Array, keep: Array | None, causal: bool, ou
             np.copyto(S, -np.inf, where=~keep[rows, None, None])
         if future is not None:
             np.copyto(S, -np.inf, where=future)
-        to_probabilities(S, 1 / math.sqrt(d))
+        softmax_in_place(S, 1 / math.sqrt(d))
         np.matmul(S, v[rows], out=out[rows])
     return P
 
@@ -54,13 +54,13 @@ def attention_grad(q: Array, k: Array, v: Array, P: Array, dy: Array, dq: Array,
         p, d = P[rows], dy[rows]
         np.matmul(p.transpose(0, 1, 3, 2), d, out=dv[rows])
         S = d @ v[rows].transpose(0, 1, 3, 2)
-        scores_grad(S, p, 1 / math.sqrt(q.shape[3]))
+        softmax_grad_in_place(S, p, 1 / math.sqrt(q.shape[3]))
         np.matmul(S, k[rows], out=dq[rows])
         np.matmul(S.transpose(0, 1, 3, 2), q[rows], out=dk[rows])
 
 
 @dispatch_to("sparkdl.ops.fast.softmax")
-def to_probabilities(S: Array, scale: float) -> None:
+def softmax_in_place(S: Array, scale: float) -> None:
     """Replace the scores S (..., T) by softmax(scale S), in place. A fully masked row becomes zeros."""
     top = S.max(axis=-1, keepdims=True)
     np.copyto(top, 0, where=top == -np.inf)  # avoids -inf - -inf in fully masked rows
@@ -73,7 +73,7 @@ def to_probabilities(S: Array, scale: float) -> None:
 
 
 @dispatch_to("sparkdl.ops.fast.softmax")
-def scores_grad(S: Array, P: Array, scale: float) -> None:
+def softmax_grad_in_place(S: Array, P: Array, scale: float) -> None:
     """Backpropagate through the attention softmax in place: S <- scale P (S - <S, P>).
 
     P holds the attention probabilities. S holds their gradient on entry, and the gradient of the scores on return.

@@ -21,9 +21,9 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import dispatch_to, enabled
+from sparkdl.compiled import are_kernels_enabled, dispatch_to
 from sparkdl.compiled.blas import is_batch_invariant
-from sparkdl.ops.depthwise import depthwise, depthwise_grad_data, depthwise_grad_weights
+from sparkdl.ops.depthwise import depthwise_conv2d, depthwise_grad_data, depthwise_grad_weights
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.phases import StridePhase, list_stride_phases
 from sparkdl.ops.scratch import allocate_aligned
@@ -37,7 +37,7 @@ from sparkdl.ops.window import (
     view_sliding_windows,
 )
 
-__all__ = ["conv2d", "conv2d_grad_data", "conv2d_grad_weights", "gather_rows", "scatter_rows"]
+__all__ = ["conv2d", "conv2d_grad_data", "conv2d_grad_weights", "fold_windows", "unfold_windows"]
 
 BLOCK_ELEMENTS = 1 << 20  # target size of one block's im2row matrix
 BLOCK_PIXELS = (512, 8192)  # limits on pixels per block: fewer slow the BLAS down, more overflow the cache
@@ -51,7 +51,7 @@ def conv2d(x: Array, W: Array, win: Window, groups: int = 1, b: Array | None = N
     W.
     """
     if _is_depthwise(W.shape, groups):
-        y = depthwise(x, W[:, :, 0], win)
+        y = depthwise_conv2d(x, W[:, :, 0], win)
         if b is not None:
             y += b
         return y
@@ -96,7 +96,7 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
         return depthwise_grad_data(dy, W[:, :, 0], size, win)
     if win == POINTWISE and groups == 1:
         return conv2d(dy, W.transpose(0, 1, 3, 2), win)
-    if enabled(W.dtype) and groups == 1 and _is_scatter_add_cheaper(dy.shape, W.shape, size, win):
+    if are_kernels_enabled(W.dtype) and groups == 1 and _is_scatter_add_cheaper(dy.shape, W.shape, size, win):
         return _compute_input_grad_by_scatter_add(dy, W, size, win)
     rows, cols = list_stride_phases(size, (dy.shape[1], dy.shape[2]), win)
     if win.stride == (1, 1):
@@ -124,12 +124,12 @@ def _compute_input_grad_by_scatter_add(dy: Array, W: Array, size: Pair, win: Win
     for start in range(0, len(dy), step):
         part = dx[start : start + step]
         rows = matmul(dy[start : start + step].reshape(len(part) * pixels, f), filters)
-        part[...] = scatter_rows(rows, part.shape, win)
+        part[...] = fold_windows(rows, part.shape, win)
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.conv")
-def scatter_rows(rows: Array, shape: Shape, win: Window) -> Array:
+def fold_windows(rows: Array, shape: Shape, win: Window) -> Array:
     """Scatter-add window rows (T, kh*kw*C) into images of `shape` (n, H, W, C): the adjoint of im2row."""
     n, height, width, c = shape
     out = win.out_size((height, width))
@@ -179,11 +179,11 @@ def _iter_im2row_matrices(x: Array, out_shape: Shape, win: Window, groups: int) 
         size = pixels * math.prod(win.kernel) * x.shape[3]
         if buffer.size < size:
             buffer = np.empty(size, x.dtype)
-        yield block, gather_rows(seen, win, groups, buffer[:size])
+        yield block, unfold_windows(seen, win, groups, buffer[:size])
 
 
 @dispatch_to("sparkdl.ops.fast.conv")
-def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Array:
+def unfold_windows(seen: Array, win: Window, groups: int, buffer: Array) -> Array:
     """Unfold an image region (n, h, w, C) into one matrix row per sliding window (im2row).
 
     The result has the shape (groups, T, kh*kw*C/groups) for T windows. If a copy is needed, it is made in `buffer`.

@@ -21,13 +21,13 @@ from sparkdl.ops.window import (
     view_sliding_windows,
 )
 
-__all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
+__all__ = ["depthwise_conv2d", "depthwise_grad_data", "depthwise_grad_weights"]
 
 BLOCK_ELEMENTS = 1 << 17  # output elements per block
 
 
 @dispatch_to("sparkdl.ops.fast.depthwise")
-def depthwise(x: Array, filters: Array, win: Window) -> Array:
+def depthwise_conv2d(x: Array, filters: Array, win: Window) -> Array:
     """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), in the filters' dtype."""
     y = np.empty((len(x), *win.out_size((x.shape[1], x.shape[2])), x.shape[3]), filters.dtype)
     for block, views in _iter_windows(x, y.shape, win):

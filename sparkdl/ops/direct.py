@@ -19,13 +19,13 @@ from collections.abc import Iterator
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import dispatch_to, enabled
+from sparkdl.compiled import are_kernels_enabled, dispatch_to
 from sparkdl.ops.conv import conv2d_grad_data
 from sparkdl.ops.phases import list_stride_phases
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Block, Pair, Window, extract_padded_patch, iter_output_blocks
 
-__all__ = ["correlate", "direct", "direct_grad_data", "direct_grad_weights", "supports_convolution"]
+__all__ = ["cross_correlate_into", "direct_conv2d", "direct_grad_data", "direct_grad_weights", "supports_convolution"]
 
 BLOCK_ELEMENTS = 1 << 16  # padded input elements per block
 MIN_CHANNELS, MIN_CHANNELS_STRIDED = 8, 16  # with fewer input channels, row2im computes dx faster
@@ -36,11 +36,11 @@ def supports_convolution(win: Window, groups: int) -> bool:
     return groups == 1
 
 
-def direct(x: Array, W: Array, win: Window, b: Array | None = None) -> Array:
+def direct_conv2d(x: Array, W: Array, win: Window, b: Array | None = None) -> Array:
     """Convolve directly: x (N, H, W, C), W (kh, kw, C, F), b (F,) or None -> y (N, OH, OW, F) in the dtype of W."""
     size = win.out_size((x.shape[1], x.shape[2]))
     y = allocate_aligned((len(x), *size, W.shape[3]), W.dtype)
-    return correlate(x, W, win, b, y, (0, 0), (1, 1), size)
+    return cross_correlate_into(x, W, win, b, y, (0, 0), (1, 1), size)
 
 
 def direct_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
@@ -49,7 +49,7 @@ def direct_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     A strided convolution needs one correlation per stride phase. With compiled kernels and few channels, im2row is
     faster and is used instead.
     """
-    if enabled(W.dtype) and W.shape[2] < (MIN_CHANNELS if win.stride == (1, 1) else MIN_CHANNELS_STRIDED):
+    if are_kernels_enabled(W.dtype) and W.shape[2] < (MIN_CHANNELS if win.stride == (1, 1) else MIN_CHANNELS_STRIDED):
         return conv2d_grad_data(dy, W, size, win)
     fully_covered = all(k >= s for k, s in zip(win.kernel, win.stride, strict=True)) and max(win.dilation) == 1
     shape = (len(dy), *size, W.shape[2])
@@ -60,12 +60,14 @@ def direct_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
             filters = np.ascontiguousarray(W[r.taps, c.taps][::-1, ::-1].transpose(0, 1, 3, 2))
             part = Window(filters.shape[:2], dilation=(r.dilation, c.dilation), pads=(r.pads, c.pads))
             count = len(range(r.start, size[0], win.stride[0])), len(range(c.start, size[1], win.stride[1]))
-            correlate(dy, filters, part, None, dx, (r.start, c.start), win.stride, count)
+            cross_correlate_into(dy, filters, part, None, dx, (r.start, c.start), win.stride, count)
     return dx
 
 
 @dispatch_to("sparkdl.ops.fast.direct")
-def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first: Pair, step: Pair, size: Pair) -> Array:
+def cross_correlate_into(
+    x: Array, W: Array, win: Window, b: Array | None, y: Array, first: Pair, step: Pair, size: Pair
+) -> Array:
     """Cross-correlate x (N, H, W, C) with W (kh, kw, C, F) into a strided region of y, and return y.
 
     The region has `size` = (OH, OW) pixels, starts at pixel `first` and advances by `step`.
@@ -73,7 +75,7 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
     region = y[:, first[0] :: step[0], first[1] :: step[1]][:, : size[0], : size[1]]
     for block, inputs in _iter_patches(x, (len(x), *size), win):
         out = region[block]
-        total = np.zeros((*_compute_output_grid(inputs, out.shape, win), W.shape[3]), W.dtype)
+        total = np.zeros((*_compute_output_grid_shape(inputs, out.shape, win), W.shape[3]), W.dtype)
         flat = total.reshape(-1, W.shape[3])
         for rows, taps in zip(
             _iter_inputs_per_kernel_position(inputs, out.shape, win), W.reshape(-1, *W.shape[2:]), strict=True
@@ -93,7 +95,7 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     for block, inputs in _iter_patches(x, dy.shape, win):
         part = dy[block]
         padded_dy = np.zeros(
-            (*_compute_output_grid(inputs, part.shape, win), f), dy.dtype
+            (*_compute_output_grid_shape(inputs, part.shape, win), f), dy.dtype
         )  # 0 at the discarded outputs
         padded_dy[:, : part.shape[1], : part.shape[2]] = part
         flat = padded_dy.reshape(-1, f)
@@ -102,7 +104,7 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     return dW.reshape(*win.kernel, c, f)
 
 
-def _compute_output_grid(inputs: Array, out: Shape, win: Window) -> Shape:
+def _compute_output_grid_shape(inputs: Array, out: Shape, win: Window) -> Shape:
     """Return the (n, rows, columns) of the outputs to compute. At stride 1 this includes discarded edge outputs."""
     return inputs.shape[:3] if win.stride == (1, 1) else out[:3]
 

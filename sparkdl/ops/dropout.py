@@ -5,11 +5,11 @@ from __future__ import annotations
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 
-__all__ = ["drop"]
+__all__ = ["apply_dropout"]
 
 
 @dispatch_to("sparkdl.ops.fast.dropout")
-def drop(x: Array, kept: Array, rate: float) -> Array:
+def apply_dropout(x: Array, kept: Array, rate: float) -> Array:
     """Compute x / (1 - rate) where the mask `kept` is True, and 0 elsewhere. A rate of 1 skips the scaling."""
     y: Array = x * kept
     if rate < 1:

@@ -22,7 +22,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["fft", "fft_grad_data", "fft_grad_weights", "supports_convolution"]
+__all__ = ["fft_conv2d", "fft_grad_data", "fft_grad_weights", "supports_convolution"]
 
 BLOCK_ELEMENTS = 1 << 22  # transform elements per block
 
@@ -32,7 +32,7 @@ def supports_convolution(win: Window, groups: int) -> bool:
     return min(map(min, win.pads)) >= 0
 
 
-def fft(x: Array, W: Array, win: Window, groups: int, b: Array | None = None) -> Array:
+def fft_conv2d(x: Array, W: Array, win: Window, groups: int, b: Array | None = None) -> Array:
     """Convolve: x (N, H, W, C), W (kh, kw, C/groups, F), b (F,) or None -> y (N, OH, OW, F) in the dtype of W."""
     size, (oh, ow) = _choose_fft_size(x.shape[1:3], win), win.out_size(x.shape[1:3])
     K = _transform_filters(W, win, size, groups).conj()
@@ -48,7 +48,7 @@ def fft(x: Array, W: Array, win: Window, groups: int, b: Array | None = None) ->
 
 def fft_grad_weights(x: Array, dy: Array, win: Window, groups: int) -> Array:
     """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (kh, kw, C/groups, F)."""
-    size, (eh, ew), (dh, dw) = _choose_fft_size(x.shape[1:3], win), win.extent, win.dilation
+    size, (eh, ew), (dh, dw) = _choose_fft_size(x.shape[1:3], win), win.dilated_kernel_size, win.dilation
     dW = np.zeros((*win.kernel, x.shape[3] // groups, dy.shape[3]), dy.dtype)
     for images in _iter_batch_slices(len(x), size, x.shape[3] + dy.shape[3]):
         X = _compute_image_fft(_pad_images(x[images], win), size, groups)
@@ -108,7 +108,7 @@ def _upsample_with_zeros(dy: Array, win: Window) -> Array:
 
 def _transform_filters(W: Array, win: Window, size: Pair, groups: int) -> Array:
     """Compute the FFT of the dilated filters, shape (lh, lw, groups, C/groups, F/groups)."""
-    dilated = np.zeros((*win.extent, *W.shape[2:]), W.dtype)
+    dilated = np.zeros((*win.dilated_kernel_size, *W.shape[2:]), W.dtype)
     dilated[:: win.dilation[0], :: win.dilation[1]] = W
     K = np.fft.rfft2(dilated, size, axes=(0, 1))
     return K.reshape(*K.shape[:3], groups, -1).transpose(0, 1, 3, 2, 4)

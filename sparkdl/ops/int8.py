@@ -52,10 +52,10 @@ class Int8Matrix:
         squares = np.einsum("km,km->m", w, w)
         # Refit the scale to the rounded weights by least squares.
         scale = np.where(squares > 0, np.einsum("km,km->m", W, w) / np.maximum(squares, 1), 1).astype(W.dtype)
-        return cls.of(w.astype(np.int8), scale)
+        return cls.from_quantized(w.astype(np.int8), scale)
 
     @classmethod
-    def of(cls, w: Array, scale: Array) -> Self:
+    def from_quantized(cls, w: Array, scale: Array) -> Self:
         """Build a matrix from int8 weights w (K, M) and their per-column scales (M,).
 
         Weights from older models are requantized if they would overflow the kernel's 16-bit accumulators.
@@ -67,7 +67,7 @@ class Int8Matrix:
         return cls(np.ascontiguousarray(strips).view(np.uint8), scale, totals, (w.shape[0], w.shape[1]))
 
     @property
-    def whole(self) -> Array:
+    def unpacked_weights(self) -> Array:
         """The unpacked int8 weights (K, M)."""
         rows, columns = self.shape
         w = self.strips.view(np.int8).transpose(1, 3, 0, 2)
@@ -88,7 +88,7 @@ class Int8Matrix:
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
         """Dequantize to a float matrix (K, M)."""
-        W: Array = self.whole * self.scale
+        W: Array = self.unpacked_weights * self.scale
         return W if dtype is None else W.astype(dtype, copy=False)
 
 
@@ -110,7 +110,7 @@ def matmul_int8(x: Array, W: Int8Matrix, bias: Array | None = None) -> Array:
     rate, zero, step = (each[:, None] for each in _compute_quantization_params(x))
     with np.errstate(invalid="ignore"):
         q = np.rint(x * rate) + zero
-        y = (q @ W.whole.astype(x.dtype) - zero * W.totals) * (step * W.scale)
+        y = (q @ W.unpacked_weights.astype(x.dtype) - zero * W.totals) * (step * W.scale)
     return np.asarray(y if bias is None else y + bias, x.dtype)
 
 

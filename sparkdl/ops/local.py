@@ -17,10 +17,10 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.ops.window import Pair, Window, extract_padded_patch, iter_kernel_taps, view_sliding_windows
 
-__all__ = ["local2d", "local2d_grad_data", "local2d_grad_weights"]
+__all__ = ["locally_connected2d", "locally_connected2d_grad_data", "locally_connected2d_grad_weights"]
 
 
-def local2d(x: Array, W: Array, win: Window) -> Array:
+def locally_connected2d(x: Array, W: Array, win: Window) -> Array:
     """Apply per-position filters: x (N, H, W, C), W (OH, OW, kh, kw, C, F) -> y (N, OH, OW, F)."""
     oh, ow, f = W.shape[0], W.shape[1], W.shape[5]
     y = np.empty((len(x), oh, ow, f), W.dtype)
@@ -29,7 +29,7 @@ def local2d(x: Array, W: Array, win: Window) -> Array:
     return y
 
 
-def local2d_grad_weights(x: Array, dy: Array, win: Window) -> Array:
+def locally_connected2d_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (OH, OW, kh, kw, C, F)."""
     _, oh, ow, f = dy.shape
     dW = np.empty((oh, ow, *win.kernel, x.shape[3], f), dy.dtype)
@@ -38,7 +38,7 @@ def local2d_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     return dW
 
 
-def local2d_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
+def locally_connected2d_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     """Compute the input gradient: dy (N, OH, OW, F), W (OH, OW, kh, kw, C, F), size = (H, W) -> dx (N, H, W, C)."""
     oh, ow, _, kw, c, _ = W.shape
     dx = np.zeros((len(dy), *size, c), W.dtype)

@@ -6,7 +6,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
-from sparkdl.ops.norm import tile_channels, widen_rows
+from sparkdl.ops.norm import merge_pixels_into_rows, tile_channels
 
 __all__ = ["add_matmul", "matmul"]
 
@@ -16,7 +16,7 @@ def matmul(a: Array, b: Array, out: Array | None = None, bias: Array | None = No
     """Compute a @ b + bias for a (..., R, K), b (..., K, C) and bias (C,). `out` must not overlap the inputs."""
     out = np.matmul(a, b, out=out)
     if bias is not None and out.size:
-        wide = widen_rows(out) if out.flags.c_contiguous else out  # NumPy is slow on short rows
+        wide = merge_pixels_into_rows(out) if out.flags.c_contiguous else out  # NumPy is slow on short rows
         wide += tile_channels(bias, wide)
     return out
 

@@ -20,10 +20,10 @@ __all__ = [
     "batch_norm_grad_sums",
     "channel_sum",
     "compute_mean_var",
+    "merge_pixels_into_rows",
     "moment_sums",
     "sum_per_channel",
     "tile_channels",
-    "widen_rows",
 ]
 
 
@@ -36,7 +36,7 @@ BLOCK_ELEMENTS = 1 << 17  # a block and its temporaries stay in the cache
 @dispatch_to("sparkdl.ops.fast.norm")
 def channel_sum(x: Array) -> Array:
     """Sum x (N, ..., C) over all but the channel axis, in the dtype of x."""
-    return sum_per_channel(widen_rows(x).sum(axis=0), x.shape[-1])
+    return sum_per_channel(merge_pixels_into_rows(x).sum(axis=0), x.shape[-1])
 
 
 @dispatch_to("sparkdl.ops.fast.norm")
@@ -47,7 +47,7 @@ def moment_sums(x: Array) -> Array:
     summed. Then sum x = n p + sum d and sum x^2 = n p^2 + 2 p sum d + sum d^2, in float64.
     """
     c = x.shape[-1]
-    n, wide = x.size // c, widen_rows(x)
+    n, wide = x.size // c, merge_pixels_into_rows(x)
     p = channel_sum(x[:1]) / max(1, x[:1].size // c)
     sums, pivot = np.zeros((2, wide.shape[1])), tile_channels(p, wide)
     for (block,) in _iter_cache_blocks(wide):
@@ -67,7 +67,7 @@ def compute_mean_var(sums: Array, n: int) -> tuple[Array, Array]:
 @dispatch_to("sparkdl.ops.fast.norm")
 def batch_norm(x: Array, mean: Array, scale: Array, shift: Array, relu: bool = False) -> Array:
     """Compute y = (x - mean) scale + shift with per-channel vectors (C,), optionally followed by ReLU."""
-    wide = widen_rows(x)
+    wide = merge_pixels_into_rows(x)
     y = np.empty_like(wide)
     m, a, b = (tile_channels(v, wide) for v in (mean, scale, shift))
     for block, out in _iter_cache_blocks(wide, y):
@@ -85,10 +85,10 @@ def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = N
 
     For a fused ReLU, pass `relu` = (scale, shift); dy is then masked where the output was not positive.
     """
-    wide = widen_rows(x)
+    wide = merge_pixels_into_rows(x)
     m, sums = tile_channels(mean, wide), np.zeros((2, wide.shape[1]))
     gate = None if relu is None else [tile_channels(v, wide) for v in relu]
-    for block, d in _iter_cache_blocks(wide, widen_rows(dy)):
+    for block, d in _iter_cache_blocks(wide, merge_pixels_into_rows(dy)):
         centered = block - m
         d = _mask_relu_grad(d, centered, gate)
         sums += d.sum(axis=0), np.einsum("rc,rc->c", centered, d)
@@ -113,12 +113,12 @@ def batch_norm_grad(
     dx = scale (dy - sum(dy) / n - (x - mean) inv^2 sum(dy (x - mean)) / n), inv = 1 / sqrt(var + eps) (C,)
     (Ioffe & Szegedy 2015, section 3). With `overwrite`, the result may reuse the memory of dy.
     """
-    wide = widen_rows(x)
+    wide = merge_pixels_into_rows(x)
     dx = np.empty_like(wide)
     offset, slope = sums / max(1, n) * (np.ones_like(inv), inv**2)
     m, a, k, c = (tile_channels(v, wide) for v in (mean, scale, slope * scale, offset * scale))
     gate = None if relu is None else [tile_channels(v, wide) for v in relu]
-    for block, d, out in _iter_cache_blocks(wide, widen_rows(dy), dx):
+    for block, d, out in _iter_cache_blocks(wide, merge_pixels_into_rows(dy), dx):
         centered = block - m
         np.multiply(_mask_relu_grad(d, centered, gate), a, out=out)
         centered *= k
@@ -132,7 +132,7 @@ def _mask_relu_grad(d: Array, centered: Array, gate: list[Array] | None) -> Arra
     return d if gate is None else d * (centered * gate[0] + gate[1] > 0)
 
 
-def widen_rows(x: Array) -> Array:
+def merge_pixels_into_rows(x: Array) -> Array:
     """Reshape (N, ..., C) to (n / r, r C), merging r pixels per row so that the rows vectorize well."""
     c = x.shape[-1]
     n = x.size // c

@@ -16,11 +16,11 @@ from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.embedding import embed, embed_grad
 
-__all__ = ["piecewise", "piecewise_grad"]
+__all__ = ["piecewise_linear_embed", "piecewise_linear_embed_grad"]
 
 
 @dispatch_to("sparkdl.ops.fast.piecewise")
-def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:  # noqa: E741  # as in the formula
+def piecewise_linear_embed(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:  # noqa: E741  # as in the formula
     """Compute the piecewise-linear embeddings (N, J, D) of J numeric features.
 
     Each feature is given as a standardized value and as a position: its bin index plus the fraction within that bin.
@@ -40,7 +40,7 @@ def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Array:
 
 
 @dispatch_to("sparkdl.ops.fast.piecewise")
-def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> tuple[Array, Array, Array]:
+def piecewise_linear_embed_grad(position: Array, z: Array, dy: Array, bins: int) -> tuple[Array, Array, Array]:
     """Compute the parameter gradients of a piecewise-linear embedding from the output gradient dy (N, J, D).
 
     Return the gradients of the per-bin vectors w, the bias v and the linear term l, summed over the batch.

@@ -26,9 +26,9 @@ __all__ = [
     "avg_pool_grad",
     "build_averaging_weights",
     "count_window_elements",
-    "largest",
     "max_pool",
     "max_pool_grad",
+    "max_pool_values",
 ]
 
 BLOCK_ELEMENTS = 1 << 17  # output elements per block
@@ -57,7 +57,7 @@ def max_pool(x: Array, win: Window) -> tuple[Array, Array]:
 
 
 @dispatch_to("sparkdl.ops.fast.pool")
-def largest(x: Array, win: Window) -> Array:
+def max_pool_values(x: Array, win: Window) -> Array:
     """Max-pool x without computing argmax indices, for inference."""
     kh, kw = win.kernel
     y = np.empty((len(x), *win.out_size(x.shape[1:3]), x.shape[3]), x.dtype)
@@ -154,7 +154,7 @@ def _iter_batch_slices(shape: Shape) -> Iterator[slice]:
 
 def _are_windows_disjoint(win: Window) -> bool:
     """Return whether the pooling windows never overlap."""
-    return all(e <= s for e, s in zip(win.extent, win.stride, strict=True))
+    return all(e <= s for e, s in zip(win.dilated_kernel_size, win.stride, strict=True))
 
 
 def _allocate_grad(dy: Array, size: Pair, win: Window) -> Array:

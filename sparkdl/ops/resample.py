@@ -8,7 +8,13 @@ from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 from sparkdl.ops.window import Pair
 
-__all__ = ["nearest_grad", "resample_separable", "upsample_bilinear", "upsample_bilinear_grad", "upsample_nearest"]
+__all__ = [
+    "resample_separable",
+    "upsample_bilinear",
+    "upsample_bilinear_grad",
+    "upsample_nearest",
+    "upsample_nearest_grad",
+]
 
 
 def upsample_nearest(x: Array, scale: Pair) -> Array:
@@ -17,7 +23,7 @@ def upsample_nearest(x: Array, scale: Pair) -> Array:
 
 
 @dispatch_to("sparkdl.ops.fast.resample")
-def nearest_grad(dy: Array, scale: Pair) -> Array:
+def upsample_nearest_grad(dy: Array, scale: Pair) -> Array:
     """Compute the input gradient of nearest-neighbor upsampling by summing each block of dy."""
     n, h, w, c = dy.shape
     dx: Array = dy.reshape(n, h // scale[0], scale[0], w // scale[1], scale[1], c).sum(axis=(2, 4))

@@ -15,7 +15,12 @@ from sparkdl.ops.matmul import matmul
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window, iter_kernel_taps
 
-__all__ = ["convolve_unpadded", "count_unpadded_products", "unpadded_grad_data", "unpadded_grad_weights"]
+__all__ = [
+    "conv2d_skip_padding",
+    "conv2d_skip_padding_grad_data",
+    "conv2d_skip_padding_grad_weights",
+    "count_unpadded_products",
+]
 
 
 def count_unpadded_products(size: Pair, win: Window) -> int:
@@ -24,7 +29,7 @@ def count_unpadded_products(size: Pair, win: Window) -> int:
     return sum(math.prod(axis.stop - axis.start for axis in tap.out) for tap in taps)
 
 
-def convolve_unpadded(x: Array, W: Array, win: Window, b: Array | None) -> Array:
+def conv2d_skip_padding(x: Array, W: Array, win: Window, b: Array | None) -> Array:
     """Convolve x (N, H, W, C) with W (kh, kw, C, F) and add the bias b, skipping all products with the padding."""
     size, (c, f) = (x.shape[1], x.shape[2]), W.shape[2:]
     y = np.full((len(x), *win.out_size(size), f), 0 if b is None else b, W.dtype)
@@ -34,7 +39,7 @@ def convolve_unpadded(x: Array, W: Array, win: Window, b: Array | None) -> Array
     return y
 
 
-def unpadded_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
+def conv2d_skip_padding_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     """Compute a convolution's input gradient (N, *size, C), skipping all products with the padding."""
     c, f = W.shape[2:]
     dx = np.zeros((len(dy), *size, c), W.dtype)
@@ -44,7 +49,7 @@ def unpadded_grad_data(dy: Array, W: Array, size: Pair, win: Window) -> Array:
     return dx
 
 
-def unpadded_grad_weights(x: Array, dy: Array, win: Window, buffer: Array | None = None) -> Array:
+def conv2d_skip_padding_grad_weights(x: Array, dy: Array, win: Window, buffer: Array | None = None) -> Array:
     """Compute a convolution's filter gradient (kh, kw, C, F), in `buffer` if given, skipping the padding."""
     size, c, f = (x.shape[1], x.shape[2]), x.shape[3], dy.shape[3]
     dW = allocate_aligned((*win.kernel, c, f), dy.dtype) if buffer is None else buffer

@@ -61,14 +61,17 @@ class Window(NamedTuple):
     pads: Pads = ((0, 0), (0, 0))
 
     @property
-    def extent(self) -> Pair:
+    def dilated_kernel_size(self) -> Pair:
         """The height and width that one window spans, including dilation."""
         (kh, kw), (dh, dw) = self.kernel, self.dilation
         return (kh - 1) * dh + 1, (kw - 1) * dw + 1
 
     def out_size(self, size: Pair) -> Pair:
         """Return the output size (OH, OW) for an input size (H, W). A value below 1 means that no window fits."""
-        h, w = ((n + sum(p) - e) // s + 1 for n, p, e, s in zip(size, self.pads, self.extent, self.stride, strict=True))
+        h, w = (
+            (n + sum(p) - e) // s + 1
+            for n, p, e, s in zip(size, self.pads, self.dilated_kernel_size, self.stride, strict=True)
+        )
         return h, w
 
 
@@ -132,7 +135,7 @@ def extract_padded_patch(x: Array, block: Block, win: Window, width: int, fill: 
     The result is a view of x if the block needs no padding. Otherwise only this region is copied.
     """
     images, rows = block
-    (sh, sw), (eh, ew), ((top, _), (left, _)) = win.stride, win.extent, win.pads
+    (sh, sw), (eh, ew), ((top, _), (left, _)) = win.stride, win.dilated_kernel_size, win.pads
     h0, h1 = rows.start * sh - top, (rows.stop - 1) * sh - top + eh
     w0, w1 = -left, (width - 1) * sw - left + ew
     (a0, a1), (b0, b1) = _clip_range(h0, h1, x.shape[1]), _clip_range(w0, w1, x.shape[2])
@@ -151,7 +154,7 @@ def _clip_range(start: int, stop: int, size: int) -> Pair:
 def view_sliding_windows(seen: Array, win: Window) -> Array:
     """Return a read-only sliding-window view (n, oh, ow, kh, kw, C) of a padded patch (n, h, w, C)."""
     n, h, w, c = seen.shape
-    (sh, sw), (dh, dw), (eh, ew) = win.stride, win.dilation, win.extent
+    (sh, sw), (dh, dw), (eh, ew) = win.stride, win.dilation, win.dilated_kernel_size
     sn, sr, sc, se = seen.strides
     shape = (n, (h - eh) // sh + 1, (w - ew) // sw + 1, *win.kernel, c)
     return as_strided(seen, shape, (sn, sr * sh, sc * sw, sr * dh, sc * dw, se), writeable=False)

@@ -34,7 +34,7 @@ __all__ = [
     "transform_inputs",
     "transform_output_grads",
     "transform_outputs",
-    "winograd",
+    "winograd_conv2d",
     "winograd_grad_data",
     "winograd_grad_weights",
 ]
@@ -74,15 +74,15 @@ def supports_convolution(win: Window, groups: int) -> bool:
 
 
 @dispatch_to("sparkdl.ops.fast.winograd")
-def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Array:
+def winograd_conv2d(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Array:
     """Convolve x (N, H, W, C) with W (3, 3, C, F) to y (N, OH, OW, F), using output tiles of size m = 2 or 4."""
     matrix = G[m].astype(W.dtype)
 
-    def filters(part: slice) -> Array:
+    def transform_filter_chunk(part: slice) -> Array:
         return transform_filters(W[..., part], matrix)
 
     bias = np.zeros(W.shape[3], W.dtype) if b is None else b
-    return _convolve(x, filters, win.out_size((x.shape[1], x.shape[2])), win.pads, bias, m)
+    return _convolve(x, transform_filter_chunk, win.out_size((x.shape[1], x.shape[2])), win.pads, bias, m)
 
 
 @dispatch_to("sparkdl.ops.fast.winograd")
@@ -90,10 +90,17 @@ def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> 
     """Compute the input gradient: dy (N, OH, OW, F), W (3, 3, C, F), size = (H, W) -> dx (N, H, W, C)."""
     matrix = G[m].astype(W.dtype)
 
-    def filters(part: slice) -> Array:
+    def transform_flipped_filter_chunk(part: slice) -> Array:
         return transform_filters(W[::-1, ::-1, part], matrix).transpose(0, 2, 1)
 
-    return _convolve(dy, filters, size, compute_input_grad_pads(size, dy.shape, win), np.zeros(W.shape[2], W.dtype), m)
+    return _convolve(
+        dy,
+        transform_flipped_filter_chunk,
+        size,
+        compute_input_grad_pads(size, dy.shape, win),
+        np.zeros(W.shape[2], W.dtype),
+        m,
+    )
 
 
 @dispatch_to("sparkdl.ops.fast.winograd")

@@ -32,7 +32,7 @@ class AdaGrad(ElementwiseRule):
     decoupled: bool = field(default=False, kw_only=True)
 
     @property
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         return ("G",)
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:

@@ -58,7 +58,7 @@ class _Adam(ElementwiseRule):
     eps: float = field(default=1e-8, metadata=POSITIVE)
 
     @property
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         return ("m", "v")
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:
@@ -144,7 +144,7 @@ class Nadam(ElementwiseRule):
     decoupled: bool = field(default=False, kw_only=True)
 
     @property
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         return ("m", "v")
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:

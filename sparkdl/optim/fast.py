@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double1, Real, Real1, exact_kernel, supports_dtypes
+from sparkdl.compiled import Double1, Real, Real1, kernel_without_fastmath, supports_dtypes
 from sparkdl.compiled.simd import get_pointer, prefer_widest_vectors, prefetch
 from sparkdl.optim.adam import Adam, AdamW
 from sparkdl.optim.base import State
@@ -79,7 +79,7 @@ def compute_adam_direction(
     return _adam_direction_kernel(m, v, out, cast(eps * c), cast(scale * c / (1.0 - beta1**t)))
 
 
-@exact_kernel
+@kernel_without_fastmath
 def _run_momentum_step(
     w: Real1, g: Real1, velocity: Real1, shrink: Real, l2: Real, mu: Real, nesterov: int, lr: Real
 ) -> None:
@@ -91,7 +91,7 @@ def _run_momentum_step(
         w[i] = w[i] * shrink - (grad + v * mu if nesterov else v) * lr
 
 
-@exact_kernel
+@kernel_without_fastmath
 def _run_adam_step(
     w: Real1, g: Real1, m: Real1, v: Real1, shrink: Real, l2: Real,
     beta1: Real, rest1: Real, beta2: Real, rest2: Real, eps: Real, scale: Real,
@@ -104,7 +104,7 @@ def _run_adam_step(
         w[i] = w[i] * shrink - first / (np.sqrt(second) + eps) * scale
 
 
-@exact_kernel
+@kernel_without_fastmath
 def _divide_and_sum_squares(vec: Real1, divisor: Real, sums: Double1) -> float:
     prefer_widest_vectors(vec)
     for start in range(0, vec.size, NORM_COLUMNS):
@@ -122,7 +122,7 @@ def _divide_and_sum_squares(vec: Real1, divisor: Real, sums: Double1) -> float:
     return total
 
 
-@exact_kernel
+@kernel_without_fastmath
 def _update_adam_moments_kernel(
     m: Real1, v: Real1, g: Real1, beta1: Real, one_minus_beta1: Real, beta2: Real, one_minus_beta2: Real
 ) -> None:
@@ -131,7 +131,7 @@ def _update_adam_moments_kernel(
         v[i] = v[i] * beta2 + g[i] * g[i] * one_minus_beta2
 
 
-@exact_kernel
+@kernel_without_fastmath
 def _adam_direction_kernel(m: Real1, v: Real1, out: Real1, eps: Real, scale: Real) -> None:
     for i in range(m.size):
         out[i] = m[i] / (np.sqrt(v[i]) + eps) * scale

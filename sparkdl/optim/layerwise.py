@@ -40,7 +40,7 @@ class LARS(Rule):
     weight_decay: float = field(default=0.0005, kw_only=True, metadata=NON_NEGATIVE)
 
     @property
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         return ("velocity",)
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
@@ -91,7 +91,7 @@ class LAMB(Rule):
     weight_decay: float = field(default=0.01, kw_only=True, metadata=NON_NEGATIVE)
 
     @property
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         return ("m", "v")
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:

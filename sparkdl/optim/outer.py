@@ -24,7 +24,7 @@ __all__ = ["BMUF", "OUTER", "Average", "DiLoCo", "Elastic", "OuterOptimizer", "S
 class OuterOptimizer(ABC):
     """Base class of the update applied to the shared weights after a round of model averaging.
 
-    Subclasses are frozen dataclasses that implement `move` and name their state vectors in `slots`.
+    Subclasses are frozen dataclasses that implement `update_shared_weights` and name their state vectors in `slots`.
     """
 
     slots: ClassVar[tuple[str, ...]] = ()
@@ -55,10 +55,10 @@ class OuterOptimizer(ABC):
         """
         assert params.shape == mean.shape, (params.shape, mean.shape)
         state["t"] += 1
-        self.move(params, mean, state, lr, workers)
+        self.update_shared_weights(params, mean, state, lr, workers)
 
     @abstractmethod
-    def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
+    def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         """Compute the next shared weights from the workers' average, in place. Subclasses implement this rule.
 
         Args:
@@ -74,7 +74,7 @@ class OuterOptimizer(ABC):
 class Average(OuterOptimizer):
     """Use the workers' average as the next shared weights, as in local SGD."""
 
-    def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
+    def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         params[...] = mean
 
 
@@ -94,7 +94,7 @@ class SlowMo(OuterOptimizer):
     beta: float = field(default=0.5, metadata=FRACTION)
     alpha: float = field(default=1.0, metadata=POSITIVE)
 
-    def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
+    def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         np.subtract(params, mean, out=mean)
         mean /= lr
         velocity = state["velocity"]
@@ -120,7 +120,7 @@ class BMUF(OuterOptimizer):
     momentum: float | None = field(default=None, metadata=FRACTION)
     zeta: float = field(default=1.0, metadata=POSITIVE)
 
-    def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
+    def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         mu = 1 - 1 / workers if self.momentum is None else self.momentum
         np.subtract(params, mean, out=mean)
         mean *= self.zeta
@@ -146,7 +146,7 @@ class DiLoCo(OuterOptimizer):
     lr: float = field(default=0.7, metadata=POSITIVE)
     momentum: float = field(default=0.9, metadata=FRACTION)
 
-    def move(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
+    def update_shared_weights(self, params: Array, mean: Array, state: State, lr: float, workers: int) -> None:
         delta, velocity = np.subtract(params, mean, out=mean), state["velocity"]
         velocity *= self.momentum
         velocity += delta

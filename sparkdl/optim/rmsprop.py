@@ -41,7 +41,7 @@ class RMSProp(ElementwiseRule):
     decoupled: bool = field(default=False, kw_only=True)
 
     @property
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         return ("v", *(("m",) if self.centered else ()), *(("velocity",) if self.momentum else ()))
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:

@@ -59,11 +59,13 @@ class Rule(Optimizer):
 
     @property
     @abstractmethod
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         """The names of the optimizer's state vectors, such as ("m", "v") for Adam."""
 
     def init(self, params: Array) -> State:
-        return {name: np.zeros(params.size, params.dtype) for name in self.slots} | {"t": np.zeros(1, np.int64)}
+        return {name: np.zeros(params.size, params.dtype) for name in self.state_vector_names} | {
+            "t": np.zeros(1, np.int64)
+        }
 
     def is_exempt_from_decay(self, segment: Segment) -> bool:
         """Check whether a parameter is exempt from weight decay and from LARS or LAMB learning rate scaling.
@@ -119,7 +121,7 @@ class ElementwiseRule(Rule):
         t = increment_step(state)
         for span in _group_params_by_decay_and_lr(self, params.size, tuple(segments)):
             at, decay = slice(span.start, span.stop), 0.0 if span.excluded else self.weight_decay
-            slots = {name: state[name][at] for name in self.slots}
+            slots = {name: state[name][at] for name in self.state_vector_names}
             decay_and_update_weights(self, params[at], grad[at], slots, float(lr) * span.rate, decay, t)
 
 

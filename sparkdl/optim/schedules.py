@@ -27,7 +27,7 @@ __all__ = [
 class Schedule(ABC):
     """Base class of learning rate schedules. Subclasses are frozen dataclasses; state is kept outside.
 
-    The training loop calls `init` once, `factor` before each update and `observe` after each epoch.
+    The training loop calls `init` once, `compute_lr_factor` before each update and `observe` after each epoch.
     """
 
     def __post_init__(self) -> None:
@@ -55,7 +55,7 @@ class Schedule(ABC):
         """
 
     @abstractmethod
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         """Compute the learning rate multiplier for one update.
 
         Args:
@@ -73,7 +73,7 @@ class Schedule(ABC):
 class ConstantRate(Schedule):
     """Keep the learning rate at its base value."""
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         return 1.0
 
 
@@ -89,7 +89,7 @@ class StepDecay(Schedule):
     every: int = field(default=30, metadata=COUNT)
     gamma: float = field(default=0.1, metadata=POSITIVE)
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         return float(self.gamma ** (step // (self.every * steps_per_epoch)))
 
 
@@ -112,7 +112,7 @@ class MultiStep(Schedule):
             raise InvalidValueError(f"MultiStep(milestones={epochs}): milestones must be increasing integers >= 1.")
         object.__setattr__(self, "milestones", epochs)
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         return float(self.gamma ** sum(step >= m * steps_per_epoch for m in self.milestones))
 
 
@@ -128,7 +128,7 @@ class Cosine(Schedule):
 
     min_factor: float = field(default=0.0, metadata=UNIT)
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         return _interpolate_cosine(1.0, self.min_factor, min(step / total_steps, 1.0))
 
 
@@ -144,7 +144,7 @@ class Polynomial(Schedule):
     power: float = field(default=1.0, metadata=POSITIVE)
     end_factor: float = field(default=0.0, metadata=UNIT)
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         left = max(1.0 - step / total_steps, 0.0)
         return float(self.end_factor + (1.0 - self.end_factor) * left**self.power)
 
@@ -167,7 +167,7 @@ class OneCycle(Schedule):
     div: float = field(default=25.0, metadata={"within": Interval(1, math.inf, "[)")})
     final_div: float = field(default=1e4, metadata={"within": Interval(1, math.inf, "[)")})
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         start, last, peak = self.max_factor / self.div, total_steps - 1, self.pct * total_steps - 1
         at = min(step, last)
         if at <= peak:
@@ -214,7 +214,7 @@ class OnPlateau(Schedule):
         if state["bad"] >= self.patience:
             state["factor"], state["bad"] = max(state["factor"] * self.gamma, self.min_factor), 0
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         return float(state["factor"])
 
     def _is_improvement(self, value: float, best: float | None) -> bool:
@@ -237,7 +237,7 @@ class WarmUp(Schedule):
         then: The schedule for the remaining updates. Its step count starts after the warm-up.
 
     Example:
-        >>> [WarmUp(steps=4).factor(step, 10, 100, {}) for step in range(5)]
+        >>> [WarmUp(steps=4).compute_lr_factor(step, 10, 100, {}) for step in range(5)]
         [0.25, 0.5, 0.75, 1.0, 1.0]
     """
 
@@ -260,9 +260,9 @@ class WarmUp(Schedule):
     def observe(self, state: dict[str, Any], logs: Mapping[str, Any]) -> None:
         self.then.observe(state, logs)
 
-    def factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
+    def compute_lr_factor(self, step: int, steps_per_epoch: int, total_steps: int, state: dict[str, Any]) -> float:
         n = self.steps or round(self.epochs * steps_per_epoch)
-        after = self.then.factor(max(step - n, 0), steps_per_epoch, max(total_steps - n, 1), state)
+        after = self.then.compute_lr_factor(max(step - n, 0), steps_per_epoch, max(total_steps - n, 1), state)
         return after * min((step + 1) / n, 1.0) if n else after
 
 

@@ -45,7 +45,7 @@ class SGD(ElementwiseRule):
             )
 
     @property
-    def slots(self) -> tuple[str, ...]:
+    def state_vector_names(self) -> tuple[str, ...]:
         return ("velocity",) if self.momentum else ()
 
     def update(self, w: Array, g: Array, slots: State, s: Array, lr: float, t: int) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import NamedTuple
 
-from sparkdl.config import Config, LinksConfig, load_network_speeds
+from sparkdl.config import Config, MeasuredNetworkSpeeds, load_network_speeds
 from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_step_time_by_batch_size
 from sparkdl.train import FitSpec
 
@@ -29,7 +29,7 @@ class ClusterConditions(NamedTuple):
     """
 
     step: Callable[[int], StepTime]
-    links: LinksConfig
+    links: MeasuredNetworkSpeeds
     per_host: int
     source: str
     slots: int | None = None
@@ -46,7 +46,9 @@ def build_conditions_from_config(config: Config, task: FitSpec) -> ClusterCondit
     """
     settings = config.simulate
     given = settings.compute_s
-    links = LinksConfig(settings.link) if settings.link_file is None else load_network_speeds(settings.link_file)
+    links = (
+        MeasuredNetworkSpeeds(settings.link) if settings.link_file is None else load_network_speeds(settings.link_file)
+    )
     measured = cache(lambda: interpolate_step_times(measure_step_time_by_batch_size(task)))
     steps = "configured compute time" if given else "compute time measured on this machine"
     return ClusterConditions(

@@ -111,7 +111,7 @@ def measure_step_time_by_layer(task: FitSpec, rows: int) -> StepTime:
     ctx, seconds, update_s = Ctx(train=True, rng=rng), dict[str, float](), 0.0
     assert isinstance(model.net, Sequential)
     for name, layer, in_shape in model.net.children(model.in_shape):
-        layout = Layout(layer.specs(in_shape))
+        layout = Layout(layer.declare_params(in_shape))
         params = layout.init(rng, dtype)
         trainable, state = params[: layout.num_trainable], task.optimizer.init(params[: layout.num_trainable])
         x = rng.integers(0, 2, (rows, *in_shape)).astype(dtype)
@@ -191,7 +191,7 @@ def _needs_more_timing_samples(sample_count: int, spent_s: float) -> bool:
 def _split_time_by_layer(profile: Profile, gradient_s: float) -> dict[str, float]:
     """Divide the total forward and backward time among the top-level layers, in proportion to profiled times."""
     seconds: dict[str, float] = {}
-    for path, phases in profile.layers().items():
+    for path, phases in profile.get_seconds_by_layer().items():
         name = path.partition("/")[0]
         seconds[name] = seconds.get(name, 0.0) + sum(phases.values())
     total = sum(seconds.values()) or 1.0
@@ -206,10 +206,10 @@ class _SyntheticShardReader(ShardReader):
         empty_piece = ShardFile("", 0, 0, 0)
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
-        shape, classes = model.loss.predicted(model.out_shape), model.loss.target == "classes"
+        shape, classes = model.loss.infer_prediction_shape(model.out_shape), model.loss.target == "classes"
         self._y = rng.integers(0, shape[-1], (rows, *shape[:-1])) if classes else rng.random((rows, *shape))
 
-    def train_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
+    def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
         """Return the features and targets of the given rows. `change` is an optional augmentation function."""
         x = self._x.take(index, axis=0)
         return x if change is None else change(x), self._y.take(index, axis=0), None

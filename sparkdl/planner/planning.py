@@ -101,13 +101,13 @@ class TrainingPlan:
         return self.epoch_s(mode, workers) * workers * self.conditions.cpus / 3600
 
     @property
-    def toml(self) -> str:
+    def recommended_config_toml(self) -> str:
         """The recommended strategy and worker count as a TOML configuration snippet."""
         stages = f"\npipeline = {self.stages[self.workers]}" if self.mode == MODE else ""
         return f'[strategy]\nname = "{self.mode}"{stages}\n\n[training]\nworkers = {self.workers}'
 
     @property
-    def reason(self) -> str:
+    def recommendation_reason(self) -> str:
         """A short explanation of why this worker count is recommended, with its predicted epoch time."""
         recommended_s, min_workers = self.epoch_s(self.mode, self.workers), self.rows[self.mode][0].workers
         first = f"An epoch takes {_format_duration(recommended_s)} on {self.workers} worker{'s' * (self.workers > 1)}"
@@ -157,7 +157,7 @@ class TrainingPlan:
             ],
             "limits": [limit._asdict() for limit in self.limits],
             "batches": [row._asdict() for row in self.batches],
-            "recommendation": {"mode": self.mode, "workers": self.workers, "reason": self.reason},
+            "recommendation": {"mode": self.mode, "workers": self.workers, "reason": self.recommendation_reason},
         }
 
     def __str__(self) -> str:
@@ -175,7 +175,14 @@ class TrainingPlan:
             ]
             parts.append(format_table([["training.batch_size", "workers", "epoch time"], *batch_lines], align=">"))
         head = f"Time and core hours per epoch of {self.samples:,} samples ({self.conditions.source})"
-        return "\n\n".join([f"{head}\n{format_table(lines, align='>')}", *parts, self.toml, self.reason])
+        return "\n\n".join(
+            [
+                f"{head}\n{format_table(lines, align='>')}",
+                *parts,
+                self.recommended_config_toml,
+                self.recommendation_reason,
+            ]
+        )
 
     def _format_epoch_time_and_cost(self, mode: str, workers: int) -> str:
         """Format the epoch time and core hours of one strategy and worker count."""

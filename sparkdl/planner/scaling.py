@@ -18,8 +18,8 @@ from sparkdl.planner.task import build_benchmark_fit_spec
 from sparkdl.simulate import (
     Cluster,
     ComputePerUpdate,
-    SimulatedMode,
-    SimulatedThroughDriver,
+    SimulatedDriverAggregation,
+    SimulatedStrategy,
     SimulationReport,
     simulate,
 )
@@ -135,7 +135,7 @@ def _simulate_worker_count(
     if parallel is not None:
         parallel = parallel.resolve_stage_count(task, workers)
         parallel.placement(workers)  # raises unless the workers form complete replicas
-    if parallel is not None and parallel.stages == 1:
+    if parallel is not None and parallel.num_stages == 1:
         parallel = None
     if parallel is not None:
         mode = parallel.build_simulation(task, workers, worker_rows, {})
@@ -173,12 +173,12 @@ def _estimate_compute_time_per_update(step: StepTime, passes: ComputePerUpdate) 
     return passes.number * step.gradient_s + passes.updated * step.update_s
 
 
-def _build_simulated_strategy(conditions: ClusterConditions, strategy: Strategy, workers: int) -> SimulatedMode:
+def _build_simulated_strategy(conditions: ClusterConditions, strategy: Strategy, workers: int) -> SimulatedStrategy:
     try:
         mode = strategy.simulated(workers)
     except ValueError as e:
         raise _build_simulation_error(workers, e) from e
-    if conditions.job_s is not None and isinstance(mode, SimulatedThroughDriver):
+    if conditions.job_s is not None and isinstance(mode, SimulatedDriverAggregation):
         return replace(mode, stage_s=conditions.job_s)
     return mode
 
@@ -190,7 +190,7 @@ def _build_simulation_error(workers: int, error: ValueError) -> ConfigError:
 def _run_simulation(
     conditions: ClusterConditions,
     config: Config,
-    mode: SimulatedMode,
+    mode: SimulatedStrategy,
     task: FitSpec,
     workers: int,
     worker_rows: float,
@@ -199,12 +199,12 @@ def _run_simulation(
     settings, layout = config.simulate, task.model.layout
     itemsize = np.dtype(task.training.dtype).itemsize
     links = conditions.links
-    within = None if links.within is None else links.within.link
+    within = None if links.within is None else links.within.link_cost_model
     slots = task.optimizer.init(np.zeros(1, np.float32))
     try:
         return simulate(
             mode,
-            Cluster(workers, links.between.link, conditions.per_host, within),
+            Cluster(workers, links.between.link_cost_model, conditions.per_host, within),
             replace(settings.compute, seconds=seconds),
             layout.size * itemsize,
             worker_rows,

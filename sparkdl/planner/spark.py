@@ -14,7 +14,7 @@ from sparkdl.backends.rendezvous import select_interface_toward_driver
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
-from sparkdl.config import Config, LinkConfig, LinksConfig
+from sparkdl.config import Config, MeasuredNetworkSpeeds, NetworkLinkConfig
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.doctor.checks import find_min_task_memory
 from sparkdl.doctor.network import NetworkProbeResult
@@ -106,7 +106,7 @@ def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[
     if memory_bytes is None or estimate_worker_bytes(task, size) <= memory_bytes:
         return measure_step
     children = list(net.children(task.model.in_shape)) if isinstance(net, Sequential) else []
-    layers = [child.layer.cost(child.in_shape).parameters for child in children]
+    layers = [child.layer.estimate_cost(child.in_shape).parameters for child in children]
     needed = estimate_worker_bytes(task, max(layers, default=size))
     if needed <= memory_bytes:
         return measure_step_time_by_layer
@@ -126,19 +126,19 @@ def _measure_step_times_in_task(
     yield measure_step_time_by_batch_size(task, measure)
 
 
-def _derive_network_speeds(config: Config, trials: Sequence[NetworkProbeResult]) -> LinksConfig:
+def _derive_network_speeds(config: Config, trials: Sequence[NetworkProbeResult]) -> MeasuredNetworkSpeeds:
     assumed = config.simulate.link
     if not trials:
-        return LinksConfig(assumed)
+        return MeasuredNetworkSpeeds(assumed)
     between, within = trials[0].between, trials[0].within
-    return LinksConfig(
+    return MeasuredNetworkSpeeds(
         assumed if between is None else _to_network_speed_config(between),
         None if within is None else _to_network_speed_config(within),
     )
 
 
-def _to_network_speed_config(cost: LinkCost) -> LinkConfig:
-    return LinkConfig(cost.alpha * 1e6, 8e-9 / cost.beta, cost.gamma)
+def _to_network_speed_config(cost: LinkCost) -> NetworkLinkConfig:
+    return NetworkLinkConfig(cost.alpha * 1e6, 8e-9 / cost.beta, cost.gamma)
 
 
 def _time_empty_job(context: SparkContext, tasks: int) -> float:

@@ -38,7 +38,7 @@ def simulate_pipeline_splits(
     if free is not None and not base.memory_gb:
         base = replace(base, memory_gb=max(free - BASE_BYTES, 1) / 1e9)
     fixed = isinstance(config.strategy, ModelParallel) and base.pipeline != "auto"
-    counts = [base.stages] if fixed else [2, 4, 8, 16]
+    counts = [base.num_stages] if fixed else [2, 4, 8, 16]
     for size in workers:
         candidates = []
         for stages in counts:

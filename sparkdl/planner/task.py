@@ -8,7 +8,7 @@ from typing import Any
 
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.settings import FitSettings
-from sparkdl.api.training.targets import resolve_targets
+from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.api.training.text import declare_text_columns
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
@@ -34,12 +34,12 @@ def build_benchmark_fit_spec(config: Config, data: Any = None) -> FitSpec:
     spec, rows = config.data.spec, config.data.train if data is None else data
     if rows is not None and config.data.classes is None and config.data.synthetic is None:
         with suppress(DataError):  # unreadable data is reported below, with advice for planning
-            spec, loss = resolve_targets(rows, spec, loss)
+            spec, loss = resolve_multilabel_target(rows, spec, loss)
     fit_settings = FitSettings(config.model, loss, optimizer, schedule, settings.settings, settings.metrics)
     spec = fit_settings.adapt_data_spec(spec, config.data.valid is not None)
     info = None if fit_settings.hyperparameter_preset else _describe_dataset_from_config(config, spec)
     return fit_settings.build_fit_spec(
-        info or _describe_dataset_from_rows(config, spec, data, fit_settings.detects_text), 1
+        info or _describe_dataset_from_rows(config, spec, data, fit_settings.should_detect_text_columns), 1
     )[0]
 
 

@@ -26,7 +26,7 @@ from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import merge_adapters, to_transformers
-from sparkdl.storage.filesystems import open_files
+from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.tensors import select_by_prefix
 
@@ -106,15 +106,15 @@ class Encoder:
             if isinstance(self.processor, Tokenizer):
                 tokens = self.processor.tokenize(batch)
                 truncated += int(tokens.truncated.sum())
-                chunks.append(self.embed(tokens.padded()))
+                chunks.append(self.embed_preprocessed(tokens.to_padded_matrix()))
             else:
-                chunks.append(self.embed(self.processor(batch)))
+                chunks.append(self.embed_preprocessed(self.processor(batch)))
                 chunks[-1][[image is None for image in batch]] = 0
         if truncated:
             log.warning("%d of %d texts were truncated to %d tokens", truncated, sum(map(len, chunks)), *self.in_shape)
         return np.concatenate(chunks)
 
-    def embed(self, x: Array) -> Array:
+    def embed_preprocessed(self, x: Array) -> Array:
         """Run the network on inputs that are already preprocessed.
 
         Args:
@@ -190,7 +190,7 @@ class Encoder:
             ConfigError: If the path exists and `overwrite` is false, or it holds something other than a model.
         """
         path = os.fspath(path)
-        files = open_files(path)
+        files = open_filesystem(path)
         if files.exists(path) and not (overwrite and files.exists(f"{path}/{CONFIG}")):
             raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
         config = {key: value for key, value in self.configs[CONFIG].items() if key not in ("dtype", "torch_dtype")}
@@ -209,7 +209,7 @@ class Encoder:
         tensors: dict[str, Array] = {"description": np.frombuffer(json.dumps(record).encode(), np.uint8)}
         for name, value in self.weights.items():
             if isinstance(value, Int8Matrix):
-                tensors |= {f"weights/{name}": value.whole, f"scales/{name}": value.scale}
+                tensors |= {f"weights/{name}": value.unpacked_weights, f"scales/{name}": value.scale}
             else:
                 tensors[f"weights/{name}"] = value
         return tensors | {f"pooler/{name}": value for name, value in self.pooler.items()}
@@ -234,7 +234,7 @@ class Encoder:
             processor = (Tokenizer if isinstance(net, TextEncoder) else ImageProcessor)(**record["processor"])
             weights: dict[str, Any] = select_by_prefix("weights/", tensors)
             weights |= {
-                name: Int8Matrix.of(weights[name], scale)
+                name: Int8Matrix.from_quantized(weights[name], scale)
                 for name, scale in select_by_prefix("scales/", tensors).items()
             }
             pooler = select_by_prefix("pooler/", tensors)

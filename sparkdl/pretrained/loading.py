@@ -79,7 +79,7 @@ def _load_encoder(source: ModelSource, max_length: int | None, image_size: int |
     tensors = {
         _normalize_tensor_name(name, architecture.prefix): value for name, value in source.read_weights().items()
     }
-    weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.specs(encoder.in_shape))
+    weights = from_transformers(tensors, encoder.tensor_mappings, encoder.net.declare_params(encoder.in_shape))
     pooler = {name: value for name, value in tensors.items() if name.startswith("pooler.")}
     return replace(encoder, revision=source.revision, weights=weights, pooler=pooler)
 

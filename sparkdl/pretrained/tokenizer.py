@@ -31,7 +31,7 @@ class Tokens(NamedTuple):
     lengths: Array
     truncated: Array
 
-    def padded(self, length: int | None = None) -> Array:
+    def to_padded_matrix(self, length: int | None = None) -> Array:
         """Arrange the IDs as a zero-padded matrix.
 
         Args:
@@ -60,7 +60,7 @@ class Tokenizer:
     lowercase: bool = False
 
     def __call__(self, texts: Iterable[str | None]) -> Array:
-        return self.tokenize(texts).padded(self.max_length)
+        return self.tokenize(texts).to_padded_matrix(self.max_length)
 
     @property
     def vocabulary_size(self) -> int:

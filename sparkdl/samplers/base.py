@@ -21,7 +21,7 @@ __all__ = [
     "Trial",
     "Values",
     "find_unused_trial_number",
-    "sort_by_cost",
+    "sort_trials_best_first",
 ]
 
 DRAW = 0  # random stream that offsets the quasi-random sequence
@@ -144,6 +144,6 @@ def find_unused_trial_number(count: int, finished: Sequence[FinishedTrial], runn
     return next((number for number in range(count) if number not in taken), None)
 
 
-def sort_by_cost(finished: Sequence[FinishedTrial]) -> list[FinishedTrial]:
+def sort_trials_best_first(finished: Sequence[FinishedTrial]) -> list[FinishedTrial]:
     """Sort the successful trials from best to worst, breaking ties by trial number."""
     return sorted((f for f in finished if f.cost < math.inf), key=lambda f: (f.cost, f.trial.number))

@@ -21,7 +21,7 @@ from sparkdl.samplers.base import (
     Trial,
     Values,
     find_unused_trial_number,
-    sort_by_cost,
+    sort_trials_best_first,
 )
 from sparkdl.samplers.mutations import mutate_layers
 
@@ -89,7 +89,7 @@ class Evolution:
             return None  # some possible parents are still running
         rng = problem.create_rng(MUTATION_STREAM, number)
         alive.sort(key=lambda result: result.trial.number)
-        tournament = sort_by_cost([alive[i] for i in rng.permutation(len(alive))[: self.sample]])
+        tournament = sort_trials_best_first([alive[i] for i in rng.permutation(len(alive))[: self.sample]])
         parent = tournament[0].trial.values if tournament else self._create_initial_architecture(problem, 0)
         return Trial(number, self._mutate(problem, parent, rng))
 
@@ -117,7 +117,7 @@ class Evolution:
             new = (
                 mutate_layers(values[LAYERS_KEY], rng)
                 if key == LAYERS_KEY
-                else problem.space.distributions[key].at(rng.random())
+                else problem.space.distributions[key].value_at_quantile(rng.random())
             )
             changed = {**values, key: new}
             work = problem.work(changed)

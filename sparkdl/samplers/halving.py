@@ -14,7 +14,7 @@ from sparkdl.samplers.base import (
     SearchProblem,
     Trial,
     find_unused_trial_number,
-    sort_by_cost,
+    sort_trials_best_first,
 )
 
 __all__ = ["SuccessiveHalving"]
@@ -83,7 +83,7 @@ class SuccessiveHalving:
         ):
             rung = [result for result in finished if result.trial.share == share]
             quota = max(len(rung) // self.reduction, int(no_new_trials))
-            for result in sort_by_cost(rung)[:quota]:
+            for result in sort_trials_best_first(rung)[:quota]:
                 number, values, *_ = result.trial
                 if (number, next_share) not in started:
                     return Trial(number, values, next_share, result.trial.key)

@@ -70,7 +70,7 @@ class GridSearch:
             ConfigError: If the grid has too many points.
         """
         space = problem.space.distributions
-        axes = [distribution.spread(self.points) for distribution in space.values()]
+        axes = [distribution.get_grid_values(self.points) for distribution in space.values()]
         check_limit("The number of grid points in tune.space", math.prod(map(len, axes)), MAX_TRIALS)
         combinations = list(itertools.product(*axes))
 

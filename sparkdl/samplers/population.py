@@ -10,7 +10,15 @@ import numpy as np
 
 from sparkdl.fields import UNIT, Interval, check_fields
 from sparkdl.limits import MAX_TRIALS
-from sparkdl.samplers.base import TRIAL_COUNT, FinishedTrial, NextTrial, SearchProblem, Trial, Values, sort_by_cost
+from sparkdl.samplers.base import (
+    TRIAL_COUNT,
+    FinishedTrial,
+    NextTrial,
+    SearchProblem,
+    Trial,
+    Values,
+    sort_trials_best_first,
+)
 
 __all__ = ["PopulationBased"]
 
@@ -74,7 +82,7 @@ class PopulationBased:
         self, problem: SearchProblem, number: int, step: int, previous_round: Sequence[FinishedTrial]
     ) -> Trial | None:
         """Create a population member's next trial, which resumes its own checkpoint or that of a better member."""
-        ranked = sort_by_cost(previous_round)
+        ranked = sort_trials_best_first(previous_round)
         if not ranked:  # every trial has failed
             return None
         count = max(1, int(self.quantile * self.members))
@@ -95,6 +103,8 @@ class PopulationBased:
                 resample_draw, u, factor_draw = rng.random(3)
                 factor = FACTORS[int(factor_draw * len(FACTORS))]
                 changed[key] = (
-                    distribution.at(u) if resample_draw < self.resample else distribution.scaled(values[key], factor)
+                    distribution.value_at_quantile(u)
+                    if resample_draw < self.resample
+                    else distribution.scale_and_clip(values[key], factor)
                 )
         return changed

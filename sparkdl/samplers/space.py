@@ -22,7 +22,7 @@ class Distribution(ABC):
     continuous: ClassVar[bool] = False  # whether population-based training may perturb a value
 
     @abstractmethod
-    def at(self, u: float) -> Any:
+    def value_at_quantile(self, u: float) -> Any:
         """Return the hyperparameter value at a quantile of the distribution (the inverse CDF).
 
         Args:
@@ -30,7 +30,7 @@ class Distribution(ABC):
         """
 
     @abstractmethod
-    def spread(self, points: int) -> tuple[Any, ...]:
+    def get_grid_values(self, points: int) -> tuple[Any, ...]:
         """Return the distinct values that a grid search tries for this hyperparameter.
 
         A list of choices gives all its values. A range gives up to `points` values from its lower to its upper bound.
@@ -39,7 +39,7 @@ class Distribution(ABC):
             points: Maximum number of values to take from a range.
         """
 
-    def scaled(self, value: Any, factor: float) -> Any:
+    def scale_and_clip(self, value: Any, factor: float) -> Any:
         """Multiply a continuous value by `factor` and clip it to the range. Other values are unchanged.
 
         Args:
@@ -65,9 +65,9 @@ class _Range(Distribution):
         if self.log and low <= 0:
             raise InvalidValueError(f"{name}({low}, {high}): the bounds of a log range must be above 0.")
 
-    def spread(self, points: int) -> tuple[Any, ...]:
+    def get_grid_values(self, points: int) -> tuple[Any, ...]:
         steps = (i / max(points - 1, 1) for i in range(points))
-        return tuple(dict.fromkeys(self.at(min(u, math.nextafter(1, 0))) for u in steps))
+        return tuple(dict.fromkeys(self.value_at_quantile(min(u, math.nextafter(1, 0))) for u in steps))
 
     def _interpolate(self, low: float, high: float, u: float) -> float:
         return low * (high / low) ** u if self.log else low + (high - low) * u
@@ -76,10 +76,10 @@ class _Range(Distribution):
 class _FloatRange(_Range):
     continuous = True
 
-    def at(self, u: float) -> float:
+    def value_at_quantile(self, u: float) -> float:
         return self._round_and_clip(self._interpolate(self.low, self.high, u))
 
-    def scaled(self, value: Any, factor: float) -> float:
+    def scale_and_clip(self, value: Any, factor: float) -> float:
         return self._round_and_clip(value * factor)
 
     def _round_and_clip(self, value: float) -> float:
@@ -92,7 +92,7 @@ class _IntegerRange(_Range):
         if not all(isinstance(end, int) for end in (self.low, self.high)):
             raise InvalidValueError(f"{type(self).__name__}({self.low}, {self.high}): the bounds must be integers.")
 
-    def at(self, u: float) -> int:
+    def value_at_quantile(self, u: float) -> int:
         return min(math.floor(self._interpolate(self.low, self.high + 1, u)), int(self.high))
 
 
@@ -154,10 +154,10 @@ class OneOf(Distribution):
         if not self.values:
             raise InvalidValueError("OneOf() needs at least one value.")
 
-    def at(self, u: float) -> Any:
+    def value_at_quantile(self, u: float) -> Any:
         return self.values[int(u * len(self.values))]
 
-    def spread(self, points: int) -> tuple[Any, ...]:
+    def get_grid_values(self, points: int) -> tuple[Any, ...]:
         return self.values
 
 
@@ -212,7 +212,7 @@ class Space:
             (start + number * root) % 1.0 for start, root in zip(shift, _iter_prime_square_roots(), strict=False)
         )
         return {
-            key: distribution.at(u)
+            key: distribution.value_at_quantile(u)
             for (key, distribution), u in zip(self.distributions.items(), quantiles, strict=True)
         }
 

@@ -2,31 +2,31 @@
 
 from __future__ import annotations
 
-from sparkdl.simulate.base import ComputePerUpdate, SimulatedMode
-from sparkdl.simulate.cluster import ETHERNET, Cluster, Compute
-from sparkdl.simulate.collective import Collective
+from sparkdl.simulate.base import ComputePerUpdate, SimulatedStrategy
+from sparkdl.simulate.cluster import ETHERNET, Cluster, ComputeTimeModel
+from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.simulate.gossip import SimulatedAsyncGossip, SimulatedGossip
-from sparkdl.simulate.hogwild import SimulatedSharedMemory
+from sparkdl.simulate.hogwild import SimulatedHogwild
 from sparkdl.simulate.pipeline import SimulatedPipeline
 from sparkdl.simulate.run import SimulationReport, Staleness, Throughput, simulate
 from sparkdl.simulate.server import SimulatedServers
-from sparkdl.simulate.synchronous import SimulatedAllReduce, SimulatedAveraging, SimulatedThroughDriver
+from sparkdl.simulate.synchronous import SimulatedAllReduce, SimulatedAveraging, SimulatedDriverAggregation
 
 __all__ = [
     "ETHERNET",
+    "AllreduceSimulator",
     "Cluster",
-    "Collective",
-    "Compute",
     "ComputePerUpdate",
+    "ComputeTimeModel",
     "SimulatedAllReduce",
     "SimulatedAsyncGossip",
     "SimulatedAveraging",
+    "SimulatedDriverAggregation",
     "SimulatedGossip",
-    "SimulatedMode",
+    "SimulatedHogwild",
     "SimulatedPipeline",
     "SimulatedServers",
-    "SimulatedSharedMemory",
-    "SimulatedThroughDriver",
+    "SimulatedStrategy",
     "SimulationReport",
     "Staleness",
     "Throughput",

@@ -11,16 +11,16 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Segment
 from sparkdl.fields import check_fields
-from sparkdl.simulate.cluster import Cluster, Compute
+from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
 
-__all__ = ["ComputePerUpdate", "SimulatedMode", "SimulatedOutcome", "SimulationInputs"]
+__all__ = ["ComputePerUpdate", "SimulatedOutcome", "SimulatedStrategy", "SimulationInputs"]
 
 
 class SimulationInputs(NamedTuple):
     """The cluster, compute times, model size and step count of one simulation. See `simulate` for each field."""
 
     cluster: Cluster
-    compute: Compute
+    compute: ComputeTimeModel
     nbytes: float
     steps: int
     rng: np.random.Generator
@@ -35,7 +35,7 @@ class SimulationInputs(NamedTuple):
 
     def sample_compute_times(self, steps: int) -> Array:
         """Sample compute times in seconds, shape (steps, workers)."""
-        return self.compute.draw(self.rng, self.cluster.workers, steps)
+        return self.compute.sample_step_times(self.rng, self.cluster.workers, steps)
 
 
 class SimulatedOutcome(NamedTuple):
@@ -70,7 +70,7 @@ class ComputePerUpdate(NamedTuple):
     updated: float = 1.0
 
 
-class SimulatedMode(ABC):
+class SimulatedStrategy(ABC):
     """Base class of simulated training strategies. Subclasses are frozen dataclasses."""
 
     def __post_init__(self) -> None:

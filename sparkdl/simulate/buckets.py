@@ -12,8 +12,8 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.simulate.base import SimulatedMode, SimulationInputs
-from sparkdl.simulate.collective import Collective, CollectiveStep
+from sparkdl.simulate.base import SimulatedStrategy, SimulationInputs
+from sparkdl.simulate.collective import AllreduceSimulator, CollectiveSimulator
 from sparkdl.simulate.exchange import build_reduction_collectives
 
 __all__ = ["BACKWARD_FRACTION", "SimulatedBucketedAllreduce", "tune_bucket_size"]
@@ -31,7 +31,7 @@ class SimulatedBucketedAllreduce:
     """
 
     ranks: int
-    steps: Sequence[CollectiveStep]
+    steps: Sequence[CollectiveSimulator]
     buckets: int = 1
 
     @classmethod
@@ -52,7 +52,7 @@ class SimulatedBucketedAllreduce:
         nbytes, tensors = setting.nbytes * share, math.ceil(len(setting.segments) * share)
         buckets = math.ceil(nbytes / bucket_bytes) if bucket_bytes else 1
         buckets = min(buckets, tensors or buckets)  # buckets contain whole tensors
-        return cls(setting.cluster.workers, [Collective(algorithm, setting.cluster, nbytes / buckets)], buckets)
+        return cls(setting.cluster.workers, [AllreduceSimulator(algorithm, setting.cluster, nbytes / buckets)], buckets)
 
     def simulate_finish_times(self, ends: Array, backward_s: Array) -> Array:
         """Return the time at which each rank finishes an allreduce that overlaps the backward pass.
@@ -80,7 +80,7 @@ class SimulatedBucketedAllreduce:
         return starts
 
 
-def tune_bucket_size(setting: SimulationInputs, mode: Callable[[float], SimulatedMode]) -> SimulatedMode:
+def tune_bucket_size(setting: SimulationInputs, mode: Callable[[float], SimulatedStrategy]) -> SimulatedStrategy:
     """Simulate a few steps with each gradient bucket size, and return the strategy with the fastest size.
 
     `mode` is a function that builds the simulated strategy for a bucket size in bytes.

@@ -7,7 +7,7 @@ from functools import lru_cache
 
 from sparkdl.comm.arena_allreduce import is_small_vector, matches_recursive_doubling_sum_order
 from sparkdl.comm.chooser import BUTTERFLIES, AlgorithmChoice, NetworkMeasurements, choose_algorithms_by_size
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.simulate.cluster import Cluster
 
 __all__ = ["AUTOMATIC_NAMES", "resolve_algorithm"]
@@ -28,7 +28,7 @@ def resolve_algorithm(name: str, cluster: Cluster, nbytes: float) -> str:
 
 @lru_cache(maxsize=64)
 def _build_algorithm_table(name: str, cluster: Cluster) -> tuple[AlgorithmChoice, ...]:
-    hosts, within = Hosts.from_host_names(cluster.hosts), cluster.within or cluster.link
+    hosts, within = RankPlacement.from_host_names(cluster.host_index_by_rank), cluster.within or cluster.link
     links = NetworkMeasurements(within if len(hosts.ranks_by_host) == 1 else cluster.link)
     if hosts.is_hierarchical:
         links = links._replace(within=within, between=cluster.link)

@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.cost import LinkCost
 from sparkdl.fields import COUNT, NON_NEGATIVE, POSITIVE, UNIT, Interval, check_fields
 
-__all__ = ["ETHERNET", "Cluster", "Compute"]
+__all__ = ["ETHERNET", "Cluster", "ComputeTimeModel"]
 
 ETHERNET = LinkCost(alpha=50e-6, beta=8e-10, gamma=1e-10)
 """The default link: 10 Gbit/s, 50 us of latency, and reduction at 10 GB/s."""
@@ -37,7 +37,7 @@ class Cluster:
         check_fields(self)
 
     @property
-    def hosts(self) -> tuple[int, ...]:
+    def host_index_by_rank(self) -> tuple[int, ...]:
         """The host index of each rank."""
         return tuple(rank // self.per_host for rank in range(self.workers))
 
@@ -55,7 +55,7 @@ class Cluster:
 
 
 @dataclass(frozen=True)
-class Compute:
+class ComputeTimeModel:
     """The distribution of a simulated worker's compute time per step.
 
     Args:
@@ -79,7 +79,7 @@ class Compute:
     def __post_init__(self) -> None:
         check_fields(self)
 
-    def draw(self, rng: np.random.Generator, workers: int, steps: int) -> Array:
+    def sample_step_times(self, rng: np.random.Generator, workers: int, steps: int) -> Array:
         """Sample independent compute times.
 
         Args:

@@ -17,7 +17,7 @@ from sparkdl.comm.collectives import SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, choose_best_segment_bytes, shared_memory_allreduce_cost
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.errors import InvalidValueError
 from sparkdl.simulate.choice import AUTOMATIC_NAMES, resolve_algorithm
 from sparkdl.simulate.cluster import Cluster
@@ -30,14 +30,14 @@ from sparkdl.simulate.lockstep import (
 )
 from sparkdl.simulate.ports import simulate_collective_finish_times
 
-__all__ = ["Collective", "CollectiveScheduleSimulator", "CollectiveStep", "SharedMemoryAllreduceSimulator"]
+__all__ = ["AllreduceSimulator", "CollectiveScheduleSimulator", "CollectiveSimulator", "SharedMemoryAllreduceSimulator"]
 
 ITEM_BYTES = 4  # bytes per float32 element
 MAX_EXACT_MESSAGES, MAX_SIMULATED_MESSAGES = 20_000, 400_000  # message counts
 SAMPLE_RUNS = 3
 
 
-class CollectiveStep(Protocol):
+class CollectiveSimulator(Protocol):
     """A simulated collective operation. `sent_bytes` is the mean traffic per rank."""
 
     def simulate_finish_times(self, starts: Array) -> Array:
@@ -130,7 +130,7 @@ class SharedMemoryAllreduceSimulator:
     """A simulated shared-memory allreduce, which takes its predicted time after the last rank arrives."""
 
     def __init__(self, cluster: Cluster, nbytes: float) -> None:
-        self.hosts = Hosts.from_host_names(cluster.hosts)
+        self.hosts = RankPlacement.from_host_names(cluster.host_index_by_rank)
         within, short = cluster.within or cluster.link, is_small_vector(cluster.workers, int(nbytes))
         self.duration = shared_memory_allreduce_cost(self.hosts, nbytes, within, cluster.link, short)
         count = len(self.hosts.ranks_by_host)
@@ -140,7 +140,7 @@ class SharedMemoryAllreduceSimulator:
         return np.full_like(starts, starts.max() + self.duration)
 
 
-class Collective:
+class AllreduceSimulator:
     """A simulated allreduce.
 
     Args:
@@ -172,8 +172,12 @@ class Collective:
         """The mean bytes sent per rank in one allreduce."""
         return self._step.sent_bytes if self.cluster.workers > 1 else 0.0
 
-    def _build_allreduce_simulator(self, nbytes: float) -> CollectiveStep:
-        cluster, size, hosts = self.cluster, self.cluster.workers, Hosts.from_host_names(self.cluster.hosts)
+    def _build_allreduce_simulator(self, nbytes: float) -> CollectiveSimulator:
+        cluster, size, hosts = (
+            self.cluster,
+            self.cluster.workers,
+            RankPlacement.from_host_names(self.cluster.host_index_by_rank),
+        )
         if self.algorithm == "shared":
             return SharedMemoryAllreduceSimulator(cluster, nbytes)
         schedules = ALLREDUCE | {
@@ -197,5 +201,5 @@ class Collective:
         )
 
 
-def _build_hierarchical_schedule(hosts: Hosts) -> CollectiveSchedule:
+def _build_hierarchical_schedule(hosts: RankPlacement) -> CollectiveSchedule:
     return HierarchicalSchedule(hosts, hosts.max_leaders_per_host)

@@ -41,7 +41,7 @@ class _NetworkMessageSimulator:
     """
 
     def __init__(self, messages: Sequence[Sequence[SimulatedMessage]], cluster: Cluster, starts: Array) -> None:
-        self.cluster, self.hosts = cluster, cluster.hosts
+        self.cluster, self.hosts = cluster, cluster.host_index_by_rank
         self.size, count = cluster.workers, self.hosts[-1] + 1
         self.free: list[float] = [*starts.tolist(), *starts.tolist(), *[0.0] * (2 * count)]
         self.host_out, self.host_in = 2 * self.size, 2 * self.size + count

@@ -11,7 +11,7 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.schedules import RingAllgather, chunk_bounds
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.base import SimulatedOutcome, SimulationInputs
-from sparkdl.simulate.collective import Collective, CollectiveScheduleSimulator, CollectiveStep
+from sparkdl.simulate.collective import AllreduceSimulator, CollectiveScheduleSimulator, CollectiveSimulator
 
 __all__ = ["build_reduction_collectives", "direct_reduce_scatter", "message_bytes", "simulate_synchronous_training"]
 
@@ -35,24 +35,26 @@ def message_bytes(setting: SimulationInputs, compressor: Compressor) -> tuple[fl
     size = setting.trainable_parameter_count
     if isinstance(compressor, Uncompressed):
         return setting.nbytes, 0.0
-    return compressor.nbytes(size, setting.itemsize, setting.segments), setting.nbytes - size * setting.itemsize
+    return compressor.compressed_nbytes(
+        size, setting.itemsize, setting.segments
+    ), setting.nbytes - size * setting.itemsize
 
 
 def build_reduction_collectives(
     setting: SimulationInputs, algorithm: str, compressor: Compressor, share: float = 1.0
-) -> list[CollectiveStep]:
+) -> list[CollectiveSimulator]:
     """Return the simulated collectives that sum a gradient across ranks. `share` is the fraction of it to sum."""
     cluster, size = setting.cluster, setting.cluster.workers
     if isinstance(compressor, Uncompressed) or size == 1:
-        return [Collective(algorithm, cluster, setting.nbytes * share)]
+        return [AllreduceSimulator(algorithm, cluster, setting.nbytes * share)]
     sent, rest = (share * nbytes for nbytes in message_bytes(setting, compressor))
-    rest_sum = Collective(algorithm, cluster, max(rest, SCALARS_BYTES))
+    rest_sum = AllreduceSimulator(algorithm, cluster, max(rest, SCALARS_BYTES))
     if compressor.route in ("dense", "reduce"):
-        return [Collective(algorithm, cluster, sent), rest_sum]
+        return [AllreduceSimulator(algorithm, cluster, sent), rest_sum]
     if compressor.route == "gather":
         lengths, messages = (_build_allgather(setting, nbytes) for nbytes in (SCALARS_BYTES / 2, sent))
         return [lengths, messages, rest_sum]
-    chunk = compressor.nbytes(math.ceil(setting.trainable_parameter_count * share / size), setting.itemsize)
+    chunk = compressor.compressed_nbytes(math.ceil(setting.trainable_parameter_count * share / size), setting.itemsize)
     # One element stands for a chunk: all have the same length.
     scatter = CollectiveScheduleSimulator(direct_reduce_scatter, cluster, size, 1, chunk, rotational=True)
     return [scatter, _build_allgather(setting, chunk), rest_sum]
@@ -66,7 +68,7 @@ def _build_allgather(setting: SimulationInputs, nbytes: float) -> CollectiveSche
 
 
 def simulate_synchronous_training(
-    setting: SimulationInputs, parts: Sequence[CollectiveStep], period: int
+    setting: SimulationInputs, parts: Sequence[CollectiveSimulator], period: int
 ) -> SimulatedOutcome:
     """Simulate synchronous training, in which all workers run the given collectives every `period` steps."""
     size, count = setting.cluster.workers, -(-setting.steps // period)

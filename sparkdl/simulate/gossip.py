@@ -9,10 +9,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.gossip import Bipartite, Ring, Topology
+from sparkdl.comm.gossip import BipartitePairing, Ring, Topology
 from sparkdl.comm.schedules import tree_broadcast
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.collective import CollectiveScheduleSimulator
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
 from sparkdl.simulate.exchange import SCALARS_BYTES, message_bytes
@@ -25,7 +25,7 @@ MAX_MESSAGES = 200_000  # above this many messages per round, rotational topolog
 
 
 @dataclass(frozen=True)
-class SimulatedGossip(SimulatedMode):
+class SimulatedGossip(SimulatedStrategy):
     """Simulated synchronous gossip, in which a worker waits only for its neighbors.
 
     Args:
@@ -77,7 +77,7 @@ class SimulatedGossip(SimulatedMode):
 
 
 @dataclass(frozen=True)
-class SimulatedAsyncGossip(SimulatedMode):
+class SimulatedAsyncGossip(SimulatedStrategy):
     """Simulated asynchronous gossip, in which pairs of workers average their models.
 
     Active workers start the exchanges. Passive workers answer them and keep training meanwhile.
@@ -89,7 +89,7 @@ class SimulatedAsyncGossip(SimulatedMode):
         period: Local steps between an active worker's exchanges.
     """
 
-    pairs: Bipartite = field(default_factory=Bipartite)
+    pairs: BipartitePairing = field(default_factory=BipartitePairing)
     period: int = field(default=1, metadata=COUNT)
 
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:

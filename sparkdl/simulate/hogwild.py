@@ -6,13 +6,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
 
-__all__ = ["SimulatedSharedMemory"]
+__all__ = ["SimulatedHogwild"]
 
 
 @dataclass(frozen=True)
-class SimulatedSharedMemory(SimulatedMode):
+class SimulatedHogwild(SimulatedStrategy):
     """Simulated Hogwild training, without communication or waiting.
 
     An update's staleness is the number of updates written since its worker read the weights.

@@ -9,9 +9,9 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.simulate.base import ComputePerUpdate, SimulatedMode, SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.base import ComputePerUpdate, SimulatedOutcome, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
-from sparkdl.simulate.collective import Collective
+from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.simulate.exchange import SCALARS_BYTES
 
 __all__ = ["SimulatedPipeline"]
@@ -21,7 +21,7 @@ MIN_MICROBATCH_ROWS = 8  # minimum microbatch size when the count is chosen auto
 
 
 @dataclass(frozen=True)
-class SimulatedPipeline(SimulatedMode):
+class SimulatedPipeline(SimulatedStrategy):
     """Simulated pipeline parallelism. Each replica of the model is spread over `stages` * `slices` workers.
 
     If stage s takes t_s per microbatch, M microbatches take (M - 1) max t_s + sum t_s. Each step also allreduces the
@@ -49,7 +49,7 @@ class SimulatedPipeline(SimulatedMode):
     loads: tuple[float, ...] = ()
     message_bytes: float = 0.0
 
-    def for_batch_size(self, workers: int, rows: float) -> SimulatedPipeline:
+    def resolve_microbatch_count(self, workers: int, rows: float) -> SimulatedPipeline:
         """Resolve the automatic microbatch count for a batch size.
 
         Args:
@@ -75,7 +75,7 @@ class SimulatedPipeline(SimulatedMode):
         """
         parts, count = (
             self._count_stages_and_replica_workers(workers)[1],
-            self.for_batch_size(workers, rows).microbatches,
+            self.resolve_microbatch_count(workers, rows).microbatches,
         )
         return ComputePerUpdate(rows * parts / count, count / parts, 1 / parts)
 
@@ -120,7 +120,7 @@ class SimulatedPipeline(SimulatedMode):
         )
         used = replace(cluster, workers=replicas * parts)
         scalar_sums = [
-            Collective("recursive_doubling", replica_group if self.asynchronous else used, SCALARS_BYTES)
+            AllreduceSimulator("recursive_doubling", replica_group if self.asynchronous else used, SCALARS_BYTES)
         ] * 2
         clocks, waited = np.zeros(used.workers), 0.0
         for seconds in setting.sample_compute_times(setting.steps):

@@ -21,7 +21,7 @@ class PortAvailability:
     """Tracks when each simulated rank and host is next free to send and to receive a message."""
 
     def __init__(self, cluster: Cluster, starts: Array) -> None:
-        self.cluster, self.hosts = cluster, cluster.hosts
+        self.cluster, self.hosts = cluster, cluster.host_index_by_rank
         self.out: list[float] = starts.tolist()
         self.into: list[float] = starts.tolist()
         self.host_out, self.host_in = [0.0] * (self.hosts[-1] + 1), [0.0] * (self.hosts[-1] + 1)

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl.comm.compress import Segment
-from sparkdl.simulate.base import SimulatedMode, SimulationInputs
-from sparkdl.simulate.cluster import Cluster, Compute
+from sparkdl.simulate.base import SimulatedStrategy, SimulationInputs
+from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
 
 __all__ = ["SimulationReport", "Staleness", "Throughput", "simulate"]
 
@@ -57,9 +57,9 @@ class SimulationReport(NamedTuple):
 
 
 def simulate(
-    mode: SimulatedMode,
+    mode: SimulatedStrategy,
     cluster: Cluster,
-    compute: Compute,
+    compute: ComputeTimeModel,
     nbytes: float,
     batch: float = 1,
     steps: int = 10,
@@ -87,7 +87,7 @@ def simulate(
 
     Example:
         >>> from sparkdl.simulate import SimulatedAllReduce
-        >>> report = simulate(SimulatedAllReduce(), Cluster(workers=8), Compute(seconds=1.0), nbytes=100e6)
+        >>> report = simulate(SimulatedAllReduce(), Cluster(workers=8), ComputeTimeModel(seconds=1.0), nbytes=100e6)
         >>> round(report.throughput.efficiency, 2)
         0.87
     """

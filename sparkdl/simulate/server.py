@@ -13,7 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.exchange import message_bytes
 
 __all__ = ["SimulatedServers"]
@@ -24,7 +24,7 @@ COMPUTED, PUSHED, REQUESTED, PULLED = range(4)  # event types
 
 
 @dataclass(frozen=True)
-class SimulatedServers(SimulatedMode):
+class SimulatedServers(SimulatedStrategy):
     """Simulated sharded parameter servers, whose bandwidth is shared equally among concurrent messages.
 
     A push sends a gradient to the servers, and a pull fetches the parameters. Let alpha be the latency, beta the
@@ -88,7 +88,7 @@ class _SharedServerBandwidth:
         self.now = self.virtual = 0.0
         self.in_flight: list[tuple[float, int, float]] = []  # virtual end, worker (or BACKGROUND), end at its own port
 
-    def send(self, now: float, rank: int, share: float = 1.0) -> None:
+    def start_transfer(self, now: float, rank: int, share: float = 1.0) -> None:
         """Start a simulated transfer for a worker. `share` is the fraction of a full message to transfer."""
         self._advance_virtual_time(now)
         heapq.heappush(self.in_flight, (self.virtual + share * self.busy_s, rank, now + share * self.least_s))
@@ -129,7 +129,7 @@ class _SynchronousUpdateBarrier:
         self.needed, self.round, self.waiting = needed, 0, list[int]()
         self.at: dict[int, int] = {}  # the round whose weights a worker has
 
-    def push(self, rank: int) -> tuple[bool, list[int]]:
+    def record_gradient_push(self, rank: int) -> tuple[bool, list[int]]:
         """Record a worker's gradient. Return whether it is used, and the ranks that may now fetch parameters."""
         if self.at.get(rank, 0) < self.round:
             self.at[rank] = self.round
@@ -155,7 +155,7 @@ class _BoundedStalenessBarrier:
         self.at_clock = [size, 0]  # worker count per clock
         self.waiting: dict[float, list[int]] = {}  # keyed by the clock that the slowest worker must reach
 
-    def push(self, rank: int) -> tuple[bool, list[int]]:
+    def record_gradient_push(self, rank: int) -> tuple[bool, list[int]]:
         """Record a worker's gradient. Return True (it is always used) and the ranks that may now fetch parameters."""
         clock = self.clocks[rank] + 1
         self.clocks[rank] = clock
@@ -219,7 +219,7 @@ class _ParameterServerSimulator:
             elif done == PULLED:
                 self._schedule_worker_compute(now, rank)
             else:
-                counts, ready = self.gate.push(rank)
+                counts, ready = self.gate.record_gradient_push(rank)
                 self.arrived[rank], self.sent = now, self.sent + 1
                 if counts:
                     # Synchronous workers all use the same weights, so their gradients are not stale.
@@ -254,10 +254,10 @@ class _ParameterServerSimulator:
         traffic in the opposite direction.
         """
         if rank >= self.hosting:
-            bandwidth.send(now, rank)
+            bandwidth.start_transfer(now, rank)
             return
         remote = 1 - 1 / bandwidth.servers
-        bandwidth.send(now, rank, remote)
+        bandwidth.start_transfer(now, rank, remote)
         reverse_bandwidth.add_background_traffic(now, remote * bandwidth.least_s / bandwidth.servers)
 
     def _release_waiting_workers(self, now: float, ready: list[int], version: int) -> None:

@@ -10,18 +10,18 @@ import numpy as np
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
-from sparkdl.simulate.base import SimulatedMode, SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
-from sparkdl.simulate.collective import Collective
+from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.simulate.exchange import SCALARS_BYTES, build_reduction_collectives, simulate_synchronous_training
 
-__all__ = ["SimulatedAllReduce", "SimulatedAveraging", "SimulatedThroughDriver"]
+__all__ = ["SimulatedAllReduce", "SimulatedAveraging", "SimulatedDriverAggregation"]
 
 BROADCAST_BLOCK_BYTES = 4 << 20  # Spark's default broadcast block size
 
 
 @dataclass(frozen=True)
-class SimulatedAllReduce(SimulatedMode):
+class SimulatedAllReduce(SimulatedStrategy):
     """Simulated data parallelism with a gradient allreduce after every step.
 
     Args:
@@ -55,7 +55,7 @@ class SimulatedAllReduce(SimulatedMode):
 
 
 @dataclass(frozen=True)
-class SimulatedAveraging(SimulatedMode):
+class SimulatedAveraging(SimulatedStrategy):
     """Simulated model averaging. Staleness counts the local steps since the last averaging round.
 
     Args:
@@ -72,8 +72,8 @@ class SimulatedAveraging(SimulatedMode):
 
     def run(self, setting: SimulationInputs) -> SimulatedOutcome:
         cluster, nbytes = setting.cluster, setting.nbytes
-        shares = Collective(self.algorithm, cluster, SCALARS_BYTES)
-        slots = [Collective(self.algorithm, cluster, nbytes)] * (setting.slots if self.slots else 0)
+        shares = AllreduceSimulator(self.algorithm, cluster, SCALARS_BYTES)
+        slots = [AllreduceSimulator(self.algorithm, cluster, nbytes)] * (setting.slots if self.slots else 0)
         return simulate_synchronous_training(
             setting,
             [shares, *build_reduction_collectives(setting, self.algorithm, self.compressor), *slots],
@@ -82,7 +82,7 @@ class SimulatedAveraging(SimulatedMode):
 
 
 @dataclass(frozen=True)
-class SimulatedThroughDriver(SimulatedMode):
+class SimulatedDriverAggregation(SimulatedStrategy):
     """Simulated training in which each round is a Spark job: a broadcast and a tree aggregation.
 
     Let alpha be the network latency and beta the transfer time per byte. Broadcasting n bytes takes l (alpha + b beta)
@@ -112,7 +112,7 @@ class SimulatedThroughDriver(SimulatedMode):
         depths = [self.depth] if self.depth else range(1, max(1, (size - 1).bit_length()) + 1)
         depth = min(depths, key=lambda d: self._estimate_reduction_seconds(d, setting))
         rounds = -(-setting.steps // period)
-        levels = setting.cluster.hosts[-1].bit_length() + 1
+        levels = setting.cluster.host_index_by_rank[-1].bit_length() + 1
         block = min(n, BROADCAST_BLOCK_BYTES)
         out_s = levels * (link.alpha + block * link.beta) + (n - block) * link.beta
         seconds = setting.sample_compute_times(rounds * period).reshape(rounds, period, size).sum(axis=1)
@@ -120,7 +120,7 @@ class SimulatedThroughDriver(SimulatedMode):
         total = float(slowest.sum()) + rounds * (out_s + self._estimate_reduction_seconds(depth, setting))
         # Up the tree from every node but the driver, and out to every host.
         up = sum(math.ceil(size ** ((depth - level) / depth)) for level in range(depth))
-        sent = n * (up + setting.cluster.hosts[-1] + 1) / size / period
+        sent = n * (up + setting.cluster.host_index_by_rank[-1] + 1) / size / period
         waiting_s = float((slowest - seconds.mean(axis=1)).mean()) / period
         return SimulatedOutcome(size * rounds * period, total, sent, np.arange(period), waiting_s)
 

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 from sparkdl.credentials import redact, redact_text
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, LocalFiles, to_local_path
-from sparkdl.storage.object_store import ObjectFiles
+from sparkdl.storage.object_store import ObjectStoreFiles
 
 if TYPE_CHECKING:
     from pyarrow.fs import FileSystem
 
-__all__ = ["OBJECT_SCHEMES", "S3_SCHEMES", "arrow_filesystem", "is_remote", "is_within", "open_files"]
+__all__ = ["OBJECT_SCHEMES", "S3_SCHEMES", "arrow_filesystem", "is_remote", "is_within", "open_filesystem"]
 
 S3_SCHEMES = ("s3", "s3a", "s3n")
 OBJECT_SCHEMES = (*S3_SCHEMES, "gs", "abfs", "abfss")
@@ -44,7 +44,7 @@ def is_within(path: str, folder: str) -> bool:
     return normalize_path(path).startswith(normalize_path(folder))
 
 
-def open_files(path: str, options: Mapping[str, str] | None = None) -> Files:
+def open_filesystem(path: str, options: Mapping[str, str] | None = None) -> Files:
     """Return the `Files` implementation for a local path or URL.
 
     Object stores use obstore if it is installed. All other URLs use PyArrow, which has no conditional writes.
@@ -72,7 +72,7 @@ def open_files(path: str, options: Mapping[str, str] | None = None) -> Files:
 def arrow_filesystem(path: str, options: Mapping[str, str] | None = None) -> tuple[FileSystem, str]:
     """Return the PyArrow file system for a local path or URL, and the path within it.
 
-    As in Hadoop, percent signs in the path are not decoded. See `open_files` for the arguments and errors.
+    As in Hadoop, percent signs in the path are not decoded. See `open_filesystem` for the arguments and errors.
     """
     from pyarrow import ArrowException, fs
 
@@ -132,7 +132,7 @@ def _needs_aws_profile(settings: Mapping[str, str]) -> bool:
 
 
 @functools.lru_cache(maxsize=32)
-def _create_bucket_client(root: str, settings: tuple[tuple[str, str], ...], use_profile: bool) -> ObjectFiles:
+def _create_bucket_client(root: str, settings: tuple[tuple[str, str], ...], use_profile: bool) -> ObjectStoreFiles:
     """Create a bucket's client. Clients are cached so that connections and temporary credentials are reused."""
     from obstore.exceptions import BaseError
     from obstore.store import from_url
@@ -145,7 +145,7 @@ def _create_bucket_client(root: str, settings: tuple[tuple[str, str], ...], use_
             from obstore.auth.boto3 import Boto3CredentialProvider
 
             arguments["credential_provider"] = Boto3CredentialProvider()
-        return ObjectFiles(root, from_url(re.sub(r"^s3[an]:", "s3:", root), **arguments))
+        return ObjectStoreFiles(root, from_url(re.sub(r"^s3[an]:", "s3:", root), **arguments))
     except (BaseError, ValueError) as e:
         raise _build_connection_error(root, e) from None
 

@@ -12,9 +12,9 @@ from contextlib import contextmanager, nullcontext, suppress
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, PathExistsError, list_folder
 from sparkdl.storage.lock import Lock
-from sparkdl.storage.object_store import ObjectFiles
+from sparkdl.storage.object_store import ObjectStoreFiles
 
-__all__ = ["find_published_folder", "publish_folder", "replace_folder"]
+__all__ = ["find_complete_folder", "publish_folder", "replace_folder"]
 
 log = logging.getLogger(__name__)
 
@@ -43,9 +43,9 @@ def publish_folder(
     """
     path = path.rstrip("/")
     with nullcontext() if alone else Lock(files, _build_hidden_sibling_path(path, "lock"), path, PATIENCE_S):
-        if isinstance(files, ObjectFiles) and _write_folder_if_absent(files, path, contents):
+        if isinstance(files, ObjectStoreFiles) and _write_folder_if_absent(files, path, contents):
             return
-        existing = find_published_folder(files, path, contents)
+        existing = find_complete_folder(files, path, contents)
         if not overwrite and (existing != path or files.exists(path)):
             raise PathExistsError(f"{path} exists. Choose another path, or enable overwrite.")
         if existing == path:
@@ -71,7 +71,7 @@ def replace_folder(files: Files, path: str) -> Iterator[str]:
         yield staging
 
 
-def find_published_folder(files: Files, path: str, names: Collection[str]) -> str:
+def find_complete_folder(files: Files, path: str, names: Collection[str]) -> str:
     """Return the path of a complete copy of a folder, meaning one that contains all entries in `names`.
 
     Normally this is `path`. If a writer crashed while replacing the folder, the backup of the previous contents is
@@ -102,7 +102,7 @@ def _write_via_temporary_folder(files: Files, path: str) -> Iterator[str]:
     _delete_leftover_temporary_folders(files, path)
 
 
-def _write_folder_if_absent(files: ObjectFiles, path: str, contents: Mapping[str, bytes]) -> bool:
+def _write_folder_if_absent(files: ObjectStoreFiles, path: str, contents: Mapping[str, bytes]) -> bool:
     """Write files directly to an object store folder if it does not exist yet. Return whether they were written.
 
     This avoids renaming a temporary folder, which would copy every object.

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from sparkdl._compat import check_format_version
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files
-from sparkdl.storage.object_store import ObjectFiles
+from sparkdl.storage.object_store import ObjectStoreFiles
 
 __all__ = ["Lock"]
 
@@ -108,7 +108,7 @@ class Lock:
         self._thread.join(BEAT_S)  # times out only if the file system hangs
         try:
             if not self._has_lost_ownership():
-                delete = self.files.delete_object if isinstance(self.files, ObjectFiles) else self.files.delete
+                delete = self.files.delete_object if isinstance(self.files, ObjectStoreFiles) else self.files.delete
                 delete(f"{self.path}.alive")
                 delete(self.path)
         except Exception as e:  # the next job takes over the stale lock

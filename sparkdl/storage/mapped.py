@@ -14,13 +14,13 @@ from numpy.typing import DTypeLike
 from sparkdl._typing import Array
 from sparkdl.resources import available_memory
 
-__all__ = ["mapped_zeros", "spill_to_file"]
+__all__ = ["allocate_spillable_zeros", "spill_to_file"]
 
 LARGE, SHARE = 1 << 28, 8  # arrays of at least LARGE bytes and over 1/SHARE of free memory are file-backed
 PIECE = 1 << 22  # elements copied at a time
 
 
-def mapped_zeros(shape: Sequence[int], dtype: DTypeLike) -> Array:
+def allocate_spillable_zeros(shape: Sequence[int], dtype: DTypeLike) -> Array:
     """Return an array of zeros, backed by a temporary file if it is large relative to free memory."""
     nbytes = math.prod(shape) * np.dtype(dtype).itemsize
     if not _should_use_memory_mapped_file(nbytes):
@@ -38,7 +38,7 @@ def spill_to_file(array: Array) -> Array:
     """Return a file-backed copy of `array` if it is large relative to free memory, otherwise `array` itself."""
     if not _should_use_memory_mapped_file(array.nbytes):
         return array
-    copy = mapped_zeros(array.shape, array.dtype)
+    copy = allocate_spillable_zeros(array.shape, array.dtype)
     source, target = array.reshape(-1), copy.reshape(-1)
     for start in range(0, source.size, PIECE):
         chunk = source[start : start + PIECE]

@@ -13,10 +13,10 @@ from sparkdl.credentials import redact_text
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import FileInfo, PathExistsError, PathNotFoundError, StorageError, warn_unsafe_locks
 
-__all__ = ["ObjectFiles"]
+__all__ = ["ObjectStoreFiles"]
 
 
-class ObjectFiles:
+class ObjectStoreFiles:
     """File operations on one S3, Google Cloud Storage or Azure bucket. A folder exists while it contains an object.
 
     Args:

@@ -11,9 +11,9 @@ from typing import Any
 
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files
-from sparkdl.storage.object_store import ObjectFiles
+from sparkdl.storage.object_store import ObjectStoreFiles
 
-__all__ = ["encode_checksummed_json", "jsonable", "read_checksummed_json", "read_json", "write_json"]
+__all__ = ["encode_checksummed_json", "read_checksummed_json", "read_json", "stringify_non_finite", "write_json"]
 
 MOST_BYTES = 1 << 30  # parsing a larger JSON file could exhaust memory
 SEAL = re.compile(rb',?\s*"crc32": (\d+)\s*\}\s*\Z')
@@ -36,7 +36,7 @@ def read_checksummed_json(files: Files, path: str) -> dict[str, Any]:
         OSError: If the file is missing or is not a regular file.
         ValueError: If the file is corrupt, too large or not a JSON object.
     """
-    if isinstance(files, ObjectFiles):
+    if isinstance(files, ObjectStoreFiles):
         data = files.read_bytes(path, MOST_BYTES)  # checks the size without a second request
     elif (size := files.size(path)) > MOST_BYTES:
         raise InvalidValueError(f"{path} is too large: {size:,} bytes, and the limit is {MOST_BYTES:,}")
@@ -67,13 +67,13 @@ def read_json(files: Files, path: str) -> Any:
 
 def write_json(files: Files, path: str, value: Any) -> None:
     """Write a value as indented JSON, with NaN and infinities as strings."""
-    files.write_bytes(path, (json.dumps(jsonable(value), indent=2, allow_nan=False) + "\n").encode())
+    files.write_bytes(path, (json.dumps(stringify_non_finite(value), indent=2, allow_nan=False) + "\n").encode())
 
 
-def jsonable(value: Any) -> Any:
+def stringify_non_finite(value: Any) -> Any:
     """Recursively replace NaN and infinities, which JSON lacks, with the strings "nan", "inf" and "-inf"."""
     if isinstance(value, Mapping):
-        return {k: jsonable(v) for k, v in value.items()}
+        return {k: stringify_non_finite(v) for k, v in value.items()}
     if isinstance(value, list | tuple):
-        return [jsonable(v) for v in value]
+        return [stringify_non_finite(v) for v in value]
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value

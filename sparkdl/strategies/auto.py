@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass
 
-from sparkdl.backends.base import Backend, Shards, Slots
+from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.data import Placement
-from sparkdl.simulate import SimulatedMode
+from sparkdl.simulate import SimulatedStrategy
 from sparkdl.strategies.allreduce.strategy import AllReduce
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
-from sparkdl.train import Loop
+from sparkdl.train import TrainingLoop
 
 __all__ = ["Auto"]
 
@@ -39,7 +39,7 @@ class Auto:
         """
         return Placement.from_rank_count(workers)
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Choose the strategy and the worker count for a cluster.
 
         Args:
@@ -58,7 +58,7 @@ class Auto:
         log.info("training by allreduce: %s can run at once", _format_workers(workers))
         return strategy, workers
 
-    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Train by allreduce or by tree aggregation, whichever suits the backend's current capacity.
 
         Args:
@@ -68,7 +68,7 @@ class Auto:
         """
         self.plan(len(shards.handles), backend.slots())[0].train(loop, shards, backend)
 
-    def simulated(self, workers: int) -> SimulatedMode:
+    def simulated(self, workers: int) -> SimulatedStrategy:
         """Return the simulator's model of allreduce on `workers` workers.
 
         Args:
@@ -80,7 +80,7 @@ class Auto:
         return AllReduce().simulated(workers)
 
 
-def _find_reason_against_allreduce(workers: int, slots: Slots) -> str | None:
+def _find_reason_against_allreduce(workers: int, slots: TaskSlots) -> str | None:
     """Return the reason for not using allreduce, or None if there is none."""
     if slots.within == "process":
         return "the workers are threads of one process"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from sparkdl.backends.base import Backend, Shards, Slots
+from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.data import Placement
-from sparkdl.simulate import SimulatedMode
-from sparkdl.train import Loop
+from sparkdl.simulate import SimulatedStrategy
+from sparkdl.train import TrainingLoop
 
 __all__ = ["Strategy"]
 
@@ -15,7 +15,7 @@ __all__ = ["Strategy"]
 class Strategy(Protocol):
     """Immutable description of how workers combine their gradients into parameter updates.
 
-    Data loading, backpropagation, metrics and checkpoints are shared by all strategies and handled by `Loop`.
+    Data loading, backpropagation, metrics and checkpoints are shared by all strategies and handled by `TrainingLoop`.
     """
 
     def placement(self, workers: int) -> Placement:
@@ -31,7 +31,7 @@ class Strategy(Protocol):
             ConfigError: If no rank would be left to train.
         """
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Resolve the strategy and the worker count for a cluster, before any data is read.
 
         Args:
@@ -45,7 +45,7 @@ class Strategy(Protocol):
             ConfigError: If the cluster cannot run the requested workers.
         """
 
-    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Run the training loop to completion, updating `loop.run` in place.
 
         Args:
@@ -57,7 +57,7 @@ class Strategy(Protocol):
             TrainingError: If training fails and cannot be restarted.
         """
 
-    def simulated(self, workers: int) -> SimulatedMode:
+    def simulated(self, workers: int) -> SimulatedStrategy:
         """Describe this strategy to the performance simulator.
 
         Args:

@@ -22,7 +22,7 @@ from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, P
 from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
 from sparkdl.strategies.parameter_server.weights import Damping
-from sparkdl.train import PartialResult, Step, StepSums, StepVector
+from sparkdl.train import PartialResult, StepResult, StepSums, StepVector
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,7 +46,7 @@ class DistBelief(ModelParallel):
     staleness: int = field(default=2, metadata=NATURAL)
     damping: Damping = "staleness"
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create one rank's pipeline stage and connect it to the servers that store the stage's parameters.
 
         Args:
@@ -60,7 +60,7 @@ class DistBelief(ModelParallel):
         steps: _ModelReplicaTrainer
         if self.consistency == "async":
             steps = _AsyncReplicaTrainer(
-                context, WorkerGroup(context.comm, context.new_group, self.stages * self.tensor)
+                context, WorkerGroup(context.comm, context.new_group, self.num_stages * self.tensor)
             )
         else:
             steps = _BoundedStalenessTrainer(context)
@@ -140,12 +140,12 @@ class _ModelReplicaTrainer(WorkerSteps):
 class _BoundedStalenessTrainer(_ModelReplicaTrainer):
     """Runs training steps in which no model replica gets more than a set number of steps ahead of the slowest."""
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         return self._server_group.step(self, epoch, index)
 
 
 class _AsyncReplicaTrainer(_ModelReplicaTrainer, AsyncSteps):
     """Runs asynchronous training steps, in which a work queue assigns minibatches to idle model replicas."""
 
-    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         return self._server_group.train_minibatch(epoch, index)

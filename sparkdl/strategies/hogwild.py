@@ -20,7 +20,7 @@ from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.distributed.worker.work_queue import AsyncSteps
 from sparkdl.errors import ConfigError
-from sparkdl.simulate import SimulatedMode, SimulatedSharedMemory
+from sparkdl.simulate import SimulatedHogwild, SimulatedStrategy
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import PartialResult, StepSums, StepVector, TrainState, apply_update
 
@@ -40,7 +40,7 @@ class Hogwild(PeerStrategy):
     `PeerStrategy` for the arguments.
     """
 
-    def simulated(self, workers: int) -> SimulatedMode:
+    def simulated(self, workers: int) -> SimulatedStrategy:
         """Return the simulator's model of shared-memory training.
 
         Args:
@@ -49,7 +49,7 @@ class Hogwild(PeerStrategy):
         Returns:
             The communication pattern from which the simulator estimates step times.
         """
-        return SimulatedSharedMemory()
+        return SimulatedHogwild()
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
         """Restore the latest shared-memory weights from the workers that survived a failure. Always succeeds.
@@ -67,7 +67,7 @@ class Hogwild(PeerStrategy):
             run.strategy_state[f"{BY_RANK}{name}"] = survivors.stack_rank_arrays(name)
         return True
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the Hogwild training step for the rank of `context`.
 
         Args:
@@ -106,7 +106,7 @@ class _HogwildSteps(AsyncSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, weights, started = self.context, self._weights, time.perf_counter()
         updates_before = int(self._counts.sum())
         snapshot: Array = weights.copy()
@@ -118,7 +118,7 @@ class _HogwildSteps(AsyncSteps):
         self._staleness.append(int(self._counts.sum()) - updates_before)
         np.add(weights, change, out=weights, where=change != 0)
         self._counts[context.comm.rank] += 1
-        context.record_time(started, part.data_s, 0.0)
+        context.record_time_breakdown(started, part.data_s, 0.0)
         return part, sums
 
     def parameters(self) -> Array:

@@ -12,25 +12,25 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal
 
-from sparkdl.backends.base import Backend, GroupId, Shards, Slots
+from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
-from sparkdl.comm.transport.auth import Identity
+from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.tls import attach_certificate
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.driver.coordinator import Coordinator
 from sparkdl.distributed.driver.launch import LaunchMonitor
-from sparkdl.distributed.failure import Failure
+from sparkdl.distributed.failure import LaunchFailure
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.distributed.worker.main import DriverAddress, WorkerJob, run_rank
 from sparkdl.errors import ConfigError
 from sparkdl.fields import NATURAL, check_fields
-from sparkdl.simulate import SimulatedMode
+from sparkdl.simulate import SimulatedStrategy
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.tree_aggregate import TreeAggregate
-from sparkdl.train import FitSpec, Loop, TrainState
+from sparkdl.train import FitSpec, TrainingLoop, TrainState
 
 __all__ = ["PeerStrategy"]
 
@@ -74,7 +74,7 @@ class PeerStrategy(ABC):
         check_fields(self)
 
     @abstractmethod
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the training step implementation for the rank of `context`. All ranks call this together.
 
         Args:
@@ -85,7 +85,7 @@ class PeerStrategy(ABC):
         """
 
     @abstractmethod
-    def simulated(self, workers: int) -> SimulatedMode:
+    def simulated(self, workers: int) -> SimulatedStrategy:
         """Return the simulator's model of this strategy on `workers` workers.
 
         Args:
@@ -154,7 +154,7 @@ class PeerStrategy(ABC):
         """List the features that affect the trained weights and that a fallback to tree aggregation would drop."""
         return [f"the {type(self).__name__} algorithm and all of its options"]
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Choose the strategy and the worker count for a cluster, before any data is read.
 
         Args:
@@ -194,7 +194,7 @@ class PeerStrategy(ABC):
         )
         return self.create_fallback(), workers
 
-    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Train on the shards, restarting the workers after transient failures.
 
         Args:
@@ -238,25 +238,25 @@ class PeerStrategy(ABC):
         return None
 
     def _launch_workers(
-        self, loop: Loop, shards: Shards, backend: Backend, attempt: int, wanted: int
-    ) -> Failure | None:
+        self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, wanted: int
+    ) -> LaunchFailure | None:
         """Launch the workers once and return the failure, if any.
 
         The launch also ends cleanly after an epoch if more of the `wanted` workers can now get a slot.
         """
         run, size = loop.run, len(shards.handles)
-        group = GroupId(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
+        group = ProcessGroupCredentials(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
         if run.step_in_epoch == 0:
             run.epoch_metrics = loop.task.metrics.create_accumulator()
-        arrays, values = run.state()
+        arrays, values = run.snapshot()
         # Every rank may have state of its own.
         limit = (size + 2) * sum(a.nbytes for a in arrays.values()) + size * OWN_VECTORS * run.params.nbytes
-        identity = Identity.from_job_credentials(size, size + 1, group.job_id, attempt, group.secret)
+        identity = RankCredentials.from_job_credentials(size, size + 1, group.job_id, attempt, group.secret)
         network = attach_certificate(self.network)
         driver_options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         with ExitStack() as stack:
             parts = self.get_state_partitioning(loop.task, size)
-            fixed = replace(run, strategy_state={}).state().arrays  # strategy state may change shape
+            fixed = replace(run, strategy_state={}).snapshot().arrays  # strategy state may change shape
             if parts is not None:
                 fixed = {name: a for name, a in fixed.items() if name == "metrics"}
             coordinator = stack.enter_context(Coordinator(identity, driver_options, limit + MARGIN_BYTES, fixed))
@@ -282,7 +282,9 @@ class PeerStrategy(ABC):
 
             return LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers).wait_for_completion()
 
-    def _restore_state_for_restart(self, loop: Loop, failure: Failure, workers: int, restart: int) -> None:
+    def _restore_state_for_restart(
+        self, loop: TrainingLoop, failure: LaunchFailure, workers: int, restart: int
+    ) -> None:
         """Set the training state to resume from, and log the restart."""
         survivors = SurvivorStates.from_messages(failure.survivors, loop.run, workers, loop.task.steps_per_epoch)
         recovered = survivors is not None and self.recover(loop.run, survivors)
@@ -298,7 +300,7 @@ class PeerStrategy(ABC):
         )
 
     def _recover_shards(
-        self, failure: Failure, shards: Shards, backend: Backend, stack: ExitStack, task: FitSpec
+        self, failure: LaunchFailure, shards: Shards, backend: Backend, stack: ExitStack, task: FitSpec
     ) -> Shards:
         """Prepare the data shards for a restart: rebuild lost shards, or reshard if fewer workers remain."""
         wanted = len(shards.handles)
@@ -360,12 +362,12 @@ class PeerStrategy(ABC):
                 " and ".join(changes),
             )
 
-    def _continue_with_fallback(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def _continue_with_fallback(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         loop.task = replace(loop.task, info=shards.info)  # the number of shards may have changed
         self.create_fallback().continue_training(loop, shards, backend)
 
 
-def _is_finished(loop: Loop) -> bool:
+def _is_finished(loop: TrainingLoop) -> bool:
     """Return whether the fit was stopped or has finished its last epoch."""
     return loop.run.stop_reason is not None or loop.run.epoch >= loop.task.training.epochs
 

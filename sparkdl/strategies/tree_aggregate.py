@@ -16,23 +16,23 @@ from statistics import median
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, Slots
+from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, TaskSlots
 from sparkdl.data import Placement, ShardHandle
 from sparkdl.errors import ConfigError
 from sparkdl.fields import POSITIVE, Interval, check_fields
-from sparkdl.strategies.allreduce.deterministic_steps import list_subtrees_by_rank
+from sparkdl.strategies.allreduce.deterministic_steps import list_reduction_subtrees_by_rank
 from sparkdl.train import (
+    EmbeddingWorkingSet,
     FitSpec,
-    Loop,
     PartialResult,
-    Step,
-    Steps,
+    StepResult,
+    StepRunner,
     StepVector,
-    WorkingSet,
+    TrainingLoop,
     apply_update,
     get_cached_shard_worker,
 )
-from sparkdl.train.deterministic.virtual_workers import wrap_virtual_workers
+from sparkdl.train.deterministic.virtual_workers import split_into_virtual_workers
 
 __all__ = ["JobOverheadMonitor", "TreeAggregate", "choose_tree_depth", "evaluate_shard"]
 
@@ -77,7 +77,7 @@ class TreeAggregate:
         """
         return Placement.from_rank_count(workers)
 
-    def plan(self, workers: int, slots: Slots) -> tuple[TreeAggregate, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[TreeAggregate, int]:
         """Return this strategy and the worker count unchanged, because the tasks need not run concurrently.
 
         Args:
@@ -89,7 +89,7 @@ class TreeAggregate:
         """
         return self, workers
 
-    def simulated(self, workers: int) -> simulate.SimulatedMode:
+    def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe tree aggregation to the performance simulator. See `Strategy.simulated`.
 
         Args:
@@ -98,9 +98,9 @@ class TreeAggregate:
         Returns:
             The communication pattern from which the simulator estimates step times.
         """
-        return simulate.SimulatedThroughDriver(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)
+        return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, depth=self.depth)
 
-    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Train with one backend job per step and per validation pass. See `Strategy.train`.
 
         Args:
@@ -111,7 +111,7 @@ class TreeAggregate:
         with loop.manage_fit_lifecycle():
             self.continue_training(loop, shards, backend)
 
-    def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def continue_training(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Run the remaining epochs of a fit that another strategy started, without restarting callbacks.
 
         Args:
@@ -122,7 +122,7 @@ class TreeAggregate:
         task, run = loop.task, loop.run
         parts, nbytes = len(shards.handles), StepVector.compute_buffer_length(task.model.layout) * run.params.itemsize
         if task.training.virtual_workers is not None:
-            nbytes *= max(map(len, list_subtrees_by_rank(task.training.virtual_workers, parts)))
+            nbytes *= max(map(len, list_reduction_subtrees_by_rank(task.training.virtual_workers, parts)))
         depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
         with backend.share(task) as shared:
             paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
@@ -154,8 +154,8 @@ class JobOverheadMonitor:
 
 
 @dataclass(frozen=True)
-class _TreeAggregateSteps(Steps):
-    loop: Loop
+class _TreeAggregateSteps(StepRunner):
+    loop: TrainingLoop
     shards: Shards
     backend: Backend
     task: BroadcastRef[FitSpec]
@@ -164,14 +164,14 @@ class _TreeAggregateSteps(Steps):
     evaluation_pace: AdaptiveTimeout
     fixed_cost: JobOverheadMonitor = field(default_factory=JobOverheadMonitor)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         loop, started = self.loop, time.perf_counter()
         with loop.time_phase("job"), ExitStack() as stack:
             with loop.time_phase("broadcast"):
                 params = stack.enter_context(self.backend.share(loop.run.params))
             fn = functools.partial(_compute_gradient, self.task, params, epoch, index)
             plus = (
-                PartialResult.plus
+                PartialResult.add_in_place
                 if loop.task.sparse_embeddings is None
                 else functools.partial(_add_sparse_gradients, self.task)
             )
@@ -188,12 +188,14 @@ class _TreeAggregateSteps(Steps):
         self.fixed_cost.record_step_time(
             time.perf_counter() - started, part.work_s, loop.task.total_steps - loop.run.step
         )
-        return Step(sums, part.metrics, part.profile, changed=part.rows)
+        return StepResult(sums, part.metrics, part.profile, changed=part.rows)
 
     def evaluate(self, params: Array) -> Array:
         with self.backend.share(params) as weights:
             fn = functools.partial(evaluate_shard, self.task, weights)
-            part = self.backend.tree_aggregate(self.shards, fn, PartialResult.plus, self.depth, self.evaluation_pace)
+            part = self.backend.tree_aggregate(
+                self.shards, fn, PartialResult.add_in_place, self.depth, self.evaluation_pace
+            )
             return part.finalize_sums().metrics
 
 
@@ -221,8 +223,8 @@ def _compute_gradient(
     task: BroadcastRef[FitSpec], params: BroadcastRef[Array], epoch: int, step: int, shard: ShardHandle
 ) -> PartialResult:
     worker = get_cached_shard_worker(task.value, shard)
-    return PartialResult.compute_with_usage(
-        shard.part, lambda: wrap_virtual_workers(worker).compute_gradient_sums(params.value, epoch, step)
+    return PartialResult.compute_and_measure_usage(
+        shard.part, lambda: split_into_virtual_workers(worker).compute_gradient_sums(params.value, epoch, step)
     )
 
 
@@ -234,13 +236,13 @@ def _add_sparse_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: Part
     return working.union_with_rows([b.rows]).add_sparse_gradients(a, b)
 
 
-def _select_embedding_rows_of_gradient(task: FitSpec, part: PartialResult) -> WorkingSet | None:
+def _select_embedding_rows_of_gradient(task: FitSpec, part: PartialResult) -> EmbeddingWorkingSet | None:
     if task.sparse_embeddings is None or part.rows is None:
         return None
-    return WorkingSet(task.model, task.sparse_embeddings, part.rows)
+    return EmbeddingWorkingSet(task.model, task.sparse_embeddings, part.rows)
 
 
 def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle) -> PartialResult:
     """Compute the metric sums over the validation rows of one shard."""
     worker = get_cached_shard_worker(task.value, handle)
-    return wrap_virtual_workers(worker).evaluate(params.value)
+    return split_into_virtual_workers(worker).evaluate(params.value)

@@ -77,7 +77,7 @@ def build_signature(model: TrainedModel) -> Any:
     shape = Scorer(model.model, model.params, model.data).prediction_shape
     for _ in () if model.classes or shape == (1,) else shape:
         output = types.Array(output)
-    inputs = Schema([ColSpec(types.AnyType(), name) for name in model.data.scoring_spec.read_columns])
+    inputs = Schema([ColSpec(types.AnyType(), name) for name in model.data.scoring_spec.required_columns])
     return ModelSignature(inputs, Schema([ColSpec(output)]), ParamSchema([ParamSpec(PROBABILITY, "boolean", False)]))
 
 

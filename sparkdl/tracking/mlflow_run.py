@@ -73,7 +73,7 @@ class MlflowRun(Tracker):
         if not run.step:
             self._connect_and_start_run(run)
 
-    def resumed(self, run: TrainState) -> None:
+    def on_resume(self, run: TrainState) -> None:
         """Continue the checkpoint's MLflow run, or start a new one if it was deleted.
 
         Args:
@@ -110,7 +110,7 @@ class MlflowRun(Tracker):
             "KILLED" if run.stop_reason == INTERRUPTED else "FINISHED", "stop_reason", run.stop_reason
         )
 
-    def failed(self, run: TrainState, error: BaseException) -> None:
+    def on_failure(self, run: TrainState, error: BaseException) -> None:
         """Mark the MLflow run as failed and tag it with the error.
 
         Args:

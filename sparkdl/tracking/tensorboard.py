@@ -91,7 +91,7 @@ class TensorBoard(Tracker):
         if self._writer is not None:
             self._writer.close()
 
-    def failed(self, run: TrainState, error: BaseException) -> None:
+    def on_failure(self, run: TrainState, error: BaseException) -> None:
         """Close the event file after a failed fit.
 
         Args:

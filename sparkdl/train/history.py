@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl._text import format_table
 from sparkdl.errors import InvalidValueError, SparkdlError
-from sparkdl.storage.records import jsonable
+from sparkdl.storage.records import stringify_non_finite
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -90,11 +90,11 @@ class History:
 
     def to_json(self) -> str:
         """Serialize the per-epoch metrics as a JSON list. Non-finite numbers become "nan", "inf" and "-inf"."""
-        return json.dumps([jsonable(r) for r in self.records], indent=1, allow_nan=False)
+        return json.dumps([stringify_non_finite(r) for r in self.records], indent=1, allow_nan=False)
 
     def to_json_lines(self) -> str:
         """Serialize the training history as JSON Lines, one epoch per line."""
-        return "".join(json.dumps(jsonable(r), allow_nan=False) + "\n" for r in self.records)
+        return "".join(json.dumps(stringify_non_finite(r), allow_nan=False) + "\n" for r in self.records)
 
     def to_csv(self) -> str:
         """Serialize the history as CSV with one row per epoch. Absent metrics are empty, and lists become JSON."""

@@ -10,26 +10,26 @@ from typing import Any
 
 from sparkdl.errors import ConfigError
 from sparkdl.train.callbacks.base import Callback, Callbacks
-from sparkdl.train.checkpoint.writer import Checkpoints
+from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.config import FitSpec
 from sparkdl.train.interrupt import stop_on_interrupt
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.sparse.dirty_rows import DirtyRowTracker
 from sparkdl.train.state import TrainState
 from sparkdl.train.step import allocator
-from sparkdl.train.steps import Steps
+from sparkdl.train.steps import StepRunner
 from sparkdl.train.update import StepSums, learning_rate_at
 
-__all__ = ["Loop"]
+__all__ = ["TrainingLoop"]
 
 log = logging.getLogger(__name__)
 
 
-class Loop:
+class TrainingLoop:
     """Runs the training loop, on the driver or, for peer-to-peer strategies, on every worker.
 
-    A distribution strategy passes its implementation of a training step (`Steps`) to `fit`. If the workers run their
-    own loops, the driver instead enters `manage_fit_lifecycle` and forwards their reports to `notify_step_end`,
+    A distribution strategy passes its implementation of a training step (`StepRunner`) to `fit`. If the workers run
+    their own loops, the driver instead enters `manage_fit_lifecycle` and forwards their reports to `notify_step_end`,
     `record_finished_epoch` and `save_checkpoint_if_due`.
 
     An epoch ends with validation, the schedule, the history, the callbacks and the checkpoint, in that order. The
@@ -46,7 +46,11 @@ class Loop:
     """
 
     def __init__(
-        self, task: FitSpec, run: TrainState, callbacks: Sequence[Callback] = (), checkpoints: Checkpoints | None = None
+        self,
+        task: FitSpec,
+        run: TrainState,
+        callbacks: Sequence[Callback] = (),
+        checkpoints: CheckpointManager | None = None,
     ) -> None:
         self.task = task
         self.run = run
@@ -82,7 +86,7 @@ class Loop:
             try:
                 yield
             except BaseException as e:
-                self.callbacks.failed(self.run, e)
+                self.callbacks.on_failure(self.run, e)
                 raise
             finally:
                 allocator.release_freed_memory()
@@ -91,7 +95,7 @@ class Loop:
                 self.checkpoints.save_final(self.run)
             self.callbacks.end(self.run)
 
-    def fit(self, steps: Steps) -> None:
+    def fit(self, steps: StepRunner) -> None:
         """Train from the current state until the last epoch or a stop request.
 
         Args:
@@ -100,7 +104,7 @@ class Loop:
         with self.manage_fit_lifecycle():
             self.run_remaining_epochs(steps)
 
-    def run_remaining_epochs(self, steps: Steps) -> None:
+    def run_remaining_epochs(self, steps: StepRunner) -> None:
         """Run the remaining epochs without handling interrupts or calling the callbacks' start and end hooks.
 
         Args:
@@ -144,7 +148,7 @@ class Loop:
     def _list_history_columns(self) -> tuple[str, ...]:
         return ("epoch", "step", *self._list_metric_names(), "lr", "seconds", "samples_per_s")
 
-    def _run_epoch(self, steps: Steps) -> None:
+    def _run_epoch(self, steps: StepRunner) -> None:
         run = self.run
         if run.step_in_epoch == 0:
             run.epoch_metrics, run.epoch_rows, run.epoch_seconds = self.task.metrics.create_accumulator(), 0, 0.0
@@ -154,7 +158,7 @@ class Loop:
         if run.step_in_epoch >= self.task.steps_per_epoch:  # greater if the checkpoint had longer epochs
             self._validate_and_finish_epoch(steps)
 
-    def _run_step(self, steps: Steps) -> bool:
+    def _run_step(self, steps: StepRunner) -> bool:
         """Run one update. Return False if it failed after a stop request, e.g. because Ctrl-C ended the JVM."""
         run, started = self.run, time.perf_counter()
         try:
@@ -190,7 +194,7 @@ class Loop:
             "samples_per_s": run.epoch_rows / max(run.epoch_seconds, 1e-9),
         }
 
-    def _validate_and_finish_epoch(self, steps: Steps) -> None:
+    def _validate_and_finish_epoch(self, steps: StepRunner) -> None:
         run, task = self.run, self.task
         record: dict[str, Any] = {"epoch": run.epoch + 1, "step": run.step}
         record |= task.metrics.results(steps.reduce_metric_sums(run.epoch_metrics))

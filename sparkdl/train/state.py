@@ -15,7 +15,7 @@ from sparkdl.storage.mapped import spill_to_file
 from sparkdl.storage.tensors import select_by_prefix
 from sparkdl.train.history import History
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.profiling.usage import Usage, WorkerUsage
+from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 from sparkdl.train.sparse.dirty_rows import ROWS, DirtyRowTracker, EmbeddingRowSelection
 
 __all__ = ["StateSnapshot", "TrainState", "split_arrays_from_state"]
@@ -87,7 +87,7 @@ class TrainState:
     steps_per_epoch: int = 0
     figures: tuple[str, ...] = ()
     settings: Mapping[str, Any] = field(default_factory=dict)
-    workers: WorkerUsage | None = None
+    workers: ResourceUsageByRank | None = None
     profile: Profile | None = None
     marks: DirtyRowTracker | None = None
 
@@ -109,7 +109,7 @@ class TrainState:
         for name in COUNTERS:
             setattr(self, name, counters[name])
 
-    def state(self) -> StateSnapshot:
+    def snapshot(self) -> StateSnapshot:
         """Return a snapshot of the parameters, optimizer state and progress, for a checkpoint or a worker.
 
         Arrays are shared, not copied. The history, callback state and stop reason are omitted.
@@ -125,7 +125,7 @@ class TrainState:
         """Load a snapshot, overwriting parameters and optimizer state in place.
 
         Args:
-            state: A snapshot from `state()`. Its metric and strategy arrays are used without copying. A partial
+            state: A snapshot from `snapshot()`. Its metric and strategy arrays are used without copying. A partial
                 snapshot changes only the embedding rows that it contains.
 
         Raises:
@@ -136,7 +136,7 @@ class TrainState:
         rows = arrays.get(ROWS)
         if rows is not None:
             assert self.marks is not None
-            arrays = self.marks.build_row_selection(rows).merge_into_full_state(arrays, self.state().arrays)
+            arrays = self.marks.build_row_selection(rows).merge_into_full_state(arrays, self.snapshot().arrays)
         self.mark_rows_changed(rows)
         _copy_array_in_place(self.params, arrays["params"])
         for name, slot in select_by_prefix("opt/", arrays).items():
@@ -160,7 +160,11 @@ class TrainState:
         return None if self.marks is None else self.marks.get_changed_rows()
 
     def record_job_usage(
-        self, shares: Mapping[int, tuple[str, Usage]], seconds: float, *, kernels: Mapping[int, KernelStatus] = {}
+        self,
+        shares: Mapping[int, tuple[str, ResourceUsage]],
+        seconds: float,
+        *,
+        kernels: Mapping[int, KernelStatus] = {},
     ) -> None:
         """Record each worker's resource usage in one driver-launched job that took `seconds`.
 
@@ -170,10 +174,10 @@ class TrainState:
             kernels: Status of the compiled kernels, by rank.
         """
         if self.workers is None or len(self.workers.places) != len(shares):
-            self.workers = WorkerUsage(len(shares), time.monotonic() - seconds)
+            self.workers = ResourceUsageByRank(len(shares), time.monotonic() - seconds)
         self.workers.add_job_usage(shares, seconds)
         for rank, status in kernels.items():
-            self.workers.record_kernel_status(rank, status)
+            self.workers.record_numba_status(rank, status)
 
     def stop(self, reason: str) -> None:
         """Ask training to stop after the current step. If called repeatedly, the first `reason` is kept.

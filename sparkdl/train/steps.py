@@ -9,10 +9,10 @@ from sparkdl._typing import Array
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.update import StepSums
 
-__all__ = ["Step", "Steps"]
+__all__ = ["StepResult", "StepRunner"]
 
 
-class Step(NamedTuple):
+class StepResult(NamedTuple):
     """The loss, metrics and timings that a distribution strategy reports after a training step.
 
     Attributes:
@@ -30,14 +30,14 @@ class Step(NamedTuple):
     changed: Array | None = None
 
 
-class Steps(ABC):
+class StepRunner(ABC):
     """The strategy-specific part of training: running updates and validation across the workers.
 
     If each worker runs its own loop, training metric sums stay local until `reduce_metric_sums` reduces them.
     """
 
     @abstractmethod
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         """Run one optimizer step, or several consecutive steps if the strategy runs them as a group.
 
         Parameters, optimizer state and the step counter change in place.

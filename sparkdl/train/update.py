@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 from sparkdl.optim.blocks import divide_and_compute_norm
 from sparkdl.optim.clip import norm
 from sparkdl.train.config import FitSpec
@@ -49,7 +49,7 @@ def learning_rate(task: FitSpec, run: TrainState) -> float:
 
 def learning_rate_at(task: FitSpec, step: int, schedule_state: Mapping[str, Any]) -> float:
     """Return the scheduled learning rate of optimizer step number `step`, counted from 0."""
-    factor: Callable[..., float] = task.schedule.factor
+    factor: Callable[..., float] = task.schedule.compute_lr_factor
     return task.optimizer.lr * factor(step, task.steps_per_epoch, task.total_steps, schedule_state)
 
 
@@ -65,7 +65,7 @@ class ParameterShard:
     """
 
     where: slice
-    segments: Sequence[Segment]
+    segments: Sequence[ParameterSegment]
     norm: Callable[[Array], float]
     step: Callable[[Array, float], None] | None = field(default=None, kw_only=True)
 
@@ -93,10 +93,10 @@ def apply_update(
     """
     lr, grad_norm = learning_rate(task, run), 0.0
     own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
-    if sums.weight > 0:
+    if sums.sample_weight_sum > 0:
         known_norm = None
         if mean is None and own.norm is norm:  # saves a pass over the gradient
-            mean, known_norm = sums.gradient, divide_and_compute_norm(sums.gradient, sums.weight)
+            mean, known_norm = sums.gradient, divide_and_compute_norm(sums.gradient, sums.sample_weight_sum)
         mean = sums.average_gradient_in_place() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
         if check_finite_update(task, run, sums.loss, grad_norm):
@@ -104,10 +104,10 @@ def apply_update(
                 task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
             else:
                 own.step(mean, lr)
-            if sums.buffers.size:
-                np.divide(sums.buffers, sums.rows, out=run.params[sums.trainable :])
+            if sums.batch_norm_sums.size:
+                np.divide(sums.batch_norm_sums, sums.num_rows, out=run.params[sums.trainable :])
     run.step += 1
-    return StepSums(sums.loss, sums.weight, sums.rows, lr, grad_norm)
+    return StepSums(sums.loss, sums.sample_weight_sum, sums.num_rows, lr, grad_norm)
 
 
 def check_finite_update(task: FitSpec, run: TrainState, loss: float, norm: float) -> bool:

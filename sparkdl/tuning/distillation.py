@@ -12,11 +12,11 @@ from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, materialize_shards
 from sparkdl.api.training.fit import train_on_shards
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.resume import StartingPoint
 from sparkdl.api.training.settings import Build, FitSettings, resolve_component
 from sparkdl.backends import Backend, Shards
-from sparkdl.config import from_python
+from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.nn import Layer, unwrap_loss
 from sparkdl.strategies import Auto, Strategy, build_shard_placement, check_compatibility
@@ -53,7 +53,7 @@ class DistillationResult:
 def distill(
     teacher: TrainedModel,
     data: TrainingData,
-    net: Layer | Build | str | TabularRecipe,
+    net: Layer | Build | str | TabularModelPreset,
     *,
     temperature: float = 2.0,
     soft: float = 0.9,
@@ -87,7 +87,7 @@ def distill(
         DataError: If the data does not have the teacher's columns.
     """
     info, loss = teacher.data, teacher.model.loss
-    training = replace(from_python(Training, training, "training") or Training(), dtype=info.spec.dtype)
+    training = replace(convert_argument_to_config(Training, training, "training") or Training(), dtype=info.spec.dtype)
     settings = {"loss": unwrap_loss(loss)} | settings
     fit_settings = FitSettings(net, training=training, **settings)
     requested = resolve_component("strategy", strategy) or Auto()
@@ -102,7 +102,9 @@ def distill(
         executor,
         shards,
     ):
-        task, callbacks = fit_settings.build_fit_spec(shards.info, len(placement(len(shards.handles)).partition_ranks))
+        task, callbacks = fit_settings.build_fit_spec(
+            shards.info, len(placement(len(shards.handles)).rank_by_partition)
+        )
         task = replace(task, teacher=Teacher(teacher.model, teacher.params, temperature, soft))
         task, run, _ = StartingPoint({}).initialize_training_state(task, executor, None)
         model = train_on_shards(task, run, strategy, shards, executor, callbacks)
@@ -124,9 +126,9 @@ def _evaluate_on_validation_set(task: FitSpec, model: TrainedModel, shards: Shar
     """Evaluate a model on the validation set. Return {} if there is none."""
     metrics = MetricSet(model.model.loss, task.metrics.metrics, model.model.out_shape)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model.model, metrics=metrics, teacher=None)
-    depth = choose_tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
+    depth = choose_tree_depth(len(shards.handles), 8 * metrics.accumulator_size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(model.params) as params:
         part = backend.tree_aggregate(
-            shards, functools.partial(evaluate_shard, shared, params), PartialResult.plus, depth
+            shards, functools.partial(evaluate_shard, shared, params), PartialResult.add_in_place, depth
         )
     return metrics.results(part.finalize_sums().metrics)

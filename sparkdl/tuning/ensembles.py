@@ -28,7 +28,7 @@ from sparkdl.nn import (
     unwrap_loss,
 )
 from sparkdl.nn.layer import config_name_of
-from sparkdl.nn.losses.regression import ScaledLoss
+from sparkdl.nn.losses.regression import TargetScalingLoss
 from sparkdl.train import History
 
 __all__ = ["ensemble", "have_same_data_encoding"]
@@ -93,7 +93,7 @@ def _unwrap_ensemble_loss(loss: Loss) -> Loss:
 
 def _build_target_rescaling_layers(first: Loss, other: Loss) -> tuple[Layer, ...]:
     """Build layers that convert an ensemble member's standardized outputs to the first member's target scale."""
-    if isinstance(first, ScaledLoss) and first != other:
+    if isinstance(first, TargetScalingLoss) and first != other:
         raise ConfigError(
             f"Ensemble members must have equal loss settings; got {first} and {other}. Train them together, by "
             "fit_ensemble or in one search."

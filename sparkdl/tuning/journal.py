@@ -23,7 +23,7 @@ from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.tuning.trial_job import StateFiles
 
-__all__ = ["Journal", "TrialRecord", "rank_records", "read_search_settings"]
+__all__ = ["TrialJournal", "TrialRecord", "rank_records", "read_search_settings"]
 
 FORMAT_VERSION = 1
 SEARCH, STATES, BEST = "search.json", "states", "best"
@@ -76,7 +76,7 @@ def read_search_settings(files: Files, folder: str) -> dict[str, Any]:
         return {}
 
 
-class Journal:
+class TrialJournal:
     """Durable record of a search's trials. Only one process may write to it at a time.
 
     Args:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from sparkdl._text import format_table
 from sparkdl.api.model import TrainedModel
-from sparkdl.nn.summary import DisplayText
+from sparkdl.nn.summary import UnquotedReprString
 from sparkdl.tuning.journal import TrialRecord
 
 if TYPE_CHECKING:
@@ -79,9 +79,9 @@ class SearchResult:
         ]
         return pd.DataFrame(rows, columns=names)
 
-    def to_toml(self) -> DisplayText:
+    def to_toml(self) -> UnquotedReprString:
         """Format the best hyperparameters as TOML for a configuration file."""
-        return DisplayText(to_toml(self.settings))
+        return UnquotedReprString(to_toml(self.settings))
 
     def __repr__(self) -> str:
         head = [

@@ -14,7 +14,7 @@ from sparkdl.samplers import FinishedTrial, NextTrial, Trial
 from sparkdl.train import INTERRUPTED
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 from sparkdl.train.interrupt import stop_on_interrupt
-from sparkdl.tuning.journal import Journal, TrialRecord, rank_records
+from sparkdl.tuning.journal import TrialJournal, TrialRecord, rank_records
 from sparkdl.tuning.slots import TrialExecutor
 from sparkdl.tuning.trial_job import TrialOutcome
 
@@ -45,7 +45,7 @@ class TrialScheduler:
 
     def __init__(
         self,
-        journal: Journal,
+        journal: TrialJournal,
         next_trial: NextTrial,
         slots: TrialExecutor,
         run: Callable[[Trial], TrialOutcome],

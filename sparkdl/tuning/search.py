@@ -18,14 +18,14 @@ from pyspark.sql import DataFrame
 
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.resume import find_starting_point
 from sparkdl.api.training.settings import Build
-from sparkdl.api.training.targets import resolve_targets
+from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.backends import Backend, ProcessBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.config import ModelConfig, TuneConfig, from_python
+from sparkdl.config import ModelConfig, TuneConfig, convert_argument_to_config
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.errors import ConfigError, TrainingError
@@ -41,7 +41,7 @@ from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.callbacks.progress import ThrottledWriter, is_interactive
 from sparkdl.train.checkpoint.warm_start import WEIGHTS
 from sparkdl.tuning.ensembles import ensemble, have_same_data_encoding
-from sparkdl.tuning.journal import Journal, TrialRecord, read_search_settings
+from sparkdl.tuning.journal import TrialJournal, TrialRecord, read_search_settings
 from sparkdl.tuning.results import SearchResult, format_trial_line
 from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.settings import TrialSettings
@@ -60,7 +60,7 @@ MAX_SHOWN_FAILURES = 3  # errors listed if all trials fail
 
 def search(
     data: TrainingData,
-    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
+    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset,
     spec: DataSpec | Mapping[str, Any],
     space: Mapping[str, Distribution | Sequence[Any]],
     *,
@@ -125,8 +125,12 @@ def search(
         >>> len(result.records)
         2
     """
-    trial_settings = TrialSettings.from_fit_arguments(from_python(DataSpec, spec, "spec"), net, **settings)
-    algorithm = from_python(Sampler, sampler, "sampler") if isinstance(sampler, str | Mapping) else sampler
+    trial_settings = TrialSettings.from_fit_arguments(
+        convert_argument_to_config(DataSpec, spec, "spec"), net, **settings
+    )
+    algorithm = (
+        convert_argument_to_config(Sampler, sampler, "sampler") if isinstance(sampler, str | Mapping) else sampler
+    )
     path = None if folder is None else os.fspath(folder)
     tune = TuneConfig(
         Space.from_dict(space),
@@ -145,7 +149,7 @@ def search(
 
 def fit_ensemble(
     data: TrainingData,
-    net: Layer | Build | str | TabularRecipe,
+    net: Layer | Build | str | TabularModelPreset,
     spec: DataSpec | Mapping[str, Any],
     members: int = 5,
     **arguments: Any,
@@ -167,10 +171,10 @@ def fit_ensemble(
         TrainingError: If all members fail.
     """
     check_limit("members", members, MAX_TRIALS)
-    seed = (from_python(Training, arguments.get("training"), "training") or Training()).seed
-    columns = from_python(DataSpec, spec, "spec")
+    seed = (convert_argument_to_config(Training, arguments.get("training"), "training") or Training()).seed
+    columns = convert_argument_to_config(DataSpec, spec, "spec")
     held_out = arguments.get("valid") is not None or columns.valid_fraction or columns.valid_column
-    if not held_out and not (net == "tabular" or isinstance(net, TabularRecipe)):
+    if not held_out and not (net == "tabular" or isinstance(net, TabularModelPreset)):
         arguments.setdefault("monitor", "loss")
     space = {"training.seed": list(range(seed, seed + members))}
     result = search(data, net, spec, space, sampler=GridSearch(), ensemble=members, **arguments)
@@ -221,7 +225,9 @@ def run_search(
         files = backend.files(tune.folder) if tune.folder else LocalFiles()
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
-        detect = settings.to_fit_settings().detects_text and not {"model", "model.name"} & {*tune.space.distributions}
+        detect = settings.to_fit_settings().should_detect_text_columns and not {"model", "model.name"} & {
+            *tune.space.distributions
+        }
         settings = _pin_default_hyperparameters_version(settings, start.known, read_search_settings(files, folder))
         shard_cache = stack.enter_context(
             ShardCache(
@@ -236,7 +242,7 @@ def run_search(
         )
         trials = TrialFactory(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
         info = _prepare_data(trials)
-        journal = Journal(files, folder, _collect_settings_for_resume_check(trials, info))
+        journal = TrialJournal(files, folder, _collect_settings_for_resume_check(trials, info))
         slots = _create_trial_executor(trials, backend, stack)
         run = TrialScheduler(
             journal,
@@ -245,7 +251,7 @@ def run_search(
             lambda trial: slots.run_trial(
                 *trials.build_training_job(trial, journal.load_trial_checkpoint(trial.source))
             ),
-            partial(_serialize_trial, trials),
+            partial(_serialize_trial_weights_and_history, trials),
             trials.monitored_metric,
             tune.mode,
             tune.ensemble,
@@ -268,7 +274,7 @@ def _validate_and_adapt_settings_to_data(
     if not tune.space.distributions and not isinstance(tune.sampler, Evolution):
         raise ConfigError("The search space is empty. Add at least one key, such as optimizer.lr, with values to try.")
     settings.validate_search_space(tune.space)
-    spec, loss = resolve_targets(data, settings.data, settings.loss)
+    spec, loss = resolve_multilabel_target(data, settings.data, settings.loss)
     settings = replace(settings, data=spec, loss=loss)
     if settings.model_preset is not None:
         settings = replace(settings, data=expand_vector_features_in_spec(data, settings.data))
@@ -338,7 +344,7 @@ def _create_trial_executor(trials: TrialFactory, backend: Backend, stack: ExitSt
     return ThreadTrialExecutor(shard_cache, count, copies=free.within == "cluster")
 
 
-def _serialize_trial(trials: TrialFactory, trial: Trial, outcome: TrialOutcome) -> dict[str, bytes]:
+def _serialize_trial_weights_and_history(trials: TrialFactory, trial: Trial, outcome: TrialOutcome) -> dict[str, bytes]:
     """Serialize a trial's weights and history."""
     assert outcome.params is not None
     layout = trials.build_fit_spec(trial.values).model.layout

@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from sparkdl.api.training.presets import TabularRecipe, find_hyperparameter_preset
+from sparkdl.api.training.presets import TabularModelPreset, find_hyperparameter_preset
 from sparkdl.api.training.settings import UNNAMED, Build, FitSettings, resolve_component, resolve_loss
 from sparkdl.codec import ConfigLocation
-from sparkdl.config import Config, ModelConfig, TrainingConfig, apply_overrides, from_python
+from sparkdl.config import Config, ModelConfig, TrainingConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.choices import find_keys_defining_network, get_parameter_defaults
 from sparkdl.config.settings import Settings, flatten_settings
@@ -56,7 +56,7 @@ class TrialSettings:
     def from_fit_arguments(
         cls,
         spec: DataSpec,
-        net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
+        net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset,
         *,
         loss: Loss | str | Mapping[str, Any] | None = None,
         training: Training | Mapping[str, Any] | None = None,
@@ -82,10 +82,10 @@ class TrialSettings:
         model: Any = Sequential(net) if isinstance(net, list) else net
         model = (
             ModelConfig("tabular", args=net.args)
-            if isinstance(net, TabularRecipe)
+            if isinstance(net, TabularModelPreset)
             else resolve_component("model", model)
         )
-        hyperparameters = from_python(Training, training, "training") or Training()
+        hyperparameters = convert_argument_to_config(Training, training, "training") or Training()
         listed = (metrics,) if isinstance(metrics, str | Mapping | Metric) else metrics
         return cls(
             spec,
@@ -125,7 +125,7 @@ class TrialSettings:
         for key, value in values.items():
             section, _, rest = key.partition(".")
             if section not in SECTIONS:
-                raise self._error_location.build_unknown_key_error(key, SECTIONS)
+                raise self._config_location_for_errors.build_unknown_key_error(key, SECTIONS)
             sections.setdefault(section, {})[rest] = value
         updated = self
         for section, keys in sections.items():
@@ -142,15 +142,15 @@ class TrialSettings:
             ConfigError: If a key is unknown, or any choice or range bound is invalid.
         """
         for key, distribution in space.distributions.items():
-            for value in distribution.spread(2):
+            for value in distribution.get_grid_values(2):
                 self.with_overrides({key: value})
 
     @property
-    def model_preset(self) -> TabularRecipe | None:
+    def model_preset(self) -> TabularModelPreset | None:
         """The default architecture and training settings of the built-in "tabular" model, or None for other models."""
         return find_hyperparameter_preset(self.model) if isinstance(self.model, ModelConfig) else None
 
-    def get_builder_arguments(self, info: DataInfo) -> dict[str, Any]:
+    def get_model_builder_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Return the arguments, including defaults, of the function that builds the network.
 
         The dict is empty if the network was given as a layer instead of a function.
@@ -166,7 +166,7 @@ class TrialSettings:
 
     def to_fit_settings(self) -> FitSettings:
         """Return this trial's settings for `fit`, with validation after every epoch, since a trial may stop early."""
-        net = self.model_preset or (self.model.net if isinstance(self.model, ModelConfig) else self.model)
+        net = self.model_preset or (self.model.build_network if isinstance(self.model, ModelConfig) else self.model)
         callbacks = (*self.training.callbacks, *self.callbacks)
         chosen = self.loss, self.optimizer, self.schedule, replace(self.training.settings, validate_every=1)
         return FitSettings(net, *chosen, self.training.metrics, callbacks, self.training.scale_lr)
@@ -189,11 +189,11 @@ class TrialSettings:
         return name if self.python_errors else f"tune.{name}"
 
     @property
-    def _error_location(self) -> ConfigLocation:
+    def _config_location_for_errors(self) -> ConfigLocation:
         return ConfigLocation(self.format_option_name("space"), python=self.python_errors)
 
     def _override_config_section(self, section: str, keys: Mapping[str, Any]) -> TrialSettings:
-        where = self._error_location
+        where = self._config_location_for_errors
         if section == "model":
             return replace(self, model=_apply_model_overrides(self.model, keys, where))
         value = getattr(self, section)

@@ -20,7 +20,7 @@ from sparkdl.data.spark.materialize import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.storage.files import LocalFiles
 from sparkdl.strategies import Strategy, build_shard_placement
-from sparkdl.train import BestModel, Callback, Checkpoints, FitSpec, TrainState
+from sparkdl.train import BestModel, Callback, CheckpointManager, FitSpec, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
 
 __all__ = ["StateFiles", "TrialJob", "TrialOutcome"]
@@ -112,7 +112,7 @@ class TrialJob:
     def _train(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback], folder: str) -> TrialOutcome:
         started = time.monotonic()
         task, run, _ = self.start.initialize_training_state(self.task, backend, None, self.frozen)
-        saved = Checkpoints(LocalFiles(), folder, task.model.layout, every_epochs=None)
+        saved = CheckpointManager(LocalFiles(), folder, task.model.layout, every_epochs=None)
         if self.state:
             _write_checkpoint(self.state, os.path.join(folder, "step-00000000"))
             saved.restore(run, same=False)

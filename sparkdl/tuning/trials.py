@@ -14,7 +14,7 @@ import numpy as np
 
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.backends import Slots
+from sparkdl.backends import TaskSlots
 from sparkdl.codec import NotSerializableError
 from sparkdl.config import SCHEMA, ModelConfig, TuneConfig
 from sparkdl.config.changes import SECTIONS
@@ -53,7 +53,7 @@ class TrialFactory:
     tune: TuneConfig
     shard_cache: ShardCache
     start: StartingPoint
-    free: Slots
+    free: TaskSlots
     frozen: tuple[str, ...] = ()
 
     @cached_property
@@ -98,7 +98,7 @@ class TrialFactory:
             section, _, name = key.partition(".")
             with suppress(KeyError, NotSerializableError):  # the key is unset, or the class is custom
                 if section == "model":
-                    baseline[key] = self.settings.get_builder_arguments(self.baseline_fit_spec.info)[name]
+                    baseline[key] = self.settings.get_model_builder_arguments(self.baseline_fit_spec.info)[name]
                 elif not name:
                     baseline[key] = _serialize_non_default_options(section, objects[section])
                 else:
@@ -110,7 +110,7 @@ class TrialFactory:
         """Return a trial's preprocessing settings and its training job, which resumes from the checkpoint `state`."""
         trial_settings, tune = self.settings.with_overrides(trial.values), self.tune
         settings, strategy = trial_settings.to_fit_settings(), self._choose_strategy(trial_settings)
-        readers = len(self._choose_data_placement(trial_settings)(tune.workers).partition_ranks)
+        readers = len(self._choose_data_placement(trial_settings)(tune.workers).rank_by_partition)
         fit = (*settings.build_fit_spec(self.get_data_info(trial_settings), readers), strategy)
         common: dict[str, Any] = {"start": self.start, "frozen": self.frozen, "timeout_s": tune.timeout_s}
         job = TrialJob(*fit, self.monitored_metric, tune.mode, trial.share, state, trial.share < 1, **common)
@@ -148,7 +148,7 @@ class TrialFactory:
             and self.settings.model_preset is None
         ):
             layers = tuple(encode(layer) for layer in net.layers)
-        return SearchProblem(self.tune.space, seed, layers=layers, work=self._count_forward_operations)
+        return SearchProblem(self.tune.space, seed, layers=layers, work=self._estimate_forward_pass_cost)
 
     def to_config_sections(self, values: Values) -> dict[str, Any]:
         """Return a trial's hyperparameters grouped by configuration section, such as {"optimizer": {"lr": 0.1}}."""
@@ -180,12 +180,12 @@ class TrialFactory:
     def _choose_data_placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
         return build_shard_placement(self._choose_strategy(trial_settings), trial_settings.training.settings)
 
-    def _count_forward_operations(self, values: Values) -> float | None:
+    def _estimate_forward_pass_cost(self, values: Values) -> float | None:
         try:
             model = self.build_fit_spec(values).model
         except ConfigError:
             return None
-        return float(model.net.cost(model.in_shape).work)
+        return float(model.net.estimate_cost(model.in_shape).work)
 
 
 def _collect_config_sections(settings: TrialSettings, task: FitSpec) -> dict[str, Any]:

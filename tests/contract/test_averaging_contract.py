@@ -53,7 +53,9 @@ def minibatches(table: pa.Table, folder: Path) -> list[list[tuple[Array, Array, 
             reader, start = ShardReader(handle, shards.info), shards.info.get_shard_start_row(handle.part)
             rows = []
             for epoch, index in itertools.product(range(EPOCHS), range(plan.steps)):
-                x, y, _ = reader.train_batch(plan.batches(start, start + handle.train.rows, epoch)[index])
+                x, y, _ = reader.read_training_batch(
+                    plan.select_batch_rows(start, start + handle.train.rows, epoch)[index]
+                )
                 rows.append((x.astype(float), y, np.ones(len(y))))
             reader.close()
             per_worker.append(rows)

@@ -95,7 +95,7 @@ def test_initializers_are_registered() -> None:
     never_stored = {
         nn.initializers.PerPositionInitializer,
         nn.initializers.BlockwiseInitializer,
-    }  # created inside Layer.specs
+    }  # created inside Layer.declare_params
     assert set(codec.INITIALIZERS.values()) == exported - never_stored
 
 

@@ -25,12 +25,12 @@ from sparkdl.comm.collectives import (
     reduce_scatter,
     ring_allreduce,
     segmented_ring_allreduce,
-    shared_allreduce,
+    shared_memory_allreduce,
     star_allreduce,
     tree_allreduce,
 )
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, chunk_bounds
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from tests.catalogue import COLLECTIVES
 from tests.support.ranks import SOON_S, group
 from tests.support.ranks import run as on_threads
@@ -45,7 +45,7 @@ NAMED = (
     segmented_ring_allreduce,
     chain_allreduce,
     rabenseifner_allreduce,
-    shared_allreduce,
+    shared_memory_allreduce,
 )
 
 by_size = pytest.mark.parametrize("size", SIZES)
@@ -196,7 +196,7 @@ def test_results_are_bitwise_identical_on_all_ranks(size, op, dtype):
 
 @pytest.mark.parametrize("layout", ["aabb", "abab", "aaab", "abcd", "aaaa", "aabbcc", "aaabbc"])
 def test_hierarchical_allreduce_computes_the_mean(layout):
-    size, hosts = len(layout), Hosts.from_host_names(layout)
+    size, hosts = len(layout), RankPlacement.from_host_names(layout)
 
     def work(t):
         for count in (0, 1, size, 1000):

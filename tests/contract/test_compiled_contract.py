@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import Ctx, Layout, ParamSpec, Zeros
 from sparkdl.ops.fast import matmul as products
 from tests.catalogue import LAYERS, LOSSES, OPTIMIZERS, LayerCase, LossCase, OptimizerCase
@@ -40,7 +40,7 @@ def misalign(array: Array, entries: int) -> Array:
 
 def run(case: LayerCase, dtype: str, rows: int, train: bool, compiled: bool, shift: int = 0) -> Result:
     rng = np.random.default_rng(11)
-    layout = Layout(case.layer.specs(case.in_shape))
+    layout = Layout(case.layer.declare_params(case.in_shape))
     params = layout.init(rng, np.float64)
     params += 0.1 * rng.standard_normal(params.shape)
     params[layout.num_trainable :] = 0.5 + rng.random(layout.size - layout.num_trainable)
@@ -49,7 +49,7 @@ def run(case: LayerCase, dtype: str, rows: int, train: bool, compiled: bool, shi
     x, dy, params, g = (misalign(a.astype(dtype), shift) for a in (x, dy, params, np.zeros(layout.size)))
     for array in (x, dy, params):
         array.flags.writeable = False
-    with compiling(compiled):
+    with use_compiled_kernels(compiled):
         p = layout.view_by_layer(params)
         y, cache = case.layer.forward(p, x, Ctx(train=train, rng=np.random.default_rng(3)))
         dx = case.layer.backward(p, cache, dy, layout.view_by_layer(g), Ctx(train=train))
@@ -62,7 +62,7 @@ def run_loss(case: LossCase, dtype: str, rows: int, weighted: bool, compiled: bo
     y, w = case.make_targets(rng, rows), misalign(rng.random(rows), shift)
     for array in (z, y, w):
         array.flags.writeable = False
-    with compiling(compiled):
+    with use_compiled_kernels(compiled):
         return case.loss(z, y, w if weighted else None)
 
 
@@ -97,7 +97,7 @@ def test_compiled_optimizers_match_numpy(case: OptimizerCase, dtype: str) -> Non
     results = []
     for compiled in (False, True):
         params, state = start.copy(), case.optimizer.init(start)
-        with compiling(compiled):
+        with use_compiled_kernels(compiled):
             for grad in grads:
                 case.optimizer.step(params, grad.copy(), state, 0.1, segments.trainable_segments)
         results.append({"params": params, **state})

@@ -33,10 +33,10 @@ class Product(ElementwiseLoss):
 
     comparable: ClassVar[bool] = False
 
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         return z * y, y.copy()
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return z
 
 
@@ -68,8 +68,8 @@ def means(data: pa.Table, batch_size: int, workers: int, folder: Path, whole: bo
         for handle in shards.handles:
             reader, start = ShardReader(handle, shards.info), shards.info.get_shard_start_row(handle.part)
             for epoch in range(EPOCHS):
-                for index in plan.batches(start, start + handle.train.rows, epoch):
-                    x, y, w = reader.train_batch(index)
+                for index in plan.select_batch_rows(start, start + handle.train.rows, epoch):
+                    x, y, w = reader.read_training_batch(index)
                     total += mean((x.astype(float), y.astype(float), np.ones(len(x)) if w is None else w))
             reader.close()
     return total

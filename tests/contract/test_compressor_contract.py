@@ -54,7 +54,7 @@ def init(compressor: Compressor, count: int = COUNT, dtype: Any = np.float64) ->
 
 def decode(compressor: Compressor, message: Any, count: int, dtype: Any = np.float64) -> Any:
     out = np.zeros(count, dtype)
-    compressor.add_into(out, message)
+    compressor.decode_and_add(out, message)
     return out
 
 
@@ -77,7 +77,7 @@ def test_messages_are_bytes_of_the_stated_length(case: CompressorCase, dtype: An
         segments = SEGMENTS if count == COUNT else ()
         message = c.encode(gradient(count, count, dtype), init(c, count, dtype), rng)
         assert (message.dtype, message.ndim) == (np.uint8, 1)
-        stated = c.nbytes(count, np.dtype(dtype).itemsize, segments)
+        stated = c.compressed_nbytes(count, np.dtype(dtype).itemsize, segments)
         if not isinstance(c, compress.Threshold) and not getattr(c, "warm_up", 0):
             assert message.size == stated
         assert (message.size == 0) == (count == 0) == (stated == 0)
@@ -130,7 +130,7 @@ def test_round_trip_stays_within_the_formats_error(case: CompressorCase, dtype: 
         if not isinstance(c, compress.RandomK | compress.PowerSGD | compress.OneBit):
             assert (np.abs(got - v) <= bound(c, v)).all()
         again = np.full(COUNT, 2.0, dtype)
-        c.add_into(again, c.encode(v, init(c, COUNT, dtype), np.random.default_rng(seed)), 0.5)
+        c.decode_and_add(again, c.encode(v, init(c, COUNT, dtype), np.random.default_rng(seed)), 0.5)
         np.testing.assert_allclose(again, 2 + got / 2, rtol=4 * np.finfo(dtype).eps, atol=20 * np.finfo(dtype).eps)
 
 
@@ -178,7 +178,7 @@ def test_sent_values_plus_residual_equal_the_input(case: CompressorCase) -> None
     for step in range(30):
         g = gradient(step)
         kept = g.copy()
-        c.add_into(sent, c.encode(g, state, np.random.default_rng(step)))
+        c.decode_and_add(sent, c.encode(g, state, np.random.default_rng(step)))
         np.testing.assert_array_equal(g, kept)
         whole += g
         size += np.abs(g)
@@ -283,7 +283,9 @@ def test_result_is_the_sum_of_the_decoded_messages(case: CompressorCase, size: i
     for step in range(4):
         expected = np.zeros(COUNT)
         for rank in range(size):
-            c.add_into(expected, c.encode(gradient((step, rank)), states[rank], create_message_rng(c, 4, step, rank)))
+            c.decode_and_add(
+                expected, c.encode(gradient((step, rank)), states[rank], create_message_rng(c, 4, step, rank))
+            )
         np.testing.assert_allclose(results[0][step], expected, rtol=1e-14, atol=1e-14)
 
 

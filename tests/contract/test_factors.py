@@ -192,7 +192,7 @@ def test_codec_round_trip(rows: int, cuts: tuple[int, ...], most: int) -> None:
     assert (not vec[:600].any()) == (rows <= most)
     results = []
     for k, (start, stop) in enumerate(itertools.pairwise((0, *cuts, len(vec)))):
-        factors.codecs[k].add_into(out := np.zeros(stop - start), factors.encode_for_server(k, vec[start:stop]))
+        factors.codecs[k].decode_and_add(out := np.zeros(stop - start), factors.encode_for_server(k, vec[start:stop]))
         results.append(out)
     np.testing.assert_allclose(np.concatenate(results), expected, rtol=0, atol=1e-13)
     total = np.sqrt(float(vec @ vec) + factors.compute_squared_norm())
@@ -210,7 +210,7 @@ def test_malformed_messages_are_rejected(spoil: Any) -> None:
     else:
         message = spoil(message)
     with pytest.raises(ValueError, match=r"low-rank gradient .* must contain"):
-        factors.codecs[0].add_into(np.zeros_like(vec), message)
+        factors.codecs[0].decode_and_add(np.zeros_like(vec), message)
 
 
 def test_only_weight_matrices_are_factored() -> None:
@@ -223,7 +223,7 @@ def test_only_weight_matrices_are_factored() -> None:
 def test_layer_forms_the_product_if_the_hook_declines(case: Any) -> None:
     """The gradient is the same whether the hook declines, adds the product or is absent."""
     rng = np.random.default_rng(2)
-    layout = Layout(case.layer.specs(case.in_shape))
+    layout = Layout(case.layer.declare_params(case.in_shape))
     params = layout.init(rng, np.float64)
     x = rng.standard_normal((3, *case.in_shape))
     asked = []

@@ -21,7 +21,7 @@ from tests.catalogue import LAYERS, LayerCase
 @pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
 def test_uninitialized_memory_does_not_affect_gradients(case: LayerCase) -> None:
     rng = np.random.default_rng(5)
-    layout = Layout(case.layer.specs(case.in_shape))
+    layout = Layout(case.layer.declare_params(case.in_shape))
     params = layout.init(rng, np.float64)
     params[layout.num_trainable :] = 0.5 + rng.random(layout.size - layout.num_trainable)
     x = case.make_x(rng, (4, *case.in_shape))
@@ -63,7 +63,7 @@ def test_first_batch_of_an_update_needs_no_zeros(rows: int) -> None:
 
     def gradient(start: float, first: bool) -> Array:
         grad = np.full(model.layout.size, start)
-        model.accumulate(params, grad, x, y, None, Ctx(train=True), first=first)
+        model.accumulate_gradients(params, grad, x, y, None, Ctx(train=True), first=first)
         return grad
 
     np.testing.assert_array_equal(gradient(np.nan, True), gradient(0.0, False))

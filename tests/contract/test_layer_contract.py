@@ -31,7 +31,7 @@ class Subject:
 
     def __init__(self, case: LayerCase, dtype: Any = np.float64) -> None:
         self.case, self.layer = case, case.layer
-        self.layout = Layout(case.layer.specs(case.in_shape))
+        self.layout = Layout(case.layer.declare_params(case.in_shape))
         self.rng = np.random.default_rng(7)
         vec = self.layout.init(self.rng, np.float64)
         vec += 0.1 * self.rng.standard_normal(vec.shape)
@@ -227,7 +227,7 @@ def test_layers_round_trip_through_json(case: LayerCase) -> None:
 
 @each_layer
 def test_multiply_adds_are_counted(case: LayerCase) -> None:
-    madds = case.layer.madds(case.in_shape)
+    madds = case.layer.count_multiply_adds(case.in_shape)
     assert isinstance(madds, int)
-    names = {name.split("/")[-1] for name in case.layer.specs(case.in_shape)}
+    names = {name.split("/")[-1] for name in case.layer.declare_params(case.in_shape)}
     assert (madds > 0) == any(name.startswith(("W", "U")) for name in names)  # weight matrices, not embeddings

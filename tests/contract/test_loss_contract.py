@@ -81,7 +81,7 @@ def test_float32_stays_float32_and_sums_are_float64(case: LossCase, weighted: bo
     np.testing.assert_allclose(loss, exact[0], rtol=1e-5)
     np.testing.assert_allclose(dz, exact[2], rtol=1e-4, atol=1e-6)
     exact = isinstance(case.loss, Standardized | Quantile) or isinstance(getattr(case.loss, "loss", None), Standardized)
-    assert case.loss.link(z.astype(np.float32)).dtype == (np.float64 if exact else np.float32)
+    assert case.loss.to_predictions(z.astype(np.float32)).dtype == (np.float64 if exact else np.float32)
 
 
 @each_loss
@@ -91,7 +91,7 @@ def test_inputs_are_not_modified(case: LossCase) -> None:
     for a in (z, y, w):
         a.flags.writeable = False
     case.loss(z, y, w)
-    case.loss.link(z)
+    case.loss.to_predictions(z)
     assert all(np.array_equal(a, b) for a, b in zip((z, y, w), copies, strict=True))
 
 
@@ -114,10 +114,10 @@ def test_weights_of_another_shape_are_rejected(case: LossCase) -> None:
 @each_loss
 def test_check_accepts_valid_shapes_and_link_keeps_them(case: LossCase) -> None:
     z, y, _ = batch(case)
-    case.loss.check(case.out_shape, target_shape=y.shape[1:])
-    assert case.loss.link(z).shape == (len(z), *case.loss.predicted(case.out_shape))
+    case.loss.check_shapes(case.out_shape, target_shape=y.shape[1:])
+    assert case.loss.to_predictions(z).shape == (len(z), *case.loss.infer_prediction_shape(case.out_shape))
     with pytest.raises(ValueError, match=type(case.loss).__name__):
-        case.loss.check(case.out_shape, target_shape=(7, 5))
+        case.loss.check_shapes(case.out_shape, target_shape=(7, 5))
 
 
 @each_loss

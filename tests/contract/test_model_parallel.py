@@ -15,7 +15,7 @@ from test_peer_contract import Interrupted
 
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit, load
-from sparkdl.backends import Slots
+from sparkdl.backends import TaskSlots
 from sparkdl.data import DataSpec
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import ConfigError, TrainingError
@@ -39,9 +39,9 @@ class Watched(ModelParallel):
 
     peers: tuple[list[WorkerContext], ...] = ([],)
 
-    def steps(self, peer: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, peer: WorkerContext) -> WorkerSteps:
         self.peers[0].append(peer)
-        return super().steps(peer)
+        return super().create_worker_steps(peer)
 
 
 def train(
@@ -420,12 +420,12 @@ def test_recomputation_needs_less_memory(alone: TrainedModel) -> None:
 def test_the_number_of_workers_follows_from_the_slots() -> None:
     """Slots are rounded down to complete replicas. Unlimited slots give one replica."""
     grid = ModelParallel(2, 2, on_insufficient_slots="run")
-    assert grid.plan(0, Slots(None)) == (grid, 4)
-    assert grid.plan(0, Slots(11)) == (grid, 8)
-    assert grid.plan(12, Slots(11)) == (grid, 8)
-    assert ModelParallel("auto").plan(0, Slots(None))[1] == 0  # the backend's default
+    assert grid.plan(0, TaskSlots(None)) == (grid, 4)
+    assert grid.plan(0, TaskSlots(11)) == (grid, 8)
+    assert grid.plan(12, TaskSlots(11)) == (grid, 8)
+    assert ModelParallel("auto").plan(0, TaskSlots(None))[1] == 0  # the backend's default
     with pytest.raises(ConfigError, match=r"on 4 workers, but this cluster has 3 task slots"):
-        grid.plan(0, Slots(3))
+        grid.plan(0, TaskSlots(3))
 
 
 def test_non_sequential_network_is_rejected() -> None:

@@ -25,7 +25,7 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.errors import TrainingError
 from sparkdl.optim import LAMB, SGD, Adam, Clip, Cosine, OnPlateau, Optimizer, SlowMo
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ModelAveraging, PeerStrategy, Strategy, TreeAggregate
-from sparkdl.train import BestModel, Callback, EarlyStopping, Step, StopAtValue, TimeBudget, Training, TrainState
+from sparkdl.train import BestModel, Callback, EarlyStopping, StepResult, StopAtValue, TimeBudget, Training, TrainState
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 from tests.support.callbacks import Does
 from tests.support.ranks import group, on_ranks
@@ -43,10 +43,10 @@ class Watched(AllReduce):
 
     peers: tuple[list[WorkerContext], ...] = ([],)
 
-    def steps(self, peer: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, peer: WorkerContext) -> WorkerSteps:
         HERE.rank = peer.comm.rank
         self.peers[0].append(peer)
-        return super().steps(peer)
+        return super().create_worker_steps(peer)
 
 
 def watched(**settings: Any) -> Watched:
@@ -286,7 +286,7 @@ class TestTimings:
         assert model.profile is not None
         spans = model.profile.to_dict()
         assert spans["workers > compute > forward/dense_0"]["calls"] == 3 * 2 * 5
-        assert all(name in model.profile.table() for name in ("data", "compute", "dense_0", "dense_2"))
+        assert all(name in model.profile.format_report() for name in ("data", "compute", "dense_0", "dense_2"))
 
 
 class Figures(WorkerSteps):
@@ -295,7 +295,7 @@ class Figures(WorkerSteps):
     def allreduce(self, vec: nn.Array) -> None:
         raise AssertionError
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         raise AssertionError
 
 

@@ -20,15 +20,15 @@ each_schedule = pytest.mark.parametrize("case", SCHEDULES, ids=lambda case: case
 @pytest.mark.parametrize(("epochs", "per_epoch"), [(1, 1), (1, 7), (9, 1), (5, 4), (40, 13)])
 def test_no_update_has_rate_0(case: ScheduleCase, epochs: int, per_epoch: int) -> None:
     state, total = case.schedule.init(), epochs * per_epoch
-    factors = [case.schedule.factor(step, per_epoch, total, state) for step in range(total)]
+    factors = [case.schedule.compute_lr_factor(step, per_epoch, total, state) for step in range(total)]
     assert all(type(f) is float and 0 < f <= 1 for f in factors)
 
 
 @each_schedule
 def test_factor_is_a_pure_function(case: ScheduleCase) -> None:
     state = case.schedule.init()
-    forwards = [case.schedule.factor(step, 4, 20, state) for step in range(25)]
-    backwards = [case.schedule.factor(step, 4, 20, state) for step in reversed(range(25))]
+    forwards = [case.schedule.compute_lr_factor(step, 4, 20, state) for step in range(25)]
+    backwards = [case.schedule.compute_lr_factor(step, 4, 20, state) for step in reversed(range(25))]
     assert forwards == backwards[::-1]
     assert state == case.schedule.init()
 

@@ -17,7 +17,7 @@ from sparkdl.comm import (
     allreduce,
     barrier,
     broadcast,
-    shared_allreduce,
+    shared_memory_allreduce,
 )
 from sparkdl.comm import arena_allreduce as shared_module
 from sparkdl.comm import rendezvous as rendezvous_module
@@ -75,7 +75,7 @@ def test_result_is_exact_for_every_dtype_op_and_length(size, small_slots):
     def work(t):
         for rows, op in cases:
             vec = rows[t.rank].copy()
-            shared_allreduce(t, vec, op)
+            shared_memory_allreduce(t, vec, op)
             assert vec.tobytes() == in_order(rows, op).tobytes(), (rows.dtype, rows.shape, op)
 
     with group("shm", size) as ranks:
@@ -91,7 +91,7 @@ def test_short_and_long_vectors_use_the_same_reduction_order(size):
 
         def work(t, rows=rows):
             vec = rows[t.rank].copy()
-            shared_allreduce(t, vec)
+            shared_memory_allreduce(t, vec)
             return vec.tobytes()
 
         with group("shm", size) as ranks:
@@ -105,7 +105,7 @@ def test_vector_larger_than_the_buffers_is_reduced(size, dtype):
 
     def work(t):
         vec = (np.arange(count, dtype=np.int64) % 101 + t.rank).astype(dtype)
-        shared_allreduce(t, vec, "mean")
+        shared_memory_allreduce(t, vec, "mean")
         np.testing.assert_array_equal(vec, (np.arange(count) % 101 + (size - 1) / 2).astype(dtype))
 
     with group("shm", size) as ranks:
@@ -120,7 +120,7 @@ def test_consecutive_allreduces_do_not_overwrite_each_other(small_slots):
     def work(t):
         for i, count in enumerate(counts):
             vec = np.full(count, 10.0**t.rank + i)
-            shared_allreduce(t, vec)
+            shared_memory_allreduce(t, vec)
             if i % 7 == t.rank:
                 time.sleep(0.002)
             assert (vec == 1111 + 4 * i).all()
@@ -134,7 +134,7 @@ def test_consecutive_allreduces_do_not_overwrite_each_other(small_slots):
 def test_shared_vectors_are_reduced_in_place(size, op, small_slots):
     def work(t):
         reducer = AllReducer(t, table=[AlgorithmChoice(1 << 62, "star", 1 << 19)])
-        whole = reducer.zeros(30_001, np.float32)
+        whole = reducer.allocate_shared_zeros(30_001, np.float32)
         assert not whole.any()
         arena = t.arena
         for count in (0, 1, 100, 9000, 30_000):
@@ -160,7 +160,7 @@ def test_shared_and_private_vectors_can_be_mixed(dtype, small_slots):
         vec = allocate_allreduce_vector(t, 20_000, np.dtype(dtype))
         vec[:] = rows[t.rank]
         mine = vec if t.rank % 2 else rows[t.rank].copy()
-        shared_allreduce(t, mine)
+        shared_memory_allreduce(t, mine)
         assert mine.tobytes() == in_order(rows, "sum").tobytes()
         assert t.rank % 2 or vec.tobytes() == rows[t.rank].tobytes()
 
@@ -171,10 +171,10 @@ def test_shared_and_private_vectors_can_be_mixed(dtype, small_slots):
 @pytest.mark.parametrize("kind", ["inproc", "tcp"])
 def test_zeros_falls_back_to_private_memory(kind):
     def work(t):
-        vec = AllReducer(t, algorithm="ring").zeros(1000)
+        vec = AllReducer(t, algorithm="ring").allocate_shared_zeros(1000)
         assert (vec.dtype, vec.shape, vec.any()) == (np.float32, (1000,), False)
         vec += t.rank
-        shared_allreduce(t, vec)
+        shared_memory_allreduce(t, vec)
         assert (vec == 3).all()
 
     with group(kind, 3) as ranks:
@@ -197,7 +197,7 @@ def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
         for count in (0, 1, size - 1, size, 1000, 20_000):
             for vec in (np.zeros(count), common[:count]):
                 vec[:] = np.arange(count) % 97 + t.rank
-                shared_allreduce(t, vec, "mean")
+                shared_memory_allreduce(t, vec, "mean")
                 np.testing.assert_array_equal(vec, np.arange(count) % 97 + (size - 1) / 2)
             vec = np.arange(count) % 97 + t.rank
             allreduce(t, vec, "max", SharedMemoryAllreduce())
@@ -213,7 +213,7 @@ def test_allreduce_falls_back_to_messages_if_mapping_fails(monkeypatch):
     def work(t):
         assert group_ranks_by_shared_memory(t).ranks_by_host == ((0,), (1,), (2,))
         vec = np.full(1000, t.rank + 1.0)
-        shared_allreduce(t, vec)
+        shared_memory_allreduce(t, vec)
         assert (vec == 6).all()
 
     with group("shm", 3) as ranks:
@@ -249,8 +249,8 @@ def outcomes(ranks, work):
 @pytest.mark.parametrize("kwargs", [{"tag": 5}, {}], ids=["tag", "length"])
 def test_mismatch_error_names_both_operations(kwargs):
     def work(t):
-        shared_allreduce(t, np.zeros(10, np.float32))
-        shared_allreduce(
+        shared_memory_allreduce(t, np.zeros(10, np.float32))
+        shared_memory_allreduce(
             t, np.zeros(300 if kwargs or t.rank != 2 else 299, np.float32), **kwargs if t.rank == 2 else {}
         )
 
@@ -267,10 +267,10 @@ def test_mismatch_error_names_both_operations(kwargs):
 def test_mixing_messages_with_a_shared_collective_is_a_mismatch(astray, sends):
     def work(t):
         vec = np.zeros(MIB)  # more than a ring holds
-        shared_allreduce(t, vec)
+        shared_memory_allreduce(t, vec)
         if t.rank == astray:
             broadcast(t, vec, root=astray if sends else 1 - astray, tag=7)
-        shared_allreduce(t, vec)
+        shared_memory_allreduce(t, vec)
 
     with group("shm", 2) as ranks:
         results = outcomes(ranks, work)
@@ -291,7 +291,7 @@ def test_pending_send_is_not_a_mismatch():
             t.recv(0, 3, out)
             assert (out == much).all()
         vec = np.full(100_000, t.rank + 1.0)
-        shared_allreduce(t, vec)
+        shared_memory_allreduce(t, vec)
         assert (vec == 3).all()
         if t.rank == 0:
             pending.wait()
@@ -304,7 +304,7 @@ def test_peer_that_finishes_between_two_polls_is_not_a_mismatch(monkeypatch):
     """Rank 1 is through with the operation, and has sent the next message, when rank 0 looks where it is."""
 
     def work(t):
-        shared_allreduce(t, np.zeros(10))
+        shared_memory_allreduce(t, np.zeros(10))
         if t.rank == 0:
             t.arena.mark_stage_done(COPIED, t.arena.round)
             look = t._local_channels[1].peek_unexpected_message
@@ -328,12 +328,12 @@ def test_allreduce_times_out_if_a_live_rank_never_joins():
     come = threading.Event()
 
     def work(t):
-        shared_allreduce(t, np.zeros(10))
+        shared_memory_allreduce(t, np.zeros(10))
         if t.rank == 2:
             come.wait(100)
             return
         try:
-            shared_allreduce(t, np.zeros(50_000))
+            shared_memory_allreduce(t, np.zeros(50_000))
         finally:
             come.set()
 
@@ -346,9 +346,9 @@ def test_allreduce_times_out_if_a_live_rank_never_joins():
 def test_allreduce_fails_if_a_rank_has_closed():
     def work(t):
         vec = np.ones(10_000)
-        shared_allreduce(t, vec)
+        shared_memory_allreduce(t, vec)
         if t.rank != 1:
-            shared_allreduce(t, vec)
+            shared_memory_allreduce(t, vec)
 
     with group("shm", 3) as ranks:
         results = outcomes(ranks, work)
@@ -364,22 +364,22 @@ def test_nothing_leaks(how):
     with group("shm", 3):
         pass
     with nothing_kept() as before, group("shm", 3, operation_timeout_s=2.0 if how == "error" else 600.0) as ranks:
-        run(ranks, lambda t: shared_allreduce(t, np.zeros(100_000)))
+        run(ranks, lambda t: shared_memory_allreduce(t, np.zeros(100_000)))
         run(ranks, barrier)
         assert held()[2] == before[2] + 6 + 3  # three pairs, and one arena, mapped by each end
-        run(ranks, lambda t: shared_allreduce(t, allocate_allreduce_vector(t, 100_000, np.dtype(np.float64))))
+        run(ranks, lambda t: shared_memory_allreduce(t, allocate_allreduce_vector(t, 100_000, np.dtype(np.float64))))
         assert held()[2] == before[2] + 6 + 3 + 3
         if how == "error":
             with pytest.raises(OperationTimeout):
-                shared_allreduce(ranks[0], np.zeros(100_000))
+                shared_memory_allreduce(ranks[0], np.zeros(100_000))
         elif how == "abort":
             ranks[1].abort("test")
 
 
 def test_allreduce_on_a_closed_transport_raises():
     with group("shm", 2) as ranks:
-        run(ranks, lambda t: shared_allreduce(t, np.zeros(10)))
+        run(ranks, lambda t: shared_memory_allreduce(t, np.zeros(10)))
         ranks[0].close()
         for count in (10, 1_000_000):
             with pytest.raises(CommError, match="rank 0: the transport is closed"):
-                shared_allreduce(ranks[0], np.zeros(count))
+                shared_memory_allreduce(ranks[0], np.zeros(count))

@@ -85,7 +85,7 @@ def test_bucketing_does_not_change_asynchronous_results() -> None:
 @pytest.mark.parametrize(("stages", "slices"), [(1, 2), (2, 1)])
 def test_reduction_overlaps_the_backward_pass(stages: int, slices: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """In the last backward pass, a stage's first layer blocks until a later layer's gradients are sent."""
-    sent, calls, send = threading.Event(), list[bool](), ReductionThread.send
+    sent, calls, send = threading.Event(), list[bool](), ReductionThread.submit_reduction
 
     def noting(reductions: ReductionThread, vec: Array) -> Any:
         sent.set()
@@ -95,7 +95,7 @@ def test_reduction_overlaps_the_backward_pass(stages: int, slices: int, monkeypa
         if ctx.exchange.ready is not None:
             calls.append(sent.wait(SOON_S))
 
-    monkeypatch.setattr(ReductionThread, "send", noting)
+    monkeypatch.setattr(ReductionThread, "submit_reduction", noting)
     net = nn.Sequential((nn.Dense(8), Does(backward_does=wait), nn.Dense(9), nn.Dense(8), nn.Dense(3)))
     strategy = ModelParallel(stages, slices, bucket_mb=SMALL / 10, cuts=("dense_3",)[: stages - 1], split=("dense_4",))
     train(strategy, 4, net)
@@ -151,7 +151,7 @@ class Shift(nn.Layer):
     def out_shape(self, in_shape: nn.Shape) -> nn.Shape:
         return in_shape
 
-    def specs(self, in_shape: nn.Shape) -> dict[str, nn.ParamSpec]:
+    def declare_params(self, in_shape: nn.Shape) -> dict[str, nn.ParamSpec]:
         return {"b": nn.ParamSpec(in_shape, Zeros())}
 
     def forward(self, p: nn.Params, x: Array, ctx: nn.Ctx) -> tuple[Array, Any]:

@@ -49,8 +49,8 @@ def minibatches(table: pa.Table, model: TrainedModel, folder: Path, epochs: int 
         plan = BatchPlan(table.num_rows, BATCH, 3)
         collected = []
         for epoch in range(epochs):
-            for index in plan.batches(0, table.num_rows, epoch):
-                x, y, w = reader.train_batch(index)
+            for index in plan.select_batch_rows(0, table.num_rows, epoch):
+                x, y, w = reader.read_training_batch(index)
                 collected.append((x.astype(float), y, np.ones(len(y)) if w is None else w))
         reader.close()
     return collected

@@ -12,9 +12,9 @@ from sparkdl.comm import gossip
 from sparkdl.comm.gossip import (
     check_ranks_agree_on_topology,
     check_topology,
-    mix,
+    gossip_average,
     mixing_matrix,
-    push_sum_mix,
+    push_sum_average,
     spectral_gap,
 )
 from tests.catalogue import TOPOLOGIES, TopologyCase
@@ -80,7 +80,7 @@ def test_mixing_applies_the_matrix_and_preserves_the_mean(case: TopologyCase, si
     def work(t: Any) -> Any:
         vec, seen = start[t.rank].copy(), []
         for step in range(6):
-            mix(t, case.topology, vec, step)
+            gossip_average(t, case.topology, vec, step)
             seen.append(vec.copy())
         return seen
 
@@ -115,7 +115,7 @@ def test_push_sum_finds_the_mean(case: TopologyCase, size: int) -> None:
     def work(t: Any) -> Any:
         vec, weight, weights = start[t.rank].copy(), 1.0, []
         for step in range(200):
-            weight = push_sum_mix(t, case.topology, vec, weight, step)
+            weight = push_sum_average(t, case.topology, vec, weight, step)
             weights.append(weight)
         return vec / weight, weights
 
@@ -136,8 +136,8 @@ def test_agreement_check_passes_for_equal_topologies(case: TopologyCase) -> None
 def test_mixing_preserves_float32(case: TopologyCase) -> None:
     def work(t: Any) -> Any:
         vec = np.full(7, t.rank, np.float32)
-        weight = push_sum_mix(t, case.topology, vec, 1.0, 0)
-        mix(t, case.topology, vec, 1)
+        weight = push_sum_average(t, case.topology, vec, 1.0, 0)
+        gossip_average(t, case.topology, vec, 1)
         assert (vec.dtype, type(weight)) == (np.float32, float)
 
     with group("inproc", 3) as transports:

@@ -13,14 +13,14 @@ import pytest
 from sparkdl import nn
 from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.comm.compress import Int8
-from sparkdl.compiled import compiling, enabled
+from sparkdl.compiled import are_kernels_enabled, use_compiled_kernels
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ModelParallel, Strategy, TreeAggregate
 from sparkdl.train import Callback, Training, TrainState
-from sparkdl.train.deterministic.batched_pass import BatchedPass
-from sparkdl.train.deterministic.tree_sum import TreeSum, find_covered_subtrees
+from sparkdl.train.deterministic.batched_pass import BatchedForwardBackward
+from sparkdl.train.deterministic.tree_sum import TreeSum, find_locally_summable_subtrees
 from tests.support.reference import Array, blobs, mlp, tolerance
 
 SPEC = DataSpec(features=("features",), label="label", valid_fraction=0.25)
@@ -107,7 +107,9 @@ IMAGE_NET = nn.Sequential(
 @pytest.mark.parametrize("freeze", [(), ("conv2d_1/*", "dense_7/W")], ids=["all", "frozen"])
 def test_batched_layers_are_batch_invariant(dtype: str, freeze: tuple[str, ...]) -> None:
     """The last minibatch has no rows for some virtual workers."""
-    assert BatchedPass.is_batching_faster(nn.Model(IMAGE_NET, nn.SoftmaxCrossEntropy(), (24,)), dtype) is enabled(dtype)
+    assert BatchedForwardBackward.is_batching_faster(
+        nn.Model(IMAGE_NET, nn.SoftmaxCrossEntropy(), (24,)), dtype
+    ) is are_kernels_enabled(dtype)
     table, training = blobs(100, width=24), {"epochs": 2, "dtype": dtype}
     models = [train(AllReduce(), n, IMAGE_NET, table, training=training, freeze=freeze) for n in (1, 3, 8)]
     for model in models[1:]:
@@ -127,7 +129,7 @@ def test_uneven_row_counts_are_reproducible(on: bool, net: nn.Layer) -> None:
     """Rounding in BLAS and FFTs depends on the number of rows."""
     if on:
         pytest.importorskip("numba")
-    with compiling(on):
+    with use_compiled_kernels(on):
         training = {"epochs": 2, "batch_size": 100}
         models = [train(AllReduce(), n, net, blobs(200, width=24), training=training) for n in (1, 3, 4)]
     for model in models[1:]:
@@ -196,7 +198,7 @@ def test_tree_sum_is_independent_of_partition_and_order(count: int) -> None:
         cuts = sorted({0, count, *rng.integers(0, count + 1, holders - 1).tolist()})
         held = [range(a, b) for a, b in itertools.pairwise(cuts)]
         parts = [TreeSum(count, {(0, i): (terms[i].copy(),) for i in rng.permutation(own).tolist()}) for own in held]
-        assert [sorted(part.found) for part in parts] == [find_covered_subtrees(count, own) for own in held]
+        assert [sorted(part.found) for part in parts] == [find_locally_summable_subtrees(count, own) for own in held]
         total = TreeSum(count)
         for i in rng.permutation(len(parts)):
             total.merge(parts[i])

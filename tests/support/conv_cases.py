@@ -62,7 +62,7 @@ def by_loops(x: np.ndarray, W: np.ndarray, win: Window, groups: int) -> np.ndarr
     """Compute a convolution from its definition, one output position at a time."""
     (kh, kw, k, filters), (sh, sw), (dh, dw) = W.shape, win.stride, win.dilation
     padded = np.pad(x, ((0, 0), *win.pads, (0, 0)))
-    oh, ow = ((n - e) // s + 1 for n, e, s in zip(padded.shape[1:3], win.extent, win.stride, strict=True))
+    oh, ow = ((n - e) // s + 1 for n, e, s in zip(padded.shape[1:3], win.dilated_kernel_size, win.stride, strict=True))
     y = np.zeros((len(x), oh, ow, filters))
     for h, w, f in np.ndindex(oh, ow, filters):
         first = f // (filters // groups) * k

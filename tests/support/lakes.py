@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from sparkdl.config import Config
 from sparkdl.lake.partitions.manifest import Manifest, Partition
-from sparkdl.lake.partitions.window import Window
+from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.run.runner import RetrainResult, RetrainRun
 
@@ -62,14 +62,14 @@ class Tables(dict[int, pa.Table]):
     def reconcile_compacted_partitions(self, seen: Manifest, trained: Manifest) -> Manifest:
         return trained
 
-    def verify_row_counts(self, seen: Manifest, window: Window, rows: Rows) -> Manifest:
+    def verify_row_counts(self, seen: Manifest, window: TrainingWindow, rows: Rows) -> Manifest:
         return seen
 
-    def read_training_window(self, seen: Manifest, window: Window, info: Any = None) -> Rows:
+    def read_training_window(self, seen: Manifest, window: TrainingWindow, info: Any = None) -> Rows:
         fresh, train, holdout = (self.concat(values) for values in (window.fresh, window.train, window.holdout))
         return Rows(fresh, train, holdout, None)
 
-    def check_data_quality(self, rows: Rows, window: Window, before: Mapping[str, Any] | None) -> Findings:
+    def check_data_quality(self, rows: Rows, window: TrainingWindow, before: Mapping[str, Any] | None) -> Findings:
         return Findings({value: len(self[int(value)]) for value in window.fresh}, self.stops)
 
     def concat(self, values: tuple[str, ...]) -> pa.Table:

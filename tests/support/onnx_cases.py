@@ -38,7 +38,7 @@ def collect_supported_cases(without: Collection[str] = ()) -> list[Any]:
 
 def outputs(got: ImportedNetwork, x: Array) -> Array:
     """Run an imported network on x."""
-    y: Array = got.net.forward(Layout(got.net.specs(got.in_shape)).view_by_layer(got.params), x, Ctx())[0]
+    y: Array = got.net.forward(Layout(got.net.declare_params(got.in_shape)).view_by_layer(got.params), x, Ctx())[0]
     return y
 
 

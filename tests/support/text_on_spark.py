@@ -19,7 +19,7 @@ def check_spark_matches_threads(spark):
     columns = {tune: Text(GOLDEN / "bert", tune) for tune in ("frozen", "lora")}
     spec = sparkdl.DataSpec(["text", *columns], "intent", columns=columns)
     remote, local = (sparkdl.fit(data, "mlp", spec, training={"epochs": 1}, workers=2) for data in (df, rows))
-    assert remote.data.preprocess.kinds["text"] == Text()
+    assert remote.data.preprocess.column_kinds["text"] == Text()
     assert remote.data.checksum == local.data.checksum
     scored = remote.transform(df, output_types="plain").select("probability").collect()
     np.testing.assert_allclose([p for (p,) in scored], local.predict(rows), atol=1e-3)

@@ -22,10 +22,10 @@ from sparkdl.comm import (
     RendezvousError,
     Transport,
     TransportOptions,
-    shared_allreduce,
+    shared_memory_allreduce,
 )
 from sparkdl.comm.transport.addresses import listen
-from sparkdl.comm.transport.auth import ConnectionId, Identity, client_handshake, server_handshake
+from sparkdl.comm.transport.auth import ConnectionId, RankCredentials, client_handshake, server_handshake
 from sparkdl.comm.transport.connector import Connector
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN
 from sparkdl.comm.transport.wake_event import WakeEvent
@@ -55,7 +55,7 @@ def share(t: Transport, report, count: int, rounds: int, pause_s: float) -> int:
     """Add up count numbers in shared memory, again and again; says "ready" after the first time."""
     for i in range(rounds):
         vec = np.full(count, t.rank, np.float32)
-        shared_allreduce(t, vec)
+        shared_memory_allreduce(t, vec)
         assert (vec == t.size * (t.size - 1) / 2).all()
         if i == 0:
             report("ready")
@@ -290,12 +290,12 @@ class Host:
         return found
 
 
-def identity(rank: int, **changed) -> Identity:
+def identity(rank: int, **changed) -> RankCredentials:
     values = {"size": 3, "job_id": "job", "attempt": 1, "secret": SECRET, **changed}
-    return Identity.from_job_credentials(rank, **values)
+    return RankCredentials.from_job_credentials(rank, **values)
 
 
-def say_hello(sock: socket.socket, who: Identity, stream: int = 0) -> None:
+def say_hello(sock: socket.socket, who: RankCredentials, stream: int = 0) -> None:
     """Go through the dialer's part, until the end or until it is cut off."""
     conversation = client_handshake(who, ConnectionId(0, stream))
     frame, wanted = next(conversation)

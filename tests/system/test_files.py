@@ -15,7 +15,7 @@ from sparkdl.backends.spark.hadoop_fs import HadoopFiles, get_session_filesystem
 from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import Files, LocalFiles, NotARegularFileError, make_temporary_path
-from sparkdl.storage.filesystems import open_files
+from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_json, write_json
 from tests.support.lakes import day
@@ -218,10 +218,10 @@ def test_files_for_uses_hadoop_only_for_remote_paths(spark: Any) -> None:
 
 
 def test_open_files_rejects_unknown_schemes() -> None:
-    assert isinstance(open_files("/a/b"), LocalFiles)
-    assert isinstance(open_files("file:/a/b"), LocalFiles)
+    assert isinstance(open_filesystem("/a/b"), LocalFiles)
+    assert isinstance(open_filesystem("file:/a/b"), LocalFiles)
     with pytest.raises(ConfigError, match="dbfs: cannot be reached from this process"):
-        open_files("dbfs:/a/b")
+        open_filesystem("dbfs:/a/b")
 
 
 def test_an_unknown_file_system_is_an_os_error(spark: Any) -> None:

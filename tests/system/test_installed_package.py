@@ -16,7 +16,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from sparkdl.dashboard.page import extract_data
+from sparkdl.dashboard.page import extract_embedded_report_data
 from tests.support.spark_processes import JVM, ROOT, environment
 from tests.support.standalone import StandaloneCluster, isolated_hosts
 
@@ -103,7 +103,7 @@ def train_command(shared: Path, model: Path, epochs: int) -> list[object]:
 
 
 def assert_compiled_on_both_nodes(model: Path) -> None:
-    (record,) = extract_data((model / "report.html").read_text())["fits"]
+    (record,) = extract_embedded_report_data((model / "report.html").read_text())["fits"]
     assert record["about"]["settings"]["strategy.name"] == "allreduce"
     assert sorted(place.partition(",")[0] for place in record["workers"]["places"]) == ["node1", "node2"]
     assert [(status["path"], status["loaded"] > 0) for status in record["kernels"]] == [("compiled", True)] * 2

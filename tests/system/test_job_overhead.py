@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from sparkdl.backends.spark.classic.backend import SparkBackend
-from sparkdl.backends.spark.classic.task_input import request_input_now
+from sparkdl.backends.spark.classic.task_input import avoid_task_input_delay
 from sparkdl.data.spark.shuffle import shuffle_batches
 
 pytestmark = pytest.mark.versions
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.versions
 def test_a_task_acknowledges_its_header(spark):
     def count_acknowledgments(items):
         with mock.patch.object(socket.socket, "setsockopt") as set_option:
-            return [(list(request_input_now(items)), set_option.call_count)]
+            return [(list(avoid_task_input_delay(items)), set_option.call_count)]
 
     results = spark.sparkContext.parallelize([5], 1).mapPartitions(count_acknowledgments).collect()
     assert results == [([5], int(sys.platform == "linux"))]

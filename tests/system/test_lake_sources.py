@@ -69,7 +69,7 @@ def test_read_errors_name_the_file_and_column(spark: SparkSession, tmp_path: Pat
     def read(*wanted: str) -> DataFrame:
         source = open_source(spark, LakeConfig("day", path=str(tmp_path), type="int"), wanted)
         seen = source.list_partitions("9")
-        return source.read(seen, seen.values)
+        return source.read(seen, seen.partition_values)
 
     with pytest.raises(DataError, match=r"column 'x' is bigint in .*/day=1/p.parquet and string in .*/day=3/p.parquet"):
         read("x", "y")
@@ -95,11 +95,11 @@ def test_csv_columns_are_matched_by_header(spark: SparkSession, tmp_path: Path) 
     lake = LakeConfig("day", path=str(tmp_path), type="int", format="csv")
     source = open_source(spark, lake)
     seen = source.list_partitions("2")
-    assert rows(source.read(seen, seen.values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, "b")]
+    assert rows(source.read(seen, seen.partition_values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, "b")]
     (tmp_path / "day=2" / "p.csv").write_text('s,x\n"15"" disk",2.5\n')
     source = open_source(spark, lake)
     seen = source.list_partitions("2")
-    assert rows(source.read(seen, seen.values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, '15" disk')]
+    assert rows(source.read(seen, seen.partition_values), "day", "x", "s") == [(1, 1.0, "a"), (2, 2.5, '15" disk')]
 
 
 def test_local_and_hadoop_listings_agree(spark: SparkSession, tmp_path: Path) -> None:
@@ -143,8 +143,8 @@ def test_table_and_sql_changes_are_detected_from_rows(spark: SparkSession, tmp_p
     orders.createOrReplaceTempView("orders")
     table = open_source(spark, LakeConfig("day", table="orders", since="2013-01-02"))
     seen = table.list_partitions("2013-01-31")
-    assert seen.values == ("2013-01-02",)
-    assert rows(table.read(seen, seen.values), "day", "x") == [(date(2013, 1, 2), 2)]
+    assert seen.partition_values == ("2013-01-02",)
+    assert rows(table.read(seen, seen.partition_values), "day", "x") == [(date(2013, 1, 2), 2)]
     spark.createDataFrame([("soon", 1)], "day string, x int").createOrReplaceTempView("orders")
     with pytest.raises(DataError, match=r"a value of the column day must be of lake.type .*; got 'soon'"):
         table.list_partitions("2013-01-31")
@@ -205,7 +205,7 @@ def test_a_delta_table_is_read_at_its_version(spark: SparkSession, tmp_path: Pat
     now = open_source(spark, lake).list_partitions("2013-01-31")
     assert (before.version, now.version) == ("0", "1")
     assert now.diff(before)[:2] == (("2013-01-02",), ("2013-01-01",))
-    assert rows(open_source(spark, lake).read(now, now.values), "day", "amount", "new") == [
+    assert rows(open_source(spark, lake).read(now, now.partition_values), "day", "amount", "new") == [
         (date(2013, 1, 1), 10, None), (date(2013, 1, 1), 12, None), (date(2013, 1, 2), 20, 0.5),
         (date(2013, 1, 2), 21, 1.5),
     ]  # fmt: skip
@@ -243,7 +243,7 @@ def test_an_iceberg_table_is_read_at_its_snapshot(spark: SparkSession, tmp_path:
     source = open_source(spark, lake)
     now = source.list_partitions("2013-01-31")
     assert now.diff(before)[:2] == ((), ("2013-01-02",))
-    assert rows(source.read(now, now.values), "day", "amount", "new") == [
+    assert rows(source.read(now, now.partition_values), "day", "amount", "new") == [
         (date(2013, 1, 1), 1, None), (date(2013, 1, 1), 2, None), (date(2013, 1, 2), 3, None),
         (date(2013, 1, 2), 4, 1.5),
     ]  # fmt: skip

@@ -22,7 +22,7 @@ from sparkdl.comm.gossip import Full
 from sparkdl.data import DataSpec
 from sparkdl.optim import SGD
 from sparkdl.strategies import AllReduce, Gossip, Hogwild, ParameterServer, PeerStrategy
-from sparkdl.train import Loop, Training
+from sparkdl.train import Training, TrainingLoop
 from tests.support.reference import blobs, mlp
 
 pytestmark = pytest.mark.long
@@ -47,16 +47,16 @@ class Nap(nn.Layer):
 
 def arrange_death(victim: int, marker: Path, rank: int) -> None:
     """Make the victim's process kill itself once, in the middle of an epoch after the first."""
-    step_end = Loop.notify_step_end
+    step_end = TrainingLoop.notify_step_end
 
-    def die_or_continue(loop: Loop, *args: Any) -> None:
+    def die_or_continue(loop: TrainingLoop, *args: Any) -> None:
         if loop.run.epoch and 40 <= loop.run.step_in_epoch < 80:
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)
         step_end(loop, *args)
 
     if rank == victim and not marker.exists():
-        Loop.notify_step_end = die_or_continue
+        TrainingLoop.notify_step_end = die_or_continue
 
 
 def train(strategy: PeerStrategy, victim: int | None, folder: Path) -> TrainedModel:

@@ -12,7 +12,7 @@ from pyspark.sql import DataFrame, SparkSession
 from test_allreduce import QUICK, SPEC, Saboteur, assert_same, net_with, train
 
 from sparkdl import nn
-from sparkdl.backends import Slots
+from sparkdl.backends import TaskSlots
 from sparkdl.backends.spark.classic.backend import SparkBackend
 from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import write_shards
@@ -114,8 +114,8 @@ def test_min_workers_decides_whether_a_fit_continues_on_fewer_slots(
     min_workers: int, df: DataFrame, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """After the loss one slot is left: where that may do, the rows go to one worker, and the result is the same."""
-    slots = iter([Slots(2)])
-    monkeypatch.setattr(SparkBackend, "slots", lambda self: next(slots, Slots(1)))
+    slots = iter([TaskSlots(2)])
+    monkeypatch.setattr(SparkBackend, "slots", lambda self: next(slots, TaskSlots(1)))
     monkeypatch.setattr(peers_module, "SLOTS_S", 0.1)
     given: dict[str, Any] = {"optimizer": SGD(0.05), "training": {"dtype": "float64"}}
     strategy = AllReduce(network=QUICK, min_workers=min_workers)
@@ -149,7 +149,7 @@ def test_virtual_workers_keep_weights_identical_when_the_worker_count_changes(
     alone = train(blobs(80), workers=1, strategy=TreeAggregate(), **given)
     assert_same(train(df, strategy=TreeAggregate(), **given), alone)
     mark, count = tmp_path / "mark", Count()
-    monkeypatch.setattr(SparkBackend, "slots", lambda self: Slots(1 if mark.exists() and count.epochs < 2 else 2))
+    monkeypatch.setattr(SparkBackend, "slots", lambda self: TaskSlots(1 if mark.exists() and count.epochs < 2 else 2))
     monkeypatch.setattr(peers_module, "SLOTS_S", 0.1)
     net, strategy = net_with(Saboteur("SIGKILL", 11, str(mark))), AllReduce(network=QUICK, min_workers=1)
     with caplog.at_level(logging.WARNING, "sparkdl"):

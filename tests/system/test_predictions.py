@@ -233,7 +233,7 @@ def test_plain_types_and_unseen_categories(spark: SparkSession) -> None:
     scored = model.transform(df, unseen="unseen", output_types="plain")
     assert [dtype for _, dtype in scored.dtypes] == ["string", "bigint", "array<double>", "array<string>"]
     assert [row.unseen for row in scored.collect()] == [[], ["city"]]
-    assert model.measure_unseen(df) == {"city": 0.5}
+    assert model.measure_unseen_categories(df) == {"city": 0.5}
 
 
 @pytest.mark.long

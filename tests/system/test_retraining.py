@@ -55,7 +55,7 @@ def test_runs_train_on_each_row_once(
     results, jobs = runs
     rows = {day: len_of(day) for day in ("2013-01-28", "2013-01-29")}
     assert [(result.decision, result.record["rows"]) for result in results] == [("promoted", n) for n in rows.values()]
-    latest = registry.current()
+    latest = registry.get_production_version()
     assert latest is not None
     manifest = json.loads(Path(latest.folder, "manifest.json").read_text())
     assert {partition[0]: partition[5] for partition in manifest["partitions"]} == rows

@@ -25,7 +25,7 @@ from sparkdl.data import (
     LabelMap,
     Shard,
     ShardReader,
-    pack_features,
+    features_to_array,
     resolve_column_storage,
     write_local_shards,
 )
@@ -71,7 +71,7 @@ def content(shards):
         h, x, y, w = [], [], [], []
         for handle in shards.handles:
             with Shard.open(getattr(handle, split)) as shard:
-                h += shard.hashes.tolist()
+                h += shard.row_hashes.tolist()
             reader = ShardReader(handle, shards.info)
             for batch in reader.iter_training_batches(64) if split == "train" else reader.iter_validation_batches(64):
                 for rows, values in zip((x, y, w), batch, strict=True):
@@ -128,12 +128,14 @@ def test_jobs_over_the_handles_see_the_global_batches(spark, path, tmp_path):
         def batch(handle, step=2):
             reader = ShardReader(handle, info)
             start = info.get_shard_start_row(handle.part)
-            return reader.train_batch(plan.batches(start, start + reader.train_rows, 0)[step])[0].tolist()
+            return reader.read_training_batch(plan.select_batch_rows(start, start + reader.train_rows, 0)[step])[
+                0
+            ].tolist()
 
         got = [row for rows in shards.kept.rdd.map(batch).collect() for row in rows]
     with write_local_shards(table().to_batches(), SPEC, 1, tmp_path) as near:
         reader = ShardReader(near.handles[0], near.info)
-        expected = reader.train_batch(plan.batches(0, plan.rows, 0)[2])[0].tolist()
+        expected = reader.read_training_batch(plan.select_batch_rows(0, plan.rows, 0)[2])[0].tolist()
     assert len(got) == 50
     assert sorted(got) == sorted(expected)
 
@@ -378,7 +380,7 @@ def test_scoring_in_spark_packs_the_same_features(spark, path):
 
     def total(batches):
         for b in batches:
-            x, usable = pack_features(b, packing)
+            x, usable = features_to_array(b, packing)
             yield pa.RecordBatch.from_pydict({"rows": [int(usable.sum())], "total": [int(x.sum())]})
 
     got = df.mapInArrow(total, "rows long, total long").toPandas().sum()
@@ -399,7 +401,7 @@ def test_mnist_is_ingested_completely(spark, shared_data: Path):
         assert shards.info.labels == LabelMap(tuple(range(10)))
         share = np.array(shards.info.train_counts) / 10_000
         assert np.abs(share - 0.5).max() < 0.05
-        x, y, _ = ShardReader(shards.handles[0], shards.info).train_batch(np.arange(100))
+        x, y, _ = ShardReader(shards.handles[0], shards.info).read_training_batch(np.arange(100))
         assert x.shape == (100, 28, 28, 1)
         assert x.dtype == np.float32
         assert 0.1 < x.mean() < 0.16  # of all MNIST: 0.13

@@ -37,7 +37,7 @@ def sort_rows(rows):
 def read(spark, lake, values=None):
     source = open_source(spark, lake)
     manifest = source.list_partitions(LAST[lake.type])
-    values = manifest.values if values is None else values
+    values = manifest.partition_values if values is None else values
     return sort_rows(
         to_arrow(
             source.read(manifest, values).where(build_partition_filter(lake.partition, values, lake.type))

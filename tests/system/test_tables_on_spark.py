@@ -16,7 +16,7 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl.api.sources import materialize_shards
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.cli import job
 from sparkdl.cli.predicting import read_with_training_schema
 from sparkdl.config import from_dict, load
@@ -61,7 +61,10 @@ def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> 
     spark.conf.set("spark.sql.session.timeZone", "UTC")
     table = customers(300)
     frame = create_dataframe(spark, table)  # type: ignore[arg-type,type-var]
-    recipe, settings = TabularRecipe({"hidden": 8, "members": 2, "dim": 4}), {"strategy": AllReduce(), "workers": 2}
+    recipe, settings = (
+        TabularModelPreset({"hidden": 8, "members": 2, "dim": 4}),
+        {"strategy": AllReduce(), "workers": 2},
+    )
     model = sparkdl.fit(table, recipe, SPEC, training=Training(epochs=1), **settings)  # type: ignore[arg-type]
     with materialize_shards(frame.repartition(3), recipe.apply_preprocessing_defaults(SPEC, False), workers=2) as (
         _,

@@ -51,7 +51,7 @@ def test_classifier_predicts_tags_and_top_k(spark):
 def test_new_columns_are_null_for_skipped_rows(spark, monkeypatch, force_pandas):
     if force_pandas:
         monkeypatch.setattr(arrow_function, "has_arrow_udf", lambda: False)
-    model, rows = fit_quickly(ROWS, "tags").tolerant(), ROWS[:2].assign(x=[np.inf, 1.0])
+    model, rows = fit_quickly(ROWS, "tags").with_invalid_rows_allowed(), ROWS[:2].assign(x=[np.inf, 1.0])
     df = create_dataframe(spark, pa.Table.from_pandas(rows))
     skipped, valid = model.transform(df, top_k=2, attributions="why").collect()
     assert set(skipped[len(df.columns) :]) == {None}

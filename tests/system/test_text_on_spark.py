@@ -38,7 +38,7 @@ def test_hashing_tf_vectors_stay_sparse(spark):
     words = Tokenizer(inputCol="text", outputCol="words").transform(spark.read.parquet(PATH))
     df = HashingTF(inputCol="words", outputCol="features").transform(words)
     model = NeuralNetworkClassifier(labelCol="intent", maxIter=3, numWorkers=1).fit(df).trained
-    assert model.data.preprocess.kinds == {"features": SparseVector(1 << 18)}
+    assert model.data.preprocess.column_kinds == {"features": SparseVector(1 << 18)}
     assert model.transform(df).where("prediction = intent").count() > 0.9 * df.count()
     with materialize_shards(df, model.data.spec, workers=1) as (_, shards):
         assert shards.handles[0].train.bytes < 200 * shards.info.train_rows
@@ -50,7 +50,9 @@ def test_dense_and_sparse_vectors_encode_alike_and_invalid_ones_are_skipped(spar
     valid = [Vectors.dense(0, 2, 0), None, Vectors.sparse(3, {1: 2}), Vectors.sparse(3, {})]
     invalid = [Vectors.sparse(4, {1: 2}), Vectors.dense(0, np.nan, 0)]
     df = spark.createDataFrame([(v,) for v in valid + invalid], ["v"]).coalesce(1)
-    scored = [row.probability for row in model.tolerant().transform(df, output_types="plain").collect()]
+    scored = [
+        row.probability for row in model.with_invalid_rows_allowed().transform(df, output_types="plain").collect()
+    ]
     np.testing.assert_allclose(scored[:4], model.predict(rows[:4]), atol=1e-6)
     assert scored[4:] == [None, None]
 
@@ -74,4 +76,4 @@ def test_retraining_continues_a_text_model_without_reporting_unseen_categories(s
     assert [retrain(config, day, spark=spark).decision for day in "34"] == ["promoted"] * 2
     newest = max(tmp_path.glob("registry/**/checks.txt"))
     assert "text has unseen values" not in newest.read_text(encoding="utf-8")
-    assert sparkdl.load(newest.parents[1] / "model").data.preprocess.kinds == {"text": Text()}
+    assert sparkdl.load(newest.parents[1] / "model").data.preprocess.column_kinds == {"text": Text()}

@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl import DataSpec, Training
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.cli.job import train
 from sparkdl.cli.predicting import PredictionOutput, read_with_training_schema, write_predictions
 from sparkdl.config import from_dict
@@ -29,7 +29,7 @@ def test_csv_is_scored_with_training_types_and_written(spark: SparkSession, tmp_
         {"code": ["07", "x1", "08", "07"] * 8, "shop": [1, 2, 3, 4] * 8, "y": ["no", "yes", "no", "no"] * 8}
     )
     spec = DataSpec(("code", "shop"), "y", columns={"shop": Category()})
-    recipe = TabularRecipe({"hidden": 8, "members": 2, "dim": 4})
+    recipe = TabularModelPreset({"hidden": 8, "members": 2, "dim": 4})
     model = sparkdl.fit(table, recipe, spec, training=Training(epochs=1), workers=1)
     (tmp_path / "today.csv").write_text("id;day;code;shop\n1;a;07;1\n2;a;08;?\n3;b;07;3\n")
     rows = read_with_training_schema(model.data, spark, str(tmp_path / "today.csv"), options={"sep": ";"})
@@ -86,9 +86,9 @@ def test_tolerant_model_predicts_null_for_invalid_rows(spark: SparkSession) -> N
     table = pa.table({"x": [[0.0, 1.0], [1.0, 0.0]] * 20, "y": [0, 1] * 20})
     model = sparkdl.fit(table, "mlp", DataSpec(("x",), "y"), training=Training(epochs=1), workers=1)
     rows = spark.createDataFrame([([1.0, 0.0],), (None,)], "x array<double>")
-    with pytest.raises(PySparkException, match=r"Fix the data, or use model\.tolerant\(\)"):
+    with pytest.raises(PySparkException, match=r"Fix the data, or use model\.with_invalid_rows_allowed\(\)"):
         model.transform(rows).collect()
-    actual = model.tolerant().transform(rows).collect()
+    actual = model.with_invalid_rows_allowed().transform(rows).collect()
     assert [row.x is None for row in actual] == [row.prediction is None for row in actual] == [False, True]
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.api.inference.inputs import read_features
+from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.errors import ConfigError
@@ -34,7 +34,7 @@ def embed(scorer: Scorer, data: Any, column: str, output_types: str) -> DataFram
         from sparkdl.api.inference.spark import transform
 
         return transform(data, extractor)
-    rows = read_features(data, scorer.data)
+    rows = convert_prediction_input(data, scorer.data)
     return extractor.predict_array(rows) if isinstance(rows, np.ndarray) else extractor.predict(rows)
 
 

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     Dataset: TypeAlias = LocalData | DataFrame
     Features: TypeAlias = LocalData | Array | Mapping[str, Any] | Sequence[Any]
 
-__all__ = ["read_features"]
+__all__ = ["convert_prediction_input"]
 
 
-def read_features(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
+def convert_prediction_input(x: Features, info: DataInfo) -> Array | Iterator[pa.RecordBatch]:
     """Convert the input of `predict` to Arrow batches if it has named columns, and otherwise to a NumPy array."""
     if is_spark_frame(x):
         raise ConfigError("predict runs in this process and cannot read a Spark DataFrame. Call transform(df) instead.")

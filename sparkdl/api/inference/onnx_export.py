@@ -19,8 +19,8 @@ from sparkdl.nn import (
     Model,
     SoftmaxCrossEntropy,
     Standardized,
-    for_inference,
-    thaw,
+    fuse_for_inference,
+    unfreeze,
 )
 from sparkdl.nn.losses.regression import MAX_LOG_MEAN, LogLinkLoss, Quantile
 from sparkdl.nn.onnx.common import ExportedTensor
@@ -47,7 +47,7 @@ def export_model(model: Model, params: Array, data: DataInfo, input_dtype: str =
     else:
         x = _emit_preprocess(writer, data.preprocess, dtypes, data.shape)
     loss = model.loss.loss if isinstance(model.loss, MemberMean) else model.loss
-    z = emit_network(writer, *for_inference(*thaw(model, params)), x)
+    z = emit_network(writer, *fuse_for_inference(*unfreeze(model, params)), x)
     return writer.build_model_proto(
         _emit_output_activation(writer, model.loss, z), DOUBLE if isinstance(loss, Standardized | Quantile) else FLOAT
     )
@@ -149,7 +149,7 @@ def _emit_preprocess(
 
 def _emit_feature_input(writer: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
     """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
-    name, part = feature.column.name, feature.network_input
+    name, part = feature.column.name, feature.input_spec
     if isinstance(feature, NumberFeature):
         return _emit_cast(
             writer, _NumericColumnExporter(writer, name, (1,), dtype).encode_number(feature), dtype, "float32"
@@ -268,7 +268,7 @@ def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) 
     if isinstance(loss, BinaryCrossEntropy):
         return writer.add_node("Sigmoid", [z.name], z.shape, z.order)
     probe = np.linspace(-2, 2, 3 * math.prod(z.shape)).reshape(3, *z.shape)
-    if not np.array_equal(loss.link(probe), probe):
+    if not np.array_equal(loss.to_predictions(probe), probe):
         raise build_export_error(
             loss, "its link function is unknown. Export the raw network with sparkdl.nn.onnx.to_onnx."
         )

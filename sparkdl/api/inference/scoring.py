@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
-from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, pack_features, resolve_column_storage
+from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.shards.pack import LabelledRows, labeled_batch_to_arrays
 from sparkdl.data.tabular.features import CategoryFeature
 from sparkdl.data.tabular.vocabulary import UNSEEN
@@ -23,7 +23,7 @@ from sparkdl.inputs import Inputs
 from sparkdl.nn import Model, unwrap_loss
 from sparkdl.nn.losses.regression import Quantile
 from sparkdl.train.step.allocator import USUAL, retain_freed_memory
-from sparkdl.train.step.threads import Threads, get_worker_core_count
+from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
 from sparkdl.versions import from_arrow_schema
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ ABSENT_CLASS_LOGIT = -1e9  # has probability 0 after softmax but, unlike -inf, i
 UNSEEN_WARNING_SHARE = 0.01
 
 
-class SupportsExplain(Protocol):
+class FeatureAttributionMethod(Protocol):
     """Protocol for feature attribution methods, which compute each feature's contribution to a prediction."""
 
     @property
@@ -93,7 +93,7 @@ class OutputColumns:
     top_labels: str = "top_labels"
     top_probabilities: str = "top_probabilities"
     attributions: str = ""
-    explainer: SupportsExplain | None = None
+    explainer: FeatureAttributionMethod | None = None
 
     @property
     def baseline(self) -> str:
@@ -122,7 +122,7 @@ class Scorer:
     @property
     def prediction_shape(self) -> Shape:
         """Shape of one row's prediction, after averaging over ensemble members."""
-        return self.model.loss.predicted(self.model.out_shape)
+        return self.model.loss.infer_prediction_shape(self.model.out_shape)
 
     @property
     def classes(self) -> tuple[Label, ...]:
@@ -209,7 +209,7 @@ class Scorer:
                 columns |= self._compute_attributions(self.outputs.explainer, x, valid)
             if "unseen" in schema.names:
                 columns["unseen"] = _insert_nulls_for_invalid_rows(
-                    _convert_masks_to_name_lists(self.find_unseen_categories(x), len(x)), valid
+                    _list_flagged_names_per_row(self.find_unseen_categories(x), len(x)), valid
                 )
             pending.append(pa.StructArray.from_arrays([columns[name] for name in schema.names], fields=list(schema)))
             if split or ends_batch:
@@ -226,7 +226,7 @@ class Scorer:
 
     def predict_encoded(self, x: Array) -> Array:
         """Predict probabilities or regression values for inputs that are already preprocessed."""
-        return self.model.loss.link(self._run_network(x))
+        return self.model.loss.to_predictions(self._run_network(x))
 
     def apply_to_preprocessed_rows(
         self, function: Callable[[Array], Array], rows: pa.Table | Iterable[pa.RecordBatch] | Array
@@ -248,7 +248,7 @@ class Scorer:
 
     def _apply_to_array_chunks(self, function: Callable[[Array], Array], x: Array) -> Array:
         if isinstance(self.data.shape, Inputs):
-            names = self.data.scoring_spec.read_columns
+            names = self.data.scoring_spec.required_columns
             if len(names) == 1 and self.data.spec.entries and x.ndim == 2:  # trained on one vector column
                 return self.apply_to_preprocessed_rows(
                     function, pa.table({names[0]: pa.FixedSizeListArray.from_arrays(x.ravel(), x.shape[1])})
@@ -329,7 +329,7 @@ class Scorer:
                 resolve_column_storage(self.data.scoring_spec, batch.schema)
             )
             for start in range(0, max(batch.num_rows, 1), step):
-                packed, valid = pack_features(batch.slice(start, step), packing, rows)
+                packed, valid = features_to_array(batch.slice(start, step), packing, rows)
                 x = self.data.preprocess(packed) if len(packed) else np.empty((0, *self.data.shape), self.params.dtype)
                 unseen.update({name: int(mask.sum()) for name, mask in self.find_unseen_categories(x).items()})
                 rows += len(valid)
@@ -342,7 +342,7 @@ class Scorer:
 
     def _compute_output_columns(self, x: Array, valid: Array, schema: pa.Schema) -> dict[str, pa.Array]:
         z, valid = _drop_nan_rows(self._run_network(x), valid)
-        y = self.model.loss.link(z)
+        y = self.model.loss.to_predictions(z)
         values = {"prediction": y}
         if self.predicts_probabilities:
             values = {"prediction": y > 0.5, "probability": y}
@@ -367,7 +367,7 @@ class Scorer:
             if f.name in values
         }
 
-    def _compute_attributions(self, explainer: SupportsExplain, x: Array, valid: Array) -> dict[str, pa.Array]:
+    def _compute_attributions(self, explainer: FeatureAttributionMethod, x: Array, valid: Array) -> dict[str, pa.Array]:
         result, valid = _drop_nan_rows(explainer.explain(self, x), valid)
         count = len(explainer.features)
         keys = pa.array(list(explainer.features)).take(np.tile(np.arange(count), len(result)))
@@ -435,10 +435,10 @@ def log_unseen_categories(counts: dict[str, int], rows: int) -> None:
 
 
 @cache
-def _get_thread_pool() -> Threads:
+def _get_thread_pool() -> MinibatchThreadPool:
     """Return the process-wide thread pool for inference. The first call also makes malloc keep freed memory."""
     retain_freed_memory(USUAL)
-    return Threads(get_worker_core_count())
+    return MinibatchThreadPool(get_worker_core_count())
 
 
 def _reshape_samples(x: Array, shape: Shape) -> Array:
@@ -481,7 +481,7 @@ def _drop_nan_rows(z: Array, valid: Array) -> tuple[Array, Array]:
     return z[keep], valid
 
 
-def _convert_masks_to_name_lists(masks: dict[str, Array], rows: int) -> pa.Array:
+def _list_flagged_names_per_row(masks: dict[str, Array], rows: int) -> pa.Array:
     """Turn one boolean row mask per name into an Arrow column that lists, per row, the names marked True."""
     flags = np.array(list(masks.values()), bool).reshape(len(masks), rows).T
     offsets = np.append(0, flags.sum(axis=1).cumsum()).astype(np.int32)

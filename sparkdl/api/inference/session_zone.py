@@ -30,7 +30,7 @@ def find_task_time_zone() -> str | None:
 
 def list_columns_with_time_zone(info: DataInfo) -> list[str]:
     """List the timestamp features that the model converts to a fixed time zone."""
-    kinds = info.preprocess.kinds if isinstance(info.preprocess, TableEncoder) else {}
+    kinds = info.preprocess.column_kinds if isinstance(info.preprocess, TableEncoder) else {}
     return [name for name, kind in kinds.items() if isinstance(kind, Time) and kind.zone]
 
 

@@ -20,8 +20,8 @@ import pyarrow as pa
 
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, log_unseen_categories
-from sparkdl.data import DataInfo, Number, TableEncoder, pack_features, resolve_column_storage
-from sparkdl.data.schema import PackingSpec
+from sparkdl.data import DataInfo, Number, TableEncoder, features_to_array, resolve_column_storage
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular.column_types import Category
 from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature, TimeFeature
 from sparkdl.data.tabular.vocabulary import UNSEEN
@@ -80,7 +80,7 @@ class ColumnEncoder:
         self._feature, self._name = feature, feature.column.name
         spec = replace(info.spec, features=(self._name,), columns={}, entries={}, text=(), handle_invalid="error")
         self._info = replace(info, spec=spec, preprocess=TableEncoder((feature,)))
-        self._packings: dict[pa.DataType, PackingSpec] = {}
+        self._packings: dict[pa.DataType, RowStorageSpec] = {}
         self._cache: dict[tuple[type, Any], list[float]] = {}  # the type is part of the key, because True == 1
 
     def encode_batch(self, values: Sequence[Any]) -> Array:
@@ -91,7 +91,7 @@ class ColumnEncoder:
             self._packings[column.type] = self._info.match_training_column_types(
                 resolve_column_storage(self._info.scoring_spec, batch.schema)
             )
-        return self._info.preprocess(pack_features(batch, self._packings[column.type])[0])
+        return self._info.preprocess(features_to_array(batch, self._packings[column.type])[0])
 
     def build_single_value_encoder(self) -> Callable[[Any], Sequence[float]]:
         """Return a function that preprocesses a single value of this column, optimized for the column's type."""

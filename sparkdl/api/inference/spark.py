@@ -25,14 +25,14 @@ from sparkdl.data.spark.columns import Groups, combine_columns_into_arrays, quot
 from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
 from sparkdl.data.spark.vector_metadata import check_ml_attributes
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.nn import for_inference
+from sparkdl.nn import fuse_for_inference
 
 __all__ = [
     "count_unseen_categories",
     "create_scoring_udf",
     "is_case_sensitive",
-    "match_column_names",
-    "select_inputs",
+    "match_column_name_case",
+    "rename_inputs_to_training_names",
     "transform",
 ]
 
@@ -56,10 +56,12 @@ def transform(df: DataFrame, scorer: Scorer, *, renamed: Mapping[str, str] | Non
             raise DataError(f"Output column {name!r} already exists. Drop it, or choose another output column name.")
         taken.add(normalize(name))
     spec = scorer.data.scoring_spec
-    sources = _find_source_columns(df, spec.read_columns, renamed)
+    sources = _find_source_columns(df, spec.required_columns, renamed)
     # Check the schema on the driver, where the error is easier to read than in a failed task.
     scorer.data.match_training_column_types(
-        resolve_dataframe_storage(select_inputs(df, scorer.data, spec.read_columns, renamed), spec)
+        resolve_dataframe_storage(
+            rename_inputs_to_training_names(df, scorer.data, spec.required_columns, renamed), spec
+        )
     )
     if not outputs:
         return df
@@ -90,14 +92,14 @@ def is_case_sensitive(spark: SparkSession) -> bool:
     return str(spark.conf.get("spark.sql.caseSensitive")).lower() == "true"
 
 
-def match_column_names(columns: Sequence[str], wanted: Iterable[str], case_sensitive: bool) -> list[str]:
+def match_column_name_case(columns: Sequence[str], wanted: Iterable[str], case_sensitive: bool) -> list[str]:
     """Return `columns`, with each name changed to its letter case in `wanted` unless `case_sensitive` is set."""
     present = set(columns)
     spellings = {} if case_sensitive else {name.lower(): name for name in wanted if name not in present}
     return [spellings.get(column.lower(), column) for column in columns]
 
 
-def select_inputs(
+def rename_inputs_to_training_names(
     df: DataFrame, info: DataInfo, names: Sequence[str], renamed: Mapping[str, str] | None = None
 ) -> DataFrame:
     """Rename a DataFrame's input columns to the names that they had in training.
@@ -118,7 +120,7 @@ def create_scoring_udf(
 
     `to_batch` converts the UDF's Arrow arguments to a batch of named feature columns.
     """
-    model, params = for_inference(scorer.model, scorer.params)
+    model, params = fuse_for_inference(scorer.model, scorer.params)
     broadcast, outputs = broadcast_cached(spark, Scorer(model, params, scorer.data)), scorer.outputs
     split = _enable_batch_splitting_for_large_outputs(spark, scorer)
 
@@ -150,7 +152,7 @@ def _enable_batch_splitting_for_large_outputs(spark: SparkSession, scorer: Score
 def _find_source_columns(df: DataFrame, names: Sequence[str], renamed: Mapping[str, str] | None) -> dict[str, str]:
     """Map each column name from training to the column of `df` that provides it."""
     wanted = [(renamed or {}).get(name, name) for name in names]
-    respelled = match_column_names(df.columns, wanted, is_case_sensitive(df.sparkSession))
+    respelled = match_column_name_case(df.columns, wanted, is_case_sensitive(df.sparkSession))
     check_columns(wanted, respelled)
     actual = dict(zip(respelled, df.columns, strict=True))
     return {name: actual[source] for name, source in zip(names, wanted, strict=True)}

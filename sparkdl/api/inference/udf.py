@@ -13,7 +13,7 @@ from pyspark.sql import Column, SparkSession
 from sparkdl.api.inference.arrow_function import has_arrow_udf
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
 from sparkdl.api.inference.session_zone import list_columns_with_time_zone, restore_session_time_zone
-from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_column_names
+from sparkdl.api.inference.spark import create_scoring_udf, is_case_sensitive, match_column_name_case
 from sparkdl.data.io.arrow import is_image, is_vector
 from sparkdl.errors import ConfigError, DataError
 
@@ -31,7 +31,7 @@ def create_sql_function(scorer: Scorer, wanted: Sequence[str]) -> Callable[..., 
             raise ConfigError(f"predict_udf outputs must be among {', '.join(map(repr, available))}; got {name!r}.")
     selected: dict[str, Any] = {name: name if name in wanted else "" for name in available}
     scorer = replace(scorer, outputs=OutputColumns(**selected))
-    names, case_sensitive = scorer.data.scoring_spec.read_columns, is_case_sensitive(spark)
+    names, case_sensitive = scorer.data.scoring_spec.required_columns, is_case_sensitive(spark)
     zoned = [] if has_arrow_udf() else list_columns_with_time_zone(scorer.data)
     zone = str(spark.conf.get("spark.sql.session.timeZone"))
 
@@ -55,7 +55,7 @@ def _build_batch_from_arguments(
     """Build a feature batch from positional UDF arguments or from a single struct argument."""
     dtype = columns[0].type
     if len(columns) == 1 and pa.types.is_struct(dtype) and not (is_vector(dtype) or is_image(dtype)):
-        fields = match_column_names([field.name for field in dtype], names, case_sensitive)
+        fields = match_column_name_case([field.name for field in dtype], names, case_sensitive)
         return pa.RecordBatch.from_arrays(columns[0].flatten(), fields)
     _check_argument_count(names, len(columns))
     return pa.RecordBatch.from_arrays(list(columns), list(names))

@@ -14,7 +14,7 @@ from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl._text import format_table
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inspection.evaluate import aggregate_rows, sum_metrics
+from sparkdl.api.inspection.evaluate import sum_metrics, sum_over_data_shards
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.metrics.base import divide_or_zero
@@ -80,7 +80,7 @@ class Calibration:
             if n > 0
         ]
 
-    def thresholds(self, values: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdMetrics]:
+    def compute_threshold_metrics(self, values: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdMetrics]:
         """Compute precision, recall, F1 and the predicted positive rate at decision thresholds.
 
         Args:
@@ -112,14 +112,17 @@ class Calibration:
     def __repr__(self) -> str:
         curve = [(f"{p:.3f}", f"{observed:.3f}", f"{rows:,.0f}") for p, observed, rows in self.curve()]
         thresholds = [
-            (f"{row[0]:.2f}", *map(_format_optional_metric, row[1:4]), f"{row[4]:.2%}") for row in self.thresholds()
+            (f"{row[0]:.2f}", *map(_format_optional_metric, row[1:4]), f"{row[4]:.2%}")
+            for row in self.compute_threshold_metrics()
         ]
         tables = [CalibrationBin._fields, *curve], [("threshold", "precision", "recall", "F1", "flagged"), *thresholds]
         return "\n\n".join([f"predictions of {self.label!r}", *(format_table(rows, align=">") for rows in tables)])
 
     def to_json(self) -> dict[str, Any]:
         """Return the calibration curve and the threshold metrics as a JSON-serializable dict."""
-        curve, thresholds = ([row._asdict() for row in rows] for rows in (self.curve(), self.thresholds()))
+        curve, thresholds = (
+            [row._asdict() for row in rows] for rows in (self.curve(), self.compute_threshold_metrics())
+        )
         return {"label": self.label, "curve": curve, "thresholds": thresholds}
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -135,7 +138,7 @@ class Calibration:
             ImportError: If matplotlib is not installed.
         """
         fig, (left, right) = create_subplots(1, 2, figsize=(9, 4))
-        levels, table = self.curve(), self.thresholds(np.linspace(0, 1, 101).tolist())
+        levels, table = self.curve(), self.compute_threshold_metrics(np.linspace(0, 1, 101).tolist())
         left.plot([0, 1], [0, 1], color="tab:gray", lw=1, ls="--")
         left.plot([level.predicted for level in levels], [level.observed for level in levels], marker="o")
         left.set(xlabel=f"predicted probability of {escape_label(self.label)}", ylabel="observed frequency")
@@ -162,7 +165,9 @@ def compute_calibration(scorer: Scorer, data: Any, workers: int) -> Calibration:
         metrics = MetricSet(model.loss, (_ProbabilityHistogram(),), model.out_shape)
     except ValueError as e:
         raise ConfigError(f"Calibration requires a classifier with two classes. {e}") from e
-    sums, _ = aggregate_rows(scorer, data, functools.partial(sum_metrics, metrics), metrics.size, workers)
+    sums, _ = sum_over_data_shards(
+        scorer, data, functools.partial(sum_metrics, metrics), metrics.accumulator_size, workers
+    )
     return Calibration(1 if labels is None else labels.classes[1], sums[-3 * BINS :].reshape(3, BINS))
 
 
@@ -176,7 +181,7 @@ class _ProbabilityHistogram(Metric):
     def name(self) -> str:
         return "histogram"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         if tuple(out_shape) not in ((1,), (2,)):
             raise InvalidValueError(f"Predictions must have shape (1,) or (2,); got {tuple(out_shape)}.")
         return 3 * BINS

@@ -35,16 +35,17 @@ def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
     if (batch_rows := scorer.data.max_batch_rows) is not None:  # the shape does not show the size of texts and images
         limit = min(limit, 2 * batch_rows)
     if is_spark_frame(data):
-        from sparkdl.api.inference.spark import select_inputs
+        from sparkdl.api.inference.spark import rename_inputs_to_training_names
         from sparkdl.data.spark.columns import select_columns_as_arrays, split_arrays_into_columns
 
         columns, groups = select_columns_as_arrays(
-            select_inputs(data, scorer.data, spec.read_columns), spec.read_columns
+            rename_inputs_to_training_names(data, scorer.data, spec.required_columns), spec.required_columns
         )
         count = columns.count()
         table = to_arrow(columns.sample(fraction=limit / count, seed=0) if count > limit else columns)
         batches = [
-            split_arrays_into_columns(batch, spec.read_columns, groups) for batch in table.combine_chunks().to_batches()
+            split_arrays_into_columns(batch, spec.required_columns, groups)
+            for batch in table.combine_chunks().to_batches()
         ]
     else:
         batches = list(_sample_reservoir(read_rows(data, scorer.data, labelled=True), limit))
@@ -81,7 +82,7 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
     if rows is None:
         raise DataError("The report requires valid rows, but every row has an invalid feature, label or weight.")
     x, y = rows.rows.x, rows.rows.y
-    predicted = scorer.model.loss.link(scorer.forward(x))
+    predicted = scorer.model.loss.to_predictions(scorer.forward(x))
     analysis: dict[str, Any] = {"rows": len(x)}
     if info.labels is None:
         values = y.astype(np.float64).reshape(len(y), -1)

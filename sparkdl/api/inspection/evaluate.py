@@ -22,7 +22,7 @@ from sparkdl.train import Metric, MetricSet, PartialResult
 if TYPE_CHECKING:
     from sparkdl.api.inference.inputs import Dataset
 
-__all__ = ["Batches", "ShardReducer", "aggregate_rows", "evaluate", "sum_metrics"]
+__all__ = ["Batches", "ShardReducer", "evaluate", "sum_metrics", "sum_over_data_shards"]
 
 log = logging.getLogger(__name__)
 
@@ -34,11 +34,13 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
     """Compute the loss and metrics on labelled data. See `TrainedModel.evaluate`."""
     targets = tuple(map(str, scorer.targets)) if len(scorer.targets) > 1 else ()
     metric_set = MetricSet(scorer.model.loss, metrics, scorer.model.out_shape, targets=targets)
-    sums, excluded = aggregate_rows(scorer, data, functools.partial(sum_metrics, metric_set), metric_set.size, workers)
+    sums, excluded = sum_over_data_shards(
+        scorer, data, functools.partial(sum_metrics, metric_set), metric_set.accumulator_size, workers
+    )
     return metric_set.results(sums) | ({"unseen_label_rows": excluded} if excluded else {})
 
 
-def aggregate_rows(
+def sum_over_data_shards(
     scorer: Scorer, data: Dataset, reducer: ShardReducer, size: int, workers: int = 0
 ) -> tuple[Array, int]:
     """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
@@ -50,9 +52,9 @@ def aggregate_rows(
     """
     info, spec = scorer.data, scorer.data.evaluation_spec
     if is_spark_frame(data):
-        from sparkdl.api.inference.spark import select_inputs
+        from sparkdl.api.inference.spark import rename_inputs_to_training_names
 
-        data = select_inputs(data, info, spec.read_columns)
+        data = rename_inputs_to_training_names(data, info, spec.required_columns)
     labels = None if info.labels is None else replace(info.labels, grows=True)  # unseen labels get the next indices
     classes = 0 if labels is None else len(labels.classes)
     with (
@@ -64,7 +66,7 @@ def aggregate_rows(
     ):
         depth = choose_tree_depth(len(shards.handles), 8 * size, backend.max_result_bytes)
         total = backend.tree_aggregate(
-            shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.plus, depth
+            shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.add_in_place, depth
         )
     rows, excluded, *unseen = map(int, total.metrics[size:])
     log_unseen_categories(dict(zip(scorer.categorical_input_slices, unseen, strict=True)), rows)
@@ -77,7 +79,7 @@ def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches
     """Run the model on the batches of one data shard, and return the sums from which loss and metrics are computed."""
     sums = metrics.create_accumulator()
     for x, y, w in batches:
-        metrics.update(sums, scorer.model.outputs(scorer.params, x), y, w)
+        metrics.update(sums, scorer.model.predict_raw(scorer.params, x), y, w)
     return sums
 
 
@@ -99,7 +101,7 @@ def _evaluate_data_shard(
 
     def read_batches() -> Batches:
         for x, y, w in reader.iter_training_batches(
-            min(scorer.chunk_rows, scorer.model.inference_chunk_rows(scorer.params.dtype))
+            min(scorer.chunk_rows, scorer.model.choose_inference_batch_size(scorer.params.dtype))
         ):
             keep = y < num_classes if num_classes else np.ones(len(y), bool)
             counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]

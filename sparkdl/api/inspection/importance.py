@@ -18,8 +18,8 @@ from sparkdl._text import format_table
 from sparkdl._typing import Array
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.attributions import map_features_to_input_slices
-from sparkdl.api.inspection.evaluate import Batches, aggregate_rows
-from sparkdl.config import from_python
+from sparkdl.api.inspection.evaluate import Batches, sum_over_data_shards
+from sparkdl.config import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import Metric, MetricSet
 from sparkdl.train.callbacks.monitor import improvement_sign
@@ -46,10 +46,12 @@ class Importance:
     columns: Mapping[str, Sequence[float]]
 
     def __repr__(self) -> str:
-        table = format_table([(name, f"{mean:.4g}", f"± {std:.2g}") for name, mean, std in self.rows()], align="<><")
+        table = format_table(
+            [(name, f"{mean:.4g}", f"± {std:.2g}") for name, mean, std in self.list_feature_importances()], align="<><"
+        )
         return f"{self.metric} {self.score:.4g}; permutation importance (mean ± standard deviation)\n{table}"
 
-    def rows(self) -> list[tuple[str, float, float]]:
+    def list_feature_importances(self) -> list[tuple[str, float, float]]:
         """Return (feature, mean importance, standard deviation) for each feature."""
         return [(name, statistics.fmean(changes), statistics.pstdev(changes)) for name, changes in self.columns.items()]
 
@@ -70,7 +72,7 @@ class Importance:
         Raises:
             ImportError: If matplotlib is not installed.
         """
-        names, means, stds = zip(*self.rows()[:most], strict=True)
+        names, means, stds = zip(*self.list_feature_importances()[:most], strict=True)
         fig, ax = create_subplots(figsize=(6.4, 1.2 + 0.25 * len(names)))
         ax.barh(range(len(names)), means, xerr=stds, tick_label=list(map(escape_label, names)), ecolor="tab:gray")
         ax.invert_yaxis()
@@ -97,14 +99,14 @@ def permutation_importance(
     model = scorer.model
     if (metric := metric or find_metric_for_loss(model.loss)) is None:
         metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()
-    metrics = MetricSet(model.loss, (from_python(Metric, metric, "metric"),), model.out_shape)
+    metrics = MetricSet(model.loss, (convert_argument_to_config(Metric, metric, "metric"),), model.out_shape)
     (metric,) = metrics.metrics
     sign = improvement_sign(metric.name)
-    size = (1 + len(columns) * repeats) * metrics.size
+    size = (1 + len(columns) * repeats) * metrics.accumulator_size
     reducer = functools.partial(
         _sum_metrics_with_shuffled_features, metrics, tuple(columns.values()), repeats, rows, seed
     )
-    sums = aggregate_rows(scorer, data, reducer, size, workers)[0].reshape(-1, metrics.size)
+    sums = sum_over_data_shards(scorer, data, reducer, size, workers)[0].reshape(-1, metrics.accumulator_size)
     if not sums[0].any():
         raise DataError("importance requires rows with a positive weight; all rows have weight 0.")
     score, *shuffled_scores = (metrics.results(acc)[metric.name] for acc in sums)
@@ -127,16 +129,16 @@ def _sum_metrics_with_shuffled_features(
 
     The sums for the unchanged rows come first, followed by those for each shuffle of each feature.
     """
-    acc, seen = np.zeros((1 + len(columns) * repeats, metrics.size)), 0
+    acc, seen = np.zeros((1 + len(columns) * repeats, metrics.accumulator_size)), 0
     quota = math.ceil(rows / len(scorer.data.train_counts))
     for x, y, w in batches:
         x, y, w = x[: quota - seen], y[: quota - seen], None if w is None else w[: quota - seen]
-        metrics.update(acc[0], scorer.model.outputs(scorer.params, x), y, w)
+        metrics.update(acc[0], scorer.model.predict_raw(scorer.params, x), y, w)
         rng = np.random.default_rng((seed, shard, seen))
         for i, (at, _) in enumerate(itertools.product(columns, range(repeats))):
             shuffled = x.copy()
             shuffled[:, at] = x[rng.permutation(len(x)), at]
-            metrics.update(acc[1 + i], scorer.model.outputs(scorer.params, shuffled), y, w)
+            metrics.update(acc[1 + i], scorer.model.predict_raw(scorer.params, shuffled), y, w)
         seen += len(x)
         if seen >= quota:
             break

@@ -88,5 +88,5 @@ def _compute_feature_importance(scorer: Scorer, table: pa.Table) -> dict[str, An
         return None
     return {
         "metric": importance.metric,
-        "columns": [(name, round(mean, 6)) for name, mean, _ in importance.rows()[:30]],
+        "columns": [(name, round(mean, 6)) for name, mean, _ in importance.list_feature_importances()[:30]],
     }

@@ -15,10 +15,10 @@ from sparkdl.train import Callback, Progress, Training
 from sparkdl.train.callbacks.progress import in_notebook
 from sparkdl.train.config import parse_listen_address
 
-__all__ = ["FitDisplay"]
+__all__ = ["FitProgressDisplay"]
 
 
-class FitDisplay:
+class FitProgressDisplay:
     """Context manager that adds progress and dashboard callbacks to the user's `callbacks` for one fit.
 
     The dashboard opens its port only when its URL is printed or an address is configured, so short, quiet fits open
@@ -37,7 +37,7 @@ class FitDisplay:
         self._stack.enter_context(self.collector)
         address = parse_listen_address(self._setting)
         if address is not None:
-            if board.is_open:
+            if board.is_serving:
                 board.add(self.collector)
             line = partial(self._open_dashboard, *address)
             if self._setting is not True:

@@ -31,7 +31,12 @@ if TYPE_CHECKING:
     from sparkdl.api.training.presets import FitComponents
     from sparkdl.pretrained import Encoder
 
-__all__ = ["fill_finetuning_defaults", "fit_output_layer", "list_freeze_patterns", "load_weights"]
+__all__ = [
+    "copy_pretrained_encoder_weights",
+    "fill_finetuning_defaults",
+    "fit_output_layer",
+    "list_frozen_encoder_param_globs",
+]
 
 log = logging.getLogger(__name__)
 
@@ -58,14 +63,14 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, chosen: FitComponents) 
     )
 
 
-def list_freeze_patterns(net: Layer, in_shape: Shape) -> list[str]:
+def list_frozen_encoder_param_globs(net: Layer, in_shape: Shape) -> list[str]:
     """List glob patterns for the pretrained encoder parameters that stay fixed during fine-tuning.
 
     The patterns match the base weights of encoders that use LoRA, and BatchNorm running statistics.
     """
     patterns = []
     for prefix, (_, layer, shape) in find_encoders(net, in_shape).items():
-        specs, inside = layer.specs(shape), f"{glob.escape(prefix)}*"
+        specs, inside = layer.declare_params(shape), f"{glob.escape(prefix)}*"
         if any("/lora_" in name for name in specs):
             patterns += [inside, f"!{inside}/lora_?"]
         elif not all(spec.trainable for spec in specs.values()):  # a worker's few rows would give poor statistics
@@ -73,7 +78,7 @@ def list_freeze_patterns(net: Layer, in_shape: Shape) -> list[str]:
     return patterns
 
 
-def load_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> None:
+def copy_pretrained_encoder_weights(model: Model, params: Array, encoders: Sequence[Encoder]) -> None:
     """Copy pretrained encoder weights into the flat parameter vector, in place.
 
     The encoders must be listed in network order, and the model must not be frozen yet.
@@ -124,9 +129,9 @@ def _compute_output_layer_inputs(
     with closing(ShardReader(shard, info)) as reader:
         index, step = (
             np.arange(-offset % stride, info.train_counts[shard.part], stride),
-            model.inference_chunk_rows(np.float64),
+            model.choose_inference_batch_size(np.float64),
         )
         for start in range(0, len(index), step):
-            x, y, w = reader.train_batch(index[start : start + step])
-            batches.append((model.outputs(params, x), y, np.ones(len(y), params.dtype) if w is None else w))
+            x, y, w = reader.read_training_batch(index[start : start + step])
+            batches.append((model.predict_raw(params, x), y, np.ones(len(y), params.dtype) if w is None else w))
     return batches

@@ -17,8 +17,8 @@ from sparkdl import nn
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, Refine, create_backend, expand_vector_features_in_spec, materialize_shards
 from sparkdl.api.training import finetune
-from sparkdl.api.training.display import FitDisplay
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.display import FitProgressDisplay
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.api.training.quantiles import calibrate_quantiles
 from sparkdl.api.training.resume import CheckpointPlan, find_starting_point, lock_checkpoint_folder
 from sparkdl.api.training.settings import (
@@ -27,13 +27,13 @@ from sparkdl.api.training.settings import (
     resolve_callbacks,
     resolve_component,
     resolve_loss,
-    resolve_training,
+    resolve_training_options,
 )
-from sparkdl.api.training.targets import resolve_targets
+from sparkdl.api.training.targets import resolve_multilabel_target
 from sparkdl.api.training.text import declare_text_columns, list_finetuned_encoders
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
-from sparkdl.config import ModelConfig, from_python
+from sparkdl.config import ModelConfig, convert_argument_to_config
 from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, load_encoders
@@ -46,12 +46,12 @@ from sparkdl.strategies.compatibility import check_compatibility, check_fit_comp
 from sparkdl.train import (
     INTERRUPTED,
     Callback,
-    Checkpoints,
+    CheckpointManager,
     FitSpec,
-    Loop,
     Metric,
     OnInterrupt,
     Training,
+    TrainingLoop,
     TrainState,
     propagate_signal,
 )
@@ -109,7 +109,7 @@ ARGUMENT_HINTS = {
 @explain_unsupported_keywords(ARGUMENT_HINTS)
 def fit(
     data: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str],
-    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularRecipe,
+    net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset,
     spec: DataSpec | Mapping[str, Any],
     *,
     valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
@@ -180,15 +180,15 @@ def fit(
         (('high', 'low'), (4, 2))
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
-    data_spec, training = from_python(DataSpec, spec, "spec"), resolve_training(training)
+    data_spec, training = convert_argument_to_config(DataSpec, spec, "spec"), resolve_training_options(training)
     plan, freeze = _to_checkpoint_config(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
     classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
-    display = FitDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
+    display = FitProgressDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
     strategy = resolve_component("strategy", strategy) or Auto()
     check_compatibility(strategy, training, optimizer=config.resolved_components.optimizer, net=config.net)
     data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
-    data_spec, config = _adapt_to_data(data, data_spec, config, valid is not None)
+    data_spec, config = _adapt_spec_and_loss_to_data(data, data_spec, config, valid is not None)
     has_preset = config.hyperparameter_preset is not None
     settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
@@ -202,10 +202,12 @@ def fit(
         options["preprocess"] = start.get_saved_preprocessing(data_spec.dtype)
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement}
         # Hashed n-grams need dropout, which L-BFGS rejects.
-        infer = start.is_from_scratch and config.detects_text and not isinstance(strategy, LBFGS)
-        options["refine"] = _build_text_column_detector(config, from_python(DataSpec, spec, "spec"), plan, infer)
+        infer = start.is_from_scratch and config.should_detect_text_columns and not isinstance(strategy, LBFGS)
+        options["refine"] = _build_text_column_detector(
+            config, convert_argument_to_config(DataSpec, spec, "spec"), plan, infer
+        )
         with materialize_shards(data, start.apply_saved_scaling(data_spec), **options) as (shard_backend, shards):
-            training_workers = len(placement(len(shards.handles)).partition_ranks)
+            training_workers = len(placement(len(shards.handles)).rank_by_partition)
             task, callbacks = config.build_fit_spec(shards.info, training_workers, start.saved_network_config)
             task = strategy.to_full_batch_spec(task) if isinstance(strategy, LBFGS) else task
             _log_training_setup(task, training_workers)
@@ -225,9 +227,11 @@ def fit(
     return model
 
 
-def _adapt_to_data(data: Any, spec: DataSpec, config: FitSettings, has_valid: bool) -> tuple[DataSpec, FitSettings]:
+def _adapt_spec_and_loss_to_data(
+    data: Any, spec: DataSpec, config: FitSettings, has_valid: bool
+) -> tuple[DataSpec, FitSettings]:
     """Choose the target type and the loss for the data, and apply the preset's defaults to the data spec."""
-    spec, loss = resolve_targets(data, spec, resolve_loss(spec, config.loss))
+    spec, loss = resolve_multilabel_target(data, spec, resolve_loss(spec, config.loss))
     config = replace(config, loss=loss)
     if config.hyperparameter_preset is not None:
         spec = expand_vector_features_in_spec(data, spec)
@@ -262,7 +266,7 @@ def _to_checkpoint_config(value: object) -> CheckpointPlan | None:
     """Convert the `checkpoints` argument of `fit`, such as a folder path or a dict, to a `CheckpointPlan`."""
     if isinstance(value, str | os.PathLike):
         return CheckpointPlan(os.fspath(value))
-    return None if value is None else from_python(CheckpointPlan, value, "checkpoints")
+    return None if value is None else convert_argument_to_config(CheckpointPlan, value, "checkpoints")
 
 
 def train_on_shards(
@@ -272,7 +276,7 @@ def train_on_shards(
     shards: Shards,
     backend: Backend,
     callbacks: Sequence[Callback] = (),
-    checkpoints: Checkpoints | None = None,
+    checkpoints: CheckpointManager | None = None,
 ) -> TrainedModel:
     """Train on already materialized data shards until the last epoch. Several fits may share the shards.
 
@@ -288,12 +292,12 @@ def train_on_shards(
         task = replace(task, info=drop_fine_tuned_encoder_weights(task.info))
         if not run.step:
             finetune.fit_output_layer(task, run, pretrained, shards, backend)
-    first_step, loop, training = run.step, Loop(task, run, callbacks, checkpoints), task.training
-    batch_work = training.batch_size * task.model.net.cost(task.model.in_shape).work
+    first_step, loop, training = run.step, TrainingLoop(task, run, callbacks, checkpoints), task.training
+    batch_work = training.batch_size * task.model.net.estimate_cost(task.model.in_shape).work
     serial_blas = batch_work < MIN_PARALLEL_BLAS_WORK or training.virtual_workers is not None
     with single_threaded_blas() if serial_blas and backend.slots().within == "process" else nullcontext():
         strategy.train(loop, shards, backend)
-    model, params = nn.thaw(task.model, run.params)
+    model, params = nn.unfreeze(task.model, run.params)
     metrics, updates = task.metrics.metrics, run.step - first_step
     return TrainedModel(model, params, task.info, metrics, run.history, run.stop_reason, loop.profile, updates)
 

@@ -23,7 +23,7 @@ from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_los
 __all__ = [
     "RECIPES",
     "FitComponents",
-    "TabularRecipe",
+    "TabularModelPreset",
     "find_hyperparameter_preset",
     "find_legacy_target_scale",
     "inherit_preprocessing_defaults",
@@ -52,7 +52,7 @@ class FitComponents(NamedTuple):
 
 
 @dataclass(frozen=True)
-class TabularRecipe:
+class TabularModelPreset:
     """Chooses default hyperparameters for the `tabular` network from the size of the data set.
 
     The defaults cover layer sizes, AdamW, warm-up, cosine decay and early stopping.
@@ -192,9 +192,9 @@ def _map_layer_types_to_config_keys(net: Settings) -> dict[str, str]:
     return {str(kind): key.removesuffix(".kind") for key, kind in net.items() if key.endswith(".kind")}
 
 
-RECIPES = {"tabular": TabularRecipe}
+RECIPES = {"tabular": TabularModelPreset}
 
 
-def find_hyperparameter_preset(model: ModelConfig) -> TabularRecipe | None:
+def find_hyperparameter_preset(model: ModelConfig) -> TabularModelPreset | None:
     """Return the object that chooses default hyperparameters for a built-in network, or None if it has none."""
     return RECIPES[model.name](model.args) if model.name in RECIPES else None

@@ -37,9 +37,11 @@ def calibrate_quantiles(trained: TrainedModel, task: FitSpec, shards: Shards, ba
         return trained
     metrics = MetricSet(model.loss, (_ResidualQuantileMetric(inner),), model.out_shape)
     evaluation = replace(task, fit_id=uuid.uuid4().hex, model=model, metrics=metrics)
-    depth = choose_tree_depth(len(shards.handles), 8 * metrics.size, backend.max_result_bytes)
+    depth = choose_tree_depth(len(shards.handles), 8 * metrics.accumulator_size, backend.max_result_bytes)
     with backend.share(evaluation) as shared, backend.share(trained.params) as params:
-        total = backend.tree_aggregate(shards, partial(evaluate_shard, shared, params), PartialResult.plus, depth)
+        total = backend.tree_aggregate(
+            shards, partial(evaluate_shard, shared, params), PartialResult.add_in_place, depth
+        )
     reliable = [rows * min(q, 1 - q) >= MIN_TAIL_ROWS for q in inner.levels]
     shifts = np.where(reliable, metrics.results(total.metrics).get("shifts", 0.0), 0.0)
     loss: Loss = replace(inner, offsets=(shifts + (inner.offsets or 0.0)).tolist())
@@ -58,7 +60,7 @@ class _ResidualQuantileMetric(Metric):
     def name(self) -> str:
         return "shifts"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         return len(self.loss.levels) * len(EDGES)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:

@@ -21,14 +21,14 @@ from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend
 from sparkdl.config.settings import Settings, describe_differences, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
-from sparkdl.data.tags import reuse_trained_tags
+from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_encoders
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layout, freeze
 from sparkdl.nn.codec import decode_layer
 from sparkdl.storage.lock import Lock
-from sparkdl.train import Checkpoints, FitSpec, TrainState
+from sparkdl.train import CheckpointManager, FitSpec, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint.reader import Checkpoint, newest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
@@ -78,7 +78,7 @@ class CheckpointPlan:
 
     def create_writer(
         self, backend: Backend, layout: Layout, about: Mapping[str, Any], lock: Lock | None
-    ) -> Checkpoints:
+    ) -> CheckpointManager:
         """Create the checkpoint writer for this configuration.
 
         Args:
@@ -91,7 +91,7 @@ class CheckpointPlan:
             The object that writes, prunes and restores the checkpoints.
         """
         policy = (self.every_steps, self.every_epochs, self.keep_last, self.keep_best, self.mode)
-        return Checkpoints(backend.files(self.folder), self.folder, layout, *policy, about, lock)
+        return CheckpointManager(backend.files(self.folder), self.folder, layout, *policy, about, lock)
 
 
 @dataclass(frozen=True)
@@ -137,7 +137,7 @@ class StartingPoint:
             return replace(spec, **UNSCALED_TARGETS)
         if self.known is None:
             return spec
-        spec = reuse_trained_tags(spec, self.known.spec)
+        spec = reuse_multilabel_classes(spec, self.known.spec)
         defaults = {f.name: f.default for f in fields(DataSpec)}
         for name in SCALING:
             old, new = getattr(self.known.spec, name), getattr(spec, name)
@@ -182,7 +182,7 @@ class StartingPoint:
 
     def initialize_training_state(
         self, task: FitSpec, backend: Backend, lock: Lock | None, frozen: Sequence[str] = ()
-    ) -> tuple[FitSpec, TrainState, Checkpoints | None]:
+    ) -> tuple[FitSpec, TrainState, CheckpointManager | None]:
         """Initialize or restore the training state, and freeze the parameters that match the patterns `frozen`.
 
         Returns:
@@ -198,13 +198,13 @@ class StartingPoint:
             self.check_checkpoint_compatibility([*net_changes, *_describe_data_changes(self.known, info)])
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         if tuned := list_finetuned_encoders(info):
-            frozen = [*finetune.list_freeze_patterns(task.model.net, info.shape), *frozen]
+            frozen = [*finetune.list_frozen_encoder_param_globs(task.model.net, info.shape), *frozen]
             if self.weights is None and not all(encoder.weights for encoder in tuned):
                 raise ConfigError(
                     "A new network cannot reuse a fine-tuned encoder from another model's DataSpec, which lacks the "
                     "weights. Export model.get_encoder() to a folder, and name that folder as the column's encoder."
                 )
-            finetune.load_weights(task.model, params, tuned)
+            finetune.copy_pretrained_encoder_weights(task.model, params, tuned)
             task = task if self.is_from_scratch else replace(task, info=drop_fine_tuned_encoder_weights(info))
         if self.weights is not None and (frozen or self.checkpoint is None):  # checkpoints omit frozen parameters
             known = parse_data_info(self.weights.data, self.weights.path) if self.weights.data else None
@@ -286,7 +286,7 @@ def find_starting_point(
             same = checkpoint is not None and _is_same_run(checkpoint, plan.resume, settings)
             checkpoint = checkpoint if same else _read_checkpoint_to_resume(plan.resume, epochs, backend)
     source = checkpoint or saved
-    data = None if source is None else source.data
+    data = checkpoint.dataset_metadata if checkpoint else saved.data if saved else None
     known = None if source is None or not data else parse_data_info(data, source.path)
     start = StartingPoint(settings, plan, saved, checkpoint, same, known)
     if checkpoint is not None:
@@ -309,7 +309,9 @@ def _warn_of_schedule_change(checkpoint: Checkpoint, task: FitSpec, run: TrainSt
     """Warn if resuming with a different number of epochs changes the current learning rate, as with cosine decay."""
     if (old_total := checkpoint.get_run_metadata("total_steps")) is not None:
         step = run.step
-        old_rate = task.optimizer.lr * task.schedule.factor(step, task.steps_per_epoch, old_total, run.schedule_state)
+        old_rate = task.optimizer.lr * task.schedule.compute_lr_factor(
+            step, task.steps_per_epoch, old_total, run.schedule_state
+        )
     elif len(run.history) and task.schedule.monitored_metric is None:  # version 0.1.0 recorded only each epoch's rate
         record = run.history[-1]
         step, old_rate = record["step"] - (0 if checkpoint.is_legacy else 1), record["lr"]

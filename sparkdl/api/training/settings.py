@@ -11,14 +11,14 @@ from typing import Any, cast
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import RECIPES, FitComponents, TabularRecipe, find_hyperparameter_preset
+from sparkdl.api.training.presets import RECIPES, FitComponents, TabularModelPreset, find_hyperparameter_preset
 from sparkdl.api.training.text import (
     add_column_embedding_layers,
     check_network_supports_columns,
     choose_default_hyperparameters_and_network,
     list_finetuned_encoders,
 )
-from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, from_python
+from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec
@@ -47,7 +47,7 @@ __all__ = [
     "resolve_callbacks",
     "resolve_component",
     "resolve_loss",
-    "resolve_training",
+    "resolve_training_options",
 ]
 
 Table = Mapping[str, Any]
@@ -67,7 +67,7 @@ class FitSettings:
         ConfigError: If a name, key or value is invalid.
     """
 
-    net: Layer | list[Layer] | Build | str | Table | ModelConfig | TabularRecipe
+    net: Layer | list[Layer] | Build | str | Table | ModelConfig | TabularModelPreset
     loss: Loss | str | Table | None = None
     optimizer: Optimizer | str | Table | None = None
     schedule: Schedule | str | Table | None = None
@@ -87,12 +87,12 @@ class FitSettings:
         if isinstance(self.net, Mapping):
             object.__setattr__(self, "net", resolve_component("model", self.net))
         if isinstance(self.net, ModelConfig):
-            object.__setattr__(self, "net", find_hyperparameter_preset(self.net) or self.net.net)
+            object.__setattr__(self, "net", find_hyperparameter_preset(self.net) or self.net.build_network)
         if isinstance(self.net, list | tuple):
             object.__setattr__(self, "net", Sequential(self.net))
-        if not (callable(self.net) or isinstance(self.net, Layer | TabularRecipe)):
+        if not (callable(self.net) or isinstance(self.net, Layer | TabularModelPreset)):
             raise InvalidTypeError(f'net must be a layer, a function or a name such as "mlp"; got {self.net!r}.')
-        object.__setattr__(self, "training", resolve_training(self.training))
+        object.__setattr__(self, "training", resolve_training_options(self.training))
         object.__setattr__(self, "callbacks", resolve_callbacks(self.callbacks))
         for section in ("loss", "optimizer", "schedule"):
             object.__setattr__(self, section, resolve_component(section, getattr(self, section)))
@@ -100,9 +100,9 @@ class FitSettings:
         object.__setattr__(self, "metrics", tuple(resolve_component("metrics", metric) for metric in metrics))
 
     @property
-    def hyperparameter_preset(self) -> TabularRecipe | None:
+    def hyperparameter_preset(self) -> TabularModelPreset | None:
         """The object that chooses default hyperparameters from the data. None unless the network is "tabular"."""
-        return self.net if isinstance(self.net, TabularRecipe) else None
+        return self.net if isinstance(self.net, TabularModelPreset) else None
 
     @property
     def resolved_components(self) -> FitComponents:
@@ -117,9 +117,9 @@ class FitSettings:
         )
 
     @property
-    def detects_text(self) -> bool:
+    def should_detect_text_columns(self) -> bool:
         """Whether to detect text and sparse vector columns automatically. True for "tabular" and "mlp"."""
-        config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.net`
+        config = getattr(self.net, "__self__", None)  # set if the builder is `ModelConfig.build_network`
         return (
             bool(self.hyperparameter_preset)
             or self.net is ZOO["mlp"]
@@ -240,9 +240,9 @@ def resolve_component(section: str, value: Any, source: str = "fit") -> Any:
     return SCHEMA.convert(SECTIONS[section], value, ConfigLocation(source, section, python=True))
 
 
-def resolve_training(value: Training | Mapping[str, Any] | None) -> Training:
+def resolve_training_options(value: Training | Mapping[str, Any] | None) -> Training:
     """Convert the `training` argument of `fit` to a `Training` options object. None gives the defaults."""
-    return Training() if value is None else from_python(Training, value, "training")
+    return Training() if value is None else convert_argument_to_config(Training, value, "training")
 
 
 def resolve_callbacks(value: object) -> tuple[Callback, ...]:
@@ -269,7 +269,7 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
     """
     outputs = len(info.labels.classes) if info.labels is not None else count_required_outputs(loss, info.target_shape)
     try:
-        loss = loss if info.labels is None else loss.for_classes(info.labels.classes, info.class_counts)
+        loss = loss if info.labels is None else loss.with_resolved_class_weights(info.labels.classes, info.class_counts)
         built = _build_network(net, info, outputs)
         check_network_supports_columns(built, info)
         if info.target_scale is not None and supports_standardized_targets(loss) and has_affine_output(built):
@@ -278,7 +278,7 @@ def _build_model(net: Any, loss: Loss, metrics: Sequence[Metric], info: DataInfo
             info = replace(info, target_scale=None)
         model = Model(built, loss, info.shape)
         classes = None if info.labels is None else outputs
-        loss.check(model.out_shape, classes, None if info.labels is not None else info.target_shape)
+        loss.check_shapes(model.out_shape, classes, None if info.labels is not None else info.target_shape)
         return model, MetricSet(loss, tuple(metrics) or default_metrics(loss), model.out_shape), info
     except ValueError as e:
         labels = (

@@ -20,12 +20,12 @@ from sparkdl.nn import BinaryCrossEntropy, Loss
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
-__all__ = ["resolve_targets"]
+__all__ = ["resolve_multilabel_target"]
 
 MAX_TAGS = 2000  # that are collected automatically; each takes one byte per row in the shards
 
 
-def resolve_targets(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:
+def resolve_multilabel_target(data: Any, spec: DataSpec, loss: Loss | None) -> tuple[DataSpec, Loss | None]:
     """Detect a multi-label target, collect its class names ("tags"), and choose the default loss for it.
 
     Raises:

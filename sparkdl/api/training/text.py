@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 from sparkdl import nn
 from sparkdl._typing import Shape
 from sparkdl.api.training import finetune
-from sparkdl.api.training.presets import FitComponents, TabularRecipe
+from sparkdl.api.training.presets import FitComponents, TabularModelPreset
 from sparkdl.data import DataInfo, DataSpec, SparseVector
 from sparkdl.data.tabular.column_types import PretrainedKind
-from sparkdl.data.text.encoders import list_encoder_features
+from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
 from sparkdl.fields import DefaultInt
 from sparkdl.inputs import Input, Inputs
@@ -68,11 +68,11 @@ def declare_text_columns(
 
 def list_finetuned_encoders(info: DataInfo) -> list[Encoder]:
     """Return the pretrained text and image encoders that are fine-tuned with the network, in column order."""
-    return [feature.kind.get_encoder() for feature in list_encoder_features(info) if feature.kind.is_tuned]
+    return [feature.kind.get_encoder() for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned]
 
 
 def choose_default_hyperparameters_and_network(
-    recipe: TabularRecipe, info: DataInfo, chosen: FitComponents, known: Settings | None
+    recipe: TabularModelPreset, info: DataInfo, chosen: FitComponents, known: Settings | None
 ) -> tuple[FitComponents, Any]:
     """Return the hyperparameters and the network builder of the default model.
 
@@ -87,7 +87,7 @@ def choose_default_hyperparameters_and_network(
             completed = completed._replace(optimizer=replace(completed.optimizer, rates=rates))
         return completed, recipe.make_network_builder(info, known)
     tuned = _has_finetuned_encoder(info.spec)
-    frozen = bool(list_encoder_features(info)) and not tuned
+    frozen = bool(list_pretrained_features(info)) and not tuned
     if tuned:
         chosen = finetune.fill_finetuning_defaults(
             add_column_embedding_layers(_build_shallow_network(info.shape, 1), info), info, chosen
@@ -132,7 +132,7 @@ def check_network_supports_columns(net: nn.Layer, info: DataInfo) -> None:
 
 
 def _has_finetuned_encoder(spec: DataSpec) -> bool:
-    return any(isinstance(kind, PretrainedKind) and kind.is_tuned for kind in spec.columns.values())
+    return any(isinstance(kind, PretrainedKind) and kind.is_fine_tuned for kind in spec.columns.values())
 
 
 def _needs_text_model_defaults(spec: DataSpec) -> bool:
@@ -169,7 +169,7 @@ def _build_input_layers_by_column(info: DataInfo) -> dict[str, nn.Layer]:
     """Map the name of each sparse or fine-tuned column to the embedding bag or encoder layer that reads it."""
     parts = info.shape.parts if isinstance(info.shape, Inputs) else ()
     bags = {part.name: nn.EmbeddingBag(part.size, part.dim or BAG_DIM, BAG_DROPOUT) for part in parts if part.sparse}
-    tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
+    tuned = (feature for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned)
     return {**bags, **{f.column.name: f.kind.get_encoder().to_finetuning_layer(f.kind.tune) for f in tuned}}
 
 

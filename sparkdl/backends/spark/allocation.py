@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal
 
-from sparkdl.backends.base import Slots
+from sparkdl.backends.base import TaskSlots
 
-__all__ = ["estimate_task_capacity", "is_dynamic"]
+__all__ = ["estimate_task_capacity", "uses_dynamic_allocation"]
 
 GetSetting = Callable[[str, str], str | None]
 
@@ -15,13 +15,13 @@ DEFAULT_EXECUTORS = 2  # Spark's own default on YARN and Kubernetes
 INITIAL_EXECUTORS = ("dynamicAllocation.initialExecutors", "dynamicAllocation.minExecutors", "executor.instances")
 
 
-def is_dynamic(get: GetSetting) -> bool:
+def uses_dynamic_allocation(get: GetSetting) -> bool:
     """Return whether dynamic allocation is in effect. Spark ignores the setting in local mode."""
     local = str(get("spark.master", "")).partition("[")[0] == "local"
     return not local and str(get("spark.dynamicAllocation.enabled", "false")).strip().lower() == "true"
 
 
-def estimate_task_capacity(current: int, get: GetSetting) -> Slots:
+def estimate_task_capacity(current: int, get: GetSetting) -> TaskSlots:
     """Return a cluster's current and maximum number of concurrent tasks, and the default worker count.
 
     `current` is the number of tasks that can run now, and `get(key, default)` reads a Spark setting. Under dynamic
@@ -30,8 +30,8 @@ def estimate_task_capacity(current: int, get: GetSetting) -> Slots:
     """
     master = str(get("spark.master", ""))
     within: Literal["host", "cluster"] = "host" if master.startswith("local") else "cluster"
-    if not is_dynamic(get):
-        return Slots(current, within=within)
+    if not uses_dynamic_allocation(get):
+        return TaskSlots(current, within=within)
 
     def read_int_setting(key: str) -> int:
         return int(get(f"spark.{key}", "0") or 0)
@@ -49,4 +49,4 @@ def estimate_task_capacity(current: int, get: GetSetting) -> Slots:
     default = max(
         current, min(executors, read_int_setting("dynamicAllocation.maxExecutors") or executors) * per_executor
     )
-    return Slots(current, True, within, default=min(default, limit or default), limit=limit)
+    return TaskSlots(current, True, within, default=min(default, limit or default), limit=limit)

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Shards, Slots
+from sparkdl.backends.base import AdaptiveTimeout, BroadcastRef, Shards, TaskSlots
 from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
 from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
@@ -57,8 +57,8 @@ class BaseSparkBackend(ABC):
         """Run one Spark job that maps `fn` over the data shards and tree-reduces with `plus`, without retries."""
 
     @abstractmethod
-    def slots(self) -> Slots:
-        """Return a `Slots` record that says how many Spark tasks can currently run concurrently."""
+    def slots(self) -> TaskSlots:
+        """Return a `TaskSlots` record that says how many Spark tasks can currently run concurrently."""
 
     @abstractmethod
     def poll_slot_count(self) -> int | None:

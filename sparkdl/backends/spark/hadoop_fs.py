@@ -28,7 +28,7 @@ from sparkdl.storage.files import (
     make_temporary_path,
     warn_unsafe_locks,
 )
-from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, is_remote, open_files
+from sparkdl.storage.filesystems import OBJECT_SCHEMES, S3_SCHEMES, is_remote, open_filesystem
 
 try:
     from py4j.protocol import Py4JJavaError
@@ -68,7 +68,7 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
     because obstore has conditional writes and needs far fewer requests.
     """
     if spark is None or is_connect_session(spark):
-        return open_files(path)
+        return open_filesystem(path)
     hadoop = HadoopFiles(spark)
     scheme = hadoop.scheme(path)
     if scheme == "file":
@@ -78,7 +78,7 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
     connector = hadoop.find_connector(hadoop.scheme(hadoop.resolve_scheme(path)))
     options = hadoop.translate_s3a_settings(urlsplit(path).netloc) if scheme in S3_SCHEMES else None
     if connector is None or (connector == S3A_CLASS and options is not None and find_spec("obstore")):
-        return open_files(path, options)
+        return open_filesystem(path, options)
     return hadoop
 
 

@@ -19,7 +19,7 @@ from functools import cached_property
 
 from pyspark import TaskContext
 
-from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank, WorkerStartupProgress
+from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCredentials, WorkerStartupProgress
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.spark.errors import translate_spark_error
@@ -106,7 +106,7 @@ class SparkTrainingJob(ABC):
         """Ask Spark to cancel the job."""
 
     @abstractmethod
-    def count_tasks(self) -> tuple[int, int]:
+    def count_started_and_finished_tasks(self) -> tuple[int, int]:
         """Return the number of workers whose Spark tasks have started, and the finished tasks in all stages."""
 
     def start(self) -> None:
@@ -116,7 +116,7 @@ class SparkTrainingJob(ABC):
     def get_startup_progress(self) -> WorkerStartupProgress | None:
         if self._barrier and not self._writes_shards:
             return None
-        started, finished = self.count_tasks()
+        started, finished = self.count_started_and_finished_tasks()
         queued = not started if self._barrier else not self._submitted
         return WorkerStartupProgress(started, finished, queued, self._writes_shards)
 
@@ -195,6 +195,10 @@ class _SparkTaskRank:
         return handle
 
     def connect(
-        self, group: GroupId, options: TransportOptions, allgather: AllGather, endpoint: Endpoint | None = None
+        self,
+        group: ProcessGroupCredentials,
+        options: TransportOptions,
+        allgather: AllGather,
+        endpoint: GroupMembership | None = None,
     ) -> Transport:
         return join_process_group(self, group, options, allgather, endpoint, self.task.driver_host)

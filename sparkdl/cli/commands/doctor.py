@@ -18,7 +18,7 @@ from pyspark.sql import SparkSession
 from sparkdl.cli.command import add_config_options, add_master_option, create_parser, start_session
 from sparkdl.config import load
 from sparkdl.data.spark.errors import SPARK_ENDED, summarize_error
-from sparkdl.doctor import CheckResult, Diagnosis, examine
+from sparkdl.doctor import CheckResult, Diagnosis, check_cluster_readiness
 
 START_TIMEOUT_S = 90.0
 MIN_JAVA = 17
@@ -44,7 +44,7 @@ def run(args: argparse.Namespace) -> int:
     else:
         workers = args.workers or (config.training.workers if config else 0)
         try:
-            diagnosis = examine(spark, workers, getattr(config and config.strategy, "network", None))
+            diagnosis = check_cluster_readiness(spark, workers, getattr(config and config.strategy, "network", None))
         except SPARK_ENDED as e:
             diagnosis = Diagnosis((_describe_spark_failure(e, args.master),))
     print(json.dumps(diagnosis.to_json(), indent=1) if args.json else diagnosis)

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import sparkdl
 from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.cli.command import (
+    add_allow_code_option,
     add_master_option,
-    add_model_options,
     add_reader_options,
     create_parser,
     import_allowed_modules,
@@ -34,7 +34,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("--json", metavar="FILE", help="also write the results to this JSON file")
     add_reader_options(parser)
-    add_model_options(parser)
+    add_allow_code_option(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
 

@@ -15,9 +15,9 @@ from collections.abc import Sequence
 
 import sparkdl
 from sparkdl.cli.command import (
+    add_allow_code_option,
     add_key_value_option,
     add_master_option,
-    add_model_options,
     add_reader_options,
     create_parser,
     import_allowed_modules,
@@ -44,7 +44,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     add_key_value_option(parser, "--output-option", "writer option, such as compression=zstd")
     parser.add_argument("--skip-invalid", action="store_true", help="predict null for invalid rows instead of failing")
     parser.add_argument("--int8", action="store_true", help="quantize large layers to int8 for faster scoring")
-    add_model_options(parser)
+    add_allow_code_option(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
 
@@ -110,7 +110,7 @@ def _score_files(args: argparse.Namespace) -> str:
     output.check()
     model = sparkdl.load(args.model)
     model = model.quantized() if args.int8 else model
-    model = model.tolerant() if args.skip_invalid else model
+    model = model.with_invalid_rows_allowed() if args.skip_invalid else model
     rows = read_with_training_schema(model.data, spark, args.data, args.format, args.option)
     scored = model.transform(
         rows,
@@ -122,7 +122,7 @@ def _score_files(args: argparse.Namespace) -> str:
         baseline=args.baseline,
         target=args.target,
     ).drop(UNSEEN_COLUMN)
-    for column, fraction in model.measure_unseen(rows).items():
+    for column, fraction in model.measure_unseen_categories(rows).items():
         if fraction:
             log.warning(
                 "column %r: %.3g%% of rows have a category that was not seen in training", column, 100 * fraction

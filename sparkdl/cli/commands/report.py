@@ -10,9 +10,9 @@ from typing import Any
 import sparkdl
 from sparkdl.api._filesystem import resolve_filesystem
 from sparkdl.api.inspection.report import ModelReport
-from sparkdl.cli.command import add_model_options, create_parser, import_allowed_modules
+from sparkdl.cli.command import add_allow_code_option, create_parser, import_allowed_modules
 from sparkdl.cli.saving import REPORT
-from sparkdl.dashboard.page import extract_data
+from sparkdl.dashboard.page import extract_embedded_report_data
 from sparkdl.errors import ConfigError
 
 
@@ -21,7 +21,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser = create_parser(__doc__, prog="sparkdl report")
     parser.add_argument("models", nargs="+", metavar="MODEL", help="model folder or report.html file")
     parser.add_argument("--output", default="report.html", metavar="FILE", help="file to write (default: report.html)")
-    add_model_options(parser)
+    add_allow_code_option(parser)
     return parser.parse_args(argv)
 
 
@@ -42,7 +42,7 @@ def _read_training_runs_from_report(path: str) -> list[dict[str, Any]]:
     if not files.exists(page):
         return [dict(fit) for fit in sparkdl.load(path).report().fits]
     try:
-        return list(extract_data(files.read_bytes(page).decode())["fits"])
+        return list(extract_embedded_report_data(files.read_bytes(page).decode())["fits"])
     except ValueError as e:
         raise ConfigError(f"Cannot read {page}: {e}. Pass a model folder or its report.html.") from e
 

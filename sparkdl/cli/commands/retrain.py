@@ -19,7 +19,7 @@ from sparkdl.config import Config, load
 from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Registry, RetrainResult, retrain, retrain_range
-from sparkdl.lake.registry.run_records import RunRecord, all_records
+from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
@@ -77,7 +77,7 @@ def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
     if config.registry is None:
         return None
     with suppress(OSError):  # the run's own error already reports an unreadable registry
-        records = all_records(Registry.at(config.registry.path, config.registry.name))
+        records = read_all_run_records(Registry.at(config.registry.path, config.registry.name))
         return records[-1] if records and records[-1]["began"] >= since else None
     return None
 

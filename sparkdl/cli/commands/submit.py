@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 
 import sparkdl
 from sparkdl._text import format_suggestion
-from sparkdl.cli.command import add_key_value_option, create_parser, quiet_jvm_environment
+from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, create_parser
 from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
 from sparkdl.config import find_relative_paths, load
 from sparkdl.credentials import redact_text
@@ -178,7 +178,7 @@ def _zip_package(staging: Path) -> Path:
 def _run_spark_submit(command: list[str], *, quiet: bool) -> int:
     """Run spark-submit until it exits, forwarding SIGINT and SIGTERM so that a scheduler can stop the job."""
     env = {name: value for name, value in os.environ.items() if not name.startswith("PYSPARK_DRIVER_PYTHON")}
-    with subprocess.Popen(command, env=env | (quiet_jvm_environment() if quiet else {})) as process:
+    with subprocess.Popen(command, env=env | (build_quiet_jvm_env_vars() if quiet else {})) as process:
         previous = {
             number: signal.signal(number, lambda received, _: process.send_signal(received))
             for number in (signal.SIGINT, signal.SIGTERM)

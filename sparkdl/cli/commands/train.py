@@ -51,9 +51,11 @@ def run(args: argparse.Namespace) -> int:
     spark = None if config.training.backend else start_session("sparkdl train", args.master)
     if args.verbose:
         print(job.format_config(config))
-    outcome = job.train(config, spark, on_start=lambda task: print(job.format_network(task, args.verbose), flush=True))
+    outcome = job.train(
+        config, spark, on_start=lambda task: print(job.format_layer_summary(task, args.verbose), flush=True)
+    )
     if outcome.model.profile is not None:
-        print(outcome.model.profile.table())
+        print(outcome.model.profile.format_report())
     print(outcome.report())
     return INTERRUPT_CODE if outcome.model.stop_reason == INTERRUPTED else 0
 

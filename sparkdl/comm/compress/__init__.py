@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable
+from sparkdl.comm.compress.base import Compressor, Route, Segment, SummableCompressor
 from sparkdl.comm.compress.cast import BFloat16, Float16, Int8, Uncompressed
-from sparkdl.comm.compress.exchange import Traffic, compressed_allreduce, create_message_rng
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
+from sparkdl.comm.compress.exchange import CompressionTraffic, compressed_allreduce, create_message_rng
+from sparkdl.comm.compress.memory import (
+    CompressorState,
+    ErrorFeedback,
+    ErrorFeedbackPolicy,
+    Forgetful,
+    MomentumResidual,
+)
 from sparkdl.comm.compress.powersgd import PowerSGD
 from sparkdl.comm.compress.registry import COMPRESSORS
 from sparkdl.comm.compress.sign import OneBit
@@ -18,25 +24,25 @@ __all__ = [
     "DGC",
     "QSGD",
     "BFloat16",
+    "CompressionTraffic",
     "CompressionTrafficEstimate",
     "Compressor",
     "CompressorState",
     "ErrorFeedback",
+    "ErrorFeedbackPolicy",
     "Float16",
     "Forgetful",
     "Int8",
-    "Memory",
     "MomentumResidual",
     "OneBit",
     "PowerSGD",
     "RandomK",
     "Route",
     "Segment",
-    "Summable",
+    "SummableCompressor",
     "TernGrad",
     "Threshold",
     "TopK",
-    "Traffic",
     "Uncompressed",
     "compressed_allreduce",
     "create_message_rng",

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
-from sparkdl.comm.compress.memory import CompressorState, Memory
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_fields
 
@@ -19,7 +19,7 @@ __all__ = [
     "Route",
     "Segment",
     "SumRanks",
-    "Summable",
+    "SummableCompressor",
     "is_finite",
     "is_nonfinite_marker",
     "nonfinite_marker",
@@ -51,8 +51,8 @@ class Compressor(ABC):
 
     Attributes:
         route: How messages are summed across ranks. "dense" allreduces the raw vector, "reduce" allreduces the
-            compressed form (see `Summable`), and "gather" allgathers the messages. With "two_phase", rank r decodes and
-            sums chunk r of all ranks, then compresses and allgathers that sum.
+            compressed form (see `SummableCompressor`), and "gather" allgathers the messages. With "two_phase", rank r
+            decodes and sums chunk r of all ranks, then compresses and allgathers that sum.
     """
 
     route: ClassVar[Route]
@@ -62,11 +62,11 @@ class Compressor(ABC):
 
     @property
     @abstractmethod
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         """The error-feedback policy, which decides whether the compression error is carried to the next step."""
 
     @abstractmethod
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         """Create the state that the compression algorithm keeps between steps, apart from error feedback.
 
         Args:
@@ -79,7 +79,7 @@ class Compressor(ABC):
         """
 
     @abstractmethod
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         """Compute the size of a compressed message.
 
         Args:
@@ -92,7 +92,7 @@ class Compressor(ABC):
         """
 
     @abstractmethod
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         """Compress a non-empty, finite vector. Subclasses implement this; callers use `encode`.
 
         Args:
@@ -105,8 +105,8 @@ class Compressor(ABC):
         """
 
     @abstractmethod
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
-        """Decode a message from `pack` and add `scale` times the result to the non-empty vector `out`.
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
+        """Decode a message from `compress_vector` and add `scale` times the result to the non-empty vector `out`.
 
         Args:
             out: The vector to add to, in place.
@@ -134,7 +134,7 @@ class Compressor(ABC):
                 f"{type(self).__name__} compresses float32 and float64; got {dtype}. "
                 "Convert the vector with astype(np.float32)."
             )
-        return self.slots(size, dtype, segments) | self.memory.init(size, dtype)
+        return self.init_algorithm_state(size, dtype, segments) | self.error_feedback_policy.init(size, dtype)
 
     def encode(self, vec: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         """Compress a vector with error feedback, if the compressor uses it.
@@ -147,13 +147,15 @@ class Compressor(ABC):
         Returns:
             The message, as a uint8 array.
         """
-        due = self.memory.add_residual(vec, state)
-        message = self.message(due, state, rng)
+        due = self.error_feedback_policy.add_residual(vec, state)
+        message = self.encode_without_error_feedback(due, state, rng)
         if not is_nonfinite_marker(message):
-            self.memory.keep(vec, due, lambda out: self.add_into(out, message, -1.0), state)
+            self.error_feedback_policy.update_residual(
+                vec, due, lambda out: self.decode_and_add(out, message, -1.0), state
+            )
         return message
 
-    def add_into(self, out: Array, message: Array, scale: float = 1.0) -> None:
+    def decode_and_add(self, out: Array, message: Array, scale: float = 1.0) -> None:
         """Decode a message and add it to a vector, in place.
 
         Args:
@@ -165,9 +167,9 @@ class Compressor(ABC):
             out.fill(np.nan)
         elif out.size:
             with np.errstate(over="ignore", invalid="ignore"):
-                self.unpack_into(out, message, scale)
+                self.decompress_and_add(out, message, scale)
 
-    def message(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def encode_without_error_feedback(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         """Compress a vector like `encode`, but without reading or updating the error-feedback residual.
 
         Args:
@@ -181,17 +183,17 @@ class Compressor(ABC):
         if not v.size:
             return np.empty(0, np.uint8)
         if not is_finite(v):
-            return nonfinite_marker(self.nbytes(v.size, v.itemsize))
-        return self.pack(v, state, rng)
+            return nonfinite_marker(self.compressed_nbytes(v.size, v.itemsize))
+        return self.compress_vector(v, state, rng)
 
 
-class Summable(Compressor):
+class SummableCompressor(Compressor):
     """Base class of compressors whose messages can be summed by allreduce without decoding them."""
 
     route: ClassVar[Route] = "reduce"
 
     @abstractmethod
-    def rounds(
+    def compress_and_allreduce(
         self, v: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
     ) -> tuple[Array, Array]:
         """Compress a vector and sum the compressed form across ranks.
@@ -207,8 +209,8 @@ class Summable(Compressor):
                 is not finite.
         """
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
-        return self.rounds(v, state, rng, lambda part: None)[0]
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+        return self.compress_and_allreduce(v, state, rng, lambda part: None)[0]
 
 
 def is_finite(vec: Array) -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, Forgetful
 from sparkdl.comm.compress.packing import concat_bytes, read_values, reshape_to_blocks
 from sparkdl.fields import COUNT
 
@@ -28,19 +28,19 @@ class Uncompressed(Compressor):
     route: ClassVar[Route] = "dense"
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return Forgetful()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return size * itemsize
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         return concat_bytes(v)
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         out += read_values(message, out.size, out.dtype)[0] * out.dtype.type(scale)
 
 
@@ -59,20 +59,20 @@ class Float16(Compressor):
     feedback: bool = field(default=False, kw_only=True)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback() if self.feedback else Forgetful()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return 4 + 2 * size if size else 0
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         exponent = math.frexp(float(np.abs(v).max()))[1] - 15
         return concat_bytes(np.array([exponent], np.int32), _scale_by_power_of_two(v, -exponent).astype(np.float16))
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         exponent, values = read_values(message, 1, np.int32)
         out += _scale_by_power_of_two(values.view(np.float16).astype(out.dtype), int(exponent[0])) * out.dtype.type(
             scale
@@ -93,23 +93,23 @@ class BFloat16(Compressor):
     feedback: bool = field(default=False, kw_only=True)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback() if self.feedback else Forgetful()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return 2 * size
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         bits = np.clip(v, -BFLOAT16_MAX, BFLOAT16_MAX).astype(np.float32).view(np.uint32)
         odd = (bits >> np.uint32(16)) & np.uint32(1)
         bits += odd
         bits += np.uint32(0x7FFF)
         return concat_bytes((bits >> np.uint32(16)).astype(np.uint16))
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         values = (message.view(np.uint16).astype(np.uint32) << np.uint32(16)).view(np.float32)
         out += values.astype(out.dtype, copy=False) * out.dtype.type(scale)
 
@@ -128,16 +128,16 @@ class Int8(Compressor):
     feedback: bool = field(default=True, kw_only=True)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback() if self.feedback else Forgetful()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return size + 2 * itemsize * -(-size // self.block)
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         rows = reshape_to_blocks(v, self.block, v[-1])
         lo, hi = rows.min(axis=1), rows.max(axis=1)
         width = hi / LEVELS - lo / LEVELS
@@ -150,7 +150,7 @@ class Int8(Compressor):
         np.clip(codes, 0, LEVELS, out=codes)
         return concat_bytes(lo, width, codes.astype(np.uint8).reshape(-1)[: v.size])
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         count = -(-out.size // self.block)
         lo, rest = read_values(message, count, out.dtype)
         width, codes = read_values(rest, count, out.dtype)

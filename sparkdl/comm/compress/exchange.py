@@ -11,18 +11,18 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.chooser import AllReducer
 from sparkdl.comm.collectives import allgather, allgatherv, allreduce
-from sparkdl.comm.compress.base import Compressor, Summable, SumRanks, is_finite, is_nonfinite_marker
+from sparkdl.comm.compress.base import Compressor, SummableCompressor, SumRanks, is_finite, is_nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.schedules import chunk_bounds
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.metered import MeteredTransport
 
-__all__ = ["Traffic", "compressed_allreduce", "create_message_rng"]
+__all__ = ["CompressionTraffic", "compressed_allreduce", "create_message_rng"]
 
 RANDOM_STREAM = 0xC0  # separates this random stream from others with the same seed
 
 
-class Traffic(NamedTuple):
+class CompressionTraffic(NamedTuple):
     """The network traffic of one rank in one compressed exchange.
 
     Attributes:
@@ -58,7 +58,7 @@ def create_message_rng(compressor: Compressor, seed: int, step: int, rank: int) 
         compressor: The compression method, which determines whether all ranks draw the same numbers.
         seed: The run's seed.
         step: The training step.
-        rank: This rank. Ignored for `Summable` compressors, which need the same numbers on all ranks.
+        rank: This rank. Ignored for `SummableCompressor` compressors, which need the same numbers on all ranks.
 
     Returns:
         The seeded generator.
@@ -76,7 +76,7 @@ def compressed_allreduce(
     step: int,
     tag: int = 0,
     reducer: AllReducer | None = None,
-) -> Traffic:
+) -> CompressionTraffic:
     """Sum a vector across ranks with compression, in place. The result is identical on all ranks.
 
     With error feedback, the results of all calls plus the final residuals equal the sum of all inputs. If any rank's
@@ -109,15 +109,15 @@ def compressed_allreduce(
             allreduce(meter, part, "sum", reducer.schedules[name], segment_bytes, tag)
 
     if not vec.size:
-        return Traffic(0, 0)
+        return CompressionTraffic(0, 0)
     if compressor.route == "dense":
         sum_across_ranks(vec)
-        return Traffic(meter.sent_bytes, dense)
+        return CompressionTraffic(meter.sent_bytes, dense)
     rng = create_message_rng(compressor, seed, step, t.rank)
-    gradient = compressor.memory.add_residual(vec, state)
+    gradient = compressor.error_feedback_policy.add_residual(vec, state)
     if not is_finite(gradient):
         gradient = np.full_like(gradient, np.nan)
-    if isinstance(compressor, Summable):
+    if isinstance(compressor, SummableCompressor):
         pieces, subtract = _exchange_by_allreduce(compressor, gradient, state, rng, sum_across_ranks)
     elif compressor.route == "gather":
         pieces, subtract = _exchange_by_allgather(meter, compressor, gradient, state, rng, tag)
@@ -126,26 +126,26 @@ def compressed_allreduce(
     if any(is_nonfinite_marker(piece.message) for piece in pieces):
         vec.fill(np.nan)
     else:
-        compressor.memory.keep(vec, gradient, subtract, state)
+        compressor.error_feedback_policy.update_residual(vec, gradient, subtract, state)
         vec.fill(0)
         for start, stop, message in pieces:
-            compressor.add_into(vec[start:stop], message)
-    return Traffic(meter.sent_bytes, dense)
+            compressor.decode_and_add(vec[start:stop], message)
+    return CompressionTraffic(meter.sent_bytes, dense)
 
 
 def _exchange_by_allreduce(
-    compressor: Summable, gradient: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
+    compressor: SummableCompressor, gradient: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
 ) -> _ExchangeResult:
-    own, total = compressor.rounds(gradient, state, rng, reduce)
-    return [_CompressedChunk(0, gradient.size, total)], lambda out: compressor.add_into(out, own, -1.0)
+    own, total = compressor.compress_and_allreduce(gradient, state, rng, reduce)
+    return [_CompressedChunk(0, gradient.size, total)], lambda out: compressor.decode_and_add(out, own, -1.0)
 
 
 def _exchange_by_allgather(
     t: Transport, compressor: Compressor, gradient: Array, state: CompressorState, rng: np.random.Generator, tag: int
 ) -> _ExchangeResult:
-    own = compressor.message(gradient, state, rng)
+    own = compressor.encode_without_error_feedback(gradient, state, rng)
     pieces = [_CompressedChunk(0, gradient.size, message) for message in allgatherv(t, own, tag)]
-    return pieces, lambda out: compressor.add_into(out, own, -1.0)
+    return pieces, lambda out: compressor.decode_and_add(out, own, -1.0)
 
 
 def _reduce_scatter_then_allgather(
@@ -160,29 +160,34 @@ def _reduce_scatter_then_allgather(
     chunks = list(pairwise(bounds))
     a, b = chunks[t.rank]
     total = gradient[a:b].copy()
-    incoming = np.empty(compressor.nbytes(b - a, gradient.itemsize), np.uint8)
+    incoming = np.empty(compressor.compressed_nbytes(b - a, gradient.itemsize), np.uint8)
     out, sends = [], []
     for shift in range(1, t.size):
         to, source = (t.rank + shift) % t.size, (t.rank - shift) % t.size
-        piece = _CompressedChunk(*chunks[to], compressor.message(gradient[slice(*chunks[to])], state, rng))
+        piece = _CompressedChunk(
+            *chunks[to], compressor.encode_without_error_feedback(gradient[slice(*chunks[to])], state, rng)
+        )
         if piece.message.size:
             sends.append(t.isend(to, tag, piece.message))
             out.append(piece)
         if incoming.size:
             t.recv(source, tag, incoming)
-            compressor.add_into(total, incoming)
+            compressor.decode_and_add(total, incoming)
     for send in sends:
         send.wait()
-    offsets = (0, *np.cumsum([compressor.nbytes(stop - start, gradient.itemsize) for start, stop in chunks]).tolist())
+    offsets = (
+        0,
+        *np.cumsum([compressor.compressed_nbytes(stop - start, gradient.itemsize) for start, stop in chunks]).tolist(),
+    )
     messages = np.empty(offsets[-1], np.uint8)
-    messages[offsets[t.rank] : offsets[t.rank + 1]] = compressor.message(total, state, rng)
+    messages[offsets[t.rank] : offsets[t.rank + 1]] = compressor.encode_without_error_feedback(total, state, rng)
     allgather(t, messages, offsets, tag)
     pieces = [_CompressedChunk(*chunk, messages[i:j]) for chunk, (i, j) in zip(chunks, pairwise(offsets), strict=True)]
 
     def subtract_sent_values(residual: Array) -> None:
         for start, stop, message in out:
-            compressor.add_into(residual[start:stop], message, -1.0)
+            compressor.decode_and_add(residual[start:stop], message, -1.0)
         residual[a:b] = total
-        compressor.add_into(residual[a:b], pieces[t.rank].message, -1.0)
+        compressor.decode_and_add(residual[a:b], pieces[t.rank].message, -1.0)
 
     return pieces, subtract_sent_values

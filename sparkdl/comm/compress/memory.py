@@ -15,12 +15,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["CompressorState", "ErrorFeedback", "Forgetful", "Memory", "MomentumResidual"]
+__all__ = ["CompressorState", "ErrorFeedback", "ErrorFeedbackPolicy", "Forgetful", "MomentumResidual"]
 
 CompressorState = dict[str, Array]
 
 
-class Memory(ABC):
+class ErrorFeedbackPolicy(ABC):
     """Base class of error-feedback policies, which track the part of a gradient that compression dropped."""
 
     @abstractmethod
@@ -48,7 +48,9 @@ class Memory(ABC):
         """
 
     @abstractmethod
-    def keep(self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState) -> None:
+    def update_residual(
+        self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState
+    ) -> None:
         """Store the part of a gradient that compression dropped (the residual), to send it in a later step.
 
         Args:
@@ -60,7 +62,7 @@ class Memory(ABC):
 
 
 @dataclass(frozen=True)
-class Forgetful(Memory):
+class Forgetful(ErrorFeedbackPolicy):
     """No error feedback: discard the compression error. Suits lossless and unbiased compressors."""
 
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:
@@ -69,12 +71,14 @@ class Forgetful(Memory):
     def add_residual(self, vec: Array, state: CompressorState) -> Array:
         return vec
 
-    def keep(self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState) -> None:
+    def update_residual(
+        self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState
+    ) -> None:
         pass
 
 
 @dataclass(frozen=True)
-class ErrorFeedback(Memory):
+class ErrorFeedback(ErrorFeedbackPolicy):
     """Add each step's compression error to the next gradient.
 
     With gradient g and accumulated error e: v = e + g; send compress(v); e = v - decompress(compress(v)) (Seide et al.
@@ -90,13 +94,15 @@ class ErrorFeedback(Memory):
             due += vec
         return due
 
-    def keep(self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState) -> None:
+    def update_residual(
+        self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState
+    ) -> None:
         state["residual"][...] = due
         subtract(state["residual"])
 
 
 @dataclass(frozen=True)
-class MomentumResidual(Memory):
+class MomentumResidual(ErrorFeedbackPolicy):
     """Error feedback with momentum correction and masking (Lin et al. 2018, arXiv:1712.01887).
 
     With gradient g, momentum buffer u and accumulated unsent gradient v, the update is u <- momentum u + g; v <- v + u.
@@ -118,7 +124,9 @@ class MomentumResidual(Memory):
             due += state["residual"]
         return due
 
-    def keep(self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState) -> None:
+    def update_residual(
+        self, vec: Array, due: Array, subtract: Callable[[Array], None], state: CompressorState
+    ) -> None:
         residual, u = state["residual"], state["momentum"]
         u *= self.momentum
         u += vec

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.compress.base import Segment, Summable, SumRanks, is_finite, nonfinite_marker
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory
+from sparkdl.comm.compress.base import Segment, SummableCompressor, SumRanks, is_finite, nonfinite_marker
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy
 from sparkdl.comm.compress.packing import concat_bytes, read_values
 from sparkdl.fields import COUNT
 
@@ -35,7 +35,7 @@ class _MatrixLayout(NamedTuple):
 
 
 @dataclass(frozen=True)
-class PowerSGD(Summable):
+class PowerSGD(SummableCompressor):
     """Compress each gradient matrix M to a low-rank product P Q^T (Vogels et al. 2019, arXiv:1905.13727).
 
     Each step runs one power iteration from the previous Q: P = M Q is allreduced and orthonormalized, then Q = M^T P is
@@ -49,10 +49,10 @@ class PowerSGD(Summable):
     rank: int = field(default=2, metadata=COUNT)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         """Choose the gradient matrices to compress, and initialize their low-rank factors Q randomly.
 
         Args:
@@ -69,14 +69,14 @@ class PowerSGD(Summable):
         q = np.random.default_rng(1905_13727).standard_normal(sum(m.rank * m.columns for m in matrices))
         return {"matrices": np.array(matrices, np.int64).reshape(-1), "q": q.astype(dtype)}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         if not size:
             return 0
         matrices = list(self._select_compressible_matrices(size, segments))
         thin = sum(m.rank * (m.rows + m.columns) - m.rows * m.columns for m in matrices)
         return 8 + 32 * len(matrices) + itemsize * (size + thin)
 
-    def rounds(
+    def compress_and_allreduce(
         self, v: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
     ) -> tuple[Array, Array]:
         header = state["matrices"]
@@ -102,7 +102,7 @@ class PowerSGD(Summable):
             q[alive] = new[alive]
         return own, _pack_low_rank_factors(header, ps, second, first[first.size - own_rest.size :])
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         count, message = read_values(message, 1, np.int64)
         header, message = read_values(message, int(count[0]), np.int64)
         matrices, values = _parse_matrix_layouts(header), message.view(out.dtype)

@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Memory
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy
 from sparkdl.comm.compress.packing import concat_bytes, read_values, reshape_to_blocks
 from sparkdl.fields import COUNT
 
@@ -32,16 +32,16 @@ class OneBit(Compressor):
     block: int = field(default=2048, metadata=COUNT)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return 2 * itemsize * -(-size // self.block) + -(-size // 8)
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         rows = reshape_to_blocks(v, self.block)
         counts = np.full(len(rows), float(rows.shape[1]))
         counts[-1] -= rows.size - v.size
@@ -56,7 +56,7 @@ class OneBit(Compressor):
             low = -high
         return concat_bytes(high.astype(v.dtype), low.astype(v.dtype), np.packbits(v >= 0))
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         count = -(-out.size // self.block)
         high, rest = read_values(message, count, out.dtype)
         low, bits = read_values(rest, count, out.dtype)

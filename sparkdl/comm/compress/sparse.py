@@ -10,8 +10,22 @@ from typing import Any, ClassVar
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.compress.base import Compressor, Route, Segment, Summable, SumRanks, is_finite, nonfinite_marker
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, Forgetful, Memory, MomentumResidual
+from sparkdl.comm.compress.base import (
+    Compressor,
+    Route,
+    Segment,
+    SummableCompressor,
+    SumRanks,
+    is_finite,
+    nonfinite_marker,
+)
+from sparkdl.comm.compress.memory import (
+    CompressorState,
+    ErrorFeedback,
+    ErrorFeedbackPolicy,
+    Forgetful,
+    MomentumResidual,
+)
 from sparkdl.comm.compress.packing import concat_bytes, read_values
 from sparkdl.fields import FRACTION, POSITIVE, UNIT, Interval
 
@@ -36,19 +50,19 @@ class TopK(Compressor):
     feedback: bool = field(default=True, kw_only=True)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback() if self.feedback else Forgetful()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return _count_index_value_bytes(_count_elements_to_send(self.ratio, size), itemsize)
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         return _pack_index_value_pairs(v, _top_k_indices(np.abs(v), _count_elements_to_send(self.ratio, v.size)))
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         _add_index_value_pairs(out, message, scale)
 
 
@@ -70,16 +84,16 @@ class DGC(Compressor):
     warm_up: int = field(default=0, metadata={"within": Interval(0, np.inf, "[)", integer=True)})
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return MomentumResidual(self.momentum)
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {"messages": np.zeros(1, np.int64)}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return _count_index_value_bytes(_count_elements_to_send(self.ratio, size), itemsize)
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         k = _count_elements_to_send(self.compute_send_fraction(int(state["messages"][0])), v.size)
         state["messages"] += 1
         magnitude = np.abs(v)
@@ -94,7 +108,7 @@ class DGC(Compressor):
             indices = indices[_top_k_indices(magnitude[indices], k)]
         return _pack_index_value_pairs(v, indices)
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         _add_index_value_pairs(out, message, scale)
 
     def compute_send_fraction(self, messages: int) -> float:
@@ -112,7 +126,7 @@ class DGC(Compressor):
 
 
 @dataclass(frozen=True)
-class RandomK(Summable):
+class RandomK(SummableCompressor):
     """Send a random subset of the gradient elements. All ranks draw the same subset, so no indices are sent.
 
     Args:
@@ -124,16 +138,16 @@ class RandomK(Summable):
     feedback: bool = field(default=True, kw_only=True)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback() if self.feedback else Forgetful()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return 8 + itemsize * _count_elements_to_send(self.ratio, size) if size else 0
 
-    def rounds(
+    def compress_and_allreduce(
         self, v: Array, state: CompressorState, rng: np.random.Generator, reduce: SumRanks
     ) -> tuple[Array, Array]:
         seed = rng.integers(1 << 62, size=1)
@@ -144,7 +158,7 @@ class RandomK(Summable):
         reduce(values)
         return own, concat_bytes(seed, values) if is_finite(values) else nonfinite_marker()
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         seed, rest = read_values(message, 1, np.int64)
         out[self._draw_indices(out.size, int(seed[0]))] += rest.view(out.dtype) * out.dtype.type(scale)
 
@@ -170,16 +184,16 @@ class Threshold(Compressor):
     ratio: float = field(default=0.01, metadata=UNIT)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return ErrorFeedback()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {"threshold": np.full(1, self.threshold)}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return itemsize + 4 * _count_elements_to_send(self.ratio or 0.01, size) if size else 0
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         assert v.size < 1 << 31, v.size
         threshold = state["threshold"].astype(v.dtype)
         indices = np.flatnonzero(np.abs(v) >= threshold[0])
@@ -189,7 +203,7 @@ class Threshold(Compressor):
             np.maximum(state["threshold"], np.finfo(np.float32).tiny, out=state["threshold"])
         return concat_bytes(threshold, indices.astype(INDEX) << INDEX(1) | (v[indices] < 0).astype(INDEX))
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         threshold, words = read_values(message, 1, out.dtype)
         words = words.view(INDEX)
         step = threshold[0] * out.dtype.type(scale)

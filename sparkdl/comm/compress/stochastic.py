@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, Forgetful, Memory
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy, Forgetful
 from sparkdl.comm.compress.packing import (
     concat_bytes,
     count_packed_bytes,
@@ -44,7 +44,7 @@ class QSGD(Compressor):
     norm: Literal["max", "l2"] = "max"
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return Forgetful()
 
     @property
@@ -52,13 +52,13 @@ class QSGD(Compressor):
         """The number of bits per encoded element."""
         return 2 if self.levels == 1 else 4 if self.levels <= 7 else 8
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return _count_message_bytes(size, itemsize, self.block, self.bits)
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         rows = reshape_to_blocks(v, self.block)
         scales = np.abs(rows).max(axis=1)
         if self.norm == "l2":
@@ -67,7 +67,7 @@ class QSGD(Compressor):
             scales *= np.sqrt(np.square(ratios).sum(axis=1))
         return _quantize_and_pack(rows, scales, self.levels, self.bits, v.size, rng)
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         _dequantize_and_add(out, message, scale, self.block, self.levels, self.bits)
 
 
@@ -87,16 +87,16 @@ class TernGrad(Compressor):
     block: int = field(default=2048, metadata=COUNT)
 
     @property
-    def memory(self) -> Memory:
+    def error_feedback_policy(self) -> ErrorFeedbackPolicy:
         return Forgetful()
 
-    def slots(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
+    def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
 
-    def nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
+    def compressed_nbytes(self, size: int, itemsize: int, segments: Sequence[Segment] = ()) -> int:
         return _count_message_bytes(size, itemsize, self.block, 2)
 
-    def pack(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
+    def compress_vector(self, v: Array, state: CompressorState, rng: np.random.Generator) -> Array:
         rows = reshape_to_blocks(v, self.block)
         scales = np.abs(rows).max(axis=1)
         if self.clip:
@@ -106,7 +106,7 @@ class TernGrad(Compressor):
             scales *= np.minimum(1, self.clip * np.sqrt(np.square(ratios).sum(axis=1) / counts)).astype(v.dtype)
         return _quantize_and_pack(rows, scales, 1, 2, v.size, rng)
 
-    def unpack_into(self, out: Array, message: Array, scale: float) -> None:
+    def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         _dequantize_and_add(out, message, scale, self.block, 1, 2)
 
 

@@ -58,12 +58,12 @@ def estimate_compression_traffic(
     route = route or compressor.route
     dense = 2 * (ranks - 1) / ranks * size * itemsize
     if route == "gather":
-        sent = float((ranks - 1) * compressor.nbytes(size, itemsize, segments))
+        sent = float((ranks - 1) * compressor.compressed_nbytes(size, itemsize, segments))
     elif route == "two_phase":
         chunks = [b - a for a, b in pairwise(chunk_bounds(size, ranks))]
-        sent = 2 * (ranks - 1) / ranks * sum(compressor.nbytes(chunk, itemsize) for chunk in chunks)
+        sent = 2 * (ranks - 1) / ranks * sum(compressor.compressed_nbytes(chunk, itemsize) for chunk in chunks)
     else:
-        sent = 2 * (ranks - 1) / ranks * compressor.nbytes(size, itemsize, segments)
+        sent = 2 * (ranks - 1) / ranks * compressor.compressed_nbytes(size, itemsize, segments)
     return CompressionTrafficEstimate(
         sent, dense, _format_increased_traffic_warning(compressor, route, sent, dense, ranks) if sent > dense else None
     )

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from sparkdl.comm.gossip.base import Neighbours, Topology
 from sparkdl.comm.gossip.mixing import (
-    compressed_mix,
+    compressed_gossip_average,
     consensus_distance,
+    gossip_average,
     init_compressed_gossip_state,
-    mix,
-    push_sum_mix,
+    push_sum_average,
 )
-from sparkdl.comm.gossip.pairwise import Bipartite, finish_averaging_requests, request_average, serve_averaging_request
+from sparkdl.comm.gossip.pairwise import (
+    BipartitePairing,
+    finish_averaging_requests,
+    request_average,
+    serve_averaging_request,
+)
 from sparkdl.comm.gossip.topologies import (
     TOPOLOGIES,
     Exponential,
@@ -24,8 +29,8 @@ from sparkdl.comm.gossip.topologies import (
     Torus,
 )
 from sparkdl.comm.gossip.weights import (
+    MixingWeights,
     WeightRule,
-    Weights,
     check_ranks_agree_on_topology,
     check_topology,
     mixing_matrix,
@@ -35,10 +40,11 @@ from sparkdl.comm.gossip.weights import (
 
 __all__ = [
     "TOPOLOGIES",
-    "Bipartite",
+    "BipartitePairing",
     "Exponential",
     "Full",
     "Hierarchical",
+    "MixingWeights",
     "Neighbours",
     "OnePeerExponential",
     "RandomOut",
@@ -48,17 +54,16 @@ __all__ = [
     "Topology",
     "Torus",
     "WeightRule",
-    "Weights",
     "check_ranks_agree_on_topology",
     "check_topology",
-    "compressed_mix",
+    "compressed_gossip_average",
     "consensus_distance",
     "finish_averaging_requests",
+    "gossip_average",
     "init_compressed_gossip_state",
-    "mix",
     "mixing_matrix",
     "mixing_weights",
-    "push_sum_mix",
+    "push_sum_average",
     "request_average",
     "serve_averaging_request",
     "spectral_gap",

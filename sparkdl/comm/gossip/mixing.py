@@ -9,19 +9,25 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.collectives import allreduce
-from sparkdl.comm.compress import Compressor, CompressorState, Segment, Traffic, create_message_rng
+from sparkdl.comm.compress import CompressionTraffic, Compressor, CompressorState, Segment, create_message_rng
 from sparkdl.comm.gossip.base import Topology
 from sparkdl.comm.gossip.weights import mixing_weights
 from sparkdl.comm.transport.base import Transport, reduce_into
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.errors import InvalidValueError
 
-__all__ = ["compressed_mix", "consensus_distance", "init_compressed_gossip_state", "mix", "push_sum_mix"]
+__all__ = [
+    "compressed_gossip_average",
+    "consensus_distance",
+    "gossip_average",
+    "init_compressed_gossip_state",
+    "push_sum_average",
+]
 
 BLOCK = 32768  # elements
 
 
-def mix(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -> None:
+def gossip_average(t: Transport, topology: Topology, vec: Array, step: int, tag: int = 0) -> None:
     """Average a vector with the neighbors' vectors in place, using Metropolis weights.
 
     The mean over all ranks is preserved (D-PSGD; Lian et al. 2017, arXiv:1705.09056).
@@ -64,7 +70,7 @@ def _weighted_sum_in_place(a: Array, weight_a: float, b: Array, weight_b: float)
         reduce_into(part, other, "sum")
 
 
-def push_sum_mix(t: Transport, topology: Topology, vec: Array, weight: float, step: int, tag: int = 0) -> float:
+def push_sum_average(t: Transport, topology: Topology, vec: Array, weight: float, step: int, tag: int = 0) -> float:
     """Run one step of push-sum gossip averaging on any directed graph (SGP; Assran et al. 2019, arXiv:1811.10792).
 
     Each rank splits its vector and weight equally between itself and its targets, so vec / weight converges to the
@@ -97,7 +103,7 @@ def push_sum_mix(t: Transport, topology: Topology, vec: Array, weight: float, st
 def init_compressed_gossip_state(
     compressor: Compressor, vec: Array, segments: Sequence[Segment] = ()
 ) -> CompressorState:
-    """Create one rank's initial state for gossip averaging with compression (`compressed_mix`).
+    """Create one rank's initial state for gossip averaging with compression (`compressed_gossip_average`).
 
     Args:
         compressor: The compression method, such as `TopK()`.
@@ -107,11 +113,11 @@ def init_compressed_gossip_state(
     Returns:
         The compressor's state, plus zeroed estimates of this rank's vector and of its neighborhood's average.
     """
-    slots = compressor.slots(vec.size, vec.dtype, segments)
+    slots = compressor.init_algorithm_state(vec.size, vec.dtype, segments)
     return slots | {"public": np.zeros_like(vec), "neighbourhood": np.zeros_like(vec)}
 
 
-def compressed_mix(
+def compressed_gossip_average(
     t: Transport,
     topology: Topology,
     compressor: Compressor,
@@ -121,7 +127,7 @@ def compressed_mix(
     step: int,
     rate: float = 1.0,
     tag: int = 0,
-) -> Traffic:
+) -> CompressionTraffic:
     """Run one step of gossip averaging with compressed messages (CHOCO; Koloskova et al. 2019, arXiv:1902.00340).
 
     Rank i holds its vector x_i, its neighbors' estimate p_i of that vector, and an estimate s_i of the neighborhood's
@@ -153,21 +159,21 @@ def compressed_mix(
     meter, (targets, sources) = MeteredTransport(t), topology(step, t.rank, t.size)
     own, weights = mixing_weights(topology, step, t.rank, t.size)
     rng = create_message_rng(compressor, seed, step, t.rank)
-    message = compressor.message(vec - state["public"], state, rng)
+    message = compressor.encode_without_error_feedback(vec - state["public"], state, rng)
     length = np.array([message.size])
     sends = [meter.isend(peer, tag, part) for peer in targets for part in (length, message)]
-    compressor.add_into(state["public"], message)
-    compressor.add_into(state["neighbourhood"], message, own)
+    compressor.decode_and_add(state["public"], message)
+    compressor.decode_and_add(state["neighbourhood"], message, own)
     for source, weight in zip(sources, weights, strict=True):
         t.recv(source, tag, count := np.empty(1, np.int64))
         t.recv(source, tag, incoming := np.empty(int(count[0]), np.uint8))
-        compressor.add_into(state["neighbourhood"], incoming, weight)
+        compressor.decode_and_add(state["neighbourhood"], incoming, weight)
     for send in sends:
         send.wait()
     change = state["neighbourhood"] - state["public"]
     change *= rate
     vec += change
-    return Traffic(meter.sent_bytes, len(targets) * vec.nbytes)
+    return CompressionTraffic(meter.sent_bytes, len(targets) * vec.nbytes)
 
 
 def consensus_distance(t: Transport, vec: Array, tag: int = 0) -> float:

@@ -20,13 +20,13 @@ from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Transport
 from sparkdl.fields import Interval, check_fields
 
-__all__ = ["Bipartite", "finish_averaging_requests", "request_average", "serve_averaging_request"]
+__all__ = ["BipartitePairing", "finish_averaging_requests", "request_average", "serve_averaging_request"]
 
 DONE, REQUEST = 0, 1
 
 
 @dataclass(frozen=True)
-class Bipartite:
+class BipartitePairing:
     """The pairing for asynchronous gossip: even (active) ranks contact random odd (passive) ranks.
 
     Args:

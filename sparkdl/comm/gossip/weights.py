@@ -14,8 +14,8 @@ from sparkdl.comm.transport.base import Transport
 from sparkdl.errors import InvalidValueError
 
 __all__ = [
+    "MixingWeights",
     "WeightRule",
-    "Weights",
     "check_ranks_agree_on_topology",
     "check_topology",
     "mixing_matrix",
@@ -29,7 +29,7 @@ undirected graphs, and for directed ones in which all ranks have d - 1 sources a
 with d_j - 1 targets: column stochastic for any graph."""
 
 
-class Weights(NamedTuple):
+class MixingWeights(NamedTuple):
     """The weights with which one rank averages its own and its neighbors' vectors in a gossip step.
 
     Attributes:
@@ -41,7 +41,9 @@ class Weights(NamedTuple):
     sources: tuple[float, ...]
 
 
-def mixing_weights(topology: Topology, step: int, rank: int, size: int, rule: WeightRule = "metropolis") -> Weights:
+def mixing_weights(
+    topology: Topology, step: int, rank: int, size: int, rule: WeightRule = "metropolis"
+) -> MixingWeights:
     """Compute one rank's averaging weights for a gossip step.
 
     Args:
@@ -58,9 +60,9 @@ def mixing_weights(topology: Topology, step: int, rank: int, size: int, rule: We
     degree = 1 + len(local.targets)
     degrees = [1 + len(topology(step, source, size).targets) for source in local.sources]
     if rule == "column":
-        return Weights(1 / degree, tuple(1 / d for d in degrees))
+        return MixingWeights(1 / degree, tuple(1 / d for d in degrees))
     sources = tuple(1 / max(degree, d) for d in degrees)
-    return Weights(1 - sum(sources), sources)
+    return MixingWeights(1 - sum(sources), sources)
 
 
 def mixing_matrix(topology: Topology, size: int, step: int = 0, rule: WeightRule = "metropolis") -> Array:

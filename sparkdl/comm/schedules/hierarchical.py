@@ -15,7 +15,7 @@ from sparkdl.comm.schedules.base import (
 from sparkdl.comm.schedules.halving import rabenseifner_schedule
 from sparkdl.comm.schedules.ring import RingAllgather, RingReduceScatter
 from sparkdl.comm.schedules.tree import tree_broadcast, tree_reduce
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.errors import InvalidValueError
 
 __all__ = ["HierarchicalSchedule"]
@@ -37,7 +37,7 @@ class HierarchicalSchedule:
         ValueError: If `leaders` exceeds the number of ranks on any host.
     """
 
-    hosts: Hosts
+    hosts: RankPlacement
     leaders: int = 1
     between: CollectiveSchedule = rabenseifner_schedule
 

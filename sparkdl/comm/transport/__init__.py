@@ -9,8 +9,8 @@ from sparkdl.comm.transport.base import (
     OperationTimeout,
     PeerAborted,
     PeerLost,
-    Pending,
     RendezvousError,
+    SendHandle,
     Transport,
 )
 from sparkdl.comm.transport.in_process import in_process_group
@@ -25,8 +25,8 @@ __all__ = [
     "OperationTimeout",
     "PeerAborted",
     "PeerLost",
-    "Pending",
     "RendezvousError",
+    "SendHandle",
     "Transport",
     "TransportOptions",
     "in_process_group",

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.channel import UnexpectedMessage
 from sparkdl.comm.transport.errors import CommError
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
@@ -136,7 +136,7 @@ class SharedMemoryArena:
         self.members = tuple(i for i, other in enumerate(ranks) if other == rank or other in wake)
         self.peers = tuple(ranks[i] for i in self.members)
         self.index, self.round = self.members.index(self.rank), 0
-        self.layout: Hosts | None = None
+        self.layout: RankPlacement | None = None
         self.slot_bytes = 0
         self.begun = Header(0, 0, 0, 0)  # header of this rank's most recent collective
         self.words: memoryview = memoryview(b"")
@@ -248,7 +248,7 @@ class SharedMemoryArena:
         with self._fence:
             pass
 
-    def mark_waiting(self) -> None:
+    def mark_blocked_in_collective(self) -> None:
         """Publish that this rank is blocked in a collective and will send no messages until it ends."""
         if len(self.words):
             self.words[(self.index * _LINES + _WAITING) * _STEP] = self.round

@@ -25,7 +25,7 @@ __all__ = [
     "ConnectionId",
     "Frames",
     "HandshakeRejected",
-    "Identity",
+    "RankCredentials",
     "client_handshake",
     "server_handshake",
 ]
@@ -57,7 +57,7 @@ class ConnectionId(NamedTuple):
     stream: int
 
 
-class Identity(NamedTuple):
+class RankCredentials(NamedTuple):
     """A rank's credentials for connecting to peers: its index, and the job's id, restart count and shared secret."""
 
     rank: int
@@ -67,7 +67,7 @@ class Identity(NamedTuple):
     secret: bytes
 
     @classmethod
-    def from_job_credentials(cls, rank: int, size: int, job_id: str, attempt: int, secret: bytes) -> Identity:
+    def from_job_credentials(cls, rank: int, size: int, job_id: str, attempt: int, secret: bytes) -> RankCredentials:
         if not 0 <= rank < size:
             raise InvalidValueError(f"rank must be in 0..{size - 1}; got {rank}")
         if len(secret) < MIN_SECRET_BYTES:
@@ -80,10 +80,10 @@ class Identity(NamedTuple):
         return hmac.digest(self.secret, role + transcript, "sha256")
 
     def __repr__(self) -> str:
-        return f"Identity(rank={self.rank}, size={self.size}, attempt={self.attempt})"
+        return f"RankCredentials(rank={self.rank}, size={self.size}, attempt={self.attempt})"
 
 
-def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[None]:
+def client_handshake(identity: RankCredentials, connection: ConnectionId) -> Frames[None]:
     """Authenticate an outgoing connection: prove knowledge of the job's secret, and check the peer's proof."""
     greeting = _GREETING.pack(
         _MAGIC, HANDSHAKE_VERSION, connection.stream, identity.attempt, identity.rank, connection.peer, identity.job,
@@ -99,7 +99,7 @@ def client_handshake(identity: Identity, connection: ConnectionId) -> Frames[Non
         )
 
 
-def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) -> Frames[ConnectionId]:
+def server_handshake(identity: RankCredentials, admit: Callable[[ConnectionId], None]) -> Frames[ConnectionId]:
     """Authenticate an incoming connection and return its id. The `admit` callback may raise HandshakeRejected."""
     greeting = yield b"", GREETING_BYTES
     connection = _parse_and_validate_greeting(identity, greeting)
@@ -116,7 +116,7 @@ def server_handshake(identity: Identity, admit: Callable[[ConnectionId], None]) 
     return connection
 
 
-def _parse_and_validate_greeting(identity: Identity, greeting: bytes) -> ConnectionId:
+def _parse_and_validate_greeting(identity: RankCredentials, greeting: bytes) -> ConnectionId:
     magic, version, stream, attempt, source, target, job, _ = _GREETING.unpack(greeting)
     if magic != _MAGIC or version != HANDSHAKE_VERSION:
         raise HandshakeRejected(

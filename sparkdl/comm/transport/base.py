@@ -32,14 +32,14 @@ __all__ = [
     "OperationTimeout",
     "PeerAborted",
     "PeerLost",
-    "Pending",
     "RendezvousError",
+    "SendHandle",
     "Transport",
     "reduce_into",
 ]
 
 
-class Pending(Protocol):
+class SendHandle(Protocol):
     """A send in progress. Its buffer may be reused once `wait` returns."""
 
     def wait(self) -> None: ...
@@ -73,7 +73,7 @@ class Transport(ABC):
     sent_bytes: int = 0  # of messages that went over the network
 
     @abstractmethod
-    def isend(self, peer: int, tag: int, buf: Array) -> Pending:
+    def isend(self, peer: int, tag: int, buf: Array) -> SendHandle:
         """Start a non-blocking send.
 
         Args:
@@ -120,7 +120,7 @@ class Transport(ABC):
         """
 
     @abstractmethod
-    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
+    def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
         """Return the shared memory (arena) that a subset of the ranks uses for collectives.
 
         Args:

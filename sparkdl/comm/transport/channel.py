@@ -41,7 +41,7 @@ class Transfer(Protocol):
 
 
 class _CompletedSend:
-    """A send that needed no queueing, usable as both a `Transfer` and a `Pending`."""
+    """A send that needed no queueing, usable as both a `Transfer` and a `SendHandle`."""
 
     done = True
 

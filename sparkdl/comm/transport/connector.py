@@ -19,7 +19,7 @@ from sparkdl.comm.transport.auth import (
     ConnectionId,
     Frames,
     HandshakeRejected,
-    Identity,
+    RankCredentials,
     client_handshake,
     server_handshake,
 )
@@ -50,7 +50,7 @@ class Connector:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: RankCredentials,
         listener: socket.socket,
         addresses: Mapping[int, tuple[str, int]],
         sharing: Iterable[int],

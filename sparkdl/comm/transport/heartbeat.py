@@ -19,7 +19,7 @@ from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, Contro
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["Heartbeat"]
+__all__ = ["HeartbeatMonitor"]
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class _PeerControlConnection:
             )
 
 
-class Heartbeat:
+class HeartbeatMonitor:
     """Detects failed peers by exchanging heartbeats on a background thread, and reports failures to all peers.
 
     The heartbeat thread calls `on_change` whenever one of the attributes changes.

@@ -20,7 +20,7 @@ from sparkdl.comm.transport.base import (
     OperationTimeout,
     PeerAborted,
     PeerLost,
-    Pending,
+    SendHandle,
     Transport,
     reduce_into,
 )
@@ -99,7 +99,7 @@ class InProcessTransport(Transport):
         self._group, self._deadline_s = group, options.operation_timeout_s
         self._broken: CommError | None = None
 
-    def isend(self, peer: int, tag: int, buf: Array) -> Pending:
+    def isend(self, peer: int, tag: int, buf: Array) -> SendHandle:
         self._validate_operation("isend", peer, tag, buf)
         pair = self._group.pairs[self.rank, peer]
         message = _Message(Header.from_array(pair.sent, tag, buf), buf)
@@ -126,7 +126,7 @@ class InProcessTransport(Transport):
                 return ready
             arrived.wait(remaining_s)
 
-    def subgroup_arena(self, ranks: Sequence[int]) -> None:
+    def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> None:
         return None  # threads can read each other's memory anyway
 
     def abort(self, reason: str) -> None:

@@ -19,12 +19,12 @@ from sparkdl.comm.transport.base import (
     Op,
     OperationTimeout,
     PeerLost,
-    Pending,
+    SendHandle,
     Transport,
 )
 from sparkdl.comm.transport.channel import COMPLETED_SEND, Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, Header, check_buffer, describe_operation
-from sparkdl.comm.transport.heartbeat import Heartbeat
+from sparkdl.comm.transport.heartbeat import HeartbeatMonitor
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
 from sparkdl.comm.transport.stream import Stream
@@ -60,14 +60,14 @@ class FullMeshTransport(Transport):
         self._sent, self._received = [0] * self.size, [0] * self.size
         self._senders: dict[int, Channel] = {}  # peers with sends that are not complete
         self._broken: CommError | None = None
-        self._heartbeat = Heartbeat(rank, control, options.timeout_s, wake_event.set)
+        self._heartbeat = HeartbeatMonitor(rank, control, options.timeout_s, wake_event.set)
         self._local_channels = {
             peer: channel for peer, channel in channels.items() if isinstance(channel, SharedMemoryChannel)
         }
         self._arenas: dict[tuple[int, ...], SharedMemoryArena] = {}  # by the ranks of their process groups
-        self.arena = self.subgroup_arena(range(self.size))
+        self.arena = self.get_subgroup_shared_memory(range(self.size))
 
-    def isend(self, peer: int, tag: int, buf: Array) -> Pending:
+    def isend(self, peer: int, tag: int, buf: Array) -> SendHandle:
         channel = self._get_checked_channel("isend", peer, tag, buf)
         header = Header.from_array(self._sent[peer], tag, buf)
         self._sent[peer] += 1
@@ -102,7 +102,7 @@ class FullMeshTransport(Transport):
                     {channel: True for peer, channel in self._channels.items() if peer in peers}, remaining_s
                 )
 
-    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena:
+    def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> SharedMemoryArena:
         group = tuple(ranks)
         if group not in self._arenas:
             wake = {peer: channel.wake_peer for peer, channel in self._local_channels.items()}
@@ -240,7 +240,7 @@ class FullMeshTransport(Transport):
             reason = f"rank {self.rank} expects a message, rank {wait.peer} is in an operation in shared memory"
             raise self._abort_and_build_error(MessageMismatch, wait, reason)
         if not self._senders:
-            wait.arrival.arena.mark_waiting()
+            wait.arrival.arena.mark_blocked_in_collective()
         peer = wait.peer = wait.arrival.first_missing_rank
         unexpected = self._local_channels[peer].peek_unexpected_message()
         if unexpected is None and peer not in self._heartbeat.left:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.arena import SharedMemoryArena
-from sparkdl.comm.transport.base import Op, Pending, Transport
+from sparkdl.comm.transport.base import Op, SendHandle, Transport
 
 __all__ = ["MeteredTransport"]
 
@@ -30,7 +30,7 @@ class MeteredTransport(Transport):
         self.sent_messages = self.sent_bytes = 0
         self._transport = transport
 
-    def isend(self, peer: int, tag: int, buf: Array) -> Pending:
+    def isend(self, peer: int, tag: int, buf: Array) -> SendHandle:
         pending = self._transport.isend(peer, tag, buf)
         self.sent_messages += 1
         self.sent_bytes += buf.nbytes
@@ -45,8 +45,8 @@ class MeteredTransport(Transport):
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
         return self._transport.wait_any(peers, timeout_s)
 
-    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
-        return self._transport.subgroup_arena(ranks)
+    def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
+        return self._transport.get_subgroup_shared_memory(ranks)
 
     def abort(self, reason: str) -> None:
         self._transport.abort(reason)

@@ -30,7 +30,7 @@ class TransportOptions:
         route_to: Listen on the interface that routes to this host. In a fit, it defaults to the driver.
         streams: TCP connections per pair of ranks. Large messages are split across them.
         shared_memory: Whether ranks on one host use shared memory. Allreduce then takes up to 24 MiB more per host,
-            plus the vectors of `AllReducer.zeros`.
+            plus the vectors of `AllReducer.allocate_shared_zeros`.
         ring_bytes: Size of the shared-memory ring buffer per pair of ranks and direction.
         tls: Whether to encrypt all connections. By default, the driver generates a certificate for the job.
         tls_certificate: Certificate to use instead, as a PEM file on the driver or as PEM text.

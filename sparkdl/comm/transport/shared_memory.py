@@ -74,11 +74,11 @@ class SharedMemoryChannel(Channel):
 
     @property
     def readable(self) -> bool:
-        return self._reader.ready
+        return self._reader.can_read
 
     def register_for_wakeup(self, poller: select.poll, reading: bool) -> bool:
         self._page.request_wakeup()
-        return not ((reading and self._reader.ready) or (self.has_pending_sends and self._writer.ready))
+        return not ((reading and self._reader.can_read) or (self.has_pending_sends and self._writer.can_write))
 
     def close(self) -> None:
         if not self._closed:
@@ -162,7 +162,7 @@ class _RingBufferWriter:
         self._head = 0
 
     @property
-    def ready(self) -> bool:
+    def can_write(self) -> bool:
         return self._page.peer_disconnected or self._head - self._page.read_counter(self._tail_at) < self._capacity
 
     def write_next_chunk(self) -> bool:
@@ -206,7 +206,7 @@ class _RingBufferReader:
         self.done = True
 
     @property
-    def ready(self) -> bool:
+    def can_read(self) -> bool:
         return self._page.peer_disconnected or self._page.read_counter(self._head_at) != self._tail
 
     def start_receive(self, expected: Header, out: Array, op: Op | None) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.arena import SharedMemoryArena
-from sparkdl.comm.transport.base import Op, Pending, Transport
+from sparkdl.comm.transport.base import Op, SendHandle, Transport
 
 __all__ = ["Subgroup"]
 
@@ -22,9 +22,9 @@ class Subgroup(Transport):
         self._numbers = {rank: number for number, rank in enumerate(self._ranks)}
         self.rank, self.size = self._numbers[transport.rank], len(self._ranks)
         self.hosts = tuple(transport.hosts[rank] for rank in self._ranks)
-        self.timeout_s, self.arena = transport.timeout_s, transport.subgroup_arena(self._ranks)
+        self.timeout_s, self.arena = transport.timeout_s, transport.get_subgroup_shared_memory(self._ranks)
 
-    def isend(self, peer: int, tag: int, buf: Array) -> Pending:
+    def isend(self, peer: int, tag: int, buf: Array) -> SendHandle:
         return self._transport.isend(self._ranks[peer], tag, buf)
 
     def recv(self, peer: int, tag: int, out: Array) -> None:
@@ -37,8 +37,8 @@ class Subgroup(Transport):
         ready = self._transport.wait_any([self._ranks[peer] for peer in peers], timeout_s)
         return None if ready is None else self._numbers[ready]
 
-    def subgroup_arena(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
-        return self._transport.subgroup_arena([self._ranks[rank] for rank in ranks])
+    def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> SharedMemoryArena | None:
+        return self._transport.get_subgroup_shared_memory([self._ranks[rank] for rank in ranks])
 
     def abort(self, reason: str) -> None:
         self._transport.abort(reason)

@@ -151,7 +151,7 @@ def to_numeric_array(field: StorageField, x: Array) -> Array:
     Columns of mixed dtypes are stored as raw bytes, and are decoded here. Other input is returned unchanged.
     """
     packed = parse_record_layout(field.dtype)
-    return x if packed is None else packed.unpack_matrix(x[:, 0])
+    return x if packed is None else packed.records_to_matrix(x[:, 0])
 
 
 def _list_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:

@@ -42,7 +42,7 @@ from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.filesystems import arrow_filesystem
 
 __all__ = [
-    "FileTable",
+    "FileDataset",
     "cast_batch_to_schema",
     "find_format",
     "open_files",
@@ -78,7 +78,7 @@ class _DataFile:
 
 
 @dataclass(frozen=True)
-class FileTable:
+class FileDataset:
     """A set of Parquet, CSV or JSON files that can be streamed as Arrow batches with one common schema.
 
     Attributes:
@@ -140,11 +140,11 @@ def open_files(
     *,
     spec: DataSpec | None = None,
     info: DataInfo | None = None,
-    like: FileTable | None = None,
+    like: FileDataset | None = None,
     columns: Collection[str] | None = None,
     expect: Collection[str] = (),
     text: Collection[str] = (),
-) -> FileTable:
+) -> FileDataset:
     """List the data files at a path and determine their schema. Text files are scanned completely.
 
     Args:
@@ -208,7 +208,7 @@ def _check_readable_without_spark(reader: TextReader, options: Mapping[str, obje
 
 def _open_text_files(
     files: list[_DataFile], reader: TextReader, partitions: Mapping[str, pa.DataType], path: str
-) -> FileTable:
+) -> FileDataset:
     def scan_column_formats(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[SchemaScanResult]:
         for file in files:
             if layouts is None or file.name in layouts:
@@ -223,12 +223,12 @@ def _open_text_files(
     types = {field.name: pa.int64() if field.type == pa.int32() else field.type for field in table.schema}
     types |= partitions
     schema = pa.schema([(name, types[name]) for name in types if reader.columns is None or name in reader.columns])
-    return FileTable(schema, list(types), table.choices, files, read_file_batches)
+    return FileDataset(schema, list(types), table.choices, files, read_file_batches)
 
 
 def _open_parquet(
     files: list[_DataFile], columns: Collection[str] | None, partitions: Mapping[str, pa.DataType]
-) -> FileTable:
+) -> FileDataset:
     def read_file_batches(file: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
         present = set(schemas[file.name].names)
         return read_parquet_batches(file.path, [name for name in names if name in present], filesystem=file.filesystem)
@@ -241,7 +241,7 @@ def _open_parquet(
     wanted = set(names if columns is None else columns)
     types = _find_common_column_types(distinct, wanted - partitions.keys()) | dict(partitions)
     schema = pa.schema([(name, types[name]) for name in names if name in wanted])
-    return FileTable(schema, names, SavedReaderSettings(), files, read_file_batches)
+    return FileDataset(schema, names, SavedReaderSettings(), files, read_file_batches)
 
 
 def _read_parquet_schema(file: _DataFile) -> pa.Schema:

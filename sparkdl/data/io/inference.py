@@ -88,12 +88,12 @@ def derive_column_type_hints(spec: DataSpec, info: DataInfo | None) -> dict[str,
 
     The uses come from the data spec and, if `info` is given, from the trained model's columns.
     """
-    roles: dict[str, Role] = dict.fromkeys(spec.read_columns, "any")
+    roles: dict[str, Role] = dict.fromkeys(spec.required_columns, "any")
     roles |= {name: "unused" for name in spec.key if name not in spec.features}
     encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
     if info is not None and encoder is None:
         roles |= dict.fromkeys(info.spec.features, "number")
-    for name, kind in (spec.columns if encoder is None else encoder.kinds).items():
+    for name, kind in (spec.columns if encoder is None else encoder.column_kinds).items():
         if isinstance(kind, Number):
             roles[name] = "verbatim" if kind.decimal == "," else "number"
         elif isinstance(kind, Time):
@@ -228,7 +228,7 @@ class TypeInference:
                     return numbers
         texts = self._replace_missing_markers_with_null(name, column)
         if pa.types.is_string(arrow_type):
-            return pc.coalesce(formats.rewrite_in_standard_format(texts, value_format), texts)
+            return pc.coalesce(formats.normalize_number_or_date_strings(texts, value_format), texts)
         if texts.null_count == len(texts):
             return pa.nulls(len(texts), arrow_type)
         parsed = parse_values(texts, value_format)

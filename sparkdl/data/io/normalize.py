@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_list_view
-from sparkdl.data.io.values import ISO, rewrite_in_standard_format
+from sparkdl.data.io.values import ISO, normalize_number_or_date_strings
 from sparkdl.data.io.zones import to_naive_local_time
 
 NUMBER = r"^[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?$"
@@ -82,7 +82,7 @@ def parse_times(texts: pa.Array, zone: str) -> pa.Array:
 
     A time with a UTC offset is converted to `zone`. If there is no offset or no zone, the time is taken as written.
     """
-    standard = rewrite_in_standard_format(texts, ISO)
+    standard = normalize_number_or_date_strings(texts, ISO)
     as_written = _cast_or_null(pc.utf8_slice_codeunits(standard, 0, ISO_LENGTH), pa.timestamp("us"))
     if not zone:
         return as_written

@@ -1,6 +1,6 @@
 """The reader for CSV and JSON files, used in the local process and on Spark executors alike.
 
-Reading takes two passes. `TextReader.infer_schema` validates all rows and infers column types. `TextTable.read`
+Reading takes two passes. `TextReader.infer_schema` validates all rows and infers column types. `TextFileDataset.read`
 then converts any part of a file. The caller supplies the bytes, so this module needs no file system and no Spark.
 """
 
@@ -143,7 +143,7 @@ class TextReader:
             return replace(result, layout=replace(result.layout, splittable=False), rescan=not complete)
         return result
 
-    def infer_schema(self, scan: Scanner, path: str) -> TextTable:
+    def infer_schema(self, scan: Scanner, path: str) -> TextFileDataset:
         """Scan all files and choose the column types. Raises DataError for malformed or ambiguous files."""
         finished: list[SchemaScanResult] = []
         pending: dict[str, TextFileLayout] | None = None
@@ -178,7 +178,7 @@ class TextReader:
             if name in self.inference.roles or self.inference.default_role == "any"
         }
         detected = {"format": self.format, "sep": sep, "columns": formats}
-        return TextTable(
+        return TextFileDataset(
             self, layouts, types, SavedReaderSettings(select_options_saved_with_model(self.all_options), detected)
         )
 
@@ -269,7 +269,7 @@ def _ends_with_totals_row(batch: pa.RecordBatch) -> bool:
 
 
 @dataclass(frozen=True)
-class TextTable:
+class TextFileDataset:
     """CSV or JSON files that are ready to read, with each file's detected syntax and each column's inferred type."""
 
     reader: TextReader

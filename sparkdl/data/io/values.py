@@ -81,7 +81,7 @@ def parse_values(texts: pa.Array, value_format: str) -> pa.Array | None:
     if value_format == ISO and (times := _cast_to_first_fitting_type(texts, TIME_TYPES)) is not None:
         return times
     encoded = texts.dictionary_encode()
-    standard = rewrite_in_standard_format(encoded.dictionary, value_format)
+    standard = normalize_number_or_date_strings(encoded.dictionary, value_format)
     if standard.null_count:
         return None
     parsed = (
@@ -92,7 +92,7 @@ def parse_values(texts: pa.Array, value_format: str) -> pa.Array | None:
     return None if parsed is None else parsed.take(encoded.indices)
 
 
-def rewrite_in_standard_format(texts: pa.Array, value_format: str) -> pa.Array:
+def normalize_number_or_date_strings(texts: pa.Array, value_format: str) -> pa.Array:
     """Rewrite strings as plain numbers or ISO 8601 times. Strings in another format become null."""
     if value_format in NUMBER_FORMATS:
         point, group = (",", ".") if value_format == DECIMAL_COMMA else (".", ",")

@@ -58,7 +58,7 @@ class BatchPlan:
         """Number of minibatches per epoch."""
         return self._max_steps_per_epoch if self.steps_per_epoch is None else self.steps_per_epoch
 
-    def batches(self, start: int, stop: int, epoch: int) -> Sequence[Array]:
+    def select_batch_rows(self, start: int, stop: int, epoch: int) -> Sequence[Array]:
         """Select the rows that one shard contributes to each minibatch of an epoch.
 
         Memory use is proportional to the shard plus one shuffling block (stratum), not to the dataset.

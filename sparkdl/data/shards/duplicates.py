@@ -8,12 +8,12 @@ import numpy as np
 import pyarrow as pa
 
 from sparkdl._typing import Array
-from sparkdl.data.schema import PackingSpec
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import validation_mask
 from sparkdl.data.shards.shard import batch_to_columns
 from sparkdl.data.stats.dataset import DatasetStats, TrainingRows
 
-__all__ = ["DuplicateSplitter", "OccurrenceCounter"]
+__all__ = ["DuplicateRowTrainValidSplitter", "OccurrenceCounter"]
 
 
 class OccurrenceCounter:
@@ -52,7 +52,7 @@ class OccurrenceCounter:
             self._runs.append((values, rows))
 
 
-class DuplicateSplitter:
+class DuplicateRowTrainValidSplitter:
     """Divides identical rows between the training and validation sets in the ratio given by `valid_fraction`.
 
     Rows are first split by a hash of their content, which would put all copies of a row in the same set. This class
@@ -62,7 +62,7 @@ class DuplicateSplitter:
         stats: Corrections to the training statistics for the rows that were moved.
     """
 
-    def __init__(self, packing: PackingSpec) -> None:
+    def __init__(self, packing: RowStorageSpec) -> None:
         self.stats = DatasetStats()
         self._packing, self._seen = packing, OccurrenceCounter()
 
@@ -81,12 +81,12 @@ class DuplicateSplitter:
             yield valid, rows
             return
         moved = rows.filter(pa.array(~stays))
-        self._update_stats_for_moved_rows(moved, 1 if valid else -1)
+        self._add_or_subtract_training_stats(moved, 1 if valid else -1)
         yield not valid, moved
         if stays.any():
             yield valid, rows.filter(pa.array(stays))
 
-    def _update_stats_for_moved_rows(self, rows: pa.RecordBatch, sign: int) -> None:
+    def _add_or_subtract_training_stats(self, rows: pa.RecordBatch, sign: int) -> None:
         """Update the statistics for rows moved into the training set (`sign` = 1) or out of it (`sign` = -1)."""
         columns = batch_to_columns(rows)
         x = columns["x"].reshape(rows.num_rows, -1)

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.schema import PackingSpec, match_training_storage_types, resolve_column_storage
+from sparkdl.data.schema import RowStorageSpec, match_training_storage_types, resolve_column_storage
 from sparkdl.data.shards.pack import ShardWriterMessage, convert_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
@@ -113,8 +113,8 @@ def _convert_batches_to_shard_format(
     placement: Placement,
     is_validation: bool | None,
     preprocess: Preparation | None,
-    training_packing: PackingSpec | None = None,
-) -> tuple[PackingSpec, Iterator[ShardWriterMessage]]:
+    training_packing: RowStorageSpec | None = None,
+) -> tuple[RowStorageSpec, Iterator[ShardWriterMessage]]:
     stream = iter(batches)
     first = next(stream, None)
     if first is None:

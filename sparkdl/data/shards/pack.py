@@ -18,7 +18,7 @@ from sparkdl.data.io.columns import (
     read_scalar_column,
     to_numeric_array,
 )
-from sparkdl.data.schema import PackingSpec, StorageField
+from sparkdl.data.schema import RowStorageSpec, StorageField
 from sparkdl.data.shards.hashing import (
     combine_hashes,
     combine_key_and_content_hashes,
@@ -33,7 +33,7 @@ from sparkdl.data.stats.invalid_rows import InvalidRows
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.records import EncodedCategories, columns_to_structured_array
-from sparkdl.data.tags import encode_tags
+from sparkdl.data.tags import encode_multi_hot_labels
 from sparkdl.data.text.values import max_batch_rows, serialize_variable_length_columns
 from sparkdl.errors import DataError
 
@@ -43,8 +43,8 @@ __all__ = [
     "ShardWriterMessage",
     "concat_batches",
     "convert_and_group_by_shard",
+    "features_to_array",
     "labeled_batch_to_arrays",
-    "pack_features",
 ]
 
 FLUSH_BYTES = 8 << 20  # buffered by a task before it emits blocks
@@ -78,7 +78,7 @@ class LabelledRows(NamedTuple):
 
 def convert_and_group_by_shard(
     batches: Iterable[pa.RecordBatch],
-    packing: PackingSpec,
+    packing: RowStorageSpec,
     placement: Placement,
     place: int = 0,
     valid: bool | None = None,
@@ -117,7 +117,7 @@ def convert_and_group_by_shard(
     yield ShardWriterMessage(place % len(placement.parts), False, None, packer.stats.to_json())
 
 
-def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> tuple[Array, Array]:
+def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0) -> tuple[Array, Array]:
     """Validate the feature columns of an Arrow batch and convert them to a NumPy array for prediction.
 
     Args:
@@ -153,7 +153,7 @@ def pack_features(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -
     return x.reshape(len(x), *(field.shape or ())), ~problems.bad
 
 
-def labeled_batch_to_arrays(batch: pa.RecordBatch, packing: PackingSpec, start: int = 0) -> LabelledRows | None:
+def labeled_batch_to_arrays(batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0) -> LabelledRows | None:
     """Validate a batch and convert its features, labels and sample weights to NumPy arrays, in row order.
 
     Return None if no row is usable.
@@ -174,7 +174,7 @@ class _ShardFormatConverter:
     Also collects dataset statistics. If no sample shape was declared, the first rows determine it.
     """
 
-    def __init__(self, packing: PackingSpec, place: int, valid: bool | None) -> None:
+    def __init__(self, packing: RowStorageSpec, place: int, valid: bool | None) -> None:
         assert packing.label is not None
         self.spec, self.features, self.label = packing.spec, packing.features, packing.label
         self._packing = packing
@@ -231,7 +231,7 @@ class _ShardFormatConverter:
 
     def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
         if self.label.kind == "tags":
-            return _to_fixed_binary(encode_tags(batch, self.label.name, self.spec.tags, problems))
+            return _to_fixed_binary(encode_multi_hot_labels(batch, self.label.name, self.spec.tags, problems))
         if self.label.kind not in ("list", "vector", "scalars"):
             return read_scalar_column(self.label, batch, problems)
         y, self.label = read_columns_as_matrix(self.label, batch, problems)
@@ -264,7 +264,7 @@ class _ShardFormatConverter:
         if self._payloads is not None:
             assert self.stats.table is not None
             table, counted = self.features.table, ~valid if rows.w is None else ~valid & (rows.w > 0)
-            self.stats.table.add_embeddings(
+            self.stats.table.update_embedding_moments(
                 table, x[counted, 0].view(build_record_dtype(table)), self._payloads[counted]
             )
             columns += [(pa.field("v", pa.large_binary()), pa.array(self._payloads, pa.large_binary()))]

@@ -58,7 +58,7 @@ class Placement:
         return cls((*[None] * idle, *range(ranks - idle)), ranges)
 
     @cached_property
-    def partition_ranks(self) -> Array:
+    def rank_by_partition(self) -> Array:
         """An array that maps each data partition's index to the worker rank that reads the partition."""
         pairs = [(part, rank) for rank, part in enumerate(self.parts) if part is not None]
         return np.array([rank for _, rank in sorted(pairs)], np.int64)
@@ -95,6 +95,6 @@ class Placement:
     @cached_property
     def _rank_by_hash_range(self) -> Array:
         """An array that maps each hash bucket of rows to the worker rank that reads the bucket."""
-        parts = len(self.partition_ranks)
+        parts = len(self.rank_by_partition)
         ranges = self.ranges or parts
-        return self.partition_ranks[np.arange(ranges) * parts // ranges]
+        return self.rank_by_partition[np.arange(ranges) * parts // ranges]

@@ -40,7 +40,7 @@ class ShardReader:
         self._preloaded: dict[bytes, Batch] = {}  # by the bytes of the row indices
 
     def preload(self, minibatches: Sequence[Array]) -> None:
-        """Read and preprocess several minibatches in one pass, and keep each until `train_batch` asks for it.
+        """Read and preprocess several minibatches in one pass, and keep each until `read_training_batch` asks for it.
 
         Args:
             minibatches: The row indices (N,) within the shard of each minibatch. They replace any earlier ones.
@@ -58,7 +58,7 @@ class ShardReader:
             for i, (start, stop) in enumerate(pairwise(bounds - bounds[0]), first):
                 self._preloaded[minibatches[i].tobytes()] = _take_rows(chunk, np.arange(start, stop))
 
-    def train_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
+    def read_training_batch(self, index: Array, change: Callable[[Array], Array] | None = None) -> Batch:
         """Read and preprocess selected training rows.
 
         Args:
@@ -86,7 +86,7 @@ class ShardReader:
         Returns:
             An iterator over batches of preprocessed features, targets and sample weights (x, y, w).
         """
-        return map(self._preprocess, self._train_shard.chunks(rows))
+        return map(self._preprocess, self._train_shard.iter_row_batches(rows))
 
     def iter_validation_batches(self, rows: int, among: slice = slice(None)) -> Iterator[Batch]:
         """Read validation rows of the shard in a fixed order.
@@ -115,7 +115,7 @@ class ShardReader:
             empty.
         """
         bounds = [
-            np.searchsorted(assign_shards(s.hashes, count), np.arange(count + 1))
+            np.searchsorted(assign_shards(s.row_hashes, count), np.arange(count + 1))
             for s in (self._train_shard, self._valid_shard)
         ]
         train, valid = ([slice(*pair) for pair in pairwise(each.tolist())] for each in bounds)
@@ -152,7 +152,7 @@ class ShardReader:
         has_bags = any(part.sparse for part in getattr(info.shape, "parts", ()))
         if not 0 < shard.rows * width + has_bags * BAG_EXPANSION * file_bytes <= KEPT_BYTES:
             return None
-        x, y, w = zip(*map(self._preprocess, shard.chunks(CHUNK_ROWS)), strict=True)
+        x, y, w = zip(*map(self._preprocess, shard.iter_row_batches(CHUNK_ROWS)), strict=True)
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
 
     def _preprocess(self, rows: StoredRows) -> Batch:

@@ -30,7 +30,7 @@ class RecordLayout:
         packed = [rows[name][:, j] for name in self.dtype.names or () for j in range(self.dtype[name].shape[0])]
         return [packed[position] for position in self._positions]
 
-    def unpack_matrix(self, rows: Array) -> Array:
+    def records_to_matrix(self, rows: Array) -> Array:
         """Convert a structured array, or its raw bytes, to a matrix (rows, columns) of the columns' common dtype."""
         rows = rows.view(self.dtype)
         packed = np.concatenate([rows[name] for name in self.dtype.names or ()], axis=1, dtype=self._common)

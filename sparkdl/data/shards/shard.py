@@ -125,7 +125,7 @@ class Shard:
         return cls(piece)
 
     @property
-    def hashes(self) -> Array:
+    def row_hashes(self) -> Array:
         """The uint64 hash of each row, in ascending order, which is also the order in which rows are indexed."""
         h: Array = np.concatenate([np.empty(0, np.uint64), *(b["h"] for b in self._batches)])[self._order]
         return h
@@ -152,10 +152,10 @@ class Shard:
                 for name, target in out.items():
                     target[destinations] = _take_rows(batch[name], rows)
                 self._release_memory_pages(i)
-        x = out["x"] if self._record is None else self._record.unpack_matrix(out["x"])
+        x = out["x"] if self._record is None else self._record.records_to_matrix(out["x"])
         return StoredRows(attach_variable_length_bytes(x, out.get("v")), out["y"], out.get("w"))
 
-    def chunks(self, rows: int) -> Iterator[StoredRows]:
+    def iter_row_batches(self, rows: int) -> Iterator[StoredRows]:
         """Read all rows in batches, sorted by row hash so that the order is reproducible.
 
         Args:
@@ -228,7 +228,7 @@ def batch_to_rows(batch: pa.RecordBatch) -> StoredRows:
     """Convert an Arrow batch in shard storage format to NumPy features, targets and sample weights, in row order."""
     columns = batch_to_columns(batch)
     rows, packed = np.arange(batch.num_rows), parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
-    x = columns["x"] if packed is None else packed.unpack_matrix(columns["x"])
+    x = columns["x"] if packed is None else packed.records_to_matrix(columns["x"])
     payloads = _take_rows(columns["v"], rows) if "v" in columns else None
     return StoredRows(attach_variable_length_bytes(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
 

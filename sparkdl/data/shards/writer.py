@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.schema import PackingSpec
-from sparkdl.data.shards.duplicates import DuplicateSplitter
+from sparkdl.data.schema import RowStorageSpec
+from sparkdl.data.shards.duplicates import DuplicateRowTrainValidSplitter
 from sparkdl.data.shards.pack import ShardWriterMessage, concat_batches
 from sparkdl.data.shards.shard import ShardFile, ShardHandle
 from sparkdl.data.stats.dataset import DatasetStats
@@ -119,13 +119,16 @@ class TrainValidWriter:
     """
 
     def __init__(
-        self, part: int, folder: str, batch_bytes: int = BATCH_BYTES, packing: PackingSpec | None = None
+        self, part: int, folder: str, batch_bytes: int = BATCH_BYTES, packing: RowStorageSpec | None = None
     ) -> None:
         os.makedirs(folder, mode=0o700, exist_ok=True)
         name = os.path.join(folder, f"shard-{part:05d}-{uuid.uuid4().hex[:12]}")
         self.part = part
         self._files = {valid: ShardWriter(f"{name}.{split}.arrow", batch_bytes) for valid, split in enumerate(SPLITS)}
-        self._stats, self._duplicates = DatasetStats(), None if packing is None else DuplicateSplitter(packing)
+        self._stats, self._duplicates = (
+            DatasetStats(),
+            None if packing is None else DuplicateRowTrainValidSplitter(packing),
+        )
 
     def add(self, block: ShardWriterMessage) -> None:
         """Append received rows to the training or validation file, and accumulate any statistics sent with them."""

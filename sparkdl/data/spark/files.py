@@ -42,7 +42,7 @@ from sparkdl.data.io.options import (
     report_skipped_backups,
     select_options_saved_with_model,
 )
-from sparkdl.data.io.text_table import FileSplit, SchemaScanResult, TextReader, TextTable, merge_type_candidates
+from sparkdl.data.io.text_table import FileSplit, SchemaScanResult, TextFileDataset, TextReader, merge_type_candidates
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.native_csv import read_with_spark_parser
@@ -108,7 +108,7 @@ def read_files(
             file_format, content, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
         )
         if file_format not in TEXT_FORMATS:
-            return _read_binary_format(spark, paths, reader, options)
+            return _read_self_describing_format(spark, paths, reader, options)
         lines = _load_raw_lines(spark, paths, listing)
         uris = lines.inputFiles()
         backups = _find_backup_files(uris, paths)
@@ -149,7 +149,7 @@ def _has_delta_log(spark: Any, path: str) -> bool:
     return bool(filesystem.isDirectory(folder) and filesystem.exists(folder.suffix(f"/{DELTA_LOG}")))
 
 
-def _read_binary_format(
+def _read_self_describing_format(
     spark: SparkSession, paths: list[str], reader: TextReader, options: Mapping[str, Any]
 ) -> DataFrame:
     """Read Parquet, ORC or another self-describing format with Spark.
@@ -308,7 +308,7 @@ def _infer_types_of_file_splits(
 
 
 def _parse_file_splits(
-    table: TextTable,
+    table: TextFileDataset,
     schema: pa.Schema,
     partitions: Mapping[str, Mapping[str, str | None]],
     batches: Iterator[pa.RecordBatch],

@@ -19,7 +19,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql.types import StringType, StructField, StructType
 
 from sparkdl.data.shards.shard import ShardFile, ShardHandle
-from sparkdl.data.spark.session import count_task_slots, is_connect_session, require_executors
+from sparkdl.data.spark.session import count_task_slots, fail_if_no_executors, is_connect_session
 from sparkdl.errors import TrainingError
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class ShardLocationRdd:
 
     def __init__(self, written: DataFrame | RDD[ShardHandle]) -> None:
         if isinstance(written, DataFrame):
-            with require_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
+            with fail_if_no_executors(written.sparkSession.sparkContext):  # adaptive execution runs the shuffle here
                 written = written.rdd.map(_shard_handle_from_row)
         self._stats = written.context.accumulator(dict[int, str](), _StatisticsByShard())
         self.rdd = written.map(partial(_send_statistics_to_driver, self._stats)).persist(StorageLevel.MEMORY_AND_DISK)
@@ -99,12 +99,12 @@ class ShardLocationRdd:
         )
 
     def collect(self) -> tuple[ShardHandle, ...]:
-        with require_executors(self.rdd.context):
+        with fail_if_no_executors(self.rdd.context):
             return tuple(sorted(self.rdd.collect()))
 
     def foreach(self, fn: Callable[[ShardHandle], None]) -> None:
         if count_task_slots(self.rdd.context):  # without executors there are no shards to visit
-            with require_executors(self.rdd.context):
+            with fail_if_no_executors(self.rdd.context):
                 self.rdd.foreach(fn)
 
     def invalidate_cache(self) -> None:

@@ -27,7 +27,7 @@ from pyspark.sql.types import StructField, StructType
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.schema import PackingSpec, check_columns, match_training_storage_types, resolve_column_storage
+from sparkdl.data.schema import RowStorageSpec, check_columns, match_training_storage_types, resolve_column_storage
 from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, convert_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
@@ -45,7 +45,7 @@ from sparkdl.data.spark.handles import (
     shard_handle_to_arrow,
     shard_handles_from_arrow,
 )
-from sparkdl.data.spark.parquet_scan import find_direct_scan, is_direct_read_error
+from sparkdl.data.spark.parquet_scan import is_direct_read_error, try_build_pyarrow_scan
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spark.shuffle import shuffle_batches
 from sparkdl.data.spec import DataSpec
@@ -192,15 +192,15 @@ def write_shards(
     return SparkShards(kept, drop_statistics(handles), info, folder, reshard)
 
 
-def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> PackingSpec:
+def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> RowStorageSpec:
     """Validate a DataSpec against a DataFrame's schema, and choose how the features and label are stored.
 
     No Spark job is run.
     """
-    check_columns(spec.read_columns, df.columns)
+    check_columns(spec.required_columns, df.columns)
     zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
     return resolve_column_storage(
-        spec, pa.schema([_to_arrow_field(df.schema[name], zone) for name in spec.read_columns])
+        spec, pa.schema([_to_arrow_field(df.schema[name], zone) for name in spec.required_columns])
     )
 
 
@@ -218,7 +218,7 @@ def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
 
 
 def _plan_shard_writing(
-    datasets: Sequence[tuple[DataFrame, PackingSpec, bool | None]],
+    datasets: Sequence[tuple[DataFrame, RowStorageSpec, bool | None]],
     placement: Placement,
     folder: str,
     broadcast: Share | None,
@@ -233,7 +233,9 @@ def _plan_shard_writing(
     shared = SimpleNamespace(value=packings) if broadcast is None else broadcast(packings)
     group = partial(_call_with_storage_settings, _group_partition_rows_by_shard, shared)
     write = partial(_call_with_storage_settings, partial(_write_partition_to_shard, folder), shared, 0, ())
-    scans = [find_direct_scan(df, p.spec.read_columns) if allow_direct_read else None for df, p, _ in datasets]
+    scans = [
+        try_build_pyarrow_scan(df, p.spec.required_columns) if allow_direct_read else None for df, p, _ in datasets
+    ]
     spark = datasets[0][0].sparkSession
     if all(scans):
         sources = [
@@ -245,7 +247,11 @@ def _plan_shard_writing(
         return ShardLocationRdd(shuffled.mapPartitions(write).mapPartitions(shard_handles_from_arrow))
     packed = []
     for i, ((df, packing, valid), scan) in enumerate(zip(datasets, scans, strict=True)):
-        source, read = scan.to_dataframe(spark) if scan else prepare_arrow_transfer(df, packing.spec.read_columns)
+        source, read = (
+            scan.build_partition_ids_and_reader(spark)
+            if scan
+            else prepare_arrow_transfer(df, packing.spec.required_columns)
+        )
         packed.append(source.mapInArrow(partial(group, i, (read, placement, valid)), BLOCKS))
     blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), parts, "part")
     return persist_shard_locations(blocks.mapInArrow(write, HANDLES))
@@ -267,7 +273,7 @@ def _call_with_storage_settings(
 
 
 def _group_partition_rows_by_shard(
-    packing: PackingSpec,
+    packing: RowStorageSpec,
     read_batches: TableReader,
     placement: Placement,
     is_validation: bool | None,
@@ -303,7 +309,7 @@ def _serialize_rows_for_shuffle(blocks: list[ShardWriterMessage]) -> pa.RecordBa
 
 
 def _write_partition_to_shard(
-    folder: str, packing: PackingSpec, batches: Iterator[pa.RecordBatch]
+    folder: str, packing: RowStorageSpec, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
     context = TaskContext.get()

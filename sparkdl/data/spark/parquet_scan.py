@@ -30,7 +30,13 @@ from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import SparkdlError
 from sparkdl.versions import to_arrow_schema
 
-__all__ = ["DirectReadError", "DirectScan", "find_direct_scan", "is_direct_read_error", "plan_pyarrow_parquet_read"]
+__all__ = [
+    "DirectReadError",
+    "PyArrowParquetScan",
+    "is_direct_read_error",
+    "plan_pyarrow_parquet_read",
+    "try_build_pyarrow_scan",
+]
 
 PLANS = "org.apache.spark.sql.execution."
 PASS_THROUGH_NODES = {PLANS + name for name in ("WholeStageCodegenExec", "ColumnarToRowExec", "InputAdapter")}
@@ -49,13 +55,13 @@ class DirectReadError(SparkdlError):
 
 
 @dataclass(frozen=True)
-class DirectScan:
+class PyArrowParquetScan:
     """The Parquet byte ranges of each Spark partition, and the columns that tasks read from them with PyArrow."""
 
     partitions: Sequence[Sequence[Extent]]
     schema: pa.Schema
 
-    def to_dataframe(self, spark: SparkSession) -> tuple[DataFrame, TableReader]:
+    def build_partition_ids_and_reader(self, spark: SparkSession) -> tuple[DataFrame, TableReader]:
         """Return a DataFrame of partition IDs, and the function that reads the rows of those partitions."""
         return spark.range(0, len(self.partitions), 1, len(self.partitions)), self.read
 
@@ -83,11 +89,11 @@ def plan_pyarrow_parquet_read(df: DataFrame, names: Sequence[str]) -> tuple[Data
     Return a DataFrame of Spark partition IDs and a function that reads the rows of those partitions. Return None if
     Spark's own reader is required.
     """
-    scan = find_direct_scan(df, names)
-    return None if scan is None else scan.to_dataframe(df.sparkSession)
+    scan = try_build_pyarrow_scan(df, names)
+    return None if scan is None else scan.build_partition_ids_and_reader(df.sparkSession)
 
 
-def find_direct_scan(df: DataFrame, names: Sequence[str]) -> DirectScan | None:
+def try_build_pyarrow_scan(df: DataFrame, names: Sequence[str]) -> PyArrowParquetScan | None:
     """Find the Parquet files that hold a DataFrame's named columns. Return None if Spark's reader is required."""
     if is_connect_session(df.sparkSession):  # the physical plan is not accessible
         return None
@@ -103,7 +109,7 @@ def find_direct_scan(df: DataFrame, names: Sequence[str]) -> DirectScan | None:
     schema = pa.schema([schema.field(name) for name in names])
     if not all(_file_matches_schema(path, schema) for path in {path for path, *_ in chain(*partitions)}):
         return None
-    return DirectScan(partitions, schema)
+    return PyArrowParquetScan(partitions, schema)
 
 
 def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
@@ -117,7 +123,7 @@ def _find_unfiltered_parquet_scan(df: DataFrame) -> Any:
         return None
     read = StructType.fromJson(json.loads(plan.requiredSchema().json()))
     same = [(f.name, f.dataType) for f in read] == [(f.name, f.dataType) for f in df.schema]
-    known = all(_is_portable(f.dataType) and "parquet.field.id" not in f.metadata for f in read)
+    known = all(_reads_same_in_spark_and_pyarrow(f.dataType) and "parquet.field.id" not in f.metadata for f in read)
     return plan if same and known else None  # excludes partition columns, case mismatches and timestamps
 
 
@@ -158,6 +164,10 @@ def _is_same_type(stored: pa.DataType, wanted: pa.DataType) -> bool:
     return bool(stored == wanted) or (is_text(stored) and is_text(wanted))
 
 
-def _is_portable(kind: DataType) -> bool:
+def _reads_same_in_spark_and_pyarrow(kind: DataType) -> bool:
     """Return whether Spark and PyArrow read the same values from a Parquet column of this type."""
-    return _is_portable(kind.elementType) if isinstance(kind, ArrayType) else isinstance(kind, PORTABLE_TYPES)
+    return (
+        _reads_same_in_spark_and_pyarrow(kind.elementType)
+        if isinstance(kind, ArrayType)
+        else isinstance(kind, PORTABLE_TYPES)
+    )

@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 __all__ = [
     "add_job_tag",
     "count_task_slots",
+    "fail_if_no_executors",
     "get_default_parallelism",
     "get_startup_conf",
     "get_worker_python",
     "is_connect_session",
-    "require_executors",
     "use_driver_python",
 ]
 
@@ -69,7 +69,7 @@ def add_job_tag(context: SparkContext, tag: str) -> None:
 
 
 @contextmanager
-def require_executors(context: SparkContext) -> Iterator[None]:
+def fail_if_no_executors(context: SparkContext) -> Iterator[None]:
     """Cancel this thread's jobs and raise TrainingError if the application has no executor for `NO_EXECUTORS_S`."""
     tag, finished, starved = f"sparkdl-{uuid.uuid4().hex}", threading.Event(), threading.Event()
 

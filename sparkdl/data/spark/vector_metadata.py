@@ -19,7 +19,7 @@ __all__ = [
     "MAX_ENTRIES",
     "check_ml_attributes",
     "expand_vector_columns",
-    "list_indexed_classes",
+    "list_string_indexer_classes",
     "read_vector_attributes",
     "record_ml_attributes",
 ]
@@ -38,7 +38,7 @@ def expand_vector_columns(df: DataFrame, spec: DataSpec) -> DataSpec:
         return spec
     features, entries, kinds = list[str](), dict(spec.entries), dict[str, Kind]()
     existing_entries = {entry for names in entries.values() for entry in names}
-    taken = {*spec.read_columns}
+    taken = {*spec.required_columns}
     for name in spec.features:
         size = (
             _get_vector_length(df, name) if name in df.columns and name not in {*spec.columns, *existing_entries} else 0
@@ -94,7 +94,7 @@ def _get_vector_length(df: DataFrame, name: str) -> int:
     return 0 if row is None else len(row[0])
 
 
-def list_indexed_classes(df: DataFrame, label: str | None) -> tuple[float, ...] | None:
+def list_string_indexer_classes(df: DataFrame, label: str | None) -> tuple[float, ...] | None:
     """Return all indices of a StringIndexer label column, including unused ones, or None for other columns."""
     ml_attr = {} if label is None or label not in df.columns else _get_spark_ml_metadata(df, label)
     count = len(ml_attr.get("vals", ())) or int(ml_attr.get("num_vals", 0))
@@ -106,7 +106,7 @@ def record_ml_attributes(df: DataFrame, info: DataInfo) -> DataInfo:
 
     At prediction time, this metadata reveals whether a VectorAssembler or StringIndexer has changed.
     """
-    columns = {name: _read_vector_element_metadata(df, name) for name in info.spec.read_columns}
+    columns = {name: _read_vector_element_metadata(df, name) for name in info.spec.required_columns}
     return replace(info, vectors={name: entries for name, entries in columns.items() if entries})
 
 

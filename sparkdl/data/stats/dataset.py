@@ -11,9 +11,9 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
-from sparkdl.data.schema import PackingSpec
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
-from sparkdl.data.stats.invalid_rows import Found, InvalidRows, RowProblem, Sizes, merge_invalid_row_counts
+from sparkdl.data.stats.invalid_rows import Found, InvalidRows, InvalidRowSummary, Sizes, merge_invalid_row_counts
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.records import EncodedCategories
@@ -79,7 +79,7 @@ class DatasetStats:
         merge_invalid_row_counts(self.found, findings.found)
         self._merge_sample_shape_counts(findings.sizes)
 
-    def update_from_batch(self, packing: PackingSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
+    def update_from_batch(self, packing: RowStorageSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
         """Add a batch of rows to the statistics, or subtract the batch if `times` is -1.
 
         The mask `train` (N,) is True for training rows. Validation rows contribute only their distinct labels.
@@ -109,7 +109,7 @@ class DatasetStats:
     def _update_group_key_hash_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
 
-    def _add_tabular_stats(self, packing: PackingSpec, rows: TrainingRows, train_mask: Array, sign: int) -> None:
+    def _add_tabular_stats(self, packing: RowStorageSpec, rows: TrainingRows, train_mask: Array, sign: int) -> None:
         columns, (x, _, _, h, categories) = packing.features.table, rows
         if not train_mask.all():
             x, h = x[train_mask], h[train_mask]
@@ -170,8 +170,8 @@ class DatasetStats:
         new = cls()
         new.rows, new.dropped, new.weighed = data["rows"], data["dropped"], data["weighed"]
         new._update_group_key_hash_range(*data["split_extent"])
-        new.found = {(column, reason): RowProblem(*rest) for column, reason, *rest in data["found"]}
-        new.sizes = {(column, tuple(shape)): RowProblem(*rest) for column, shape, *rest in data["sizes"]}
+        new.found = {(column, reason): InvalidRowSummary(*rest) for column, reason, *rest in data["found"]}
+        new.sizes = {(column, tuple(shape)): InvalidRowSummary(*rest) for column, shape, *rest in data["sizes"]}
         new.shapes = {(tuple(x), tuple(y)) for x, y in data["shapes"]}
         new.labels = None if data["labels"] is None else dict(data["labels"])
         new.moments = None if data["moments"] is None else Moments.from_json(data["moments"])
@@ -201,7 +201,7 @@ def _targets_to_matrix(y: pa.Array) -> Array:
     return np.frombuffer(y.buffers()[1].slice(y.offset * width, len(y) * width)).reshape(len(y), width // 8)
 
 
-def format_row_errors(stats: DatasetStats, packing: PackingSpec) -> str | None:
+def format_row_errors(stats: DatasetStats, packing: RowStorageSpec) -> str | None:
     """Build the error message for invalid rows that `handle_invalid` does not allow, or return None."""
     for column in dict.fromkeys(column for column, _ in stats.sizes):
         sizes = {shape: example for (name, shape), example in stats.sizes.items() if name == column}
@@ -222,7 +222,7 @@ def describe_invalid_rows(found: Found, stats: DatasetStats) -> str:
     return f"{summary} ({listed}{more}). First example: {example}."
 
 
-def _describe_shape_mismatch(column: str, sizes: dict[Shape, RowProblem]) -> str:
+def _describe_shape_mismatch(column: str, sizes: dict[Shape, InvalidRowSummary]) -> str:
     """Describe a column whose samples differ in shape, starting with the most common shape."""
     (usual, most), *odd = sorted(sizes.items(), key=lambda item: (-item[1].rows, item[0]))
     flat = len(usual) == 1
@@ -236,7 +236,7 @@ def _describe_shape_mismatch(column: str, sizes: dict[Shape, RowProblem]) -> str
     return f"column {column!r}: {most.rows:,} samples have {size}, but {named}{more}."
 
 
-def _is_invalid_value_allowed(column: str, reason: str, packing: PackingSpec) -> bool:
+def _is_invalid_value_allowed(column: str, reason: str, packing: RowStorageSpec) -> bool:
     policy, features = packing.spec.handle_invalid, packing.features
     if policy == "skip":
         return True
@@ -245,7 +245,7 @@ def _is_invalid_value_allowed(column: str, reason: str, packing: PackingSpec) ->
     return policy == "keep" and features.keep and column in features.columns and reason in KEEPABLE
 
 
-def _suggest_shape_mismatch_fix(packing: PackingSpec, column: str) -> str:
+def _suggest_shape_mismatch_fix(packing: RowStorageSpec, column: str) -> str:
     """Return advice for a column whose samples differ in shape."""
     if column not in packing.features.columns:
         return "Make the targets equal in length."
@@ -262,7 +262,7 @@ def _suggest_shape_mismatch_fix(packing: PackingSpec, column: str) -> str:
     )
 
 
-def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: PackingSpec) -> str:
+def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: RowStorageSpec) -> str:
     features = packing.features
     for (column, reason), finding in problems.items():
         if finding.rows == total_rows > 1 and reason != "wrong size":
@@ -272,7 +272,7 @@ def _suggest_invalid_row_fix(problems: Found, total_rows: int, packing: PackingS
     if (features.name, "wrong length") in problems:
         return 'Correct data.shape or the data, or drop such rows with data.handle_invalid = "skip".'
     if packing.spec.label is None:
-        return "Fix the data, or use model.tolerant() (--skip-invalid) to get null predictions for such rows."
+        return "Fix the data, or use model.with_invalid_rows_allowed() (--skip-invalid) to predict null for such rows."
     if packing.spec.handle_invalid != "keep":
         return 'Fix the data, or drop such rows with data.handle_invalid = "skip".'
     if not features.has_declared_shape and (features.name, "null") in problems:

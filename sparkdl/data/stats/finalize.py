@@ -13,7 +13,7 @@ from sparkdl._typing import Shape
 from sparkdl.data.info import DataInfo, TargetScale
 from sparkdl.data.labels import LabelMap, find_label_typos
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import PackingSpec
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle
 from sparkdl.data.spec import DataSpec
@@ -35,7 +35,7 @@ SKEW_SIGMAS = 6.0  # and by this many standard deviations
 
 def build_data_info(
     handles: Sequence[ShardHandle],
-    packing: PackingSpec,
+    packing: RowStorageSpec,
     labels: LabelMap | None,
     preprocess: Preparation | None,
     placement: Placement | None = None,
@@ -120,7 +120,7 @@ def _compute_target_mean_and_std(spec: DataSpec, stats: DatasetStats) -> TargetS
 
 
 def _fit_tabular_encoder(
-    packing: PackingSpec, stats: DatasetStats, initial_encoder: Preparation | None
+    packing: RowStorageSpec, stats: DatasetStats, initial_encoder: Preparation | None
 ) -> TableEncoder:
     """Fit the tabular feature encoder. When fine-tuning, reuse or extend the initial model's encoder."""
     columns = packing.features.table
@@ -156,7 +156,7 @@ def _build_channel_normalizer(
     return Preprocess(spec.dtype, spec.scale, np.array(mean, np.float64), np.array(std, np.float64))
 
 
-def _check_invalid_rows(stats: DatasetStats, packing: PackingSpec) -> str:
+def _check_invalid_rows(stats: DatasetStats, packing: RowStorageSpec) -> str:
     """Return a summary of the invalid rows that `handle_invalid` permits.
 
     Raise DataError if there are other invalid rows, or if no usable row remains.

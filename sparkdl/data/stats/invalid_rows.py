@@ -9,12 +9,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Array", "Found", "InvalidRows", "RowProblem", "Sizes", "merge_invalid_row_counts"]
+__all__ = ["Array", "Found", "InvalidRowSummary", "InvalidRows", "Sizes", "merge_invalid_row_counts"]
 
 EXCERPT = 80  # characters of a value that a message shows
 
 
-class RowProblem(NamedTuple):
+class InvalidRowSummary(NamedTuple):
     """The number of rows with one kind of invalid value, and the first example.
 
     Attributes:
@@ -30,8 +30,8 @@ class RowProblem(NamedTuple):
     text: str
 
 
-Found = dict[tuple[str, str], RowProblem]  # (column, reason) -> row count and first example
-Sizes = dict[tuple[str, tuple[int, ...]], RowProblem]  # (column, shape) -> rows of that shape
+Found = dict[tuple[str, str], InvalidRowSummary]  # (column, reason) -> row count and first example
+Sizes = dict[tuple[str, tuple[int, ...]], InvalidRowSummary]  # (column, shape) -> rows of that shape
 Key = TypeVar("Key")
 
 
@@ -69,7 +69,7 @@ class InvalidRows:
         text = text.item() if isinstance(text, np.generic) else text
         excerpt = text if isinstance(text, str) else repr(text)
         excerpt = excerpt if len(excerpt) <= EXCERPT else excerpt[: EXCERPT - 3] + "..."
-        finding = RowProblem(len(rows), self._partition, self._start + int(rows[0]), excerpt)
+        finding = InvalidRowSummary(len(rows), self._partition, self._start + int(rows[0]), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})
 
     def count_sample_lengths(self, column: str, lengths: Array, rows: Array) -> None:
@@ -80,11 +80,11 @@ class InvalidRows:
     def record_sample_shape(self, column: str, shape: tuple[int, ...], row: int, count: int = 1) -> None:
         """Record how many samples of a column have the given shape. `row` is the index of the first such sample."""
         merge_invalid_row_counts(
-            self.sizes, {(column, shape): RowProblem(count, self._partition, self._start + row, "")}
+            self.sizes, {(column, shape): InvalidRowSummary(count, self._partition, self._start + row, "")}
         )
 
 
-def merge_invalid_row_counts(into: dict[Key, RowProblem], other: Mapping[Key, RowProblem]) -> None:
+def merge_invalid_row_counts(into: dict[Key, InvalidRowSummary], other: Mapping[Key, InvalidRowSummary]) -> None:
     """Add the invalid-row counts of `other` to `into`, in place, keeping the earliest example row for each key."""
     for key, new in other.items():
         old = into.get(key)

@@ -185,21 +185,21 @@ class PretrainedKind(Kind):
     def __post_init__(self) -> None:
         super().__post_init__()
         object.__setattr__(self, "encoder", os.fspath(self.encoder))
-        if not self.encoder and (self.is_tuned or self.revision):
+        if not self.encoder and (self.is_fine_tuned or self.revision):
             raise InvalidValueError(
                 "The Text and Image arguments tune and revision apply to a pretrained model, but none is set. "
                 "Name one in encoder, as a Hugging Face model name or a local folder."
             )
 
     @property
-    def is_tuned(self) -> bool:
+    def is_fine_tuned(self) -> bool:
         """Whether the column's pretrained encoder is fine-tuned with the network instead of being frozen."""
         return self.tune != "frozen"
 
     @property
     def is_frozen(self) -> bool:
         """Whether the column uses a pretrained encoder with fixed weights, applied once while reading the data."""
-        return bool(self.encoder) and not self.is_tuned
+        return bool(self.encoder) and not self.is_fine_tuned
 
     @property
     def is_loaded(self) -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data.preprocess import Preprocess
-from sparkdl.data.schema import PackingSpec
+from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Category, Kind, Number, has_same_encoding
 from sparkdl.data.tabular.column_types import Sequence as Steps
@@ -107,14 +107,14 @@ class TableEncoder:
         return tuple(feature.column for feature in self.features)
 
     @property
-    def kinds(self) -> dict[str, Kind]:
+    def column_kinds(self) -> dict[str, Kind]:
         """The encoding of each column, such as Number or Category, by column name."""
         return {column.name: column.kind for column in self.columns}
 
     @property
     def shape(self) -> Inputs:
         """The shape of one encoded sample, together with the name and size of each column's slice of it."""
-        return Inputs(feature.network_input for feature in self.features)
+        return Inputs(feature.input_spec for feature in self.features)
 
     def __call__(self, x: Array) -> Array:
         """Encode stored tabular rows as network inputs.
@@ -142,20 +142,20 @@ class TableEncoder:
         Raises:
             ConfigError: If `spec` has other features or encodes a column differently.
         """
-        if spec.features != tuple(self.kinds):
+        if spec.features != tuple(self.column_kinds):
             raise ConfigError(
                 f"data.features names {', '.join(spec.features)}, but the initial model was trained on "
-                f"{', '.join(self.kinds)}. Name the same columns in the same order."
+                f"{', '.join(self.column_kinds)}. Name the same columns in the same order."
             )
         for name, kind in spec.columns.items():
-            old = self.kinds[name]
+            old = self.column_kinds[name]
             if not has_same_encoding(kind, old):
                 raise ConfigError(
                     f"data.columns declares {name!r} as {kind}, but the initial model uses {old}. Fine-tuning cannot "
                     "change a column's encoding, so remove it from data.columns."
                 )
         bounds = {name: kind for name, kind in spec.columns.items() if isinstance(kind, Category)}
-        return {**self.kinds, **bounds}
+        return {**self.column_kinds, **bounds}
 
     def _encode_variable_length_rows(self, x: Array) -> Array:
         """Encode tabular rows that have text, image or sparse vector columns as a network input matrix.
@@ -215,7 +215,7 @@ def _check_vocabulary_size(features: Sequence[Feature]) -> None:
 Preparation = Preprocess | TableEncoder  # converts stored rows to network inputs
 
 
-def match_training_types(packing: PackingSpec, preprocess: Preparation | None) -> PackingSpec:
+def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None) -> RowStorageSpec:
     """Return column read settings that convert new tabular data to the column types used in training.
 
     `packing` holds the settings inferred from the new data, and `preprocess` is the model's fitted preprocessing. Raise

@@ -46,7 +46,7 @@ class Feature(ABC):
 
     @property
     @abstractmethod
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         """The name, shape and embedding settings of the network input that this column produces."""
 
     @abstractmethod
@@ -97,7 +97,7 @@ class NumberFeature(Feature):
         return cls(column, mean, std if std > 0 else 1.0, fill, *ends, knots, ranks)
 
     @property
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         kind = cast(Number, self.column.kind)
         if kind.scale == "bins":
             return Input(self.column.name, (2,), bins=len(self.knots) - 1 if kind.adaptive else kind.bins)
@@ -148,7 +148,7 @@ class CategoryFeature(Feature):
     vocabulary: Vocabulary | None  # None: hashed
 
     @property
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         kind = cast(Category, self.column.kind)
         size = FIRST + kind.hash if self.vocabulary is None else self.vocabulary.size
         return Input(self.column.name, (getattr(kind, "length", 1),), size, dim=kind.dim)
@@ -179,7 +179,7 @@ class SequenceFeature(Feature):
     std: float
 
     @property
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         return Input(self.column.name, (cast(Steps, self.column.kind).length, 2))
 
     def encode(self, stored: Array) -> Array:
@@ -226,7 +226,7 @@ class TimeFeature(Feature):
         return np.linspace(-TREND_BOUND, TREND_BOUND, len(self.knots))
 
     @property
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         return Input(self.column.name, (2 * len(cast(Time, self.column.kind).parts) + bool(self.knots),))
 
     def encode(self, stored: Array) -> Array:

@@ -92,7 +92,7 @@ class TableStats:
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
             self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
 
-    def add_embeddings(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
+    def update_embedding_moments(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
         """Update the running means and variances of text and image embeddings from frozen pretrained encoders.
 
         `payloads` holds each row's embeddings as concatenated bytes, and the structured array `x` holds their sizes.

@@ -191,7 +191,7 @@ class Vocabulary:
         order, known = self._sorted_category_hashes
         if not len(known):
             return np.where(codes == 0, MISSING, UNSEEN)
-        shift, bucket_starts = self._hash_buckets
+        shift, bucket_starts = self._hash_lookup_index
         position = bucket_starts.take((codes >> shift).view(np.int64))
         index = order.take(position) + FIRST
         if (missed := known.take(position) != codes).any():  # unseen, or not the first of its bucket
@@ -226,7 +226,7 @@ class Vocabulary:
         return order, codes[order]
 
     @cached_property
-    def _hash_buckets(self) -> tuple[np.uint64, Array]:
+    def _hash_lookup_index(self) -> tuple[np.uint64, Array]:
         """The right shift that maps a hash to its bucket, and each bucket's first position in the sorted hashes.
 
         There are two to four buckets per value, so most lookups need no binary search.

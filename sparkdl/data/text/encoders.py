@@ -11,7 +11,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.text.features import EncoderFeature
+from sparkdl.data.text.features import PretrainedEncoderFeature
 from sparkdl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 __all__ = [
     "drop_fine_tuned_encoder_weights",
     "encoders_to_tensors",
-    "list_encoder_features",
+    "list_pretrained_features",
     "load_encoders",
     "restore_encoders",
 ]
 
 
-def list_encoder_features(info: DataInfo) -> list[EncoderFeature]:
+def list_pretrained_features(info: DataInfo) -> list[PretrainedEncoderFeature]:
     """Return the features that use a pretrained encoder, in input order."""
     features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
-    return [feature for feature in features if isinstance(feature, EncoderFeature)]
+    return [feature for feature in features if isinstance(feature, PretrainedEncoderFeature)]
 
 
 def load_encoders(spec: DataSpec) -> DataSpec:
@@ -65,7 +65,7 @@ def restore_encoders(info: DataInfo, tensors: Mapping[str, Array] | None) -> Dat
         ModelFormatError: If the tensors are invalid.
     """
     encoders = {}
-    for number, feature in enumerate(list_encoder_features(info)):
+    for number, feature in enumerate(list_pretrained_features(info)):
         name = feature.column.name
         encoder = (
             _load_column_encoder(name, feature.kind, feature.revision)
@@ -86,7 +86,7 @@ def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
 
     The model's own parameters hold the current weights of these encoders.
     """
-    tuned = (feature for feature in list_encoder_features(info) if feature.kind.is_tuned)
+    tuned = (feature for feature in list_pretrained_features(info) if feature.kind.is_fine_tuned)
     return _attach_pretrained_encoders(
         info, {feature.column.name: feature.kind.get_encoder().without_weights() for feature in tuned}
     )
@@ -123,7 +123,7 @@ def _attach_pretrained_encoders(info: DataInfo, encoders: Mapping[str, Encoder])
         return info
     features, kinds = list(info.preprocess.features), dict(info.spec.columns)
     for i, feature in enumerate(features):
-        if isinstance(feature, EncoderFeature) and (name := feature.column.name) in encoders:
+        if isinstance(feature, PretrainedEncoderFeature) and (name := feature.column.name) in encoders:
             kinds[name] = feature.kind.with_encoder(encoders[name])
             features[i] = replace(feature, column=replace(feature.column, kind=kinds[name]))
     preprocess = replace(info.preprocess, features=tuple(features))

@@ -14,9 +14,15 @@ from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.tabular.features import Feature, feature_from_json
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.data.text.ngrams import hash_ngrams
-from sparkdl.inputs import Bags, Input
+from sparkdl.inputs import Input, SparseVectorBatch
 
-__all__ = ["EncoderFeature", "NgramFeature", "VectorFeature", "column_encoder_from_json", "fit_variable_length_feature"]
+__all__ = [
+    "NgramFeature",
+    "PretrainedEncoderFeature",
+    "SparseVectorFeature",
+    "column_encoder_from_json",
+    "fit_variable_length_feature",
+]
 
 CHUNK_BYTES = 1 << 16  # text that is hashed at once; the temporary arrays are about 100 times larger
 VECTOR_SCALE = 0.25  # gives 50 word counts about the norm of a text's n-grams
@@ -29,7 +35,7 @@ class NgramFeature(Feature):
     truncated: int = 0
 
     @property
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         kind = cast(Text, self.column.kind)
         return Input(self.column.name, (1,), kind.hash, dim=kind.dim, sparse=True)
 
@@ -37,38 +43,37 @@ class NgramFeature(Feature):
         chunk_of_row = np.cumsum(list(map(len, stored))) // CHUNK_BYTES
         chunks = np.split(stored, np.flatnonzero(np.diff(chunk_of_row)) + 1)
         cells = [
-            hash_ngrams([text.decode() for text in chunk], self.network_input.size).serialize_vectors()
-            for chunk in chunks
+            hash_ngrams([text.decode() for text in chunk], self.input_spec.size).serialize_vectors() for chunk in chunks
         ]
         return np.concatenate(cells)[:, None]
 
     def describe(self) -> str:
-        return f"text, word and character n-grams hashed to {self.network_input.size:,} indices"
+        return f"text, word and character n-grams hashed to {self.input_spec.size:,} indices"
 
     def export_fitted_state(self) -> dict[str, Any]:
         return {"truncated": self.truncated}
 
 
 @dataclass(frozen=True, eq=False)
-class VectorFeature(Feature):
+class SparseVectorFeature(Feature):
     """Encodes a sparse vector for EmbeddingBag, with each value v scaled in proportion to sign(v) log(1 + abs(v))."""
 
     @property
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         kind = cast(SparseVector, self.column.kind)
         return Input(self.column.name, (1,), kind.size, dim=kind.dim, sparse=True)
 
     def encode(self, stored: Array) -> Array:
-        bags = Bags.deserialize_vectors(stored)
+        bags = SparseVectorBatch.deserialize_vectors(stored)
         weights = VECTOR_SCALE * np.copysign(np.log1p(np.abs(bags.weights)), bags.weights)
         return bags._replace(weights=weights).serialize_vectors()[:, None]
 
     def describe(self) -> str:
-        return f"sparse vector of size {self.network_input.size:,}"
+        return f"sparse vector of size {self.input_spec.size:,}"
 
 
 @dataclass(frozen=True, eq=False)
-class EncoderFeature(Feature):
+class PretrainedEncoderFeature(Feature):
     """Produces the network input for a column with a pretrained encoder.
 
     The input is the standardized embedding if the encoder is frozen, or token IDs or pixels if it is fine-tuned.
@@ -93,12 +98,12 @@ class EncoderFeature(Feature):
         return cast(PretrainedKind, self.column.kind)
 
     @property
-    def network_input(self) -> Input:
+    def input_spec(self) -> Input:
         return Input(self.column.name, tuple(self.shape))
 
     def encode(self, stored: Array) -> Array:
         dtype = "float32" if self.kind.is_frozen else "int32" if isinstance(self.kind, Text) else "uint8"
-        x = np.zeros((len(stored), self.network_input.width), np.float32)
+        x = np.zeros((len(stored), self.input_spec.width), np.float32)
         for row, payload in zip(x, stored, strict=True):
             values = np.frombuffer(payload, dtype)
             row[: len(values)] = values
@@ -119,16 +124,16 @@ def fit_variable_length_feature(column: TableColumn, stats: TableStats) -> Featu
     """Fit the encoding of a text, image or sparse vector column."""
     kind, truncated = column.kind, stats.truncated.get(column.name, 0)
     if not isinstance(kind, PretrainedKind):
-        return VectorFeature(column)
+        return SparseVectorFeature(column)
     if not kind.encoder:
         return NgramFeature(column, truncated)
     encoder = kind.get_encoder()
-    if kind.is_tuned:
-        return EncoderFeature(column, encoder.revision, list(encoder.in_shape), truncated)
+    if kind.is_fine_tuned:
+        return PretrainedEncoderFeature(column, encoder.revision, list(encoder.in_shape), truncated)
     mean, std = stats.steps[column.name].mean_std()
     spread, magnitude = (float(np.sqrt(np.mean(v**2))) for v in (std, mean))
     scale = spread if spread > 1e-4 * magnitude else 1.0  # a constant column varies only by rounding errors
-    return EncoderFeature(column, encoder.revision, [encoder.dim], truncated, mean.tolist(), scale)
+    return PretrainedEncoderFeature(column, encoder.revision, [encoder.dim], truncated, mean.tolist(), scale)
 
 
 def column_encoder_from_json(data: Mapping[str, Any]) -> Feature:
@@ -136,5 +141,5 @@ def column_encoder_from_json(data: Mapping[str, Any]) -> Feature:
     kind = kind_from_json(data["kind"])
     column = TableColumn(data["name"], kind, data["source"])
     if isinstance(kind, PretrainedKind):
-        return (EncoderFeature if kind.encoder else NgramFeature)(column, **data["learnt"])
-    return VectorFeature(column) if isinstance(kind, SparseVector) else feature_from_json(data)
+        return (PretrainedEncoderFeature if kind.encoder else NgramFeature)(column, **data["learnt"])
+    return SparseVectorFeature(column) if isinstance(kind, SparseVector) else feature_from_json(data)

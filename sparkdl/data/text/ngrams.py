@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.data.shards.hashing import GOLDEN, mix64
-from sparkdl.inputs import Bags
+from sparkdl.inputs import SparseVectorBatch
 
 __all__ = ["hash_ngrams", "split_words"]
 
@@ -43,7 +43,7 @@ def split_words(text: str) -> list[str]:
     return unicodedata.normalize("NFKC", text).casefold().translate(_SPACING).split()
 
 
-def hash_ngrams(texts: Sequence[str], buckets: int) -> Bags:
+def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
     """Convert space-separated texts to sparse bag-of-n-grams vectors of length `buckets`, using the hashing trick.
 
     The n-grams are words, word bigrams, and character 3- to 5-grams of each space-padded word. An n-gram that repeats
@@ -64,7 +64,7 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> Bags:
     keys = keys[np.diff(keys, prepend=-1) != 0]
     counts = np.bincount(keys >> 32, minlength=2 * len(texts))
     weights = np.tile([WORD_NORM, 1.0], len(texts)) / np.sqrt(np.maximum(counts, 1))
-    return Bags(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
+    return SparseVectorBatch(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
 
 
 def _hash_words_and_bigrams(chars: Array, rows: Array) -> Iterator[tuple[Array, Array]]:

@@ -24,7 +24,7 @@ from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.text.ngrams import split_words
 from sparkdl.data.vision.decode import spark_image_to_array
 from sparkdl.errors import DataError
-from sparkdl.inputs import Bags
+from sparkdl.inputs import SparseVectorBatch
 
 __all__ = ["SIZE", "TRUNCATED", "max_batch_rows", "serialize_variable_length_columns", "split_row_bytes_by_column"]
 
@@ -124,9 +124,9 @@ def _tokenize_or_embed_texts(kind: Text, texts: Sequence[str]) -> _SerializedCol
     assert hasattr(encoder.processor, "tokenize")
     tokens = encoder.processor.tokenize(texts)
     ids = [row.tobytes() for row in np.split(tokens.ids.astype(np.int32), np.cumsum(tokens.lengths)[:-1])]
-    if kind.is_tuned:
+    if kind.is_fine_tuned:
         return _SerializedColumnValues(ids, ids, tokens.truncated)
-    vectors = encoder.embed(tokens.padded()).astype(np.float32)
+    vectors = encoder.embed_preprocessed(tokens.to_padded_matrix()).astype(np.float32)
     payloads = [vector.tobytes() if row else b"" for row, vector in zip(ids, vectors, strict=True)]
     return _SerializedColumnValues(payloads, ids, tokens.truncated)
 
@@ -149,7 +149,9 @@ def _preprocess_or_embed_images(
                 problems.add(name, "not an image", np.array([row]), str(e))
         if pixels:
             x = np.stack(list(pixels.values()))
-            for row, result in zip(pixels, x if kind.is_tuned else encoder.embed(x).astype(np.float32), strict=True):
+            for row, result in zip(
+                pixels, x if kind.is_fine_tuned else encoder.embed_preprocessed(x).astype(np.float32), strict=True
+            ):
                 payloads[row] = result.tobytes()
     return _SerializedColumnValues(payloads, identities)
 
@@ -175,5 +177,5 @@ def _serialize_sparse_vectors(name: str, size: int, values: pa.Array, problems: 
     problems.add(name, "NaN or infinite", np.unique(rows[~np.isfinite(weights)]), "an entry is not finite")
     kept = weights != 0
     offsets = np.searchsorted(rows[kept], np.arange(len(values) + 1))
-    cells = Bags(offsets, indices[kept], weights[kept]).serialize_vectors().tolist()
+    cells = SparseVectorBatch(offsets, indices[kept], weights[kept]).serialize_vectors().tolist()
     return _SerializedColumnValues(cells, cells)

@@ -27,7 +27,7 @@ __all__ = [
     "Flip",
     "RandomCrop",
     "augment",
-    "draw_row_uniforms",
+    "sample_uniform_per_row",
 ]
 
 PURPOSE = 3  # random stream ID, used in the seed (seed, stream, epoch, row)
@@ -184,12 +184,12 @@ def augment(steps: Sequence[Augmentation], x: Array, rows: Array, seed: int, epo
     """
     if x.ndim != 4:
         raise InvalidValueError(f"augmentation needs images (H, W, C); got samples {x.shape[1:]}. Set data.shape.")
-    u = draw_row_uniforms(seed, epoch, rows, sum(step.draws for step in steps))
+    u = sample_uniform_per_row(seed, epoch, rows, sum(step.draws for step in steps))
     ends = np.cumsum([step.draws for step in steps])
     return functools.reduce(lambda x, pair: pair[0](x, pair[1]), zip(steps, np.split(u, ends, axis=1), strict=False), x)
 
 
-def draw_row_uniforms(seed: int, epoch: int, rows: Array, draws: int) -> Array:
+def sample_uniform_per_row(seed: int, epoch: int, rows: Array, draws: int) -> Array:
     """Return uniform random numbers (N, draws) in [0, 1) that depend only on seed, epoch and row index."""
     parts = [np.full(len(rows), n % 2**64, np.uint64) for n in (seed, PURPOSE, epoch)]
     h = combine_hashes([*(mix64(part) for part in parts), rows.astype(np.uint64)])

@@ -16,12 +16,12 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array
 from sparkdl.comm.transport.addresses import listen
-from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, Identity, server_handshake
+from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, RankCredentials, server_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake, HandshakeEventLoop
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Message, build_rank_message_schemas
-from sparkdl.distributed.protocol.wire import Wire
+from sparkdl.distributed.protocol.wire import MessageConnection
 from sparkdl.distributed.worker.link import DRIVER_HEARTBEATS
 
 __all__ = ["GONE", "Coordinator", "RankMessage"]
@@ -52,13 +52,17 @@ class Coordinator:
     """
 
     def __init__(
-        self, identity: Identity, options: TransportOptions, max_bytes: int, state: Mapping[str, Array] | None = None
+        self,
+        identity: RankCredentials,
+        options: TransportOptions,
+        max_bytes: int,
+        state: Mapping[str, Array] | None = None,
     ) -> None:
         self.size = identity.rank
         self._identity, self._options, self._max_bytes = identity, options, max_bytes
         self._schemas = build_rank_message_schemas(state or {})
         self._reports: queue.SimpleQueue[RankMessage] = queue.SimpleQueue()
-        self._wires: dict[int, tuple[Wire, threading.Lock]] = {}
+        self._wires: dict[int, tuple[MessageConnection, threading.Lock]] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._texts: dict[int, str] = {}
@@ -152,7 +156,10 @@ class Coordinator:
         """Register an authenticated rank, start its reader thread and send it a first heartbeat."""
         rank = handshake.result.peer
         self._check_new_connection(handshake.result)
-        wire, sending = Wire(handshake.stream, f"rank {rank}", self._schemas, self._max_bytes), threading.Lock()
+        wire, sending = (
+            MessageConnection(handshake.stream, f"rank {rank}", self._schemas, self._max_bytes),
+            threading.Lock(),
+        )
         with sending:
             with self._lock:
                 if self._closed.is_set():
@@ -162,7 +169,7 @@ class Coordinator:
             with suppress(OSError):  # the thread that reads reports it
                 wire.send(Message(ALIVE), HANDSHAKE_S)
 
-    def _read_rank_reports(self, rank: int, wire: Wire, aborted: tuple[int | None, str] | None) -> None:
+    def _read_rank_reports(self, rank: int, wire: MessageConnection, aborted: tuple[int | None, str] | None) -> None:
         """Queue a worker's messages until its connection ends, then queue a disconnection notice (`GONE`)."""
         if aborted is not None:
             self._send_abort(rank, *aborted)

@@ -21,11 +21,11 @@ from sparkdl.distributed.driver.supervisor import (
     SendMessage,
     Supervisor,
 )
-from sparkdl.distributed.failure import Failure
+from sparkdl.distributed.failure import LaunchFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.distributed.state_parts import StatePartitionCollector, StatePartitioning
-from sparkdl.train import Loop, Profile
-from sparkdl.train.profiling.usage import Usage, WorkerUsage
+from sparkdl.train import Profile, TrainingLoop
+from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 from sparkdl.train.state import StateSnapshot
 
 __all__ = ["LaunchMonitor"]
@@ -48,7 +48,7 @@ class LaunchMonitor:
 
     def __init__(
         self,
-        loop: Loop,
+        loop: TrainingLoop,
         coordinator: Coordinator,
         peers: LaunchHandle,
         options: TransportOptions,
@@ -65,12 +65,12 @@ class LaunchMonitor:
         self._saved_counters = loop.run.get_progress_counters()  # from the last full state that rank 0 sent
         self._pause = pause
         self._pause_reason: str | None = None  # reason for ending this launch but not the fit
-        self._workers = loop.run.workers = WorkerUsage(coordinator.size)
+        self._workers = loop.run.workers = ResourceUsageByRank(coordinator.size)
         self._job_over = False
         self._seconds, self._last_tick = 0.0, time.monotonic()
         self._next_poll_s = 0.0
 
-    def wait_for_completion(self) -> Failure | None:
+    def wait_for_completion(self) -> LaunchFailure | None:
         """Wait for the workers to exit and return their failure, or None. Exceptions from callbacks propagate.
 
         After a failure, the training state is the last one that rank 0 sent.
@@ -119,7 +119,7 @@ class LaunchMonitor:
         elif self._supervisor.all_connected:
             return
         elif self._scheduled is not None and (progress := self._scheduled.get_startup_progress()) is not None:
-            self._supervisor.record_progress(progress)
+            self._supervisor.record_startup_progress(progress)
             self._had_competitor = self._had_competitor or self._scheduled.another_run_holds_task_slots()
             if self._seconds > NOTICE_S and progress.started < self._coordinator.size and not self._wait_logged:
                 self._wait_logged = True
@@ -154,9 +154,9 @@ class LaunchMonitor:
             if self._scheduled is not None and self._supervisor.all_connected:
                 self._scheduled.mark_connected()
         elif kind == MessageKind.KERNELS:
-            self._workers.record_kernel_status(rank, KernelStatus(*(data[name] for name in KernelStatus._fields)))
+            self._workers.record_numba_status(rank, KernelStatus(*(data[name] for name in KernelStatus._fields)))
         elif kind == MessageKind.USAGE:
-            self._workers.record_usage(rank, Usage(**{name: data[name] for name in Usage._fields}))
+            self._workers.record_usage(rank, ResourceUsage(**{name: data[name] for name in ResourceUsage._fields}))
             if data["profile"] is not None:
                 loop.run.profile = Profile.from_dict(data["profile"])
         elif kind == MessageKind.STEPS:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from sparkdl.backends.base import WorkerStartupProgress
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.distributed.driver.coordinator import GONE
-from sparkdl.distributed.failure import Failure, FailureEvidence, RankFailure
+from sparkdl.distributed.failure import FailureEvidence, LaunchFailure, RankFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 
 __all__ = ["GRACE_S", "SETTLE_S", "AbortRanks", "Action", "CancelJob", "FinishLaunch", "SendMessage", "Supervisor"]
@@ -42,7 +42,7 @@ class CancelJob(NamedTuple):
 class FinishLaunch(NamedTuple):
     """An instruction for the driver to stop monitoring the workers. `failure` is None if they succeeded."""
 
-    failure: Failure | None
+    failure: LaunchFailure | None
 
 
 Action = SendMessage | AbortRanks | CancelJob | FinishLaunch
@@ -133,7 +133,7 @@ class Supervisor:
         """Whether every rank has connected, even if some have left since."""
         return len(self._evidence.hosts) == self._size
 
-    def record_progress(self, progress: WorkerStartupProgress) -> None:
+    def record_startup_progress(self, progress: WorkerStartupProgress) -> None:
         """Record how many worker tasks Spark has started so far. Any change resets the startup timeout."""
         if progress != self._progress:
             self._progress, self._since.started = progress, None
@@ -151,7 +151,7 @@ class Supervisor:
             self._check_connections(now)
         elif cancellation := self._check_start_timeout(now, self._progress, stop_reason is not None):
             return cancellation
-        actions = [*self._build_replies(stop_reason), *self._on_failure(now)]
+        actions = [*self._build_ack_or_stop_messages(stop_reason), *self._on_failure(now)]
         if self._job_over:
             return [*actions, *self._on_job_over(now, stop_reason is not None)]
         return [*actions, *self._cancel_job_if_lingering(now)]
@@ -201,7 +201,7 @@ class Supervisor:
             for rank in sorted({*range(self._size)} - {*hosts}):
                 self._mark_rank_lost(rank, f"it has not connected within {self._connect_timeout_s:g} s of the first")
 
-    def _build_replies(self, stop_reason: str | None) -> list[Action]:
+    def _build_ack_or_stop_messages(self, stop_reason: str | None) -> list[Action]:
         """Build the messages for rank 0: an acknowledgement of its state snapshot, or else a new stop request."""
         if self._answer_due:
             self._answer_due, self._stop_sent = False, stop_reason is not None
@@ -235,7 +235,7 @@ class Supervisor:
         if self.present and now - self._since.job_ended < patience_s:
             return []
         if self._stalled is not None:
-            return [FinishLaunch(Failure(self._stalled, transient=False))]
+            return [FinishLaunch(LaunchFailure(self._stalled, transient=False))]
         if self._job_error is None or len(self._ended) == self._size:  # or was cancelled after its work
             return [FinishLaunch(None)]
         return [FinishLaunch(replace(self._evidence.find_root_cause(self._job_error), survivors=self._survivors))]

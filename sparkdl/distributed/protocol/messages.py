@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, get_type_hints
 
 from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
-from sparkdl.train.profiling.usage import Usage
+from sparkdl.train.profiling.usage import ResourceUsage
 from sparkdl.train.sparse.dirty_rows import CUT
 from sparkdl.train.state import COUNTERS, TrainState
 from sparkdl.versions import StrEnum
@@ -36,7 +36,7 @@ class MessageKind(StrEnum):
     KERNELS = "kernels"  # the fields of a `KernelStatus`; from every rank, before and after training
     HELLO = "hello"  # host, pid: the rank has connected
     STEPS = "steps"  # steps: counters and metrics of the updates since the last report; from rank 0
-    USAGE = "usage"  # the fields of a `Usage`; profile, where updates were timed; from every rank, every few seconds
+    USAGE = "usage"  # a `ResourceUsage`, and the profile if steps were timed; from every rank, every few seconds
     STATE = "state"  # a `StateSnapshot` within an epoch, from rank 0, which then waits for GO
     EPOCH = "epoch"  # the same after an epoch; record: the epoch's metrics
     PART = "part"  # a rank's share of a partitioned state; from every rank
@@ -97,7 +97,7 @@ def build_rank_message_schemas(state: Mapping[str, Array]) -> dict[str, MessageS
         MessageKind.HELLO: MessageSchema({"host": str, "pid": int}),
         MessageKind.KERNELS: MessageSchema(get_type_hints(KernelStatus)),
         MessageKind.STEPS: MessageSchema({"steps": [{"run": _RUN, "logs": {str: float}}]}),
-        MessageKind.USAGE: MessageSchema(dict.fromkeys(Usage._fields, float) | {"profile": _PROFILE}),
+        MessageKind.USAGE: MessageSchema(dict.fromkeys(ResourceUsage._fields, float) | {"profile": _PROFILE}),
         MessageKind.STATE: MessageSchema(_STATE, state),
         MessageKind.EPOCH: MessageSchema(_STATE | {"record": _RECORD}, state),
         MessageKind.PART: MessageSchema(),

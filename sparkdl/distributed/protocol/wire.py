@@ -20,9 +20,9 @@ from sparkdl._typing import Array
 from sparkdl.comm.transport.stream import Stream
 from sparkdl.distributed.protocol.messages import Message, MessageSchema, find_schema_violation
 from sparkdl.errors import InvalidValueError, SparkdlError
-from sparkdl.storage.mapped import mapped_zeros
+from sparkdl.storage.mapped import allocate_spillable_zeros
 
-__all__ = ["MAX_TEXT_BYTES", "Wire", "WireError"]
+__all__ = ["MAX_TEXT_BYTES", "MessageConnection", "WireError"]
 
 MAX_TEXT_BYTES = 1 << 26
 MAX_AXES, MAX_ENTRIES = 32, 1 << 48  # limits per array, which also apply to empty arrays
@@ -35,7 +35,7 @@ class WireError(SparkdlError, OSError):
     """A received message is malformed, too large or violates its schema."""
 
 
-class Wire:
+class MessageConnection:
     """Send and receive messages over a stream. One thread may send while another receives.
 
     Timeouts limit the time without progress, so a large message on a slow link may take longer.
@@ -83,7 +83,7 @@ class Wire:
             raise WireError(
                 f"a message from {self._peer} announces {array_bytes:,} bytes, which does not match its array shapes"
             )
-        arrays = {name: mapped_zeros(shape, dtype) for name, dtype, shape, _ in specs}
+        arrays = {name: allocate_spillable_zeros(shape, dtype) for name, dtype, shape, _ in specs}
         for array in arrays.values():
             self._read_into(_as_bytes(array), timeout_s)
         message = Message(kind, data, arrays)

@@ -15,12 +15,12 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allreduce
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 
-__all__ = ["MIB", "BucketSizeTuner", "Buckets", "ReductionThread", "bucket_bounds"]
+__all__ = ["MIB", "BucketSizeTuner", "GradientBucketReducer", "ReductionThread", "bucket_bounds"]
 
 
-def bucket_bounds(segments: Sequence[Segment], itemsize: int, bucket_bytes: int) -> tuple[int, ...]:
+def bucket_bounds(segments: Sequence[ParameterSegment], itemsize: int, bucket_bytes: int) -> tuple[int, ...]:
     """Split consecutive parameters into buckets and return the boundaries in descending order.
 
     Starting from the last parameter, each bucket grows until it holds `bucket_bytes`. A size of 0 gives one bucket.
@@ -47,7 +47,7 @@ class ReductionThread:
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="sparkdl-reductions")
         self._last: Future[None] | None = None
 
-    def send(self, vec: Array) -> Future[None]:
+    def submit_reduction(self, vec: Array) -> Future[None]:
         """Queue an in-place reduction of `vec`, which must not be touched until the future completes."""
         self._last = self._pool.submit(self._reduce, vec)
         return self._last
@@ -59,7 +59,7 @@ class ReductionThread:
         self._pool.shutdown(wait=True, cancel_futures=True)
 
 
-class Buckets:
+class GradientBucketReducer:
     """Reduces gradients bucket by bucket as the backward pass completes them.
 
     All ranks use the same `bounds` and send buckets in the same order, regardless of the order in which their layers
@@ -67,7 +67,12 @@ class Buckets:
     """
 
     def __init__(
-        self, segments: Sequence[Segment], vec: Array, tail: Array, bounds: Sequence[int], reductions: ReductionThread
+        self,
+        segments: Sequence[ParameterSegment],
+        vec: Array,
+        tail: Array,
+        bounds: Sequence[int],
+        reductions: ReductionThread,
     ) -> None:
         self._vec, self._tail, self._bounds, self._reductions = vec, tail, tuple(bounds), reductions
         self._starts = {s.name: s.start for s in segments}
@@ -80,7 +85,12 @@ class Buckets:
 
     @classmethod
     def from_bucket_size(
-        cls, segments: Sequence[Segment], vec: Array, tail: Array, bucket_bytes: int, reductions: ReductionThread
+        cls,
+        segments: Sequence[ParameterSegment],
+        vec: Array,
+        tail: Array,
+        bucket_bytes: int,
+        reductions: ReductionThread,
     ) -> Self | None:
         """Create buckets of `bucket_bytes` bytes, or return None if there would be only one."""
         bounds = bucket_bounds(segments, vec.itemsize, bucket_bytes)
@@ -101,7 +111,7 @@ class Buckets:
             self._send_next_bucket()
         first, tail, rest = self._first, self._tail, self._rest
         np.concatenate((first, tail), out=rest)
-        self._sent.append(self._reductions.send(rest))
+        self._sent.append(self._reductions.submit_reduction(rest))
         for future in self._sent:
             future.result()
         first[...], tail[...] = rest[: first.size], rest[first.size :]
@@ -117,7 +127,7 @@ class Buckets:
 
     def _send_next_bucket(self) -> None:
         at = len(self._sent)
-        self._sent.append(self._reductions.send(self._vec[self._bounds[at + 1] : self._bounds[at]]))
+        self._sent.append(self._reductions.submit_reduction(self._vec[self._bounds[at + 1] : self._bounds[at]]))
 
 
 MIB = 1 << 20

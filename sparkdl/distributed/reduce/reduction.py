@@ -10,29 +10,29 @@ import numpy as np
 from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Slots
+from sparkdl.backends.base import TaskSlots
 from sparkdl.comm import AllReducer, Transport
 from sparkdl.comm.chooser import AlgorithmChoice, available_algorithms
 from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS
 from sparkdl.comm.compress import Compressor, CompressorState, compressed_allreduce
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.in_process import InProcessTransport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 from sparkdl.train import StepVector
 
 __all__ = [
     "MEMORY",
     "NAMES",
-    "CompressedRange",
-    "CompressedSum",
-    "check_algorithm",
+    "CompressedGradientReducer",
+    "CompressedGradientSlice",
     "check_algorithm_suits_hosts",
+    "check_allreduce_algorithm_name",
     "create_reducer",
     "export_compressor_states",
-    "rebase_segments",
     "restore_compressor_states",
+    "shift_segment_offsets_to_zero",
 ]
 
 HIERARCHICAL = ("hierarchical", "hierarchical_sliced")
@@ -43,13 +43,13 @@ MEMORY = "memory/"  # key prefix of compressor state in the per-rank state
 FORMAT_1_PREFIX = "compress/"  # the prefix in checkpoint format 1
 
 
-def check_algorithm(name: str) -> None:
+def check_allreduce_algorithm_name(name: str) -> None:
     """Raise ValueError if `name` is not a known allreduce algorithm."""
     if name not in NAMES:
         raise InvalidValueError(f"algorithm must be one of {', '.join(NAMES)}; got {name!r}.")
 
 
-def check_algorithm_suits_hosts(name: str, slots: Slots) -> None:
+def check_algorithm_suits_hosts(name: str, slots: TaskSlots) -> None:
     """Raise ConfigError if a hierarchical algorithm is requested but all ranks share one host."""
     if name in HIERARCHICAL and slots.within != "cluster":
         raise ConfigError(_explain_hierarchical_allreduce_requirements(name, "all workers run on one host"))
@@ -66,7 +66,7 @@ def create_reducer(name: str, context: WorkerContext, group: Transport | None = 
     comm = context.comm if group is None else group
     if name == "auto":
         return AllReducer(comm, budget_s=_choose_benchmark_budget_s(context), reproducible=True)
-    if name in HIERARCHICAL and name not in available_algorithms(Hosts.from_host_names(comm.hosts)):
+    if name in HIERARCHICAL and name not in available_algorithms(RankPlacement.from_host_names(comm.hosts)):
         raise ConfigError(
             _explain_hierarchical_allreduce_requirements(
                 name, f"{comm.size} workers run on {len(set(comm.hosts))} of them"
@@ -123,12 +123,12 @@ def restore_compressor_states(
                 at += size
 
 
-def rebase_segments(segments: Sequence[Segment]) -> list[Segment]:
+def shift_segment_offsets_to_zero(segments: Sequence[ParameterSegment]) -> list[ParameterSegment]:
     """Shift the offsets of consecutive tensors in the flat parameter vector so that the first starts at 0."""
     return [s._replace(start=s.start - segments[0].start, stop=s.stop - segments[0].start) for s in segments]
 
 
-class CompressedRange(NamedTuple):
+class CompressedGradientSlice(NamedTuple):
     """A slice of the flat gradient vector, with the allreduce that sums it and its gradient compressor's state."""
 
     where: slice
@@ -136,7 +136,7 @@ class CompressedRange(NamedTuple):
     state: CompressorState
 
 
-class CompressedSum:
+class CompressedGradientReducer:
     """Allreduce of compressed gradients, in which each rank adds its compression error to its next gradient.
 
     To keep those errors on the same scale in every step, gradients are divided by the minibatch's total sample weight
@@ -147,17 +147,17 @@ class CompressedSum:
     def __init__(
         self,
         compressor: Compressor,
-        summed: Sequence[tuple[AllReducer, Sequence[Segment]]],
+        summed: Sequence[tuple[AllReducer, Sequence[ParameterSegment]]],
         dtype: DTypeLike,
         seed: int,
     ) -> None:
         self._compressor, self._seed = compressor, seed
         self._sent = self._dense = 0
-        self.pieces: list[CompressedRange] = []
+        self.pieces: list[CompressedGradientSlice] = []
         for reducer, segments in summed:
             start, stop = (segments[0].start, segments[-1].stop) if segments else (0, 0)
-            state = compressor.init(stop - start, dtype, rebase_segments(segments))
-            self.pieces.append(CompressedRange(slice(start, stop), reducer, state))
+            state = compressor.init(stop - start, dtype, shift_segment_offsets_to_zero(segments))
+            self.pieces.append(CompressedGradientSlice(slice(start, stop), reducer, state))
 
     @property
     def compressor_states(self) -> list[CompressorState]:
@@ -181,7 +181,7 @@ class CompressedSum:
         """
         if not math.isfinite(sums.loss):
             sums.gradient.fill(np.nan)
-        elif sums.weight > 0:
+        elif sums.sample_weight_sum > 0:
             self.sum_over_ranks(sums.average_gradient_in_place(), step)
         return sums.gradient
 

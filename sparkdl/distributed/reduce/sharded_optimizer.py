@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgather, allgatherv, reduce_scatter
-from sparkdl.nn.layout import Layout, Segment
+from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.optim import Optimizer
 from sparkdl.optim.clip import norm
 from sparkdl.optim.rule import ElementwiseRule
@@ -75,7 +75,7 @@ class ShardedOptimizerStep:
         return float(np.sqrt(squares[0]))
 
 
-def restrict_segments_to_range(layout: Layout, own: slice) -> list[Segment]:
+def restrict_segments_to_range(layout: Layout, own: slice) -> list[ParameterSegment]:
     """Return the parts of the trainable parameters inside this rank's shard, with shard-relative offsets."""
     parts = []
     for s in layout.trainable_segments:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint, GroupId, LaunchedRank
+from sparkdl.backends.base import GroupMembership, LaunchedRank, ProcessGroupCredentials
 from sparkdl.comm import (
     AllGather,
     MeteredTransport,
@@ -23,7 +23,7 @@ from sparkdl.comm.transport.subgroup import Subgroup
 
 __all__ = ["NewGroup", "WorkerGroup", "create_group_factory"]
 
-NewGroup = Callable[[str, Sequence[Endpoint]], list[Transport]]
+NewGroup = Callable[[str, Sequence[GroupMembership]], list[Transport]]
 """Join a named process group and return one transport per endpoint. All ranks call this together.
 
 The caller must close the transports, except those from `WorkerContext.new_group`.
@@ -31,11 +31,11 @@ The caller must close the transports, except those from `WorkerContext.new_group
 
 
 def create_group_factory(
-    member: LaunchedRank, launch: GroupId, options: TransportOptions, allgather: AllGather
+    member: LaunchedRank, launch: ProcessGroupCredentials, options: TransportOptions, allgather: AllGather
 ) -> NewGroup:
     """Return the function with which this rank joins additional process groups."""
 
-    def new_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
+    def new_group(name: str, endpoints: Sequence[GroupMembership]) -> list[Transport]:
         group, joint = launch._replace(job_id=f"{launch.job_id}/{name}"), _ThreadAllgather(allgather, len(endpoints))
         with ThreadPoolExecutor(len(endpoints), thread_name_prefix="sparkdl-connect") as pool:
             futures = [pool.submit(member.connect, group, options, joint, endpoint) for endpoint in endpoints]
@@ -100,11 +100,11 @@ class WorkerGroup:
         self._comm: MeteredTransport | None = None
         if members > 1:
             ranks = range(self.leader, min(self.leader + members, size) if self.trains else rank + 1)
-            (joined,) = new_group("workers", [Endpoint(rank, size, tuple(r for r in ranks if r != rank))])
+            (joined,) = new_group("workers", [GroupMembership(rank, size, tuple(r for r in ranks if r != rank))])
             self._comm = MeteredTransport(Subgroup(joined, ranks))
 
     @property
-    def is_client(self) -> bool:
+    def is_parameter_server_client(self) -> bool:
         """Whether this rank connects to parameter servers and the work queue, as leaders and server-only ranks do."""
         return self.leads or not self.trains
 
@@ -123,7 +123,7 @@ class WorkerGroup:
         elif self._comm is not None:
             reduce(self._comm, vec)
 
-    def gather(self, vec: Array) -> list[Array]:
+    def allgather_vectors(self, vec: Array) -> list[Array]:
         """Allgather the members' vectors, which may differ in length."""
         return [vec] if self._comm is None else allgatherv(self._comm, vec)
 

@@ -14,13 +14,13 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.comm import PeerAborted
-from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, Identity, client_handshake
+from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, RankCredentials, client_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls, wrap_socket
 from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.distributed.protocol.messages import ABORT, ALIVE, ANSWERS, GATHER, Message, MessageKind
-from sparkdl.distributed.protocol.wire import Wire
+from sparkdl.distributed.protocol.wire import MessageConnection
 from sparkdl.errors import TrainingError
 
 __all__ = ["DRIVER_HEARTBEATS", "DriverConnection"]
@@ -40,7 +40,7 @@ class DriverConnection:
         usage: Function that measures this worker's resource usage. Once set, its reports replace plain heartbeats.
     """
 
-    def __init__(self, wire: Wire, rank: int, size: int, timeout_s: float) -> None:
+    def __init__(self, wire: MessageConnection, rank: int, size: int, timeout_s: float) -> None:
         self._wire, self._rank, self._timeout_s = wire, rank, timeout_s
         self._report_s = max(1.0, size / REPORTS_PER_S)
         self._lock = threading.Lock()
@@ -53,7 +53,9 @@ class DriverConnection:
         self._heartbeat_thread.start()
 
     @classmethod
-    def connect(cls, address: tuple[str, int], identity: Identity, options: TransportOptions) -> DriverConnection:
+    def connect(
+        cls, address: tuple[str, int], identity: RankCredentials, options: TransportOptions
+    ) -> DriverConnection:
         """Connect to the coordinator at `address` and wait for its first heartbeat.
 
         Raises:
@@ -143,14 +145,14 @@ class DriverConnection:
         return TrainingError(f"rank {self._rank} has lost the driver: {why}")
 
 
-def _connect(address: tuple[str, int], identity: Identity, tls: Tls | None) -> Wire:
+def _connect(address: tuple[str, int], identity: RankCredentials, tls: Tls | None) -> MessageConnection:
     """Open an authenticated connection and wait for the driver's first message."""
     stream = wrap_socket(socket.create_connection(address, HANDSHAKE_S), tls, address[0])
     try:
         handshake = Handshake(stream, client_handshake(identity, ConnectionId(identity.size - 1, 0)))
         while events := handshake.advance():
             stream.wait(events, handshake.deadline - time.monotonic())
-        wire = Wire(stream, "the driver", ANSWERS, MAX_ANSWER_BYTES)
+        wire = MessageConnection(stream, "the driver", ANSWERS, MAX_ANSWER_BYTES)
         wire.receive(HANDSHAKE_S)
     except BaseException:
         stream.close()

@@ -19,18 +19,18 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import BroadcastRef, Endpoint, GroupId, LaunchedRank
+from sparkdl.backends.base import BroadcastRef, GroupMembership, LaunchedRank, ProcessGroupCredentials
 from sparkdl.comm import CommError, Transport, TransportOptions, barrier
-from sparkdl.comm.transport.auth import Identity
+from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.compiled import kernel_status
 from sparkdl.data import ShardHandle, ShardReader
-from sparkdl.distributed.context import BY_RANK, PeerMode, WorkerContext, WorkerSteps, split_rank_state
+from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps, WorkerStepsFactory, split_rank_state
 from sparkdl.distributed.failure import RankFailure
 from sparkdl.distributed.protocol.messages import MessageKind
 from sparkdl.distributed.recovery import send_survivor_state
 from sparkdl.distributed.worker.groups import NewGroup, create_group_factory
 from sparkdl.distributed.worker.link import DriverConnection
-from sparkdl.train import Callback, FitSpec, Loop, ShardWorker, TrainState
+from sparkdl.train import Callback, FitSpec, ShardWorker, TrainingLoop, TrainState
 from sparkdl.train.callbacks.base import Logs
 from sparkdl.train.sparse.dirty_rows import ROWS
 from sparkdl.train.state import StateSnapshot
@@ -54,7 +54,7 @@ class DriverAddress:
         network: Options for every transport.
     """
 
-    group: GroupId
+    group: ProcessGroupCredentials
     address: tuple[str, int]
     network: TransportOptions
 
@@ -71,7 +71,7 @@ class WorkerJob:
         parts: Index of each rank's model partition. Empty if every rank holds the full model.
     """
 
-    mode: PeerMode
+    mode: WorkerStepsFactory
     task: FitSpec
     values: Mapping[str, Any]
     every_steps: int | None = None
@@ -96,7 +96,9 @@ def run_rank(
     `states` holds the arrays of the initial `StateSnapshot` for each model partition.
     """
     network, group = driver.network, driver.group
-    identity = Identity.from_job_credentials(member.rank, member.size + 1, group.job_id, group.attempt, group.secret)
+    identity = RankCredentials.from_job_credentials(
+        member.rank, member.size + 1, group.job_id, group.attempt, group.secret
+    )
     with DriverConnection.connect(driver.address, identity, network) as link:
         try:
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
@@ -133,7 +135,7 @@ def _train(
         stack.callback(worker.close)
         joined = [comm]
 
-        def join_process_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
+        def join_process_group(name: str, endpoints: Sequence[GroupMembership]) -> list[Transport]:
             transports = new_group(name, endpoints)
             joined.extend(transports)
             for transport in transports:
@@ -142,11 +144,11 @@ def _train(
 
         context = WorkerContext(job.task, run, comm, worker, join_process_group, job.every_steps, own=rank_state)
         driver.send(MessageKind.KERNELS, kernel_status()._asdict())
-        steps = job.mode.steps(context)
+        steps = job.mode.create_worker_steps(context)
         stack.push(partial(_release_strategy_resources, steps))
         driver.usage = lambda: context.build_usage_report(sum(transport.sent_bytes for transport in joined))
-        reporter = _Reporter(context, steps, driver, job)
-        loop = Loop(job.task, run, [reporter])
+        reporter = _DriverProgressReporter(context, steps, driver, job)
+        loop = TrainingLoop(job.task, run, [reporter])
         try:
             loop.run_remaining_epochs(steps)
             reporter.finish(loop)
@@ -171,7 +173,7 @@ def _release_strategy_resources(
     steps.close(error)
 
 
-class _Reporter(Callback):
+class _DriverProgressReporter(Callback):
     """Report training progress to the driver. It runs on every rank, because gathering a state is collective."""
 
     def __init__(self, context: WorkerContext, steps: WorkerSteps, link: DriverConnection, job: WorkerJob) -> None:
@@ -196,7 +198,7 @@ class _Reporter(Callback):
     def epoch_end(self, run: TrainState, record: Logs) -> None:
         self._send_state(MessageKind.EPOCH, run.epoch_metrics, {"record": run.history[-1]})
 
-    def finish(self, loop: Loop) -> None:
+    def finish(self, loop: TrainingLoop) -> None:
         """Send the final state if the driver does not have it yet, followed by this rank's profile."""
         if loop.run.step_in_epoch:
             self._send_state(MessageKind.STATE, self._steps.reduce_metric_sums(loop.run.epoch_metrics), {})
@@ -214,16 +216,18 @@ class _Reporter(Callback):
         run, params = self._context.run, self._steps.parameters()
         self._sent = run.step
         self._sum_skipped_updates()
-        rows = self._steps.changed_rows()
+        rows = self._steps.changed_embedding_rows()
         optimizer, mode = dict(self._steps.optimizer_state()), dict(self._steps.gather_strategy_state(rows))
-        state = replace(run, params=params, opt_state=optimizer, strategy_state=mode, epoch_metrics=metrics).state()
+        state = replace(run, params=params, opt_state=optimizer, strategy_state=mode, epoch_metrics=metrics).snapshot()
         if run.marks is not None:
             run.marks.clear()
         partition = {
             name: a for name, a in state.arrays.items() if self._partitioned and name.startswith(("params", "opt/"))
         }
         if self._partitioned:
-            own = {f"strategy/{BY_RANK}{name}": a for name, a in self._steps.partition_state().items()}
+            own = {
+                f"strategy/{BY_RANK}{name}": a for name, a in self._steps.get_per_parameter_compressor_state().items()
+            }
             self._link.send(MessageKind.PART, {}, own | (partition if self._reports_part else {}))
         if not self._is_root:
             return

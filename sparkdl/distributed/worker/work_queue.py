@@ -16,20 +16,20 @@ from typing import NamedTuple
 
 import numpy as np
 
-from sparkdl.backends.base import Endpoint
+from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.train import PartialResult, Step, StepSums
+from sparkdl.train import PartialResult, StepResult, StepSums
 from sparkdl.train.update import learning_rate
 
-__all__ = ["Assignment", "AsyncSteps", "Reply", "ServiceThread", "serve_queue"]
+__all__ = ["AsyncSteps", "ServiceThread", "WorkQueueReply", "WorkerCommand", "serve_queue"]
 
 TAG = 0
 
 
-class Assignment(IntEnum):
+class WorkerCommand(IntEnum):
     """The work queue's instruction to a worker: train on a minibatch, synchronize because none is left, or stop.
 
     To a rank that only runs a parameter server, `TRAIN` means that the workers have advanced.
@@ -40,10 +40,10 @@ class Assignment(IntEnum):
     STOP = 2
 
 
-class Reply(NamedTuple):
+class WorkQueueReply(NamedTuple):
     """The work queue's reply to a worker: whether to train, and the number of minibatches assigned so far."""
 
-    assignment: Assignment
+    assignment: WorkerCommand
     assigned: int
 
 
@@ -67,9 +67,11 @@ def serve_queue(t: Transport) -> None:
         stopping = stopping or bool(stop_request)
         waiting[rank] = limit, need
         for client, (end, enough) in list(waiting.items()):
-            answer = Assignment.NONE_LEFT if assigned >= end else Assignment.STOP if stopping else Assignment.TRAIN
-            if answer is not Assignment.TRAIN or assigned >= enough:
-                assigned += answer is Assignment.TRAIN and not enough
+            answer = (
+                WorkerCommand.NONE_LEFT if assigned >= end else WorkerCommand.STOP if stopping else WorkerCommand.TRAIN
+            )
+            if answer is not WorkerCommand.TRAIN or assigned >= enough:
+                assigned += answer is WorkerCommand.TRAIN and not enough
                 t.isend(client, TAG, np.array([answer, assigned]))
                 del waiting[client]
         present = [
@@ -120,62 +122,62 @@ class AsyncSteps(WorkerSteps):
         super().__init__(context)
         self.group = group = group or WorkerGroup(context.comm, context.new_group)
         rank, size = context.comm.rank, context.comm.size
-        endpoints = [Endpoint(rank, size + 1, (size,) if group.is_client else ())]
-        endpoints += [Endpoint(size, size + 1, ())] if rank == 0 else []
+        endpoints = [GroupMembership(rank, size + 1, (size,) if group.is_parameter_server_client else ())]
+        endpoints += [GroupMembership(size, size + 1, ())] if rank == 0 else []
         comm, *own = context.new_group("queue", endpoints)
         ranks = (*group.clients, size)
-        self._queue = Subgroup(comm, ranks) if group.is_client else comm
+        self._queue = Subgroup(comm, ranks) if group.is_parameter_server_client else comm
         self._service = ServiceThread(serve_queue, Subgroup(own[0], ranks), "queue") if own else None
         self._base = self._local_step = context.run.step
 
     @abstractmethod
-    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Run one local update on this worker's rows of minibatch `index` of `epoch`. It may change run.step."""
 
     def build_idle_step_stats(self) -> StepSums:
         """Return the statistics of a step in which this rank did not train."""
         return StepSums(0.0, 0.0, 0, learning_rate(self.context.task, self.context.run), 0.0)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, run = self.context, self.context.run
         boundary, previous_step = self._next_sync_step(index), run.step
         started = time.perf_counter()
         assignment, assigned = self._request_work(boundary)
         context.spent_s["exposed"] += time.perf_counter() - started
         reached = self._base + assigned // self.group.count
-        if assignment is Assignment.TRAIN and self.group.trains:
-            part, sums = self.update(*divmod(self._local_step, context.task.steps_per_epoch))
+        if assignment is WorkerCommand.TRAIN and self.group.trains:
+            part, sums = self.train_on_minibatch(*divmod(self._local_step, context.task.steps_per_epoch))
             self._local_step += 1
             reached = min(reached, boundary - 1)
         else:
             part, sums = PartialResult(np.empty(0), np.zeros_like(run.epoch_metrics)), self.build_idle_step_stats()
-            if assignment is Assignment.STOP:
+            if assignment is WorkerCommand.STOP:
                 run.stop(context.stop_request or "the driver asked for it")
         run.step = reached
         advanced = reached - previous_step
         rows = sum(context.task.rows_in_update(index + i) for i in range(advanced))
-        return Step(sums._replace(rows=rows), part.metrics, part.profile, advanced)
+        return StepResult(sums._replace(rows=rows), part.metrics, part.profile, advanced)
 
     def close(self, error: BaseException | None = None) -> None:
         if error is not None:
             self._queue.abort(f"{type(error).__name__}: {error}")
         self.group.close(error)
         with suppress(CommError), self._queue:  # if that has failed before, it has been reported
-            if self.group.is_client:
+            if self.group.is_parameter_server_client:
                 self._queue.isend(self._queue.size - 1, TAG, np.array([-1, 0, 0])).wait()
         if self._service is not None:
             self._service.close()
 
-    def _request_work(self, next_sync_step: int) -> Reply:
+    def _request_work(self, next_sync_step: int) -> WorkQueueReply:
         group, answer = self.group, np.empty(2, np.int64)
-        if group.is_client:
+        if group.is_parameter_server_client:
             queue, limit = self._queue.size - 1, (next_sync_step - self._base) * group.count
             need = 0 if group.trains else (self.context.run.step - self._base + 1) * group.count
             self._queue.isend(queue, TAG, np.array([limit, self.context.stop_request is not None, need])).wait()
             self._queue.recv(queue, TAG, answer)
         group.broadcast(answer)
         assignment, assigned = answer.tolist()
-        return Reply(Assignment(assignment), assigned)
+        return WorkQueueReply(WorkerCommand(assignment), assigned)
 
     def _next_sync_step(self, index: int) -> int:
         """Return the step of the next synchronization: the end of the epoch or an earlier checkpoint."""

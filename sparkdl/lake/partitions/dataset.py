@@ -23,7 +23,7 @@ from sparkdl.data.spark.session import use_driver_python
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import normalize_value
-from sparkdl.lake.partitions.window import Window
+from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
 from sparkdl.lake.sources.files import FileSource
@@ -64,7 +64,7 @@ class LakeTable:
         if config.lake is None:
             raise ConfigError("Retraining requires a [lake] section that says where the data is.")
         self._config, self._lake, spec = config, config.lake, config.data.spec
-        self._columns = tuple(dict.fromkeys((*spec.read_columns, *config.evaluation.slices, config.lake.partition)))
+        self._columns = tuple(dict.fromkeys((*spec.required_columns, *config.evaluation.slices, config.lake.partition)))
         for name in config.checks.ranges:
             if name not in self._columns:
                 raise ConfigError(
@@ -74,7 +74,7 @@ class LakeTable:
         self._source = open_source(spark, config.lake, self._columns, spec=spec)
         self._cached: list[DataFrame] = []
         # Fingerprints are comparable only over the same columns, so each starts with a hash of the column names.
-        self._hashed_columns = sorted({*spec.read_columns} - {config.lake.partition})
+        self._hashed_columns = sorted({*spec.required_columns} - {config.lake.partition})
         self._fingerprint_prefix = f"{zlib.crc32(repr(self._hashed_columns).encode()):08x}:"
 
     def list_partitions(self, until: str) -> Manifest:
@@ -87,7 +87,7 @@ class LakeTable:
         before = {
             p.value: p.fingerprint for p in trained.partitions if p.fingerprint.startswith(self._fingerprint_prefix)
         }
-        missing = {*trained.values} & current.keys() - before.keys()  # manifest format 1 had no fingerprints
+        missing = {*trained.partition_values} & current.keys() - before.keys()  # manifest format 1 had no fingerprints
         if trained.version is not None:  # time travel, which works until the old files are vacuumed
             before |= self._try_hash_partition_contents(trained, missing & rewritten)
         after = self._try_hash_partition_contents(seen, rewritten & before.keys()) | self._try_hash_partition_contents(
@@ -101,7 +101,7 @@ class LakeTable:
         return replace(trained, partitions=tuple(partitions))
 
     def read_training_window(
-        self, seen: Manifest, window: Window, *, info: DataInfo | None = None
+        self, seen: Manifest, window: TrainingWindow, *, info: DataInfo | None = None
     ) -> TrainingWindowData:
         """Read the selected table partitions and split their rows into training and holdout DataFrames.
 
@@ -128,7 +128,7 @@ class LakeTable:
             read(sorted({*window.train, *window.holdout})),
         )
 
-    def verify_row_counts(self, seen: Manifest, window: Window, rows: TrainingWindowData) -> Manifest:
+    def verify_row_counts(self, seen: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
         counts, fingerprints = self._count_and_fingerprint_partitions(rows.unsampled)
         values = {*window.train, *window.holdout}
         expected = {p.value: p.rows for p in seen.partitions if p.value in values}
@@ -144,7 +144,7 @@ class LakeTable:
         return replace(seen, partitions=tuple(partitions))
 
     def check_data_quality(
-        self, rows: TrainingWindowData, window: Window, before: Mapping[str, Any] | None
+        self, rows: TrainingWindowData, window: TrainingWindow, before: Mapping[str, Any] | None
     ) -> CheckReport:
         spec = self._config.data.spec
         kinds = group_columns_by_type(rows.fresh, spec, self._config.loss.target)
@@ -163,7 +163,7 @@ class LakeTable:
         self._source.close()
 
     def _open_selected_partitions(
-        self, seen: Manifest, window: Window
+        self, seen: Manifest, window: TrainingWindow
     ) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
         """Open the table partitions that a retraining run uses, caching sources that are slow to read.
 
@@ -233,7 +233,7 @@ class LakeTable:
 
     def _hash_rows_to_unit_interval(self, df: DataFrame, salt: str = "") -> Column:
         spec = self._config.data.spec
-        return hash_to_unit_interval(df, spec.key or spec.read_columns, salt)
+        return hash_to_unit_interval(df, spec.key or spec.required_columns, salt)
 
 
 def _add_missing_columns(df: DataFrame, reference: DataFrame) -> DataFrame:

@@ -92,7 +92,7 @@ class Manifest:
         object.__setattr__(self, "partitions", tuple(ordered))
 
     @property
-    def values(self) -> tuple[str, ...]:
+    def partition_values(self) -> tuple[str, ...]:
         """The partition values in ascending order."""
         return tuple(p.value for p in self.partitions)
 
@@ -137,7 +137,7 @@ class Manifest:
                 "Cannot record partitions as trained on unless they were listed in the table. "
                 f"These partitions are not in the manifest: {_format_partition_values(sorted(missing))}."
             )
-        present = {*newer.values}
+        present = {*newer.partition_values}
         kept = (
             p._replace(gone=p.value not in present and (p.gone or newer._covers_partition_value(p.value)))
             for p in self.partitions

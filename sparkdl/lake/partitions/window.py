@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from sparkdl.config.retraining import EvaluationConfig, WindowConfig
+from sparkdl.config.retraining import PromotionRulesConfig, TrainingWindowConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, PartitionChanges
 
-__all__ = ["Window", "plan_training_window"]
+__all__ = ["TrainingWindow", "plan_training_window"]
 
 MAX_OLDER_PARTITIONS = 10  # maximum number of older partitions used to measure forgetting
 
 
 @dataclass(frozen=True)
-class Window:
+class TrainingWindow:
     """The data partitions that a retraining run uses for training and for evaluation, as sorted values.
 
     Attributes:
@@ -57,12 +57,12 @@ class Window:
 
 
 def plan_training_window(
-    config: WindowConfig,
-    evaluation: EvaluationConfig,
+    config: TrainingWindowConfig,
+    evaluation: PromotionRulesConfig,
     seen: Manifest,
     champion: Manifest | None,
     rival: Manifest | None = None,
-) -> Window:
+) -> TrainingWindow:
     """Choose the table partitions that a retraining run trains on and evaluates on.
 
     The parent is the model version whose weights training starts from.
@@ -78,7 +78,7 @@ def plan_training_window(
         DataError: If there is no new data to train on, or no unseen data to evaluate on.
     """
     changes = seen.diff(champion)
-    known = () if champion is None else champion.values
+    known = () if champion is None else champion.partition_values
     if known and config.first:  # partitions before the first version's window are not late arrivals
         changes = changes._replace(
             new=tuple(v for v in changes.new if seen.to_sort_key(v) >= seen.to_sort_key(known[0]))
@@ -90,20 +90,23 @@ def plan_training_window(
     if not fresh:
         raise DataError(_build_no_training_data_message(seen, champion, held_out))
     trained, now = {*known}, {*fresh}
-    old = [value for value in seen.values if value in trained and value not in now]
+    old = [value for value in seen.partition_values if value in trained and value not in now]
     again = _take_last(old, config.lookback)
     rest = tuple(value for value in old if value not in again)
     replay, older = rest if config.replay else (), _sample_evenly(rest) if evaluation.holdout_fraction else ()
     train = tuple(sorted((*fresh, *again), key=seen.to_sort_key))
     late = tuple(v for v in fresh if v in changes.new and known and seen.to_sort_key(v) < seen.to_sort_key(known[-1]))
-    holdout, used = held_out or tuple(fresh), {*train, *replay, *known, *(() if rival is None else rival.values)}
+    holdout, used = (
+        held_out or tuple(fresh),
+        {*train, *replay, *known, *(() if rival is None else rival.partition_values)},
+    )
     overlap = tuple(v for v in holdout if v in used)
     if overlap == holdout and not evaluation.holdout_fraction:
         raise DataError(
             f"No unseen rows to evaluate on: {_format_partitions(holdout)} is also used for training. Wait for a new "
             "partition, or set evaluation.holdout_fraction above 0."
         )
-    return Window(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
+    return TrainingWindow(train, tuple(fresh), replay, holdout, older, changes, late, overlap)
 
 
 def _take_last(values: Sequence[str], count: int) -> tuple[str, ...]:

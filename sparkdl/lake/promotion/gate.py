@@ -11,9 +11,9 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.api import TrainedModel
-from sparkdl.config.retraining import EvaluationConfig
+from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
-from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, accumulate_scores
+from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, compute_metric_sums_for_models
 from sparkdl.train import Metric
 from sparkdl.train.callbacks.monitor import improvement_sign
 from sparkdl.train.metrics import LogLoss, MeanSquaredError
@@ -82,7 +82,7 @@ class PromotionVerdict:
 
 
 def evaluate_candidate(
-    challenger: TrainedModel, champion: TrainedModel | None, holdout: Any, older: Any, config: EvaluationConfig
+    challenger: TrainedModel, champion: TrainedModel | None, holdout: Any, older: Any, config: PromotionRulesConfig
 ) -> PromotionVerdict:
     """Evaluate a candidate and the production model in one pass, and apply the promotion rules.
 
@@ -99,7 +99,7 @@ def evaluate_candidate(
     """
     models = [challenger] if champion is None else [challenger, champion]
     metric = config.metric or _choose_default_metric(challenger)
-    (scores, *rest), compute_metric = accumulate_scores(
+    (scores, *rest), compute_metric = compute_metric_sums_for_models(
         models, metric, [holdout] if older is None else [holdout, older], config.slices
     )
     score = _compute_metric_per_model(scores.buckets.sum(axis=1), compute_metric)
@@ -129,7 +129,9 @@ def evaluate_candidate(
     )
 
 
-def apply_promotion_rules(verdict: PromotionVerdict, gains: Array | None, config: EvaluationConfig) -> PromotionVerdict:
+def apply_promotion_rules(
+    verdict: PromotionVerdict, gains: Array | None, config: PromotionRulesConfig
+) -> PromotionVerdict:
     """Decide whether a candidate model may replace the production model.
 
     Return a copy of `verdict` that lists any reasons for rejection. `gains` holds the candidate's improvement in the

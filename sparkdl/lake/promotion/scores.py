@@ -36,7 +36,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.train import Metric, MetricSet
 
-__all__ = ["BUCKETS", "GroupedMetricSums", "accumulate_scores", "check_comparable"]
+__all__ = ["BUCKETS", "GroupedMetricSums", "check_comparable", "compute_metric_sums_for_models"]
 
 BUCKETS = 100  # hash buckets that the bootstrap resamples
 MAX_SLICE_VALUES = 1000  # distinct values allowed in a slice column
@@ -77,7 +77,7 @@ class GroupedMetricSums(NamedTuple):
         return GroupedMetricSums(self.buckets + other.buckets, slices, self.unknown + other.unknown)
 
 
-def accumulate_scores(
+def compute_metric_sums_for_models(
     models: Sequence[TrainedModel], metric: Metric, tables: Sequence[Any], slices: Sequence[str] = ()
 ) -> tuple[list[GroupedMetricSums], Callable[[int, Array], float | None]]:
     """Evaluate models on labeled DataFrames, in one Spark job, or on Arrow tables.
@@ -149,7 +149,7 @@ class _MultiModelEvaluator:
                 metric_sets.append(MetricSet(m.model.loss, (metric,), shape))
             except ValueError as e:
                 raise ConfigError(f"evaluation.metric: {e}") from e
-        if len({each.size for each in metric_sets}) > 1:
+        if len({each.accumulator_size for each in metric_sets}) > 1:
             raise ConfigError(
                 "The new model and the production model predict targets of different shapes, which cannot be compared. "
                 "Use a different registry.name for the new model."
@@ -160,11 +160,11 @@ class _MultiModelEvaluator:
     @property
     def columns(self) -> tuple[str, ...]:
         """The names of the columns to read: those that the models use, and those that the metric is grouped by."""
-        return tuple(dict.fromkeys([*(name for spec in self.specs for name in spec.read_columns), *self.slices]))
+        return tuple(dict.fromkeys([*(name for spec in self.specs for name in spec.required_columns), *self.slices]))
 
     def create_zero_metric_sums(self) -> GroupedMetricSums:
         """Create a metric accumulator for all models, with every sum at zero."""
-        return GroupedMetricSums(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].size)), {})
+        return GroupedMetricSums(np.zeros((len(self.models), BUCKETS, self.metric_sets[0].accumulator_size)), {})
 
     def evaluate_batches(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> GroupedMetricSums:
         """Run all compared models on Arrow record batches, and return the running sums of their metric."""
@@ -216,7 +216,7 @@ class _MultiModelEvaluator:
 
         `part` (N,) holds each row's group index, and `parts` is the number of groups.
         """
-        acc, order = np.zeros((len(z), parts, self.metric_sets[0].size)), np.argsort(part, kind="stable")
+        acc, order = np.zeros((len(z), parts, self.metric_sets[0].accumulator_size)), np.argsort(part, kind="stable")
         ends = np.searchsorted(part[order], np.arange(parts + 1))
         for i in np.flatnonzero(np.diff(ends)):
             rows = order[ends[i] : ends[i + 1]]

@@ -34,11 +34,11 @@ def sync_champion_alias(registry: Registry, uri: str) -> str | None:
         ConfigError: If MLflow is not installed or the URI is invalid.
         mlflow.MlflowException: If MLflow rejects a request.
     """
-    client, version = create_client(uri, "registry.mlflow", registry.name), registry.current()
+    client, version = create_client(uri, "registry.mlflow", registry.name), registry.get_production_version()
     if version is None:
         return None
     # A recreated registry reuses version numbers, so match by content. model.json includes the weights' checksum.
-    digest = hashlib.sha256(registry.files.read_bytes(posixpath.join(version.model, "model.json"))).hexdigest()
+    digest = hashlib.sha256(registry.files.read_bytes(posixpath.join(version.model_path, "model.json"))).hexdigest()
     tags = {VERSION_TAG: version.name, DIGEST_TAG: digest}
     ensure_registered_model(client, registry.name)
     number = _find_model_version_by_tags(client, registry.name, tags) or _upload_version(
@@ -68,7 +68,7 @@ def _upload_version(client: Any, name: str, version: Version, tags: dict[str, st
     run = client.create_run(ensure_experiment(client, EXPERIMENT), run_name=f"{name} {version.name}", tags=run_tags)
     if evaluation := version.about.get("evaluation"):
         client.log_metric(run.info.run_id, evaluation["metric"], evaluation["score"]["challenger"])
-    number = upload_model(client, run.info.run_id, load(version.model), name, tags=tags)
+    number = upload_model(client, run.info.run_id, load(version.model_path), name, tags=tags)
     client.set_terminated(run.info.run_id)
     assert number is not None
     return number

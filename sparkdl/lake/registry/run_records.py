@@ -18,9 +18,9 @@ from sparkdl._compat import check_format_version
 from sparkdl.credentials import redact_text
 from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import NotARegularFileError, list_folder
-from sparkdl.storage.records import encode_checksummed_json, jsonable, read_checksummed_json
+from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json, stringify_non_finite
 
-__all__ = ["RunRecord", "add_record", "all_records", "find_records"]
+__all__ = ["RunRecord", "add_record", "find_run_records_for_cutoff", "read_all_run_records"]
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ DAMAGED = (FileNotFoundError, NotARegularFileError, ValueError)
 RunRecord = dict[str, Any]
 
 
-def find_records(registry: Registry, as_of: str) -> list[RunRecord]:
+def find_run_records_for_cutoff(registry: Registry, as_of: str) -> list[RunRecord]:
     """Return the records of all retraining runs whose data cutoff was the partition `as_of`, oldest first."""
     pattern = re.compile(rf"{re.escape(quote(as_of, safe=''))}-(\d+)\.json")
     names = [name for name in _list_record_files(registry) if pattern.fullmatch(name)]
@@ -41,8 +41,8 @@ def find_records(registry: Registry, as_of: str) -> list[RunRecord]:
 
 def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
     """Store a finished retraining run's summary as a JSON file in the registry, and return the file's path."""
-    number = len(find_records(registry, record["as_of"])) + 1
-    text = encode_checksummed_json(jsonable({**record, "format_version": FORMAT_VERSION}))
+    number = len(find_run_records_for_cutoff(registry, record["as_of"])) + 1
+    text = encode_checksummed_json(stringify_non_finite({**record, "format_version": FORMAT_VERSION}))
     while not registry.files.create(
         path := _build_record_path(registry, f"{quote(record['as_of'], safe='')}-{number}.json"), text
     ):
@@ -50,7 +50,7 @@ def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
     return path
 
 
-def all_records(registry: Registry, write: bool = False) -> list[RunRecord]:
+def read_all_run_records(registry: Registry, write: bool = False) -> list[RunRecord]:
     """Return the stored summaries of all retraining runs, oldest first. With `write`, also update their cache file."""
     cache_path = posixpath.join(registry.root, CACHE)
     try:

@@ -23,7 +23,7 @@ from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.lock import Lock
-from sparkdl.storage.object_store import ObjectFiles
+from sparkdl.storage.object_store import ObjectStoreFiles
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 
 __all__ = ["Promotion", "Registry", "Version"]
@@ -51,7 +51,7 @@ class Version:
     about: Mapping[str, Any] = field(repr=False)  # versions from older releases may hold credentials
 
     @property
-    def model(self) -> str:
+    def model_path(self) -> str:
         """Path of the model folder, for `sparkdl.load`."""
         return posixpath.join(self.folder, "model")
 
@@ -93,7 +93,7 @@ class Registry:
         >>> version = registry.publish(lambda folder: None, {"note": "an empty version"})
         >>> registry.promote(version.name, expected=None, reason="first version")
         True
-        >>> registry.current().name
+        >>> registry.get_production_version().name
         '000001'
     """
 
@@ -166,7 +166,7 @@ class Registry:
         versions = (self._read_version(name) for name in reversed(self._list_numbered_entries("versions")))
         return next((version for version in versions if version), None)
 
-    def current(self) -> Version | None:
+    def get_production_version(self) -> Version | None:
         """Return the production version, or None if no version has been promoted."""
         for promotion in self._iter_promotions():
             if version := self._read_version(promotion.version):
@@ -249,7 +249,7 @@ class Registry:
         """
         version = self.version(version).name
         with self._lock_promotion_log() as lock:
-            current = self.current()
+            current = self.get_production_version()
             if (current and current.name) != expected:
                 return False
             number = (
@@ -280,7 +280,7 @@ class Registry:
         Raises:
             ConfigError: If there is no such version, or another job changed the production version at the same time.
         """
-        current = self.current()
+        current = self.get_production_version()
         if current is None:
             raise ConfigError(f"The registry {self.root} has no production version to roll back.")
         if to is None and current.parent is None:
@@ -315,7 +315,7 @@ class Registry:
         if not obsolete:
             return []
         with self._lock_promotion_log():
-            current = self.current()
+            current = self.get_production_version()
             deleted = [name for name in obsolete if current is None or name not in (current.name, current.parent)]
             for name in deleted:
                 self._delete_version(name)
@@ -323,7 +323,7 @@ class Registry:
 
     def _list_version_folders(self) -> dict[str, bool]:
         """Map each version folder's name, in ascending order, to whether it has a `version.json`."""
-        if not isinstance(self.files, ObjectFiles):
+        if not isinstance(self.files, ObjectStoreFiles):
             return {
                 name: self.files.exists(self._join_to_root("versions", name, VERSION))
                 for name in self._list_numbered_entries("versions")

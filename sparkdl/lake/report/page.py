@@ -6,7 +6,7 @@ import posixpath
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sparkdl.lake.registry.run_records import RunRecord, all_records
+from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
 from sparkdl.lake.registry.store import Promotion, Registry
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
@@ -53,7 +53,9 @@ def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Pr
 def write_page(registry: Registry) -> str:
     """Write the retraining report to the registry's `index.html` and return its path. Hold the registry's lock."""
     path = posixpath.join(registry.root, PAGE)
-    text = render_page(registry.name, all_records(registry, write=True), registry.promotions(update_index=True))
+    text = render_page(
+        registry.name, read_all_run_records(registry, write=True), registry.promotions(update_index=True)
+    )
     registry.files.write_bytes(path, text.encode())
     return path
 

@@ -21,20 +21,20 @@ from sparkdl.data import DataInfo
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.partitions.values import parse_value
-from sparkdl.lake.partitions.window import Window, plan_training_window
+from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
 from sparkdl.lake.promotion.gate import PromotionVerdict, evaluate_candidate
 from sparkdl.lake.promotion.scores import check_comparable
 from sparkdl.lake.registry.mlflow import sync_champion_alias
-from sparkdl.lake.registry.run_records import RunRecord, add_record, find_records
+from sparkdl.lake.registry.run_records import RunRecord, add_record, find_run_records_for_cutoff
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.report.page import write_page
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.warm_start import delete_checkpoints, train_candidate
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
-from sparkdl.storage.records import encode_checksummed_json, jsonable
+from sparkdl.storage.records import encode_checksummed_json, stringify_non_finite
 
-__all__ = ["DataCheckResults", "Lake", "RetrainResult", "RetrainRun"]
+__all__ = ["DataCheckResults", "RetrainResult", "RetrainRun", "RetrainingDataSource"]
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +62,7 @@ class DataCheckResults(Protocol):
         """Write a human-readable report of the data checks into `folder`."""
 
 
-class Lake(Protocol):
+class RetrainingDataSource(Protocol):
     """Interface through which a retraining run lists, reads and validates the partitions of a table."""
 
     def list_partitions(self, until: str) -> Manifest:
@@ -74,19 +74,21 @@ class Lake(Protocol):
         In the returned listing, a partition that was rewritten with the same rows no longer counts as changed.
         """
 
-    def verify_row_counts(self, seen: Manifest, window: Window, rows: Any) -> Manifest:
+    def verify_row_counts(self, seen: Manifest, window: TrainingWindow, rows: Any) -> Manifest:
         """Check that each table partition has as many rows as the partition listing `seen` records.
 
         Return the listing with hashes of the partitions' contents added. Raise DataError if a count differs.
         """
 
-    def read_training_window(self, seen: Manifest, window: Window, *, info: DataInfo | None = None) -> Any:
+    def read_training_window(self, seen: Manifest, window: TrainingWindow, *, info: DataInfo | None = None) -> Any:
         """Read the selected table partitions as separate datasets for data checks, training and evaluation.
 
         `info` describes the columns of the model that training starts from.
         """
 
-    def check_data_quality(self, rows: Any, window: Window, before: Mapping[str, Any] | None) -> DataCheckResults:
+    def check_data_quality(
+        self, rows: Any, window: TrainingWindow, before: Mapping[str, Any] | None
+    ) -> DataCheckResults:
         """Validate the new rows against the configured limits and the previous model's training statistics."""
 
 
@@ -125,7 +127,13 @@ class RetrainRun:
     """Fine-tunes the production model on new data and decides whether to promote it. See `retrain` for arguments."""
 
     def __init__(
-        self, config: Config, registry: Registry, lake: Lake, as_of: str, force: bool, from_scratch: bool
+        self,
+        config: Config,
+        registry: Registry,
+        lake: RetrainingDataSource,
+        as_of: str,
+        force: bool,
+        from_scratch: bool,
     ) -> None:
         self.config, self.registry, self.lake, self.as_of = config, registry, lake, as_of
         self.force, self.from_scratch = force, from_scratch
@@ -140,7 +148,7 @@ class RetrainRun:
         A failure is written to the registry's run history and re-raised.
         """
         with self.phases, self.registry.lock() as lock:
-            champion = self.registry.current()
+            champion = self.registry.get_production_version()
             try:
                 if previous := self._find_result_of_earlier_run():
                     return previous
@@ -156,7 +164,7 @@ class RetrainRun:
     def dry_run(self) -> RetrainResult:
         """Perform a dry run: choose the table partitions to train on and check their data, but write nothing."""
         with self.phases:
-            champion = self.registry.current()
+            champion = self.registry.get_production_version()
             self._select_and_check_data(champion, self._choose_warm_start_version(champion))
         return RetrainResult(
             self.record | {"decision": "planned", "reason": "dry run; nothing was trained or written."}
@@ -169,9 +177,11 @@ class RetrainRun:
         """
         if self.force:
             return None
-        done = [record for record in find_records(self.registry, self.as_of) if record["decision"] in FINAL]
+        done = [
+            record for record in find_run_records_for_cutoff(self.registry, self.as_of) if record["decision"] in FINAL
+        ]
         if done:
-            current = self.registry.current()
+            current = self.registry.get_production_version()
             return RetrainResult(done[-1], repeated=True, serving=None if current is None else current.name)
         latest = self.registry.latest()
         if latest is None or latest.about.get("as_of") != self.as_of:
@@ -203,7 +213,7 @@ class RetrainRun:
 
     def _select_and_check_data(
         self, champion: Version | None, start: Version | None
-    ) -> tuple[Manifest, Window, Any, DataCheckResults]:
+    ) -> tuple[Manifest, TrainingWindow, Any, DataCheckResults]:
         """Select the partitions to train on and validate their data.
 
         Return the partition listing to store with the new model, the selected partitions, their rows and the check
@@ -259,12 +269,14 @@ class RetrainRun:
         def write_version_files(folder: str) -> None:
             trained.write(self.registry.files, folder)
             for name, value in ((MANIFEST, manifest.to_json()), (STATISTICS, report.statistics)):
-                self.registry.files.write_bytes(posixpath.join(folder, name), encode_checksummed_json(jsonable(value)))
+                self.registry.files.write_bytes(
+                    posixpath.join(folder, name), encode_checksummed_json(stringify_non_finite(value))
+                )
             report.write_report(self.registry.files, posixpath.join(folder, "report"))
 
         self.phases.begin("publish", "publishing")
         return self.registry.publish(
-            write_version_files, jsonable(self._build_version_metadata(champion, start, verdict))
+            write_version_files, stringify_non_finite(self._build_version_metadata(champion, start, verdict))
         )
 
     def _build_version_metadata(
@@ -284,7 +296,7 @@ class RetrainRun:
 
     def _promote_if_passed_and_record_run(self, version: Version) -> RetrainResult:
         """Promote a model version to production if it passed evaluation, and store the outcome in the run history."""
-        about, current = version.about, self.registry.current()
+        about, current = version.about, self.registry.get_production_version()
         current_name = None if current is None else current.name
         reasons = about["evaluation"]["reasons"]
         was_promoted = any(promotion.version == version.name for promotion in self.registry.promotions())
@@ -337,7 +349,7 @@ class RetrainRun:
 
     def _load_model(self, version: Version) -> TrainedModel:
         if version.name not in self._models:
-            self._models[version.name] = load(version.model)
+            self._models[version.name] = load(version.model_path)
         return self._models[version.name]
 
     def _read_version_json(self, version: Version | None, name: str) -> dict[str, Any] | None:
@@ -345,7 +357,7 @@ class RetrainRun:
         return None if version is None else self.registry.read_version_json(version, name)
 
 
-def _iter_partitions_by_role(window: Window) -> Iterator[tuple[str, tuple[str, ...]]]:
+def _iter_partitions_by_role(window: TrainingWindow) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield (group name, partition values) pairs that describe the data of a retraining run.
 
     Some groups name a use, such as "train" or "holdout". The others are "new", "changed" and "removed".

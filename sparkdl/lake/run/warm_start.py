@@ -18,10 +18,10 @@ from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.storage.files import Files, list_folder
-from sparkdl.storage.records import jsonable
+from sparkdl.storage.records import stringify_non_finite
 from sparkdl.train import INTERRUPTED, FitSpec
 
-__all__ = ["Candidate", "delete_checkpoints", "train_candidate"]
+__all__ = ["CandidateModel", "delete_checkpoints", "train_candidate"]
 
 WORK = "work"  # registry subfolder for the checkpoints of an unfinished run
 OPTIMIZER = "optimizer.safetensors"  # in a version's folder
@@ -29,7 +29,7 @@ SHAPE_KEYS = (("data", "features"), ("data", "columns"))  # keys outside [model]
 IGNORED_SECTIONS = ("evaluation", "checks", "registry")  # sections that do not invalidate checkpoints
 
 
-class Candidate(NamedTuple):
+class CandidateModel(NamedTuple):
     """A newly trained model and its optimizer state, which is None unless the registry stores it."""
 
     model: TrainedModel
@@ -44,7 +44,7 @@ class Candidate(NamedTuple):
 
 def train_candidate(
     config: Config, registry: Registry, rows: Any, start: Version | None, manifest: Manifest, phases: PhaseTimer
-) -> Candidate:
+) -> CandidateModel:
     """Train a candidate model for the registry, and return it with its optimizer state.
 
     `start` is the model version to fine-tune. If it is None, the configuration determines the initial weights.
@@ -73,7 +73,7 @@ def train_candidate(
         model = fit_from_config(
             config,
             rows,
-            weights=config.model.weights if start is None else start.model,
+            weights=config.model.weights if start is None else start.model_path,
             checkpoints=replace(
                 build_checkpoint_config(config, _prepare_checkpoint_folder(config, registry, start, manifest)),
                 resume="auto",
@@ -90,12 +90,12 @@ def train_candidate(
         raise
     if model.stop_reason == INTERRUPTED:
         raise KeyboardInterrupt
-    return Candidate(model, optimizer)
+    return CandidateModel(model, optimizer)
 
 
 def _architecture_changed(config: Config, parent_version: Version) -> bool:
-    """Return whether the configured network or features differ from those of the model version `start`."""
-    before, now = parent_version.about["config"], jsonable(to_dict(config))
+    """Return whether the configured network or features differ from those of `parent_version`."""
+    before, now = parent_version.about["config"], stringify_non_finite(to_dict(config))
     return any(before[section].get(key) != now[section].get(key) for section, key in SHAPE_KEYS) or (
         before["model"] != now["model"]
     )

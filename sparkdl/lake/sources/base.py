@@ -14,7 +14,7 @@ from sparkdl.config.retraining import LakeConfig
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_value, parse_value
 
-__all__ = ["LakeFile", "LakeSource", "group_by_partition", "sum_rows", "summarize_partition"]
+__all__ = ["LakeFile", "LakeSource", "group_by_partition", "sum_file_row_counts", "summarize_partition"]
 
 log = logging.getLogger(__name__)
 
@@ -116,10 +116,10 @@ def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:
     latest = max(f.modified for f in files)
     newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""
     digest = blake2b(text.encode(), digest_size=8).hexdigest()
-    return Partition(value, digest, len(files), sum(f.bytes for f in files), newest, sum_rows(files))
+    return Partition(value, digest, len(files), sum(f.bytes for f in files), newest, sum_file_row_counts(files))
 
 
-def sum_rows(files: Sequence[LakeFile]) -> int | None:
+def sum_file_row_counts(files: Sequence[LakeFile]) -> int | None:
     """Return the total row count of data files, or None if any file's count is unknown."""
     counts = [file.rows for file in files if file.rows is not None]
     return sum(counts) if len(counts) == len(files) else None

@@ -28,7 +28,7 @@ from sparkdl.lake.sources.expressions import (
     to_partition_literal,
 )
 from sparkdl.lake.sources.snapshots import SnapshotSource
-from sparkdl.lake.sources.spark_conf import coalesce_cached_partitions
+from sparkdl.lake.sources.spark_conf import allow_coalescing_cached_partitions
 
 __all__ = ["QuerySource"]
 
@@ -44,7 +44,7 @@ SQL_TOKEN = re.compile(
 )
 
 
-def escape_sql(spark: SparkSession, sql: str, has_lake: bool) -> str:
+def escape_sql_braces(spark: SparkSession, sql: str, has_lake: bool) -> str:
     """Protect the braces in a query from PySpark's formatter and from Spark's variable substitution."""
 
     def escape_token(match: re.Match[str]) -> str:
@@ -120,7 +120,7 @@ class QuerySource:
             self.close()
             df = self._select_rows_in_range(limits)
             if self._lake.sql is not None:
-                with coalesce_cached_partitions(self._spark):
+                with allow_coalescing_cached_partitions(self._spark):
                     df.persist()
             self._cache = limits, df
         return self._cache[1]
@@ -141,7 +141,7 @@ class QuerySource:
                 parameters = {
                     name: to_partition_literal(v, lake.type) for name, v in bounds.items() if f":{name}" in sql
                 }
-                df = self._spark.sql(escape_sql(self._spark, sql, bool(rows)), parameters or None, **rows)
+                df = self._spark.sql(escape_sql_braces(self._spark, sql, bool(rows)), parameters or None, **rows)
         except PySparkException as e:
             reason = redact_text(summarize_error(e))  # Spark quotes the query, so the cause is not chained either
             raise DataError(f"lake.{'table' if sql is None else 'sql'}: {reason}") from None

@@ -21,7 +21,7 @@ from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.session import get_default_parallelism, use_driver_python
 from sparkdl.errors import DataError, SparkdlError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.sources.base import LakeFile, group_by_partition, sum_rows, summarize_partition
+from sparkdl.lake.sources.base import LakeFile, group_by_partition, sum_file_row_counts, summarize_partition
 from sparkdl.lake.sources.expressions import cast_partition_column
 from sparkdl.versions import from_arrow_type, to_arrow_schema
 
@@ -30,9 +30,9 @@ __all__ = [
     "Snapshot",
     "SnapshotSource",
     "format_partition_value",
+    "reraise_as_data_error",
     "split_by_size",
     "stringify_options",
-    "translate_errors",
 ]
 
 log = logging.getLogger(__name__)
@@ -87,7 +87,9 @@ class SnapshotSource:
                 'lake.partition, or set lake.sql = "SELECT * FROM {lake}" to group the rows by an ordinary column.'
             )
         groups = group_by_partition(lake, until, snapshot.files)
-        partitions = tuple(summarize_partition(value, files) for value, files in groups.items() if sum_rows(files) != 0)
+        partitions = tuple(
+            summarize_partition(value, files) for value, files in groups.items() if sum_file_row_counts(files) != 0
+        )
         return Manifest(lake.format, lake.type, partitions, lake.since, until, snapshot.version)
 
     def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
@@ -124,7 +126,7 @@ class SnapshotSource:
 
     def _get_snapshot(self, version: str | None) -> Snapshot:
         if version is None or version not in self._snapshots:
-            with translate_errors(f"Cannot open the {self._lake.format} table {self._name}"):
+            with reraise_as_data_error(f"Cannot open the {self._lake.format} table {self._name}"):
                 snapshot = self._open(version)
             version = snapshot.version
             self._snapshots[version] = snapshot
@@ -132,7 +134,8 @@ class SnapshotSource:
 
     def _read_snapshot_files(self, snapshot: Snapshot, files: Sequence[LakeFile], schema: StructType) -> DataFrame:
         scans = [
-            (scan, sum_rows(part)) for scan, part in snapshot.plan_scans(files, get_default_parallelism(self._spark))
+            (scan, sum_file_row_counts(part))
+            for scan, part in snapshot.plan_scans(files, get_default_parallelism(self._spark))
         ]
         run = partial(_read_assigned_files, self._name, scans, to_arrow_schema(schema))
         df = self._spark.range(0, len(scans), 1, max(1, len(scans))).mapInArrow(run, schema)
@@ -151,7 +154,7 @@ def _read_assigned_files(
     """
     for index in (index for batch in indices for index in batch.column(0).to_pylist()):
         (scan, expected), count = scans[index], 0
-        with translate_errors(f"Cannot read {table}"):
+        with reraise_as_data_error(f"Cannot read {table}"):
             for batch in scan(schema.names):
                 count += batch.num_rows
                 yield from pa.Table.from_batches([batch]).select(schema.names).cast(schema).to_batches(BATCH_ROWS)
@@ -212,7 +215,7 @@ def stringify_options(lake: LakeConfig) -> dict[str, str]:
 
 
 @contextmanager
-def translate_errors(context: str) -> Iterator[None]:
+def reraise_as_data_error(context: str) -> Iterator[None]:
     """Re-raise deltalake and pyiceberg errors as DataError, with `context` as a prefix and credentials masked."""
     try:
         yield

@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 
 from sparkdl.data.spark.session import get_default_parallelism
 
-__all__ = ["coalesce_cached_partitions", "limit_listing_tasks"]
+__all__ = ["allow_coalescing_cached_partitions", "limit_listing_tasks"]
 
 
 @contextmanager
@@ -21,7 +21,7 @@ def limit_listing_tasks(spark: SparkSession) -> Iterator[None]:
 
 
 @contextmanager
-def coalesce_cached_partitions(spark: SparkSession) -> Iterator[None]:
+def allow_coalescing_cached_partitions(spark: SparkSession) -> Iterator[None]:
     """Let adaptive execution coalesce the partitions of a DataFrame that is persisted in this context."""
     with _override_spark_setting(spark, "spark.sql.optimizer.canChangeCachedPlanOutputPartitioning", "true"):
         yield

@@ -11,7 +11,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from sparkdl._text import format_table
-from sparkdl.config.retraining import ChecksConfig, Limits
+from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
 from sparkdl.lake.report.charts import draw_drift
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
@@ -28,7 +28,7 @@ class _DataQualityMeasurement(NamedTuple):
     """A data quality statistic, its thresholds for warning and for stopping, and the message to report."""
 
     value: float
-    limits: Limits
+    limits: DataCheckThresholds
     text: str
 
     def exceeds(self, limit: str) -> bool:
@@ -70,7 +70,7 @@ class CheckReport:
         for name, d in self.now.items():
             ends = (d.low, d.high) if isinstance(d, NumericHistogram) else (None, None)
             drift = f"{self.drift[name]:.3f}" if name in self.drift else ""
-            share = f"{100 * d.missing / max(1, d.rows):.1f} %"
+            share = f"{100 * d.missing / max(1, d.total_row_count):.1f} %"
             table.append((name, share, *("" if end is None else f"{end:.6g}" for end in ends), drift))
         return "\n".join([*lines, format_table(table), ""])
 
@@ -91,7 +91,7 @@ def run_data_quality_checks(
     seen: DataProfile,
     fresh: Sequence[str],
     label: str | tuple[str, ...] | None,
-    config: ChecksConfig,
+    config: DataQualityChecksConfig,
     before: Mapping[str, Any] | None,
 ) -> CheckReport:
     """Check summary statistics of new training rows against the configured data quality limits.
@@ -128,7 +128,10 @@ def run_data_quality_checks(
 
 
 def _measure_row_counts(
-    rows: Mapping[str, int], duplicate_fraction: float, recent_row_counts: Mapping[str, int], config: ChecksConfig
+    rows: Mapping[str, int],
+    duplicate_fraction: float,
+    recent_row_counts: Mapping[str, int],
+    config: DataQualityChecksConfig,
 ) -> Iterator[_DataQualityMeasurement]:
     """Measure each partition's row count relative to the median, and the fraction of duplicate rows."""
     usual = median([*(n for value, n in recent_row_counts.items() if value not in rows), *rows.values()])
@@ -143,12 +146,16 @@ def _measure_row_counts(
 
 
 def _measure_column_quality(
-    name: str, profile: DataProfile, now: ColumnHistogram, before: ColumnHistogram | None, config: ChecksConfig
+    name: str,
+    profile: DataProfile,
+    now: ColumnHistogram,
+    before: ColumnHistogram | None,
+    config: DataQualityChecksConfig,
 ) -> Iterator[_DataQualityMeasurement]:
     """Measure a column's missing values, out-of-range numbers and unseen categories."""
-    total = max(1.0, now.rows)
+    total = max(1.0, now.total_row_count)
     if before is not None:
-        previous_share, share = before.missing / max(1.0, before.rows), now.missing / total
+        previous_share, share = before.missing / max(1.0, before.total_row_count), now.missing / total
         yield _DataQualityMeasurement(
             share - previous_share,
             config.nulls,
@@ -173,7 +180,7 @@ def _measure_column_quality(
 
 
 def _measure_drift(
-    name: str, stability_index: float, recent_indices: Sequence[float], config: ChecksConfig, is_label: bool
+    name: str, stability_index: float, recent_indices: Sequence[float], config: DataQualityChecksConfig, is_label: bool
 ) -> _DataQualityMeasurement:
     """Build the drift check of one column from its population stability index.
 

@@ -49,7 +49,7 @@ class NumericHistogram:
     high: float | None = None
 
     @property
-    def rows(self) -> float:
+    def total_row_count(self) -> float:
         """Total number of rows, including those with a missing value."""
         return sum(self.counts) + self.missing
 
@@ -77,7 +77,7 @@ class CategoryCounts:
     others: int = 0
 
     @property
-    def rows(self) -> float:
+    def total_row_count(self) -> float:
         """Total number of rows, including those with a missing value."""
         return sum(self.counts.values()) + self.missing + self.others
 
@@ -99,7 +99,7 @@ class CategoryCounts:
         """Compare this histogram with a later one. Categories that are rare in this one share a single bucket."""
         names = [*self.counts][:TOP_CATEGORIES]
         before, now = ([d.counts.get(name, 0) for name in names] for d in (self, later))
-        rest = [d.rows - d.missing - sum(known) for d, known in ((self, before), (later, now))]
+        rest = [d.total_row_count - d.missing - sum(known) for d, known in ((self, before), (later, now))]
         return _compare_bucket_counts(
             [*names, "others", "missing"], [*before, rest[0], self.missing], [*now, rest[1], later.missing]
         )

@@ -30,7 +30,7 @@ from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram
 from sparkdl.versions import try_cast
 
 __all__ = [
-    "ColumnGroups",
+    "ColumnNamesByType",
     "DataProfile",
     "ReferenceStatistics",
     "group_columns_by_type",
@@ -44,7 +44,7 @@ MAX_DIRECT_TASKS = 32  # with more tasks than this, their profiles are merged on
 PARTITION, HASH = 0, 1  # positions of the partition value and row hash in a profiled batch
 
 
-class ColumnGroups(NamedTuple):
+class ColumnNamesByType(NamedTuple):
     """The names of the numeric, categorical and other columns, for computing data statistics.
 
     For other columns, such as arrays, only missing values are counted.
@@ -62,7 +62,7 @@ class DataProfile:
     duplicates are sampled together and their rate can be estimated.
     """
 
-    def __init__(self, kinds: ColumnGroups) -> None:
+    def __init__(self, kinds: ColumnNamesByType) -> None:
         self.kinds = kinds
         self.rows, self.missing = Counter[str](), Counter[str]()
         self.sample = RowSample(len(kinds.numbers))
@@ -119,7 +119,7 @@ class DataProfile:
         )
 
     @classmethod
-    def from_json(cls, kinds: ColumnGroups, text: str) -> DataProfile:
+    def from_json(cls, kinds: ColumnNamesByType, text: str) -> DataProfile:
         """Restore column statistics from the output of `to_json`."""
         data, new = json.loads(text), cls(kinds)
         new.rows, new.missing = Counter(data["rows"]), Counter(data["missing"])
@@ -210,7 +210,7 @@ class ReferenceStatistics:
         return cls(columns, data["partitions"], data["drift"])
 
 
-def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnGroups:
+def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnNamesByType:
     """Sort the features and the label into numeric, categorical and other columns for profiling.
 
     `target` is "classes" for classification or "values" for regression.
@@ -226,10 +226,10 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnG
         if name in spec.label_columns:
             categorical = target == "classes" or kind in ("string", "boolean")
         groups["others" if not scalar else "categories" if categorical else "numbers"].append(name)
-    return ColumnGroups(*(tuple(names) for names in groups.values()))
+    return ColumnNamesByType(*(tuple(names) for names in groups.values()))
 
 
-def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: Iterable[str]) -> DataProfile:
+def profile_rows(df: DataFrame, partition: str, kinds: ColumnNamesByType, missing: Iterable[str]) -> DataProfile:
     """Compute a DataFrame's column statistics in one Spark job. `missing` lists the strings to treat as null."""
     texts, empty = {name for name, kind in df.dtypes if kind == "string"}, list(missing)
 
@@ -258,7 +258,7 @@ def profile_rows(df: DataFrame, partition: str, kinds: ColumnGroups, missing: It
     return merge_profiles(kinds, (row["profile"] for row in results))
 
 
-def merge_profiles(kinds: ColumnGroups, profiles: Iterable[str]) -> DataProfile:
+def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataProfile:
     """Merge the column statistics that several Spark tasks computed and serialized as JSON."""
     total = DataProfile(kinds)
     for serialized in profiles:
@@ -266,7 +266,7 @@ def merge_profiles(kinds: ColumnGroups, profiles: Iterable[str]) -> DataProfile:
     return total
 
 
-def _profile_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _profile_partition(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     profile = DataProfile(kinds)
     for batch in batches:
         profile.add(batch)
@@ -274,7 +274,7 @@ def _profile_partition(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -
     exclude_modules_from_gc()
 
 
-def _merge_profiles_in_task(kinds: ColumnGroups, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _merge_profiles_in_task(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     total = merge_profiles(kinds, (serialized for batch in batches for serialized in batch.column(0).to_pylist()))
     yield pa.RecordBatch.from_arrays([pa.array([total.to_json()])], ["profile"])
 

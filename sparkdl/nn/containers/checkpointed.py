@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
+from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 
 __all__ = ["Checkpointed"]
@@ -37,20 +37,20 @@ class Checkpointed(Container):
                 f"Checkpointed takes one layer; got {self.block!r}. Write Checkpointed(Sequential([...]))."
             )
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
-        yield Child("block", self.block, in_shape)
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
+        yield NamedSublayer("block", self.block, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.block.out_shape(in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Cache]:
         saved_rng = copy.deepcopy(ctx.rng)
-        y, _ = run_forward(self.block, p.get("block", {}), x, replace(ctx.child("block"), keep=False))
+        y, _ = run_forward(self.block, p.get("block", {}), x, replace(ctx.for_sublayer("block"), keep=False))
         return y, (x, saved_rng)
 
     def backward(self, p: Params, cache: Cache, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, saved_rng = cache
-        inner = ctx.child("block", ctx.dx)
+        inner = ctx.for_sublayer("block", ctx.dx)
         replay = replace(inner, rng=copy.deepcopy(saved_rng), keep=True)  # copied so that the cache is reusable
         _, block_cache = run_forward(self.block, p.get("block", {}), x, replay)
         return run_backward(self.block, p.get("block", {}), block_cache, dy, g.get("block", {}), inner)

@@ -14,7 +14,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_choice
 from sparkdl.inputs import Input
-from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
+from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
 from sparkdl.nn.cost import Cost, compute_reduction_depth, estimate_dot_product_cost
 from sparkdl.nn.gradients import needs_gradient
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
@@ -79,7 +79,9 @@ def estimate_merge_cost(how: str, shapes: Sequence[Shape]) -> Cost:
     if k == 1:
         return Cost()
     if how == "matmul":
-        return estimate_dot_product_cost(n, shapes[0][-1], bias=False).then(Cost(moved=sum(map(math.prod, shapes)) + n))
+        return estimate_dot_product_cost(n, shapes[0][-1], bias=False).in_series_with(
+            Cost(moved=sum(map(math.prod, shapes)) + n)
+        )
     return (
         Cost(moved=2 * n)
         if how in CONCAT_AXES
@@ -223,7 +225,7 @@ class Graph(Container):
                 f"Graph: the result of node {unused[0]!r} is never used. Add the node to outputs, or remove it."
             )
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         """Yield the graph's layers in forward order. A shared layer is yielded once per use, under the same name.
 
         Args:
@@ -236,7 +238,7 @@ class Graph(Container):
         layers = self._map_node_names_to_layers()
         for node in self.nodes:
             if owner := _find_node_owning_parameters(node):
-                yield Child(
+                yield NamedSublayer(
                     owner, layers[owner], infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
                 )
 
@@ -245,10 +247,10 @@ class Graph(Container):
         outs = [shapes[name] for name in self.outputs]
         return outs[0] if len(outs) == 1 else (sum(map(math.prod, outs)),)
 
-    def own_cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
         """Return the cost of combining node inputs (such as additions), excluding the layers themselves.
 
-        The critical path length is left out here, because `cost` computes it along each path.
+        The critical path length is left out here, because `estimate_cost` computes it along each path.
 
         Args:
             in_shape: Shape of one input sample, without the batch axis.
@@ -263,7 +265,7 @@ class Graph(Container):
             total = total.in_parallel_with(Cost(moved=2 * math.prod(self.out_shape(in_shape))))
         return replace(total, depth=0)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost of the whole graph. Shared parameters count once.
 
         `Cost.depth` is the number of sequential operations on the longest path through the graph.
@@ -274,7 +276,11 @@ class Graph(Container):
         Returns:
             The estimated operation counts and memory traffic of one sample's forward pass.
         """
-        shapes, layers, total = self._infer_shapes(in_shape), self._map_node_names_to_layers(), self.own_cost(in_shape)
+        shapes, layers, total = (
+            self._infer_shapes(in_shape),
+            self._map_node_names_to_layers(),
+            self.estimate_cost_excluding_children(in_shape),
+        )
         depths = dict.fromkeys(self._list_input_names(), 0)
         for node in self.nodes:
             inputs = [shapes[name] for name in node.inputs]
@@ -282,7 +288,7 @@ class Graph(Container):
                 max(depths[name] for name in node.inputs) + estimate_merge_cost(node.merge, inputs).depth
             )
             if owner := _find_node_owning_parameters(node):
-                cost = layers[owner].cost(infer_merged_shape(node.merge, inputs))
+                cost = layers[owner].estimate_cost(infer_merged_shape(node.merge, inputs))
                 depths[node.name] += cost.depth
                 total = total.in_parallel_with(replace(cost, parameters=cost.parameters * (owner == node.name)))
         return replace(total, depth=max(depths[name] for name in self.outputs))
@@ -298,7 +304,7 @@ class Graph(Container):
         for node in self.nodes:
             y, cache.merges[node.name] = merge_node_inputs(node.merge, [values[name] for name in node.inputs])
             if owner := _find_node_owning_parameters(node):
-                y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, ctx.child(owner))
+                y, cache.layers[node.name] = run_forward(layers[owner], p.get(owner, {}), y, ctx.for_sublayer(owner))
             values[node.name], cache.shapes[node.name] = y, y.shape
             remaining_uses.subtract(node.inputs)
             for name in node.inputs:
@@ -317,7 +323,7 @@ class Graph(Container):
                 continue
             dnode, needs_dx = d.pop(node.name), any(needs_grad[name] for name in node.inputs)
             if owner := _find_node_owning_parameters(node):
-                inner, params = ctx.child(owner, needs_dx), p.get(owner, {})
+                inner, params = ctx.for_sublayer(owner, needs_dx), p.get(owner, {})
                 uses[owner] -= 1
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
                     inner = replace(inner, exchange=replace(inner.exchange, ready=None))
@@ -366,7 +372,9 @@ class Graph(Container):
             try:
                 shape = infer_merged_shape(node.merge, [shapes[name] for name in node.inputs])
                 if owner := _find_node_owning_parameters(node):
-                    needed_shapes = {name: tuple(spec.shape) for name, spec in layers[owner].specs(shape).items()}
+                    needed_shapes = {
+                        name: tuple(spec.shape) for name, spec in layers[owner].declare_params(shape).items()
+                    }
                     if specs.setdefault(owner, needed_shapes) != needed_shapes:
                         raise InvalidValueError(
                             f"the shared layer has the parameter shapes {specs[owner]}, but this node needs "
@@ -425,7 +433,7 @@ class _SharedLayerBufferAverager:
         for owner in (name for name, n in uses.items() if n > 1):
             node = first[owner]
             shape = infer_merged_shape(node.merge, [shapes[name][1:] for name in node.inputs])
-            buffers = {name for name, spec in layers[owner].specs(shape).items() if not spec.trainable}
+            buffers = {name for name, spec in layers[owner].declare_params(shape).items() if not spec.trainable}
             if buffers:
                 self.redirected[owner] = self._create_temporary_accumulators(g[owner], buffers, uses[owner], "")
 

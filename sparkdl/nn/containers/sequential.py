@@ -24,10 +24,10 @@ from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, config_name_o
 from sparkdl.nn.layers.normalization import BatchNorm
 
 __all__ = [
-    "Child",
     "Concat",
     "Container",
     "FusedLayerChain",
+    "NamedSublayer",
     "Residual",
     "Sequential",
     "assign_layer_names",
@@ -36,7 +36,7 @@ __all__ = [
 ]
 
 
-class Child(NamedTuple):
+class NamedSublayer(NamedTuple):
     """A sublayer, with its name inside the container and its input shape.
 
     Args:
@@ -54,7 +54,7 @@ class Container(Layer):
     """Base class for layers with sublayers. The parameter `W` of the child `dense_0` is named `dense_0/W`."""
 
     @abstractmethod
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         """Yield the sublayers in forward order.
 
         Args:
@@ -64,14 +64,14 @@ class Container(Layer):
             Each sublayer with its name and input shape.
         """
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {
             f"{name}/{key}": spec
             for name, layer, shape in self.children(in_shape)
-            for key, spec in layer.specs(shape).items()
+            for key, spec in layer.declare_params(shape).items()
         }
 
-    def own_cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
         """Estimate the compute cost that a container adds to that of its sublayers, such as a residual addition.
 
         Args:
@@ -82,7 +82,7 @@ class Container(Layer):
         """
         return Cost()
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward compute cost of all sublayers in sequence, plus the container's own operations.
 
         Args:
@@ -93,15 +93,15 @@ class Container(Layer):
         """
         total = Cost()
         for _, layer, shape in self.children(in_shape):
-            total = total.then(layer.cost(shape))
-        return total.then(self.own_cost(in_shape))
+            total = total.in_series_with(layer.estimate_cost(shape))
+        return total.in_series_with(self.estimate_cost_excluding_children(in_shape))
 
 
 def run_forward(layer: Layer, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
     """Call `layer.forward`. If profiling is on, time the call unless the layer is a container."""
     if ctx.clock is None or isinstance(layer, Container):
         return layer.forward(p, x, ctx)
-    with ctx.span("forward"):
+    with ctx.profile_span("forward"):
         return layer.forward(p, x, ctx)
 
 
@@ -116,7 +116,7 @@ def run_backward(layer: Layer, p: Params, cache: Any, dy: Array, g: Grads, ctx: 
     if ctx.clock is None:
         dx = layer.backward(p, cache, dy, g, ctx)
     else:
-        with ctx.span("backward"):
+        with ctx.profile_span("backward"):
             dx = layer.backward(p, cache, dy, g, ctx)
     zero_untouched_gradients(g)
     if ctx.exchange.ready is not None:
@@ -134,7 +134,7 @@ class FusedLayerChain:
         """Run the layers in order. Return the output and the values that each layer saved for the backward pass."""
         caches = list[Any]()
         for name, layer in self.named:
-            x, cache = run_forward(layer, p.get(name, {}), x, ctx.child(name))
+            x, cache = run_forward(layer, p.get(name, {}), x, ctx.for_sublayer(name))
             if ctx.keep:
                 caches.append(cache)
             del cache  # frees this layer's input before the next layer runs
@@ -151,7 +151,7 @@ class FusedLayerChain:
         )
         for i in reversed(range(first, len(named))):
             name, layer = named[i]
-            inner = ctx.child(name, ctx.dx or i > first)
+            inner = ctx.for_sublayer(name, ctx.dx or i > first)
             dy = run_backward(layer, p.get(name, {}), cache[i], dy, g.get(name, {}), inner)
         return dy
 
@@ -168,7 +168,7 @@ class Sequential(Container):
     Example:
         >>> from sparkdl import nn
         >>> net = nn.Sequential([nn.Dense(16), nn.ReLU(), nn.Dense(2)])
-        >>> list(net.specs((4,)))
+        >>> list(net.declare_params((4,)))
         ['dense_0/W', 'dense_0/b', 'dense_2/W', 'dense_2/b']
     """
 
@@ -187,10 +187,10 @@ class Sequential(Container):
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", _validate_layers(self, self.layers))
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         shape = in_shape
         for name, layer in assign_layer_names(self.layers):
-            yield Child(name, layer, shape)
+            yield NamedSublayer(name, layer, shape)
             shape = layer.out_shape(shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -226,9 +226,9 @@ class Residual(Container):
     def __post_init__(self) -> None:
         _validate_layers(self, [layer for _, layer in self._list_branches()])
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         for name, layer in self._list_branches():
-            yield Child(name, layer, in_shape)
+            yield NamedSublayer(name, layer, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         body = self.body.out_shape(in_shape)
@@ -243,14 +243,14 @@ class Residual(Container):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
         ys, caches = zip(
-            *(run_forward(f, p.get(k, {}), x, ctx.child(k)) for k, f in self._list_branches()), strict=True
+            *(run_forward(f, p.get(k, {}), x, ctx.for_sublayer(k)) for k, f in self._list_branches()), strict=True
         )
         other = x if self.shortcut is None else ys[1]
         return np.add(ys[0], other, out=ys[0] if _can_overwrite_output(self.body) else None), list(caches)
 
     def backward(self, p: Params, cache: list[Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         dxs = [
-            run_backward(f, p.get(k, {}), c, dy, g.get(k, {}), ctx.child(k, ctx.dx))
+            run_backward(f, p.get(k, {}), c, dy, g.get(k, {}), ctx.for_sublayer(k, ctx.dx))
             for (k, f), c in zip(self._list_branches(), cache, strict=True)
         ]
         if not ctx.dx:
@@ -259,11 +259,11 @@ class Residual(Container):
         out = dxs[0] if type(first) in NEW_OUTPUT_LAYERS else None
         return np.add(dxs[0], dy if self.shortcut is None else dxs[1], out=out)
 
-    def own_cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
         n = math.prod(self.out_shape(in_shape))
         return Cost(work=n, depth=1, moved=3 * n)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return _estimate_parallel_branches_cost(self, in_shape)
 
     def _list_branches(self) -> list[tuple[str, Layer]]:
@@ -285,9 +285,9 @@ class Concat(Container):
         if not self.branches:
             raise InvalidValueError("Concat needs at least one branch.")
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         for name, layer in assign_layer_names(self.branches):
-            yield Child(name, layer, in_shape)
+            yield NamedSublayer(name, layer, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         shapes = [tuple(f.out_shape(in_shape)) for f in self.branches]
@@ -301,7 +301,7 @@ class Concat(Container):
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[list[Any], list[int]]]:
         ys, caches = [], []
         for name, layer in assign_layer_names(self.branches):
-            y, cache = run_forward(layer, p.get(name, {}), x, ctx.child(name))
+            y, cache = run_forward(layer, p.get(name, {}), x, ctx.for_sublayer(name))
             ys.append(y)
             caches.append(cache)
         return np.concatenate(ys, axis=-1), (caches, [y.shape[-1] for y in ys])
@@ -310,7 +310,7 @@ class Concat(Container):
         caches, widths = cache
         parts = np.split(dy, np.cumsum(widths[:-1]), axis=-1)
         dxs = [
-            run_backward(f, p.get(k, {}), c, part, g.get(k, {}), ctx.child(k, ctx.dx))
+            run_backward(f, p.get(k, {}), c, part, g.get(k, {}), ctx.for_sublayer(k, ctx.dx))
             for (k, f), c, part in zip(assign_layer_names(self.branches), caches, parts, strict=True)
         ]
         if not ctx.dx:
@@ -320,10 +320,10 @@ class Concat(Container):
             dx = dx + other  # not in place: an identity branch returns a view of dy
         return dx
 
-    def own_cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
         return Cost(moved=2 * math.prod(self.out_shape(in_shape)))
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return _estimate_parallel_branches_cost(self, in_shape)
 
 
@@ -331,8 +331,8 @@ def _estimate_parallel_branches_cost(container: Container, in_shape: Shape) -> C
     """Estimate the compute cost of a container with parallel branches, including the merging of their outputs."""
     total = Cost()
     for _, layer, shape in container.children(in_shape):
-        total = total.in_parallel_with(layer.cost(shape))
-    return total.then(container.own_cost(in_shape))
+        total = total.in_parallel_with(layer.estimate_cost(shape))
+    return total.in_series_with(container.estimate_cost_excluding_children(in_shape))
 
 
 def _can_overwrite_output(layer: Layer) -> bool:

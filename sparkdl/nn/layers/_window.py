@@ -56,7 +56,7 @@ def check_padding_fits(layer: str, in_shape: Shape, pads: Pads, mode: str) -> No
         raise InvalidValueError(f"{layer}: {e}.") from None
 
 
-def build_image_window(
+def build_sliding_window(
     layer: str, in_shape: Shape, kernel: PairLike, stride: PairLike, padding: Padding, dilation: PairLike = 1
 ) -> Window:
     """Validate the kernel size, stride, padding and dilation of a convolution or pooling layer.
@@ -96,8 +96,8 @@ def compute_output_size(layer: str, in_shape: Shape, win: Window) -> Pair:
     size = win.out_size((in_shape[0], in_shape[1]))
     if min(size) < 1:
         raise InvalidValueError(
-            f"{layer}: a window of {win.extent} (height, width) does not fit samples of shape {tuple(in_shape)} with "
-            f"padding {win.pads}. Use a smaller kernel or dilation, or more padding."
+            f"{layer}: a window of {win.dilated_kernel_size} (height, width) does not fit samples of shape "
+            f"{tuple(in_shape)} with padding {win.pads}. Use a smaller kernel or dilation, or more padding."
         )
     return size
 

@@ -97,7 +97,7 @@ class Softmax(Layer):
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return soft.softmax_grad(cache, dy)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: a maximum, subtraction, exponential, sum and division.
 
         Args:
@@ -126,7 +126,7 @@ class LogSoftmax(Layer):
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return soft.log_softmax_grad(cache, dy)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: a maximum, exponential, sum, logarithm and two subtractions.
 
         Args:
@@ -245,7 +245,7 @@ class Softplus(Layer):
         return in_shape
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
-        y = act.log1pexp(x)
+        y = act.softplus(x)
         return y, y
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:

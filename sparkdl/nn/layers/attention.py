@@ -75,14 +75,14 @@ class MultiHeadAttention(Layer):
             )
         return in_shape
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         d = self.out_shape(in_shape)[1]
         specs = {"W": ParamSpec((d, 3 * d), BlockwiseInitializer(self.init, 3)), "Wo": ParamSpec((d, d), self.init)}
         if self.bias:
             specs |= {"b": ParamSpec((3 * d,), Zeros()), "bo": ParamSpec((d,), Zeros())}
         return specs
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample of the projections and attention, including padded positions.
 
         Args:
@@ -95,18 +95,20 @@ class MultiHeadAttention(Layer):
         inner = estimate_attention_cost(self.heads, t, t, d)
         outer = (
             estimate_dot_product_cost(3 * t * d, d, self.bias)
-            .then(inner)
-            .then(estimate_dot_product_cost(t * d, d, self.bias))
+            .in_series_with(inner)
+            .in_series_with(estimate_dot_product_cost(t * d, d, self.bias))
         )
         between = 2 * 4 * t * d + 4 * self.heads * t * t  # q, k, v and y, scores and weights, written and read
-        return add_memory_cost(self, in_shape, outer.then(Cost(moved=between)))
+        return add_memory_cost(self, in_shape, outer.in_series_with(Cost(moved=between)))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _AttentionCache]:
         keep = find_unmasked_steps(x, self.mask_value)
-        y, cache = self.attend(p, x, keep, ctx)
+        y, cache = self.forward_with_mask(p, x, keep, ctx)
         return fill_masked_steps(y, keep, self.mask_value), cache
 
-    def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None) -> tuple[Array, _AttentionCache]:
+    def forward_with_mask(
+        self, p: Params, x: Array, keep: Array | None, ctx: Ctx | None = None
+    ) -> tuple[Array, _AttentionCache]:
         """Compute self-attention with an explicit padding mask, instead of deriving the mask from `mask_value`.
 
         Under tensor parallelism a worker holds only some heads, so W may be (D, 3 k) and Wo (k, D) with k < D.
@@ -172,9 +174,11 @@ def split_heads(rows: Array, shape: Shape, heads: int) -> Array:
 def estimate_attention_cost(heads: int, queries: int, keys: int, width: int) -> Cost:
     """Return the cost of attention without projections: scaled scores, softmax and weighted sums."""
     rows = heads * queries
-    scores = estimate_dot_product_cost(rows * keys, width // heads, bias=False).then(Cost(work=rows * keys, depth=1))
+    scores = estimate_dot_product_cost(rows * keys, width // heads, bias=False).in_series_with(
+        Cost(work=rows * keys, depth=1)
+    )
     softmax = Cost(work=rows * (5 * keys - 2), depth=2 * compute_reduction_depth(keys) + 3)
-    return scores.then(softmax).then(estimate_dot_product_cost(queries * width, keys, bias=False))
+    return scores.in_series_with(softmax).in_series_with(estimate_dot_product_cost(queries * width, keys, bias=False))
 
 
 @dataclass(frozen=True)
@@ -200,7 +204,7 @@ class PositionalEncoding(Layer):
         check_sequence_shape("PositionalEncoding", in_shape)
         return in_shape
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"P": ParamSpec(self.out_shape(in_shape), self.init)} if self.learned else {}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array | None]:

@@ -48,7 +48,7 @@ class Members(Layer):
             )
         return (self.count, *in_shape)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"r": ParamSpec(self.out_shape(in_shape), self.init)}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
@@ -58,7 +58,7 @@ class Members(Layer):
         add_gradient(get_accumulator(g, "r"), np.einsum("nd,nkd->kd", cache, dy))
         return np.einsum("nkd,kd->nd", dy, p["r"]) if ctx.dx else dy
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(self, in_shape, Cost(work=math.prod(self.out_shape(in_shape)), depth=1))
 
 
@@ -87,7 +87,7 @@ class MemberDense(Layer):
             )
         return (in_shape[0], self.units)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         members, units = self.out_shape(in_shape)
         return {"W": ParamSpec((members, in_shape[1], units), self.init), "b": ParamSpec((members, units), Zeros())}
 
@@ -100,7 +100,7 @@ class MemberDense(Layer):
         add_gradient(get_accumulator(g, "b"), dy.sum(axis=0))
         return np.matmul(d, p["W"].transpose(0, 2, 1)).transpose(1, 0, 2) if ctx.dx else dy
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(
             self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), in_shape[1], True)
         )
@@ -125,7 +125,7 @@ class MemberMean(Loss):
             object.__setattr__(self, name, getattr(self.loss, name))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         rows, members = z.shape[:2]
         if len(y) != rows:
             raise InvalidValueError(f"MemberMean takes a target for each of the {rows} rows; got {len(y)}.")
@@ -134,24 +134,24 @@ class MemberMean(Loss):
         dz /= members
         return loss / members, weight / members, dz.reshape(z.shape)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         rows, members = z.shape[:2]
-        predictions = self.loss.link(z.reshape(rows * members, *z.shape[2:]))
+        predictions = self.loss.to_predictions(z.reshape(rows * members, *z.shape[2:]))
         return np.asarray(predictions.reshape(rows, members, *predictions.shape[1:]).mean(axis=1))
 
-    def predicted(self, out_shape: Shape) -> Shape:
-        return self.loss.predicted(out_shape[1:])
+    def infer_prediction_shape(self, out_shape: Shape) -> Shape:
+        return self.loss.infer_prediction_shape(out_shape[1:])
 
-    def for_classes(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
-        return replace(self, loss=self.loss.for_classes(classes, counts))
+    def with_resolved_class_weights(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
+        return replace(self, loss=self.loss.with_resolved_class_weights(classes, counts))
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) < 2:
             raise InvalidValueError(
                 f"MemberMean takes outputs (K, ...) of K ensemble members; the net gives {tuple(out_shape)}. End the "
                 "network with a MemberDense layer."
             )
         try:
-            self.loss.check(out_shape[1:], classes, target_shape)
+            self.loss.check_shapes(out_shape[1:], classes, target_shape)
         except ValueError as e:
             raise InvalidValueError(f"MemberMean cannot apply its loss to the output of an ensemble member: {e}") from e

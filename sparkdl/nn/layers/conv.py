@@ -23,7 +23,7 @@ from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, 
 from sparkdl.nn.layers._window import (
     NO_PADDING,
     PairLike,
-    build_image_window,
+    build_sliding_window,
     check_image_shape,
     check_padding_fits,
     compute_output_size,
@@ -101,7 +101,7 @@ class Conv2D(Layer):
             check_padding_fits("Conv2D", in_shape, win.pads, self.padding_mode)
         return (*compute_output_size("Conv2D", in_shape, win), self.filters)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         kernel, c = self._build_sliding_window(in_shape).kernel, in_shape[2]
         specs = {"W": ParamSpec((*kernel, c // self.groups, self.filters), self.init)}
         if self.bias:
@@ -141,7 +141,7 @@ class Conv2D(Layer):
         dx = algorithm.grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win, self.groups)
         return dx if win is image else pad2d_grad(dx, size, image.pads, self.padding_mode)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self._build_sliding_window(in_shape).kernel) * in_shape[2] // self.groups
         return add_memory_cost(
             self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
@@ -164,7 +164,7 @@ class Conv2D(Layer):
         return choose_conv_algorithm(self.algorithm, ConvProblem(x.shape, self.filters, win, self.groups, x.dtype.str))
 
     def _build_sliding_window(self, in_shape: Shape) -> Window:
-        win = build_image_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
+        win = build_sliding_window("Conv2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
         if in_shape[2] % self.groups:
             raise InvalidValueError(
                 f"Conv2D(groups={self.groups}): the number of channels must be a multiple of groups; got input shape "
@@ -240,7 +240,7 @@ class Conv2DTranspose(Layer):
             )
         return (*size, self.filters)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self._check_input(in_shape)
         kernel = self._build_forward_conv_window((1, 1)).kernel
         specs = {"W": ParamSpec((*kernel, in_shape[2] // self.groups, self.filters), self.init)}
@@ -268,7 +268,7 @@ class Conv2DTranspose(Layer):
             g["b"] += channel_sum(dy)
         return conv2d_transpose_grad_data(dy, p["W"], win, self.groups) if ctx.dx else dy
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: one multiply-add for each pair of input value and weight.
 
         Args:
@@ -297,7 +297,7 @@ class Conv2DTranspose(Layer):
 
     def _build_forward_conv_window(self, out_size: Pair) -> Window:
         """Return the kernel size, stride, dilation and padding of the convolution that this layer transposes."""
-        return build_image_window(
+        return build_sliding_window(
             "Conv2DTranspose", (*out_size, 1), self.kernel, self.stride, self.padding, self.dilation
         )
 
@@ -305,6 +305,6 @@ class Conv2DTranspose(Layer):
         win = self._build_forward_conv_window((1, 1))
         if self.padding == "same":
             return size[0] * win.stride[0], size[1] * win.stride[1]
-        axes = zip(size, win.stride, win.pads, win.extent, self._resolve_output_padding(), strict=True)
+        axes = zip(size, win.stride, win.pads, win.dilated_kernel_size, self._resolve_output_padding(), strict=True)
         oh, ow = ((n - 1) * s - sum(pads) + e + extra for n, s, pads, e, extra in axes)
         return oh, ow

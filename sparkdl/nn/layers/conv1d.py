@@ -63,8 +63,8 @@ class Conv1D(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("Conv1D", in_shape))[1:]
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._equivalent_2d_layer.specs(sequence_to_image_shape("Conv1D", in_shape))
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        specs = self._equivalent_2d_layer.declare_params(sequence_to_image_shape("Conv1D", in_shape))
         return specs | {"W": specs["W"]._replace(shape=specs["W"].shape[1:])}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
@@ -77,8 +77,8 @@ class Conv1D(Layer):
             :, 0
         ]
 
-    def cost(self, in_shape: Shape) -> Cost:
-        return self._equivalent_2d_layer.cost(sequence_to_image_shape("Conv1D", in_shape))
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        return self._equivalent_2d_layer.estimate_cost(sequence_to_image_shape("Conv1D", in_shape))
 
     @property
     def _equivalent_2d_layer(self) -> Conv2D:
@@ -141,8 +141,8 @@ class Conv1DTranspose(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return self._equivalent_2d_layer.out_shape(sequence_to_image_shape("Conv1DTranspose", in_shape))[1:]
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        specs = self._equivalent_2d_layer.specs(sequence_to_image_shape("Conv1DTranspose", in_shape))
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        specs = self._equivalent_2d_layer.declare_params(sequence_to_image_shape("Conv1DTranspose", in_shape))
         return specs | {"W": specs["W"]._replace(shape=specs["W"].shape[1:])}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
@@ -155,8 +155,8 @@ class Conv1DTranspose(Layer):
             :, 0
         ]
 
-    def cost(self, in_shape: Shape) -> Cost:
-        return self._equivalent_2d_layer.cost(sequence_to_image_shape("Conv1DTranspose", in_shape))
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        return self._equivalent_2d_layer.estimate_cost(sequence_to_image_shape("Conv1DTranspose", in_shape))
 
     @property
     def _equivalent_2d_layer(self) -> Conv2DTranspose:
@@ -208,8 +208,8 @@ class MaxPool1D(Layer):
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
-    def cost(self, in_shape: Shape) -> Cost:
-        return self._equivalent_2d_layer.cost(sequence_to_image_shape("MaxPool1D", in_shape))
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        return self._equivalent_2d_layer.estimate_cost(sequence_to_image_shape("MaxPool1D", in_shape))
 
     @property
     def _equivalent_2d_layer(self) -> MaxPool2D:
@@ -250,8 +250,8 @@ class AvgPool1D(Layer):
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
-    def cost(self, in_shape: Shape) -> Cost:
-        return self._equivalent_2d_layer.cost(sequence_to_image_shape("AvgPool1D", in_shape))
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        return self._equivalent_2d_layer.estimate_cost(sequence_to_image_shape("AvgPool1D", in_shape))
 
     @property
     def _equivalent_2d_layer(self) -> AvgPool2D:

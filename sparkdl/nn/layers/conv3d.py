@@ -16,7 +16,7 @@ from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.gradients import add_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import HeNormal, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import build_image_window
+from sparkdl.nn.layers._window import build_sliding_window
 from sparkdl.nn.layers.pooling import AvgPool2D, MaxPool2D
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.volume import conv3d, conv3d_grad_data, conv3d_grad_weights
@@ -40,7 +40,7 @@ class _Window3D(NamedTuple):
         """Return the output depth, height and width. Raise ValueError if the window does not fit."""
         size = (self.depth.out_size((in_shape[0], 1))[0], *self.image.out_size((in_shape[1], in_shape[2])))
         if min(size) < 1:
-            extent = (self.depth.extent[0], *self.image.extent)
+            extent = (self.depth.dilated_kernel_size[0], *self.image.dilated_kernel_size)
             raise InvalidValueError(
                 f"{layer}: a window of {extent} (depth, height, width) does not fit samples of shape {in_shape}. "
                 f"Use a smaller kernel or dilation, or more padding."
@@ -94,7 +94,7 @@ class Conv3D(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return (*self._build_sliding_window(in_shape).out_size("Conv3D", in_shape), self.filters)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         depth, image = self._build_sliding_window(in_shape)
         kernel = (depth.kernel[0], *image.kernel, in_shape[3] // self.groups, self.filters)
         return {"W": ParamSpec(kernel, self.init)} | ({"b": ParamSpec((self.filters,), Zeros())} if self.bias else {})
@@ -119,8 +119,8 @@ class Conv3D(Layer):
             add_gradient(get_accumulator(g, "b"), channel_sum(dy))
         return conv3d_grad_data(dy, p["W"], x.shape[1:], *windows, self.groups) if ctx.dx else dy
 
-    def cost(self, in_shape: Shape) -> Cost:
-        taps = math.prod(self.specs(in_shape)["W"].shape[:-1])
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        taps = math.prod(self.declare_params(in_shape)["W"].shape[:-1])
         return add_memory_cost(
             self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
         )
@@ -135,8 +135,8 @@ class Conv3D(Layer):
         options = {"kernel": self.kernel, "stride": self.stride, "dilation": self.dilation}
         k, s, d = (_to_depth_height_width("Conv3D", name, value) for name, value in options.items())
         over_depth, over_plane = _split_depth_and_plane_padding("Conv3D", self.padding)
-        depth = build_image_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), over_depth, (d[0], 1))
-        return _Window3D(depth, build_image_window("Conv3D", in_shape[1:], k[1:], s[1:], over_plane, d[1:]))
+        depth = build_sliding_window("Conv3D", (in_shape[0], 1, 1), (k[0], 1), (s[0], 1), over_depth, (d[0], 1))
+        return _Window3D(depth, build_sliding_window("Conv3D", in_shape[1:], k[1:], s[1:], over_plane, d[1:]))
 
 
 @dataclass(frozen=True)
@@ -178,12 +178,12 @@ class _Pool3D(Layer):
         slices = over_depth.backward({}, second, dy.reshape(n, od, oh * ow, c), g, ctx)
         return over_plane.backward({}, first, slices.reshape(n * shape[1], oh, ow, c), g, ctx).reshape(shape)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         (over_plane, over_depth), (_, oh, ow, c) = self._plane_and_depth_pools, self.out_shape(in_shape)
         both = (
-            over_plane.cost(in_shape[1:])
+            over_plane.estimate_cost(in_shape[1:])
             .repeat_in_parallel(in_shape[0])
-            .then(over_depth.cost((in_shape[0], oh * ow, c)))
+            .in_series_with(over_depth.estimate_cost((in_shape[0], oh * ow, c)))
         )
         return add_memory_cost(self, in_shape, replace(both, moved=0))
 

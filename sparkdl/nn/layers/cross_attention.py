@@ -77,13 +77,13 @@ class CrossAttention(Layer):
             )
         return self.queries, in_shape[1]
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         d = self.out_shape(in_shape)[1]
         square, biases = ParamSpec((d, d), self.init), {"bq": d, "b": 2 * d, "bo": d}
         specs = {"Wq": square, "W": ParamSpec((d, 2 * d), BlockwiseInitializer(self.init, 2)), "Wo": square}
         return specs | ({name: ParamSpec((n,), Zeros()) for name, n in biases.items()} if self.bias else {})
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample of the projections and attention, including padded positions.
 
         Args:
@@ -96,9 +96,11 @@ class CrossAttention(Layer):
         projections = estimate_dot_product_cost(t * d, d, self.bias).in_parallel_with(
             estimate_dot_product_cost(2 * keys * d, d, self.bias)
         )
-        inner = estimate_attention_cost(self.heads, t, keys, d).then(estimate_dot_product_cost(t * d, d, self.bias))
+        inner = estimate_attention_cost(self.heads, t, keys, d).in_series_with(
+            estimate_dot_product_cost(t * d, d, self.bias)
+        )
         between = 2 * (2 * t + 2 * keys) * d + 4 * self.heads * t * keys
-        return add_memory_cost(self, in_shape, projections.then(inner).then(Cost(moved=between)))
+        return add_memory_cost(self, in_shape, projections.in_series_with(inner).in_series_with(Cost(moved=between)))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _CrossAttentionCache]:
         if x.ndim != 3 or x.shape[2] != len(p["Wo"]):

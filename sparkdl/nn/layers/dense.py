@@ -33,7 +33,7 @@ class Dense(Layer):
         init: Initializer for the weights.
 
     Example:
-        >>> Dense(10).specs((784,))["W"].shape
+        >>> Dense(10).declare_params((784,))["W"].shape
         (784, 10)
     """
 
@@ -57,7 +57,7 @@ class Dense(Layer):
             )
         return (*in_shape[:-1], self.units)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         specs = {"W": ParamSpec((in_shape[-1], self.out_shape(in_shape)[-1]), self.init)}
         if self.bias:
             specs["b"] = ParamSpec((self.units,), Zeros())
@@ -85,7 +85,7 @@ class Dense(Layer):
             return dy
         return matmul(dy, p["W"].T).reshape(x.shape)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         outputs = math.prod(self.out_shape(in_shape))
         return add_memory_cost(self, in_shape, estimate_dot_product_cost(outputs, in_shape[-1], self.bias))
 

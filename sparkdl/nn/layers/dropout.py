@@ -11,7 +11,7 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
-from sparkdl.ops.dropout import drop
+from sparkdl.ops.dropout import apply_dropout
 
 __all__ = ["Dropout", "draw_dropout_mask"]
 
@@ -39,12 +39,12 @@ class Dropout(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array | None]:
         kept = draw_dropout_mask(self.rate, x.shape, ctx)
-        return (x if kept is None else drop(x, kept, self.rate)), kept
+        return (x if kept is None else apply_dropout(x, kept, self.rate)), kept
 
     def backward(self, p: Params, cache: Array | None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return dy if cache is None else drop(dy, cache, self.rate)
+        return dy if cache is None else apply_dropout(dy, cache, self.rate)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return Cost()  # evaluation does nothing
 
 

@@ -163,7 +163,7 @@ class PReLU(Layer):
             )
         return in_shape
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"slope": ParamSpec((1,) if self.shared else self.out_shape(in_shape)[-1:], self.init)}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:

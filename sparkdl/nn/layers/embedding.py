@@ -52,7 +52,7 @@ class Embedding(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return (*in_shape, self.dim)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"E": ParamSpec((self.size, self.dim), self.init)}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Array]:
@@ -71,10 +71,10 @@ class Embedding(Layer):
             embed_grad(g["E"], indices, drows)
         return np.broadcast_to(np.zeros((), dy.dtype), cache.shape)
 
-    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {} if self.padding_idx else {"E": range(math.prod(in_shape))}
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: the memory traffic of the embeddings that are looked up.
 
         Args:

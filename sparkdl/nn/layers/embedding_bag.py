@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, FRACTION, check_fields
-from sparkdl.inputs import Bags
+from sparkdl.inputs import SparseVectorBatch
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import needs_gradient
 from sparkdl.nn.initializers import RandomNormal
@@ -30,7 +30,7 @@ class EmbeddingBag(Layer):
 
     Shapes: input (N, 1); output (N, dim); parameter E (size, dim).
 
-    Each input element holds one sample's bag: its indices and their weights. See `sparkdl.inputs.Bags`.
+    Each input element holds one sample's bag: its indices and their weights. See `sparkdl.inputs.SparseVectorBatch`.
 
     Args:
         size: Number of embeddings.
@@ -55,12 +55,12 @@ class EmbeddingBag(Layer):
             )
         return (self.dim,)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"E": ParamSpec((self.size, self.dim), self.init)}
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Bags]:
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, SparseVectorBatch]:
         self.out_shape(x.shape[1:])
-        table, bags = p["E"], Bags.deserialize_vectors(x[:, 0])
+        table, bags = p["E"], SparseVectorBatch.deserialize_vectors(x[:, 0])
         bags.check_indices(len(table))
         weights = bags.weights.astype(table.dtype)
         if (kept := draw_dropout_mask(self.dropout, weights.shape, ctx)) is not None:
@@ -69,15 +69,15 @@ class EmbeddingBag(Layer):
         bags = bags._replace(weights=weights)
         return sum_bags(table, *bags), bags
 
-    def backward(self, p: Params, cache: Bags, dy: Array, g: Grads, ctx: Ctx) -> Array:
+    def backward(self, p: Params, cache: SparseVectorBatch, dy: Array, g: Grads, ctx: Ctx) -> Array:
         if needs_gradient(g, "E"):
             sum_bags_grad(g["E"], *cache, dy.astype(cache.weights.dtype, copy=False))
         return np.zeros((len(dy), 1), dy.dtype)
 
-    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {"E": (0,)}
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward compute cost, assuming one embedding lookup per sample (the real number varies).
 
         Args:

@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.containers.sequential import Child, Container, run_backward, run_forward
+from sparkdl.nn.containers.sequential import Container, NamedSublayer, run_backward, run_forward
 from sparkdl.nn.gradients import add_gradient, get_accumulator, needs_gradient
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec
@@ -50,7 +50,7 @@ class TextEncoder(PackedTransformer):
     first_position: int = 0
     token_types: int = 0
 
-    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {TOKEN_TABLE: range(in_shape[0])}
 
     def _compute_max_tokens_per_sample(self, in_shape: Shape) -> int:
@@ -122,7 +122,7 @@ class VisionTransformer(PackedTransformer):
             "positions": (self._compute_max_tokens_per_sample(in_shape), self.width),
         }
         specs = {name: ParamSpec(shape, EMBEDDING_INIT) for name, shape in shapes.items()}
-        projection = Dense(self.width).specs((self.patch**2 * in_shape[2],))
+        projection = Dense(self.width).declare_params((self.patch**2 * in_shape[2],))
         return specs | {f"patches/{name}": spec for name, spec in projection.items()}
 
     def _embed_tokens(self, p: Params, x: Array) -> Array:
@@ -163,11 +163,11 @@ class ImageEncoder(Container):
     mean: tuple[float, ...] = (0.0, 0.0, 0.0)
     std: tuple[float, ...] = (255.0, 255.0, 255.0)
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         image = (self.size, self.size, 3)
         if tuple(in_shape) not in (image, (math.prod(image),)):
             raise InvalidValueError(f"ImageEncoder expects samples of shape {image}; got {tuple(in_shape)}.")
-        yield Child("body", self.body, image)
+        yield NamedSublayer("body", self.body, image)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.body.out_shape(next(self.children(in_shape)).in_shape)
@@ -180,24 +180,24 @@ class ImageEncoder(Container):
         lines -= np.tile(self.mean, self.size).astype(lines.dtype)
         lines /= np.tile(self.std, self.size).astype(lines.dtype)
         images = lines.reshape(len(x), self.size, self.size, 3)
-        y, cache = run_forward(self.body, p.get("body", {}), images, ctx.child("body"))
+        y, cache = run_forward(self.body, p.get("body", {}), images, ctx.for_sublayer("body"))
         return y, (x.shape, y.dtype, cache)
 
     def backward(self, p: Params, cache: tuple[Shape, np.dtype[Any], Any], dy: Array, g: Grads, ctx: Ctx) -> Array:
         shape, dtype, inner = cache
         dy = dy.astype(dtype, copy=False)
-        dx = run_backward(self.body, p.get("body", {}), inner, dy, g.get("body", {}), ctx.child("body", ctx.dx))
+        dx = run_backward(self.body, p.get("body", {}), inner, dy, g.get("body", {}), ctx.for_sublayer("body", ctx.dx))
         return (dx / np.array(self.std, dx.dtype)).reshape(shape) if ctx.dx else dy
 
 
-def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, Child]:
+def find_encoders(net: Layer, in_shape: Shape, prefix: str = "") -> dict[str, NamedSublayer]:
     """Find the text and image encoders of a network, in forward order.
 
     Each encoder is keyed by the prefix of its parameter names, such as "body/".
     """
     if isinstance(net, TextEncoder | ImageEncoder):
-        return {prefix: Child(prefix, net, in_shape)}
-    encoders = dict[str, Child]()
+        return {prefix: NamedSublayer(prefix, net, in_shape)}
+    encoders = dict[str, NamedSublayer]()
     for name, layer, shape in net.children(in_shape) if isinstance(net, Container) else ():
         encoders |= find_encoders(layer, shape, f"{prefix}{name}/")
     return encoders

@@ -48,7 +48,7 @@ class LayerNorm(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return _require_channel_axis(self, in_shape)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return _declare_affine_params(self, in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _NormCache]:
@@ -63,7 +63,7 @@ class LayerNorm(Layer):
         _add_affine_grads(self, g, dgamma, dbeta)
         return dx.reshape(dy.shape)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[-1]
         return _estimate_normalization_cost(self, in_shape, math.prod(in_shape[:-1]), width)
 
@@ -100,7 +100,7 @@ class GroupNorm(Layer):
             )
         return in_shape
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return _declare_affine_params(self, self.out_shape(in_shape))
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _NormCache]:
@@ -117,7 +117,7 @@ class GroupNorm(Layer):
         _add_affine_grads(self, g, dgamma, dbeta)
         return dx.reshape(dy.shape)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return _estimate_normalization_cost(
             self, in_shape, self.groups, math.prod(self.out_shape(in_shape)) // self.groups
         )
@@ -145,7 +145,7 @@ class RMSNorm(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return _require_channel_axis(self, in_shape)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         width = self.out_shape(in_shape)[-1:]
         return {"gamma": ParamSpec(width, Ones())} if self.affine else {}
 
@@ -162,7 +162,7 @@ class RMSNorm(Layer):
             g["gamma"] += dgamma
         return dx.reshape(dy.shape)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: a mean square, square root, division and scaling.
 
         Args:

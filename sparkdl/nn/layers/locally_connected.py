@@ -13,8 +13,8 @@ from sparkdl.fields import check_positive
 from sparkdl.nn.cost import Cost, estimate_dot_product_cost
 from sparkdl.nn.initializers import HeNormal, PerPositionInitializer, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
-from sparkdl.nn.layers._window import PairLike, build_image_window, compute_output_size
-from sparkdl.ops.local import local2d, local2d_grad_data, local2d_grad_weights
+from sparkdl.nn.layers._window import PairLike, build_sliding_window, compute_output_size
+from sparkdl.ops.local import locally_connected2d, locally_connected2d_grad_data, locally_connected2d_grad_weights
 from sparkdl.ops.window import Padding, Window
 
 __all__ = ["LocallyConnected2D"]
@@ -59,7 +59,7 @@ class LocallyConnected2D(Layer):
             self.filters,
         )
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         y, window = self.out_shape(in_shape), (*self._build_sliding_window(in_shape).kernel, in_shape[2])
         specs = {"W": ParamSpec((*y[:2], *window, self.filters), PerPositionInitializer(self.init))}
         if self.bias:
@@ -73,23 +73,25 @@ class LocallyConnected2D(Layer):
                 f"LocallyConnected2D: weights {W.shape} do not match x {x.shape}; the size of the images is fixed "
                 f"when the parameters are initialized."
             )
-        y = local2d(np.asarray(x, W.dtype), W, win)
+        y = locally_connected2d(np.asarray(x, W.dtype), W, win)
         if self.bias:
             y += p["b"]
         return y, x
 
     def backward(self, p: Params, cache: Array, dy: Array, g: Grads, ctx: Ctx) -> Array:
         x, win = cache, self._build_sliding_window(cache.shape[1:])
-        g["W"] += local2d_grad_weights(x, dy, win)
+        g["W"] += locally_connected2d_grad_weights(x, dy, win)
         if self.bias:
             g["b"] += dy.sum(axis=0)
-        return local2d_grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win) if ctx.dx else dy
+        return locally_connected2d_grad_data(dy, p["W"], (x.shape[1], x.shape[2]), win) if ctx.dx else dy
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(self._build_sliding_window(in_shape).kernel) * in_shape[2]
         return add_memory_cost(
             self, in_shape, estimate_dot_product_cost(math.prod(self.out_shape(in_shape)), taps, self.bias)
         )
 
     def _build_sliding_window(self, in_shape: Shape) -> Window:
-        return build_image_window("LocallyConnected2D", in_shape, self.kernel, self.stride, self.padding, self.dilation)
+        return build_sliding_window(
+            "LocallyConnected2D", in_shape, self.kernel, self.stride, self.padding, self.dilation
+        )

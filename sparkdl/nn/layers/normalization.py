@@ -67,7 +67,7 @@ class BatchNorm(Layer):
             )
         return in_shape
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         c = self.out_shape(in_shape)[-1:]
         affine = {"gamma": ParamSpec(c, self.init), "beta": ParamSpec(c, Zeros())} if self.affine else {}
         return affine | {"mean": ParamSpec(c, Zeros(), trainable=False), "var": ParamSpec(c, Ones(), trainable=False)}
@@ -150,7 +150,7 @@ class BatchNorm(Layer):
             ctx.exchange.allreduce(sums.reshape(-1))  # a view: messages have one axis
         return batch_norm_grad(x, dy, mean, inv, scale, sums, n, gate, overwrite=overwrite)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the inference cost per sample: one multiplication and one addition per element.
 
         Args:

@@ -125,24 +125,24 @@ class PackedTransformer(Layer):
         self._compute_max_tokens_per_sample(in_shape)
         return (self.width,)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         specs = self._declare_embedding_params(in_shape)
         for path, (inputs, outputs) in self.dense_weight_shapes.items():
-            specs |= {f"{path}/{name}": spec for name, spec in Dense(outputs).specs((inputs,)).items()}
+            specs |= {f"{path}/{name}": spec for name, spec in Dense(outputs).declare_params((inputs,)).items()}
             if self.lora_rank:
                 specs[f"{path}/lora_A"] = ParamSpec((inputs, self.lora_rank), LecunUniform())
                 specs[f"{path}/lora_B"] = ParamSpec((self.lora_rank, outputs), Zeros())
         for path in ("norm", *(f"block_{i}/norm{j}" for i in range(self.depth) for j in (1, 2))):
-            specs |= {f"{path}/{name}": spec for name, spec in LayerNorm().specs((self.width,)).items()}
+            specs |= {f"{path}/{name}": spec for name, spec in LayerNorm().declare_params((self.width,)).items()}
         return specs
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost of the transformer blocks for a sequence of the maximum length."""
         tokens, total = self._compute_max_tokens_per_sample(in_shape), Cost()
         for inputs, outputs in self.dense_weight_shapes.values():
-            total = total.then(estimate_dot_product_cost(tokens * outputs, inputs, bias=True))
+            total = total.in_series_with(estimate_dot_product_cost(tokens * outputs, inputs, bias=True))
         for _ in range(self.depth):
-            total = total.then(estimate_attention_cost(self.heads, tokens, tokens, self.width))
+            total = total.in_series_with(estimate_attention_cost(self.heads, tokens, tokens, self.width))
         return add_memory_cost(self, in_shape, total)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array, list[_SequenceChunk]]]:

@@ -40,7 +40,7 @@ class Parameter(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return tuple(self.shape)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         return {"value": ParamSpec(tuple(self.shape), self.init, self.learned)}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Shape]:
@@ -53,7 +53,7 @@ class Parameter(Layer):
             g["value"][...] += len(dy) * p["value"]
         return np.broadcast_to(np.zeros((), dy.dtype), cache)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the layer's forward cost. Only its parameters are counted, because it performs no arithmetic.
 
         Args:
@@ -95,7 +95,7 @@ class Expand(Layer):
         repeated = tuple(i for i, (a, b) in enumerate(zip(old, dy.shape, strict=True)) if i and a != b)
         return dy.sum(axis=repeated, keepdims=True).reshape(cache) if repeated else dy.reshape(cache)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
     def _insert_broadcast_axes(self, shape: Shape) -> Shape:

@@ -14,7 +14,7 @@ from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
 from sparkdl.nn.layers._window import (
     PairLike,
-    build_image_window,
+    build_sliding_window,
     check_image_shape,
     compute_output_size,
     find_unmasked_steps,
@@ -27,7 +27,7 @@ from sparkdl.ops.adaptive import (
     adaptive_max_pool_grad,
     compute_window_bounds,
 )
-from sparkdl.ops.pool import avg_pool, avg_pool_grad, count_window_elements, largest, max_pool, max_pool_grad
+from sparkdl.ops.pool import avg_pool, avg_pool_grad, count_window_elements, max_pool, max_pool_grad, max_pool_values
 from sparkdl.ops.window import Padding, Pads, Pair, Window, to_height_width
 
 __all__ = [
@@ -82,7 +82,7 @@ class MaxPool2D(Layer):
         self.out_shape(x.shape[1:])
         win, size = _build_pooling_window(self, x.shape[1:])[0], (x.shape[1], x.shape[2])
         if not ctx.keep:
-            y = largest(x, win)
+            y = max_pool_values(x, win)
             return y, (y, size)
         y, argmax = max_pool(x, win)
         return y, (argmax, size)
@@ -91,7 +91,7 @@ class MaxPool2D(Layer):
         argmax, size = cache
         return max_pool_grad(dy, argmax, size, _build_pooling_window(self, (*size, 1))[0])
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
         return add_memory_cost(
             self,
@@ -134,7 +134,7 @@ class AvgPool2D(Layer):
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return avg_pool_grad(dy, cache, *self._build_window_and_divisors(cache))
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         taps = math.prod(_build_pooling_window(self, in_shape)[0].kernel)
         return add_memory_cost(
             self,
@@ -186,7 +186,7 @@ class GlobalAvgPool(Layer):
         each = dy / math.prod(shape[1:-1])
         return np.broadcast_to(each.reshape(len(dy), *[1] * (len(shape) - 2), shape[-1]), shape)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         self.out_shape(in_shape)
         depth = compute_reduction_depth(math.prod(in_shape[:-1])) + 1
         return add_memory_cost(self, in_shape, Cost(work=math.prod(in_shape), depth=depth))
@@ -201,16 +201,16 @@ def _build_pooling_window(layer: MaxPool2D | AvgPool2D, in_shape: Shape) -> tupl
     size = to_height_width(f"{name}: size", layer.size)
     stride = size if layer.stride is None else layer.stride
     dilation = layer.dilation if isinstance(layer, MaxPool2D) else 1
-    win = build_image_window(name, in_shape, size, stride, layer.padding, dilation)
-    if any(2 * max(pads) > k for pads, k in zip(win.pads, win.extent, strict=True)):
+    win = build_sliding_window(name, in_shape, size, stride, layer.padding, dilation)
+    if any(2 * max(pads) > k for pads, k in zip(win.pads, win.dilated_kernel_size, strict=True)):
         raise InvalidValueError(
             f"{name}: padding must be at most half the size of the pooling window, or a window could cover only "
             "padding; "
-            f"got padding {win.pads} with size {win.extent}."
+            f"got padding {win.pads} with size {win.dilated_kernel_size}."
         )
     if not layer.ceil_mode:
         return win, win.pads
-    axes = zip(in_shape, win.extent, win.stride, win.pads, strict=False)
+    axes = zip(in_shape, win.dilated_kernel_size, win.stride, win.pads, strict=False)
     rows, cols = ((lo, hi + _compute_ceil_mode_padding(n + lo, hi, k, s)) for n, k, s, (lo, hi) in axes)
     return win._replace(pads=(rows, cols)), win.pads
 
@@ -250,7 +250,7 @@ class AdaptiveAvgPool2D(Layer):
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return adaptive_avg_pool_grad(np.ascontiguousarray(dy), cache)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return _estimate_adaptive_pooling_cost(self, in_shape, division=True)
 
 
@@ -281,7 +281,7 @@ class AdaptiveMaxPool2D(Layer):
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         return adaptive_max_pool_grad(dy, *cache)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return _estimate_adaptive_pooling_cost(self, in_shape, division=False)
 
 
@@ -311,8 +311,8 @@ class AdaptiveAvgPool1D(Layer):
     def backward(self, p: Params, cache: Pair, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
-    def cost(self, in_shape: Shape) -> Cost:
-        return self._equivalent_2d_layer.cost(sequence_to_image_shape("AdaptiveAvgPool1D", in_shape))
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        return self._equivalent_2d_layer.estimate_cost(sequence_to_image_shape("AdaptiveAvgPool1D", in_shape))
 
     @property
     def _equivalent_2d_layer(self) -> AdaptiveAvgPool2D:
@@ -345,8 +345,8 @@ class AdaptiveMaxPool1D(Layer):
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         return self._equivalent_2d_layer.backward(p, cache, dy[:, None], g, ctx)[:, 0]
 
-    def cost(self, in_shape: Shape) -> Cost:
-        return self._equivalent_2d_layer.cost(sequence_to_image_shape("AdaptiveMaxPool1D", in_shape))
+    def estimate_cost(self, in_shape: Shape) -> Cost:
+        return self._equivalent_2d_layer.estimate_cost(sequence_to_image_shape("AdaptiveMaxPool1D", in_shape))
 
     @property
     def _equivalent_2d_layer(self) -> AdaptiveMaxPool2D:

@@ -25,7 +25,7 @@ from sparkdl.nn.initializers import BlockwiseInitializer, GlorotUniform, Orthogo
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layers._window import check_sequence_shape, find_unmasked_steps
 from sparkdl.nn.layers.dropout import Dropout, draw_dropout_mask
-from sparkdl.ops.dropout import drop
+from sparkdl.ops.dropout import apply_dropout
 from sparkdl.ops.matmul import add_matmul, matmul
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.recurrent import gru, gru_grad, lstm, lstm_grad, rnn, rnn_grad
@@ -52,7 +52,7 @@ class Cell(ABC):
     gates = 1
     states = 1
 
-    def specs(self, width: int) -> dict[str, ParamSpec]:
+    def declare_params(self, width: int) -> dict[str, ParamSpec]:
         """Declare the RNN cell's weights and biases. `width` is the number of input features."""
         k, h = self.gates, self.units
         specs = {
@@ -66,7 +66,7 @@ class Cell(ABC):
         return {"b": ParamSpec((self.gates * self.units,), Zeros())}
 
     @abstractmethod
-    def cost(self, width: int) -> Cost:
+    def estimate_timestep_cost(self, width: int) -> Cost:
         """Estimate the RNN cell's operation count for one time step of one sample with `width` input features."""
 
     def zero_state(self, rows: int, dtype: Any) -> CellState:
@@ -95,8 +95,10 @@ class Cell(ABC):
 class ElmanCell(Cell):
     """The plain RNN cell: `h_t = tanh(x_t W + h_{t-1} U + b)`."""
 
-    def cost(self, width: int) -> Cost:
-        return estimate_dot_product_cost(self.units, width + self.units, self.bias).then(Cost(work=self.units, depth=1))
+    def estimate_timestep_cost(self, width: int) -> Cost:
+        return estimate_dot_product_cost(self.units, width + self.units, self.bias).in_series_with(
+            Cost(work=self.units, depth=1)
+        )
 
     def forward(self, p: Params, x: Array, state: CellState, keep: Array | None) -> tuple[Array, CellState, Any]:
         h = rnn(_project_inputs(x, p), p["U"], state[0], keep)
@@ -118,9 +120,9 @@ class LSTMCell(Cell):
     gates = 4
     states = 2
 
-    def cost(self, width: int) -> Cost:
+    def estimate_timestep_cost(self, width: int) -> Cost:
         gates = estimate_dot_product_cost(4 * self.units, width + self.units, self.bias)
-        return gates.then(Cost(work=9 * self.units, depth=5))  # 4 gates; f c + i g, o tanh c
+        return gates.in_series_with(Cost(work=9 * self.units, depth=5))  # 4 gates; f c + i g, o tanh c
 
     def declare_biases(self) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((4 * self.units,), _init_lstm_bias)}
@@ -145,13 +147,13 @@ class GRUCell(Cell):
 
     gates = 3
 
-    def cost(self, width: int) -> Cost:
+    def estimate_timestep_cost(self, width: int) -> Cost:
         h = self.units
         of_input, of_state = (estimate_dot_product_cost(h, n, self.bias) for n in (width, h))
         gates = (
             estimate_dot_product_cost(2 * h, width + h, self.bias).in_parallel_with(of_input).in_parallel_with(of_state)
         )
-        return gates.then(Cost(work=8 * h, depth=7))  # r, z, n; r q and a sum; n + z (h - n)
+        return gates.in_series_with(Cost(work=8 * h, depth=7))  # r, z, n; r q and a sum; n + z (h - n)
 
     def declare_biases(self) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((3 * self.units,), Zeros()), "bU": ParamSpec((self.units,), Zeros())}
@@ -290,16 +292,16 @@ class _Recurrent(Layer):
         width = self._output_width
         return (in_shape[0], width) if self.return_sequences else (width,)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = {}
         for layer in range(self.layers):
             for name in self._list_names_per_direction(layer):
-                cell_specs = self._cell.specs(in_shape[1] if layer == 0 else self._output_width)
+                cell_specs = self._cell.declare_params(in_shape[1] if layer == 0 else self._output_width)
                 specs.update({f"{name}/{key}": spec for key, spec in cell_specs.items()})
         return specs
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the RNN's forward compute cost per sample over all time steps.
 
         The longest chain of dependent operations (`Cost.depth`) assumes that unidirectional layers run as a pipeline.
@@ -307,7 +309,7 @@ class _Recurrent(Layer):
         self.out_shape(in_shape)
         steps, total, depths = in_shape[0], Cost(), list[int]()
         for layer in range(self.layers):
-            step = self._cell.cost(self._output_width if layer else in_shape[1])
+            step = self._cell.estimate_timestep_cost(self._output_width if layer else in_shape[1])
             total = total.in_parallel_with(step.repeat_in_parallel(steps * (1 + self.bidirectional)))
             depths.append(step.depth)
         depth = steps * sum(depths) if self.bidirectional else sum(depths) + (steps - 1) * max(depths)
@@ -459,7 +461,7 @@ class _Recurrent(Layer):
 
 
 def _apply_dropout(x: Array, mask: Array | None, rate: float) -> Array:
-    return x if mask is None else drop(x, mask, rate)
+    return x if mask is None else apply_dropout(x, mask, rate)
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
 from sparkdl.nn.layers._window import PairLike, check_image_shape
 from sparkdl.ops.pad import crop2d, pad2d
-from sparkdl.ops.resample import nearest_grad, upsample_bilinear, upsample_bilinear_grad, upsample_nearest
+from sparkdl.ops.resample import upsample_bilinear, upsample_bilinear_grad, upsample_nearest, upsample_nearest_grad
 from sparkdl.ops.window import Padding, Pads, Pair, resolve_padding, to_height_width
 
 __all__ = ["Crop2D", "PadChannels", "UpSample2D", "ZeroPad2D"]
@@ -50,7 +50,7 @@ class ZeroPad2D(Layer):
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return crop2d(dy, _parse_border_sizes("ZeroPad2D", self.padding))
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(self, in_shape, Cost())
 
 
@@ -87,7 +87,7 @@ class Crop2D(Layer):
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return pad2d(dy, _parse_border_sizes("Crop2D", self.crop))
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
 
@@ -123,7 +123,7 @@ class PadChannels(Layer):
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return dy[..., self.before : dy.shape[-1] - self.after]
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(self, in_shape, Cost())
 
 
@@ -157,9 +157,11 @@ class UpSample2D(Layer):
         ), None
 
     def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return (nearest_grad if self.mode == "nearest" else upsample_bilinear_grad)(dy, self._resolve_scale_factors())
+        return (upsample_nearest_grad if self.mode == "nearest" else upsample_bilinear_grad)(
+            dy, self._resolve_scale_factors()
+        )
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         """Estimate the forward cost per sample: one interpolation per axis if bilinear, otherwise only a copy.
 
         Args:

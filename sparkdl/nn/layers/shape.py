@@ -31,7 +31,7 @@ class Flatten(Layer):
     def backward(self, p: Params, cache: Shape, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return dy.reshape(cache)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
 
@@ -72,7 +72,7 @@ class Reshape(Layer):
     def backward(self, p: Params, cache: Shape, dy: Array, g: Grads, ctx: Ctx) -> Array:
         return dy.reshape(cache)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
 
@@ -108,7 +108,7 @@ class Permute(Layer):
         back = sorted(range(len(self.order)), key=self.order.__getitem__)
         return dy.transpose(0, *(i + 1 for i in back))
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
 
@@ -150,7 +150,7 @@ class Slice(Layer):
         dx[_build_axis_index(self.axis, self._python_slice)] = dy
         return dx
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return Cost()  # a view
 
     @property
@@ -192,7 +192,7 @@ class Take(Layer):
         np.add.at(np.moveaxis(dx, self.axis + 1, 0), list(self.indices), np.moveaxis(dy, self.axis + 1, 0))
         return dx
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(self, in_shape, Cost())
 
 
@@ -230,7 +230,7 @@ class Pad(Layer):
         dx: Array = dy[_build_axis_index(self.axis, slice(self.before, self.before + cache))]
         return dx
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         return add_memory_cost(self, in_shape, Cost())
 
 
@@ -298,7 +298,7 @@ class Reduce(Layer):
             expanded = expanded / math.prod(cache.shape[axis] for axis in self._batched_reduction_axes)
         return np.broadcast_to(expanded, cache.shape)
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         terms = math.prod(in_shape[axis] for axis in self.axes)
         mean = self.how == "mean"
         work = (terms - 1 + mean) * math.prod(self.out_shape(in_shape))

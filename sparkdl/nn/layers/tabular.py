@@ -18,7 +18,7 @@ from sparkdl.nn.gradients import add_gradient, get_accumulator
 from sparkdl.nn.initializers import RandomNormal
 from sparkdl.nn.layer import Ctx, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.ops.embedding import embed, embed_grad
-from sparkdl.ops.piecewise import piecewise, piecewise_grad
+from sparkdl.ops.piecewise import piecewise_linear_embed, piecewise_linear_embed_grad
 
 __all__ = ["NUMBERS", "TableEmbedding", "escape_column_name"]
 
@@ -85,7 +85,7 @@ class TableEmbedding(Layer):
             )
         return (sum(self._get_output_width(part) for part in self.inputs),)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = dict[str, ParamSpec]()
         if numbers := len(self._binned_columns):
@@ -107,7 +107,9 @@ class TableEmbedding(Layer):
         numeric_vectors = None
         if self._binned_columns:
             numeric_params = p[NUMBERS]
-            numeric_vectors = piecewise(position, z, numeric_params["w"], numeric_params["v"], numeric_params["l"])
+            numeric_vectors = piecewise_linear_embed(
+                position, z, numeric_params["w"], numeric_params["v"], numeric_params["l"]
+            )
         pieces, indices, number = list[Array](), dict[str, Array](), 0
         for part, at in self._column_slices:
             if part.bins and numeric_vectors is not None:
@@ -134,17 +136,19 @@ class TableEmbedding(Layer):
                 kept = np.flatnonzero(flat) if index.shape[1] > 1 else slice(None)
                 embed_grad(g[escape_column_name(part)]["E"][...], flat[kept], rows[kept])
         if numeric_vectors:
-            grads = piecewise_grad(cache.position, cache.z, np.stack(numeric_vectors, axis=1), self._bin_count)
+            grads = piecewise_linear_embed_grad(
+                cache.position, cache.z, np.stack(numeric_vectors, axis=1), self._bin_count
+            )
             for name, grad in zip(("w", "v", "l"), grads, strict=True):
                 add_gradient(get_accumulator(g[NUMBERS], name), grad)
         return np.zeros((len(dy), Inputs(self.inputs)[0]), dy.dtype) if ctx.dx else dy
 
-    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {
             f"{escape_column_name(part)}/E": range(at.start, at.stop) for part, at in self._column_slices if part.size
         }
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[0]
         return add_memory_cost(self, in_shape, Cost(work=2 * width, depth=1))
 

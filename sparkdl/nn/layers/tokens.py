@@ -60,11 +60,11 @@ class FeatureTokens(Layer):
             raise InvalidValueError(f"FeatureTokens takes samples of shape {expected}; got {tuple(in_shape)}.")
         return len(self.inputs), self.dim
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         specs = dict[str, ParamSpec]()
         if self._embedding_layer is not None:
-            specs |= self._embedding_layer.specs(Inputs(self._embedding_layer.inputs))
+            specs |= self._embedding_layer.declare_params(Inputs(self._embedding_layer.inputs))
         if others := len(self._linear_weight_offsets):
             specs["values/W"] = ParamSpec((len(self._embedded_and_linear_indices[1]), self.dim), RandomNormal(0.3))
             specs["values/b"] = ParamSpec((others, self.dim), Zeros())
@@ -98,14 +98,14 @@ class FeatureTokens(Layer):
             add_gradient(g["values"]["b"], dtokens.sum(axis=0))
         return np.zeros((len(dy), *Inputs(self.inputs)), dy.dtype) if ctx.dx else dy
 
-    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         inner, known = (
             self._embedded_and_linear_indices[0],
-            {} if self._embedding_layer is None else self._embedding_layer.lookups(in_shape),
+            {} if self._embedding_layer is None else self._embedding_layer.declare_embedding_lookups(in_shape),
         )
         return {name: inner[list(at)].tolist() for name, at in known.items()}
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
         others = len(self._embedded_and_linear_indices[1])
         work = estimate_dot_product_cost(self.dim, others, bias=True) if others else Cost()
@@ -172,7 +172,7 @@ class ListTokens(Layer):
             raise InvalidValueError(f"ListTokens takes samples of shape ({self.part.width},); got {tuple(in_shape)}.")
         return self.part.shape[0], self.dim
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         self.out_shape(in_shape)
         if self.part.size:
             return {"E": ParamSpec((self.part.size, self.dim), self.init)}
@@ -197,10 +197,10 @@ class ListTokens(Layer):
             add_gradient(g["W"], cache.T @ rows)
         return np.zeros((len(dy), self.part.width), dy.dtype) if ctx.dx else dy
 
-    def lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
+    def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
         return {"E": range(self.part.width)} if self.part.size else {}
 
-    def cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost(self, in_shape: Shape) -> Cost:
         tokens = math.prod(self.out_shape(in_shape))
         work = Cost() if self.part.size else estimate_dot_product_cost(tokens, self.part.shape[1], bias=False)
         return add_memory_cost(self, in_shape, work)

@@ -10,7 +10,7 @@ from typing import Any
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import check_positive
-from sparkdl.nn.containers.sequential import Child, Container, Sequential, run_backward, run_forward
+from sparkdl.nn.containers.sequential import Container, NamedSublayer, Sequential, run_backward, run_forward
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params
 from sparkdl.nn.layers._window import check_sequence_shape, fill_masked_steps, find_unmasked_steps
@@ -63,11 +63,11 @@ class TransformerBlock(Container):
                 f"TransformerBlock(activation={self.activation!r}): activation must be a layer, such as GELU()."
             )
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         check_sequence_shape("TransformerBlock", in_shape)
         for name, layer in self.build_sublayers(in_shape[1]).items():
             if layer != Dropout(0):  # keeps no-op layers out of summaries
-                yield Child(name, layer, in_shape)
+                yield NamedSublayer(name, layer, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         for _, layer, shape in self.children(in_shape):
@@ -100,10 +100,10 @@ class TransformerBlock(Container):
         def apply_sublayer(name: str, x: Array) -> Array:
             y: Array
             if name == "attention":  # pass the mask explicitly, since LayerNorm changes the padding value
-                with ctx.child(name).span("forward"):
-                    y, caches[name] = parts[name].attend(p[name], x, keep, ctx)
+                with ctx.for_sublayer(name).profile_span("forward"):
+                    y, caches[name] = parts[name].forward_with_mask(p[name], x, keep, ctx)
             else:
-                y, caches[name] = run_forward(parts[name], p.get(name, {}), x, ctx.child(name))
+                y, caches[name] = run_forward(parts[name], p.get(name, {}), x, ctx.for_sublayer(name))
             return y
 
         for norm, body, drop in STAGES:
@@ -138,7 +138,7 @@ class TransformerBlock(Container):
         keep, caches = cache
 
         def backprop_sublayer(name: str, dy: Array) -> Array:
-            return run_backward(parts[name], p.get(name, {}), caches[name], dy, g.get(name, {}), ctx.child(name))
+            return run_backward(parts[name], p.get(name, {}), caches[name], dy, g.get(name, {}), ctx.for_sublayer(name))
 
         d = fill_masked_steps(dy, keep, 0)
         for norm, body, drop in reversed(STAGES):
@@ -149,7 +149,7 @@ class TransformerBlock(Container):
                 d = d + backprop_sublayer(body, backprop_sublayer(drop, d))
         return d
 
-    def own_cost(self, in_shape: Shape) -> Cost:
+    def estimate_cost_excluding_children(self, in_shape: Shape) -> Cost:
         n = math.prod(in_shape)
         return Cost(work=2 * n, depth=2, moved=6 * n)  # two sums
 

@@ -75,7 +75,7 @@ class Loss(ABC):
         """
 
     @abstractmethod
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         """Convert network outputs to predictions: class probabilities or regression values.
 
         Args:
@@ -85,7 +85,7 @@ class Loss(ABC):
             An array with one prediction per sample.
         """
 
-    def predicted(self, out_shape: Shape) -> Shape:
+    def infer_prediction_shape(self, out_shape: Shape) -> Shape:
         """Return the shape of one prediction, given the shape of one network output.
 
         Args:
@@ -97,7 +97,7 @@ class Loss(ABC):
         return out_shape
 
     @abstractmethod
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         """Check that the network's output shape suits this loss and the targets.
 
         Args:
@@ -109,7 +109,7 @@ class Loss(ABC):
             ValueError: If the output shape does not match the loss, the number of classes or the target shape.
         """
 
-    def for_classes(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
+    def with_resolved_class_weights(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
         """Return the loss with label-dependent options, such as class weights, resolved for a dataset.
 
         Args:
@@ -165,7 +165,7 @@ class SoftmaxCrossEntropy(Loss):
         object.__setattr__(self, "class_weights", validate_class_weights("SoftmaxCrossEntropy", self.class_weights))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         kept = valid_label_mask("SoftmaxCrossEntropy", y, len(z), z.shape[1], self.ignore_index)
         w = resolve_sample_weights(w, len(z))
         if kept.all():
@@ -174,10 +174,10 @@ class SoftmaxCrossEntropy(Loss):
         loss, weight, dz[kept] = self._compute_loss_and_grad(z[kept], y[kept], w[kept])
         return loss, weight, dz
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return softmax(z)
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         check_classification_shapes("SoftmaxCrossEntropy", out_shape, classes, target_shape)
         if self.class_weights not in (None, BALANCED) and len(self.class_weights) != out_shape[0]:
             raise InvalidValueError(
@@ -185,7 +185,7 @@ class SoftmaxCrossEntropy(Loss):
                 f"give one for each class."
             )
 
-    def for_classes(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
+    def with_resolved_class_weights(self, classes: Sequence[Label], counts: Sequence[int] | None = None) -> Loss:
         loss = replace(self, ignore_index=None)  # rows with that label have already been dropped
         if self.class_weights is None:
             return loss
@@ -223,18 +223,20 @@ class ElementwiseLoss(Loss):
     target = "values"
 
     @abstractmethod
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         """Return the unreduced losses of the network outputs z against the targets y, and their gradients for z."""
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(
                 f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows."
             )
-        return apply_sample_weights(*self.terms(z, y.astype(z.dtype, copy=False).reshape(z.shape)), w)
+        return apply_sample_weights(
+            *self.compute_losses_and_grads(z, y.astype(z.dtype, copy=False).reshape(z.shape)), w
+        )
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if target_shape is None or tuple(target_shape) == tuple(out_shape):
             return
         if tuple(target_shape) == () and tuple(out_shape) == (1,):
@@ -259,7 +261,7 @@ class BinaryCrossEntropy(ElementwiseLoss):
 
     from_logits = True
 
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         bad = np.flatnonzero(~((y >= 0) & (y <= 1)))  # also finds NaN
         if bad.size:
             raise InvalidValueError(
@@ -268,7 +270,7 @@ class BinaryCrossEntropy(ElementwiseLoss):
             )
         return np.maximum(z, 0) - z * y + np.log1p(np.exp(-np.abs(z))), sigmoid(z) - y
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return sigmoid(z)
 
 
@@ -281,11 +283,11 @@ class MSE(ElementwiseLoss):
 
     of_errors = True
 
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         r = z - y
         return r * r, 2 * r
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return z
 
 
@@ -298,11 +300,11 @@ class MAE(ElementwiseLoss):
 
     of_errors = True
 
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         r = z - y
         return np.abs(r), np.sign(r)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return z
 
 
@@ -326,12 +328,12 @@ class Huber(ElementwiseLoss):
         if not 0 < self.delta < math.inf:
             raise InvalidValueError(f"Huber(delta={self.delta}): delta must be finite and above 0.")
 
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         r = z - y
         c = np.clip(r, -self.delta, self.delta)
         return c * (r - c / 2), c
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return z
 
 

@@ -39,7 +39,7 @@ class Reconstruction(Loss):
             raise InvalidValueError(f"Reconstruction(loss={self.loss!r}) needs an element-wise loss, such as MSE().")
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(
                 f"Reconstruction needs one placeholder target for each of the {len(z)} rows; got {len(y)}."
@@ -49,11 +49,11 @@ class Reconstruction(Loss):
         loss, weight, dz = self.loss(z[:, :half], z[:, half:], w)
         return loss, weight, np.concatenate([dz, np.zeros_like(dz)], axis=1)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         half = z.shape[1] // 2
-        return np.concatenate([self.loss.link(z[:, :half]), z[:, half:]], axis=1)
+        return np.concatenate([self.loss.to_predictions(z[:, :half]), z[:, half:]], axis=1)
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) != 1 or out_shape[0] % 2:
             raise InvalidValueError(
                 "Reconstruction needs outputs of shape (2 * input size,): the reconstruction and the input; "
@@ -100,10 +100,10 @@ class Joint(Loss):
             object.__setattr__(self, name, value)
         object.__setattr__(self, "weights", None if self.weights is None else weights)
         for loss, shape in zip(losses, shapes, strict=True):
-            loss.check(shape)
+            loss.check_shapes(shape)
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(
                 f"Joint needs one row of targets for each row; got {len(y)} targets for {len(z)} outputs."
@@ -125,12 +125,12 @@ class Joint(Loss):
             dz[:, columns] = scale * d.reshape(len(z), math.prod(shape))
         return total, float(resolve_sample_weights(w, len(z)).sum()), dz
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         parts = zip(self._iter_loss_terms(), self._build_output_slices(), strict=True)
-        linked = [loss.link(z[:, columns].reshape(len(z), *shape)) for (loss, shape, _), columns in parts]
+        linked = [loss.to_predictions(z[:, columns].reshape(len(z), *shape)) for (loss, shape, _), columns in parts]
         return np.concatenate([p.reshape(len(z), math.prod(p.shape[1:])) for p in linked], axis=1)
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         size, width = self._build_output_slices()[-1].stop, self._build_target_slices()[-1].stop
         if tuple(out_shape) != (size,):
             raise InvalidValueError(

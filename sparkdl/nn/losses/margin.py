@@ -27,17 +27,17 @@ class PerSampleLoss(Loss):
     """Base class for losses with one value per row, averaged with the sample weights."""
 
     @abstractmethod
-    def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         """Return one loss per sample for the network outputs z and targets y, and the gradient with respect to z."""
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(
                 f"{type(self).__name__} needs one target for each row; got {len(y)} for {len(z)} rows."
             )
         w = resolve_sample_weights(w, len(z))
-        loss, dz = self.rows(z, y)
+        loss, dz = self.compute_losses_and_grads(z, y)
         dz *= w.astype(z.dtype).reshape(-1, *[1] * (z.ndim - 1))
         return float(w @ loss), float(w.sum()), dz
 
@@ -66,7 +66,7 @@ class Hinge(PerSampleLoss):
     def __post_init__(self) -> None:
         _check_margin(self)
 
-    def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         n, classes = z.shape
         valid_label_mask("Hinge", y, n, classes)
         at = np.arange(n)
@@ -78,10 +78,10 @@ class Hinge(PerSampleLoss):
         dz[at, y] = -dz.sum(axis=1)
         return loss, dz
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return softmax(z)
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         check_classification_shapes("Hinge", out_shape, classes, target_shape)
 
 
@@ -106,7 +106,7 @@ class BinaryHinge(ElementwiseLoss):
     def __post_init__(self) -> None:
         _check_margin(self)
 
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         bad = np.flatnonzero((y != 0) & (y != 1))
         if bad.size:
             raise InvalidValueError(
@@ -118,7 +118,7 @@ class BinaryHinge(ElementwiseLoss):
             return violation * violation, -2 * sign * violation
         return violation, -sign * (violation > 0)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return sigmoid(z)
 
 
@@ -145,7 +145,7 @@ class Triplet(PerSampleLoss):
     def __post_init__(self) -> None:
         _check_margin(self)
 
-    def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         a, p, n = z.reshape(len(z), 3, math.prod(z.shape[1:]) // 3).transpose(1, 0, 2)
         near, d_near = self._compute_distance_and_grad(a - p)
         far, d_far = self._compute_distance_and_grad(a - n)
@@ -153,10 +153,10 @@ class Triplet(PerSampleLoss):
         dz = np.stack([d_near - d_far, -d_near, d_far], axis=1) * (violation > 0)[:, None, None]
         return np.maximum(violation, 0), dz.reshape(z.shape)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return z
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if not out_shape or math.prod(out_shape) % 3 or (len(out_shape) > 1 and out_shape[0] != 3):
             raise InvalidValueError(
                 "Triplet needs outputs of shape (3 * D,) or (3, ...) that hold the anchor, positive and negative "

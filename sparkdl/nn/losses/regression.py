@@ -13,12 +13,12 @@ from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, apply_sample_weights
 
-__all__ = ["LogLinkLoss", "Poisson", "Quantile", "ScaledLoss", "Tweedie", "compute_deviance", "parse_quantiles"]
+__all__ = ["LogLinkLoss", "Poisson", "Quantile", "TargetScalingLoss", "Tweedie", "compute_deviance", "parse_quantiles"]
 
 MAX_LOG_MEAN = 30.0  # outputs are clipped to this magnitude, so that squared gradients stay finite in float32
 
 
-class ScaledLoss(Loss):
+class TargetScalingLoss(Loss):
     """Base class for regression losses, such as Quantile and Poisson, that normalize their targets internally."""
 
     target = "values"
@@ -29,7 +29,7 @@ class ScaledLoss(Loss):
 
 
 @dataclass(frozen=True)
-class Quantile(ScaledLoss):
+class Quantile(TargetScalingLoss):
     """Pinball loss, which trains one output per quantile of a single target (Koenker and Bassett 1978).
 
     For `r = y - prediction`, the loss of quantile q is `max(q * r, (q - 1) * r)`. Predictions are float64 and are
@@ -72,18 +72,18 @@ class Quantile(ScaledLoss):
         return self.quantiles
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(f"Quantile needs one target for each row; got {len(y)} for {len(z)} rows.")
         errors = z - (y.reshape(-1, 1).astype(np.float64) - self.mean) / self.std
         slope = (errors > 0) - np.array(self.levels)
         return apply_sample_weights(errors * slope, slope.astype(z.dtype), w)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         y = self.std * np.sort(z).astype(np.float64) + self.mean
         return np.sort(y + self.offsets) if self.offsets else y
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if tuple(target_shape or ()) not in ((), (1,)):
             raise InvalidValueError(
                 f"Quantile needs a single target; got shape {target_shape}. Fit one model per target."
@@ -97,7 +97,7 @@ class Quantile(ScaledLoss):
         return replace(self, mean=mean[0], std=std[0], offsets=())
 
 
-class LogLinkLoss(ElementwiseLoss, ScaledLoss):
+class LogLinkLoss(ElementwiseLoss, TargetScalingLoss):
     """Base class for the Poisson and Tweedie losses, which predict the mean as `scale * exp(network output)`."""
 
     power: float
@@ -111,12 +111,12 @@ class LogLinkLoss(ElementwiseLoss, ScaledLoss):
             raise InvalidValueError(f"{type(self).__name__} needs a finite, positive scale; got {self.scale}.")
         object.__setattr__(self, "unit", float(np.mean(np.power(self.scale, 2 - self.power))))
 
-    def terms(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         _check_tweedie_target_range(y, self.power)  # before scaling, so that the message shows the user's value
         y, mu = y / np.array(self.scale), np.exp(z.clip(-MAX_LOG_MEAN, MAX_LOG_MEAN), dtype=np.float64)
         return compute_deviance(y, mu, self.power), (2 * (mu - y) * mu ** (1 - self.power)).astype(z.dtype)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return np.asarray(np.exp(z.clip(-MAX_LOG_MEAN, MAX_LOG_MEAN)) * np.array(self.scale, z.dtype))
 
 

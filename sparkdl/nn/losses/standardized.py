@@ -21,7 +21,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.dropout import Dropout
 from sparkdl.nn.layers.shape import Flatten, Permute, Reshape
 from sparkdl.nn.losses.basic import ElementwiseLoss, Loss, apply_sample_weights
-from sparkdl.nn.losses.regression import Quantile, ScaledLoss
+from sparkdl.nn.losses.regression import Quantile, TargetScalingLoss
 
 __all__ = [
     "Standardized",
@@ -71,7 +71,7 @@ class Standardized(Loss):
         object.__setattr__(self, "unit", float(self._factors_to_original_units.mean()))
 
     def __call__(self, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        self.check(z.shape[1:], target_shape=y.shape[1:])
+        self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(f"Standardized takes a target for each of the {len(z)} rows; got {len(y)}.")
         mean, std = self._reshape_mean_and_std(z.shape[1:])
@@ -80,18 +80,18 @@ class Standardized(Loss):
         units = self._factors_to_original_units.reshape(z.shape[1:])
         return apply_sample_weights(loss / units, (d * (std / units)).astype(z.dtype), w)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         mean, std = self._reshape_mean_and_std(z.shape[1:])
         return np.asarray(std * z + mean)
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if math.prod(out_shape) != len(self.std):
             raise InvalidValueError(
                 f"Standardized has {len(self.std)} targets, but the net gives {tuple(out_shape)} per row. "
                 "The network must have one output per target."
             )
         try:
-            self.loss.check(out_shape, classes, target_shape)
+            self.loss.check_shapes(out_shape, classes, target_shape)
         except ValueError as e:
             raise InvalidValueError(f"The network does not suit the loss inside Standardized: {e}") from e
 
@@ -107,7 +107,7 @@ class Standardized(Loss):
     def _compute_residual_losses(self, errors: Array) -> tuple[Array, Array]:
         """Return the wrapped loss and its derivative for each prediction error (prediction minus target)."""
         assert isinstance(self.loss, ElementwiseLoss)
-        return self.loss.terms(errors, np.zeros_like(errors))
+        return self.loss.compute_losses_and_grads(errors, np.zeros_like(errors))
 
     def _reshape_mean_and_std(self, shape: Shape) -> tuple[Array, Array]:
         """Return the means and standard deviations as float64 arrays of the given shape."""
@@ -127,12 +127,12 @@ def adapt_to_target_scale(loss: Loss, mean: Sequence[float], std: Sequence[float
     """
     if isinstance(loss, MemberMean):
         return replace(loss, loss=adapt_to_target_scale(loss.loss, mean, std))
-    return loss.with_target_scale(mean, std) if isinstance(loss, ScaledLoss) else Standardized(loss, mean, std)
+    return loss.with_target_scale(mean, std) if isinstance(loss, TargetScalingLoss) else Standardized(loss, mean, std)
 
 
 def supports_standardized_targets(loss: Loss) -> bool:
     """Return whether a loss supports training on standardized regression targets."""
-    return loss.of_errors or isinstance(unwrap_loss(loss), ScaledLoss)
+    return loss.of_errors or isinstance(unwrap_loss(loss), TargetScalingLoss)
 
 
 def count_required_outputs(loss: Loss, target_shape: Shape) -> int:

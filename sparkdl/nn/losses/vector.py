@@ -36,7 +36,7 @@ class CosineDistance(PerSampleLoss):
         if not 0 < self.eps < math.inf:
             raise InvalidValueError(f"CosineDistance(eps={self.eps}): eps must be finite and above 0.")
 
-    def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         d = math.prod(z.shape[1:])
         a, b = z.reshape(len(z), d), y.astype(z.dtype, copy=False).reshape(len(z), d)
         norm = np.sqrt(np.einsum("nd,nd->n", a, a))[:, None]
@@ -47,10 +47,10 @@ class CosineDistance(PerSampleLoss):
         radial = np.where(norm > self.eps, cosine * a / length, 0)
         return 1 - cosine[:, 0], ((radial - b) / length).reshape(z.shape)
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return z
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         check_same_shape("CosineDistance", out_shape, target_shape)
 
 
@@ -66,7 +66,7 @@ class KLDivergence(PerSampleLoss):
     target = "values"
     from_logits = True
 
-    def rows(self, z: Array, y: Array) -> tuple[Array, Array]:
+    def compute_losses_and_grads(self, z: Array, y: Array) -> tuple[Array, Array]:
         y = y.astype(z.dtype, copy=False)
         total = y.sum(axis=1, keepdims=True)
         bad = np.flatnonzero(~((y >= 0).all(axis=1) & (np.abs(total[:, 0] - 1) <= 1e-3)))  # also finds NaN
@@ -80,10 +80,10 @@ class KLDivergence(PerSampleLoss):
         loss: Array = np.einsum("nk,nk->n", y, log_y - log_p)
         return loss, np.exp(log_p) * total - y
 
-    def link(self, z: Array) -> Array:
+    def to_predictions(self, z: Array) -> Array:
         return softmax(z)
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         if len(out_shape) != 1 or out_shape[0] < 2:
             raise InvalidValueError(
                 f"KLDivergence needs outputs of shape (K,), K >= 2; the net gives {tuple(out_shape)}."

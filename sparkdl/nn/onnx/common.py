@@ -24,7 +24,7 @@ __all__ = [
     "RecurrentGateLayout",
     "channels_first_order",
     "identity_axis_order",
-    "import_onnx",
+    "require_onnx_package",
     "time_major_order",
     "to_shortest_decimal",
 ]
@@ -128,7 +128,7 @@ def to_shortest_decimal(value: float) -> float:
 
 
 @functools.cache
-def import_onnx() -> Any:
+def require_onnx_package() -> Any:
     """Import and return the `onnx` package, or raise ImportError with installation advice."""
     try:
         import onnx

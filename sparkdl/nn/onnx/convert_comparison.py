@@ -9,26 +9,26 @@ import numpy as np
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise
 from sparkdl.nn.onnx.common import to_shortest_decimal
 from sparkdl.nn.onnx.convert_math import add_arithmetic
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
-from sparkdl.nn.onnx.tensors import Tensor
+from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["COMPARISON_CONVERTERS"]
 
 
-def _add_greater_than(r: GraphReader, a: Operand, b: Operand) -> Tensor:
+def _add_greater_than(r: GraphReader, a: Operand, b: Operand) -> SymbolicTensor:
     """Add layers to the imported network that output 1 where a > b and 0 elsewhere."""
     sign = r.tensors.apply_layer(Elementwise("sign"), add_arithmetic(r, "subtract", a, b))
     return r.tensors.apply_layer(Clip(0.0, 1.0), sign)
 
 
-def _add_logical_not(r: GraphReader, x: Tensor) -> Tensor:
+def _add_logical_not(r: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
     return r.tensors.apply_layer(Affine(-1.0, 1.0), x)
 
 
-def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> Tensor:
+def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> SymbolicTensor:
     """Add layers to the imported network that compute `where(condition, a, b)` with broadcasting."""
-    lead = next(x for x in (condition, a, b) if isinstance(x, Tensor))
+    lead = next(x for x in (condition, a, b) if isinstance(x, SymbolicTensor))
     condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
     return r.tensors.add_merge_node(
         "select", r.tensors.broadcast([r.tensors.as_tensor(x, lead) for x in (condition, a, b)])
@@ -36,7 +36,7 @@ def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> Te
 
 
 def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Converter:
-    def convert_node(r: GraphReader, op: Operator) -> None:
+    def convert_node(r: GraphReader, op: OnnxNode) -> None:
         a, b = r.get_operand(op, 0), r.get_operand(op, 1)
         y = _add_greater_than(r, b, a) if swap_operands else _add_greater_than(r, a, b)
         r.set_output(op, _add_logical_not(r, y) if negate_result else y)
@@ -51,22 +51,22 @@ def _make_min_max_converter(largest: bool) -> Converter:
         if isinstance(a, np.ndarray) and isinstance(b, np.ndarray):
             return np.asarray(np.maximum(a, b) if largest else np.minimum(a, b))
         for x, c in ((a, b), (b, a)):
-            if isinstance(x, Tensor) and isinstance(c, np.ndarray) and c.size == 1 and c.ndim <= len(x.axes):
+            if isinstance(x, SymbolicTensor) and isinstance(c, np.ndarray) and c.size == 1 and c.ndim <= len(x.axes):
                 limit = to_shortest_decimal(c.item())
                 return r.tensors.apply_layer(Clip(low=limit) if largest else Clip(high=limit), x)
         return _add_where(r, _add_greater_than(r, a, b) if largest else _add_greater_than(r, b, a), a, b)
 
-    def convert_node(r: GraphReader, op: Operator) -> None:
+    def convert_node(r: GraphReader, op: OnnxNode) -> None:
         y = functools.reduce(
             functools.partial(add_pairwise_min_or_max, r), [r.get_operand(op, i) for i in range(len(op.inputs))]
         )
-        assert isinstance(y, Tensor)
+        assert isinstance(y, SymbolicTensor)
         r.set_output(op, y)
 
     return convert_node
 
 
-def _convert_where(r: GraphReader, op: Operator) -> None:
+def _convert_where(r: GraphReader, op: OnnxNode) -> None:
     r.set_output(op, _add_where(r, r.get_operand(op, 0), r.get_operand(op, 1), r.get_operand(op, 2)))
 
 

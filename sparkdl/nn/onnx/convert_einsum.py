@@ -8,14 +8,14 @@ import numpy as np
 
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.convert_linear import add_matmul
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
-from sparkdl.nn.onnx.tensors import Tensor
+from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["EINSUM"]
 
 
-def _convert_einsum(r: GraphReader, op: Operator) -> None:
+def _convert_einsum(r: GraphReader, op: OnnxNode) -> None:
     """Import a two-operand ONNX Einsum node, such as "bhqd,bhkd->bhqk", as a batched matrix multiplication."""
     text = op.get_attribute("equation").replace(" ", "")
     inputs, _, out = text.partition("->")
@@ -55,11 +55,11 @@ def _reshape_for_batched_matmul(
 
 
 def _get_operand_shape(r: GraphReader, x: Operand) -> tuple[int, ...]:
-    return r.tensors.get_shape(x) if isinstance(x, Tensor) else x.shape
+    return r.tensors.get_shape(x) if isinstance(x, SymbolicTensor) else x.shape
 
 
 def _is_batch_axis(x: Operand, axis: int) -> bool:
-    return isinstance(x, Tensor) and 0 in x.axes[axis]
+    return isinstance(x, SymbolicTensor) and 0 in x.axes[axis]
 
 
 EINSUM: dict[str, Converter] = {"Einsum": _convert_einsum}

@@ -19,9 +19,9 @@ from sparkdl.nn.layers.layer_norm import GroupNorm, LayerNorm, RMSNorm
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.shape import Reduce
 from sparkdl.nn.onnx.convert_math import add_arithmetic
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
-from sparkdl.nn.onnx.tensors import Tensor
+from sparkdl.nn.onnx.tensors import SymbolicTensor
 from sparkdl.ops.window import Pair
 
 __all__ = [
@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 
-def to_channels_last(r: GraphReader, x: Tensor) -> Tensor:
+def to_channels_last(r: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
     """Rearrange the array behind an ONNX tensor (batch, channels, ...) so that its channels are stored last."""
     return r.tensors.move_axes_last(x, [*range(2, len(x.axes)), 1], alone=True)
 
@@ -48,7 +48,7 @@ class WindowGeometry(NamedTuple):
     dilations: Shape
 
 
-def read_kernel_geometry(op: Operator, size: Shape, kernel: Shape | None = None) -> WindowGeometry:
+def read_kernel_geometry(op: OnnxNode, size: Shape, kernel: Shape | None = None) -> WindowGeometry:
     """Read the kernel size, strides and dilations of an ONNX convolution or pooling node.
 
     `size` is the input's spatial shape. Missing attributes default to 1.
@@ -68,7 +68,7 @@ def to_pair(sizes: Shape) -> Pair:
     return height, width
 
 
-def read_padding(op: Operator, size: Shape, win: WindowGeometry) -> Any:
+def read_padding(op: OnnxNode, size: Shape, win: WindowGeometry) -> Any:
     """Return the padding of an ONNX convolution or pooling node: "same", or (before, after) per spatial axis."""
     auto, pads = op.get_attribute("auto_pad") or "NOTSET", op.get_attribute("pads")
     if auto == "SAME_UPPER":
@@ -82,7 +82,7 @@ def read_padding(op: Operator, size: Shape, win: WindowGeometry) -> Any:
     return tuple((pads[i], pads[len(size) + i]) for i in range(len(size)))
 
 
-def _convert_conv(r: GraphReader, op: Operator) -> None:
+def _convert_conv(r: GraphReader, op: OnnxNode) -> None:
     W, pad_node, mode = r.get_constant_input(op, 1), r.paddings.get(op.inputs[0]), "zeros"
     x = to_channels_last(r, r.get_tensor_input(op))
     kernel, strides, dilations = win = read_kernel_geometry(op, x.shape[:-1], W.shape[2:])
@@ -109,7 +109,7 @@ def _convert_conv(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.apply_layer(layer, x, params))
 
 
-def _convert_conv_transpose(r: GraphReader, op: Operator) -> None:
+def _convert_conv_transpose(r: GraphReader, op: OnnxNode) -> None:
     x, W, groups = to_channels_last(r, r.get_tensor_input(op)), r.get_constant_input(op, 1), op.get_attribute("group")
     if W.ndim > 4:
         raise InvalidValueError(
@@ -129,7 +129,7 @@ def _convert_conv_transpose(r: GraphReader, op: Operator) -> None:
     )
 
 
-def _read_conv_transpose_padding(op: Operator, size: Shape, win: WindowGeometry) -> tuple[Any, Shape]:
+def _read_conv_transpose_padding(op: OnnxNode, size: Shape, win: WindowGeometry) -> tuple[Any, Shape]:
     """Return the padding and output padding of a transposed convolution."""
     extra, wanted = tuple(op.get_attribute("output_padding") or (0,) * len(size)), op.get_attribute("output_shape")
     auto = op.get_attribute("auto_pad") or "NOTSET"
@@ -145,19 +145,19 @@ def _read_conv_transpose_padding(op: Operator, size: Shape, win: WindowGeometry)
     return sides, tuple(e + max(-n, 0) for e, n in zip(extra, total, strict=True))
 
 
-def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> Tensor:
+def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> SymbolicTensor:
     """Add layers to the imported network that compute `a @ b` with NumPy semantics.
 
     One operand may be a constant. That constant becomes a trainable parameter if `learned` is true.
     """
-    if learned and isinstance(a, Tensor) and not isinstance(b, Tensor) and b.ndim == 2:
+    if learned and isinstance(a, SymbolicTensor) and not isinstance(b, SymbolicTensor) and b.ndim == 2:
         return _add_dense(r, a, b)
-    x = a if isinstance(a, Tensor) else b
-    if not isinstance(x, Tensor):
+    x = a if isinstance(a, SymbolicTensor) else b
+    if not isinstance(x, SymbolicTensor):
         raise InvalidValueError(
             "both operands of the matrix product are constants; one must be computed from the model's input"
         )
-    left, right = (r.tensors.add_constant(m, x, learned) if not isinstance(m, Tensor) else m for m in (a, b))
+    left, right = (r.tensors.add_constant(m, x, learned) if not isinstance(m, SymbolicTensor) else m for m in (a, b))
     added_axes = [-2] * (len(left.axes) == 1) + [-1] * (len(right.axes) == 1)
     left = left._replace(axes=((), *left.axes)) if len(left.axes) == 1 else left
     right = right._replace(axes=(*right.axes, ())) if len(right.axes) == 1 else right
@@ -166,7 +166,7 @@ def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> 
     return y._replace(axes=tuple(y.axes[i] for i in kept))
 
 
-def _add_dense(r: GraphReader, x: Tensor, W: Array, b: Array | None = None) -> Tensor:
+def _add_dense(r: GraphReader, x: SymbolicTensor, W: Array, b: Array | None = None) -> SymbolicTensor:
     """Add a Dense layer that computes `x @ W + b` to the imported network.
 
     An input with more than three axes is reshaped to three and back, because Dense accepts no more.
@@ -181,14 +181,14 @@ def _add_dense(r: GraphReader, x: Tensor, W: Array, b: Array | None = None) -> T
     wide = len(outer) > 1
     rows = r.net.reshape(x.node_output, (math.prod(outer), d)) if wide else x.node_output
     y = r.net.add_layer(Dense(units, bias=b is not None), rows, {"W": W} | ({} if b is None else {"b": b}))
-    return Tensor(*(r.net.reshape(y, (*outer, units)) if wide else y), x.axes)
+    return SymbolicTensor(*(r.net.reshape(y, (*outer, units)) if wide else y), x.axes)
 
 
-def _convert_matmul(r: GraphReader, op: Operator) -> None:
+def _convert_matmul(r: GraphReader, op: OnnxNode) -> None:
     r.set_output(op, add_matmul(r, r.get_operand(op, 0), r.get_operand(op, 1)))
 
 
-def _convert_gemm(r: GraphReader, op: Operator) -> None:
+def _convert_gemm(r: GraphReader, op: OnnxNode) -> None:
     """Convert an ONNX Gemm node, `alpha * A @ B + beta * C` with optional transposes, to layers.
 
     Constant operands are multiplied by alpha or beta in advance.
@@ -205,24 +205,24 @@ def _convert_gemm(r: GraphReader, op: Operator) -> None:
     if op.has_input(2):
         c = r.get_tensor_input(op, 2) if r.is_input_dynamic(op, 2) else np.asarray(r.get_constant_input(op, 2) * beta)
     bias = c.ravel() if isinstance(c, np.ndarray) and c.size == math.prod(c.shape[-1:]) else None
-    if bias is not None and isinstance(a, Tensor) and isinstance(b, np.ndarray):
+    if bias is not None and isinstance(a, SymbolicTensor) and isinstance(b, np.ndarray):
         if bias.size not in (1, b.shape[1]):
             raise InvalidValueError(f"the bias must have 1 or {b.shape[1]} elements; got {bias.size}")
         r.set_output(op, _add_dense(r, a, b, np.broadcast_to(bias, b.shape[1:])))
         return
     y = add_matmul(r, a, b)
-    if isinstance(a, Tensor) and isinstance(b, Tensor) and alpha != 1:
+    if isinstance(a, SymbolicTensor) and isinstance(b, SymbolicTensor) and alpha != 1:
         y = r.tensors.apply_layer(Affine(alpha), y)
-    if isinstance(c, Tensor) and beta != 1:
+    if isinstance(c, SymbolicTensor) and beta != 1:
         c = r.tensors.apply_layer(Affine(beta), c)
     r.set_output(op, y if c is None else add_arithmetic(r, "add", y, c, learned=True))
 
 
 def _transpose_matrix(m: Operand) -> Operand:
-    return m._replace(axes=m.axes[::-1]) if isinstance(m, Tensor) else m.T
+    return m._replace(axes=m.axes[::-1]) if isinstance(m, SymbolicTensor) else m.T
 
 
-def _convert_batch_norm(r: GraphReader, op: Operator) -> None:
+def _convert_batch_norm(r: GraphReader, op: OnnxNode) -> None:
     x = r.tensors.move_axes_last(r.get_tensor_input(op), [1])
     params = {name: r.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
     if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
@@ -232,7 +232,7 @@ def _convert_batch_norm(r: GraphReader, op: Operator) -> None:
     )
 
 
-def _convert_layer_norm(r: GraphReader, op: Operator) -> None:
+def _convert_layer_norm(r: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX LayerNormalization node as a LayerNorm layer, flattening the normalized axes into one."""
     x, eps = r.get_tensor_input(op), op.get_attribute("epsilon")
     op.seen.add("stash_type")  # statistics use the parameters' dtype
@@ -253,13 +253,13 @@ def _convert_layer_norm(r: GraphReader, op: Operator) -> None:
             r.set_output(op, r.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
 
 
-def _add_mean_over_last_axis(r: GraphReader, x: Tensor) -> Tensor:
+def _add_mean_over_last_axis(r: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
     """Compute the mean over the last axis, keeping that axis with length 1."""
     y = r.net.add_layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
-    return Tensor(*y, (*x.axes[:-1], ()))
+    return SymbolicTensor(*y, (*x.axes[:-1], ()))
 
 
-def _convert_rms_norm(r: GraphReader, op: Operator) -> None:
+def _convert_rms_norm(r: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX RMSNormalization node as an RMSNorm layer, flattening the normalized axes into one."""
     x, sizes = r.get_tensor_input(op), r.tensors.get_shape(r.get_tensor_input(op))
     op.seen.add("stash_type")
@@ -269,7 +269,7 @@ def _convert_rms_norm(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(r.tensors.apply_layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes))
 
 
-def _convert_group_norm(r: GraphReader, op: Operator) -> None:
+def _convert_group_norm(r: GraphReader, op: OnnxNode) -> None:
     x, groups = to_channels_last(r, r.get_tensor_input(op)), op.get_attribute("num_groups")
     op.seen.add("stash_type")
     if op.kind == "InstanceNormalization":

@@ -19,10 +19,10 @@ from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
-from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, import_onnx, to_shortest_decimal
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, require_onnx_package, to_shortest_decimal
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
-from sparkdl.nn.onnx.tensors import Tensor
+from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["MATH", "add_arithmetic"]
 
@@ -30,20 +30,20 @@ LOWEST = float(np.finfo(np.float32).min)  # what PyTorch and early versions writ
 LINEAR = (Conv1D, Conv2D, Conv2DTranspose, Dense)
 
 
-def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: bool = False) -> Tensor:
+def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: bool = False) -> SymbolicTensor:
     """Add layers to the imported network that add, subtract, multiply or divide a and b, as selected by `how`.
 
     The operands broadcast as in NumPy. One may be a constant array, which becomes trainable if `learned` is true and
     the array has several elements.
     """
-    if isinstance(a, Tensor) and isinstance(b, Tensor):
+    if isinstance(a, SymbolicTensor) and isinstance(b, SymbolicTensor):
         return r.tensors.add_merge_node(how, r.tensors.broadcast([a, b]))
-    x, c = (a, b) if isinstance(a, Tensor) else (b, a)
-    assert isinstance(x, Tensor)
+    x, c = (a, b) if isinstance(a, SymbolicTensor) else (b, a)
+    assert isinstance(x, SymbolicTensor)
     assert isinstance(c, np.ndarray)
     if c.size == 1:
         x = x._replace(axes=((),) * (c.ndim - len(x.axes)) + x.axes)
-        for layer in _build_scalar_arithmetic_layers(how, to_shortest_decimal(c.item()), isinstance(a, Tensor)):
+        for layer in _build_scalar_arithmetic_layers(how, to_shortest_decimal(c.item()), isinstance(a, SymbolicTensor)):
             x = r.tensors.apply_layer(layer, x)
         return x
     wide = np.broadcast_shapes(c.shape, r.tensors.get_shape(x))
@@ -53,7 +53,7 @@ def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: 
     if how == "add" and learned and len(x.shape) == 2 and c.shape == x.shape:
         return r.tensors.apply_layer(PositionalEncoding(learned=True), x, {"P": c})
     y = r.tensors.add_broadcast_constant(c, x, learned)
-    return r.tensors.add_merge_node(how, [x, y] if isinstance(a, Tensor) else [y, x])
+    return r.tensors.add_merge_node(how, [x, y] if isinstance(a, SymbolicTensor) else [y, x])
 
 
 def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_first: bool) -> list[Layer]:
@@ -68,7 +68,7 @@ def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_firs
 
 
 def _make_arithmetic_converter(operation: Merge) -> Converter:
-    def convert_node(r: GraphReader, op: Operator) -> None:
+    def convert_node(r: GraphReader, op: OnnxNode) -> None:
         if operation == "divide" and r.is_input_integer(op, 0 if r.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
         y, *others = _align_inputs_for_old_opset_broadcast(op, [r.get_operand(op, i) for i in range(len(op.inputs))])
@@ -76,29 +76,34 @@ def _make_arithmetic_converter(operation: Merge) -> Converter:
             learned = any(op.inputs[k] in r.learned for k in range(i + 1) if not r.is_input_dynamic(op, k))
             if operation == "add" and i == 1 and (biased := _fold_add_into_bias(r, op)) is not None:
                 y = biased
-            elif isinstance(y, Tensor) or isinstance(x, Tensor):
+            elif isinstance(y, SymbolicTensor) or isinstance(x, SymbolicTensor):
                 y = add_arithmetic(r, operation, y, x, learned)
             else:
                 y = np.asarray(y + x)  # only Sum has more than two
-        assert isinstance(y, Tensor)
+        assert isinstance(y, SymbolicTensor)
         r.set_output(op, y)
 
     return convert_node
 
 
-def _align_inputs_for_old_opset_broadcast(op: Operator, inputs: list[Operand]) -> list[Operand]:
+def _align_inputs_for_old_opset_broadcast(op: OnnxNode, inputs: list[Operand]) -> list[Operand]:
     """Align an operator's second input for broadcasting, as ONNX opsets before 7 define it.
 
     The second input's axes line up with the first input's axes, starting at the node's `axis` attribute.
     """
     if not op.get_attribute("broadcast") or (axis := op.get_attribute("axis")) is None:
         return inputs
-    (x, y), rank = inputs, [len(a.axes) if isinstance(a, Tensor) else a.ndim for a in inputs]
+    (x, y), rank = inputs, [len(a.axes) if isinstance(a, SymbolicTensor) else a.ndim for a in inputs]
     after = rank[0] - axis % rank[0] - rank[1]
-    return [x, y._replace(axes=y.axes + ((),) * after) if isinstance(y, Tensor) else y.reshape(*y.shape, *(1,) * after)]
+    return [
+        x,
+        y._replace(axes=y.axes + ((),) * after)
+        if isinstance(y, SymbolicTensor)
+        else y.reshape(*y.shape, *(1,) * after),
+    ]
 
 
-def _fold_add_into_bias(r: GraphReader, op: Operator) -> Tensor | None:
+def _fold_add_into_bias(r: GraphReader, op: OnnxNode) -> SymbolicTensor | None:
     """Fold an added constant into the preceding linear layer as its bias. Return None if that is not possible."""
     for i in (0, 1):
         if not r.is_input_dynamic(op, i) or r.is_input_dynamic(op, 1 - i) or not r.is_sole_consumer(op, i):
@@ -116,29 +121,29 @@ def _fold_add_into_bias(r: GraphReader, op: Operator) -> Tensor | None:
     return None
 
 
-def _make_converter_from_layer_factory(layer: Callable[[GraphReader, Operator], Layer]) -> Converter:
-    def convert_node(r: GraphReader, op: Operator) -> None:
+def _make_converter_from_layer_factory(layer: Callable[[GraphReader, OnnxNode], Layer]) -> Converter:
+    def convert_node(r: GraphReader, op: OnnxNode) -> None:
         r.set_output(op, r.tensors.apply_layer(layer(r, op), r.get_tensor_input(op)))
 
     return convert_node
 
 
-def _convert_clip(r: GraphReader, op: Operator) -> Layer:
+def _convert_clip(r: GraphReader, op: OnnxNode) -> Layer:
     low, high = r.get_float_option(op, "min", -math.inf), r.get_float_option(op, "max", math.inf)
     return Clip(low if low > LOWEST else None, high if high < -LOWEST else None)
 
 
-def _convert_power(r: GraphReader, op: Operator) -> None:
+def _convert_power(r: GraphReader, op: OnnxNode) -> None:
     exponent = r.get_constant_input(op, 1)
     if exponent.size != 1:
         raise InvalidValueError(f"the exponent must be a scalar; got shape {exponent.shape}")
     r.set_output(op, r.tensors.apply_layer(Power(to_shortest_decimal(exponent.item())), r.get_tensor_input(op)))
 
 
-def _make_layer_sequence_converter(*layers: Callable[[Operator], Layer]) -> Converter:
+def _make_layer_sequence_converter(*layers: Callable[[OnnxNode], Layer]) -> Converter:
     """Create a function that imports one ONNX node as a chain of layers, each built by one of the given factories."""
 
-    def convert_node(r: GraphReader, op: Operator) -> None:
+    def convert_node(r: GraphReader, op: OnnxNode) -> None:
         x = r.get_tensor_input(op)
         for layer in layers:
             x = r.tensors.apply_layer(layer(op), x)
@@ -147,7 +152,7 @@ def _make_layer_sequence_converter(*layers: Callable[[Operator], Layer]) -> Conv
     return convert_node
 
 
-def _convert_softsign(r: GraphReader, op: Operator) -> None:
+def _convert_softsign(r: GraphReader, op: OnnxNode) -> None:
     """Convert Softsign to x / (1 + |x|)."""
     x = r.get_tensor_input(op)
     r.set_output(
@@ -158,7 +163,7 @@ def _convert_softsign(r: GraphReader, op: Operator) -> None:
     )
 
 
-def _convert_mish(r: GraphReader, op: Operator) -> None:
+def _convert_mish(r: GraphReader, op: OnnxNode) -> None:
     """Convert Mish to x tanh(softplus(x))."""
     x = r.get_tensor_input(op)
     r.set_output(
@@ -166,7 +171,7 @@ def _convert_mish(r: GraphReader, op: Operator) -> None:
     )
 
 
-def _convert_prelu(r: GraphReader, op: Operator) -> None:
+def _convert_prelu(r: GraphReader, op: OnnxNode) -> None:
     x, slope = r.get_tensor_input(op), r.get_constant_input(op, 1)
     if op.version < 7 and slope.size > 1:  # slopes were per channel
         slope = slope.reshape(-1, *(1,) * (len(x.axes) - 2))
@@ -179,7 +184,7 @@ def _convert_prelu(r: GraphReader, op: Operator) -> None:
     r.set_output(op, add_arithmetic(r, "add", above, below))
 
 
-def _convert_softmax(r: GraphReader, op: Operator) -> None:
+def _convert_softmax(r: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX Softmax or LogSoftmax node.
 
     Before opset 13, these operators normalize jointly over their `axis` attribute and all later axes.
@@ -192,9 +197,9 @@ def _convert_softmax(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(y, sizes))
 
 
-def _convert_cast(r: GraphReader, op: Operator) -> None:
+def _convert_cast(r: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX Cast node. sparkdl computes in floats, so only a cast that changes values adds a layer."""
-    x, names = r.get_tensor_input(op), import_onnx().TensorProto.DataType
+    x, names = r.get_tensor_input(op), require_onnx_package().TensorProto.DataType
     to, source = names.Name(op.get_attribute("to")), names.Name(r.types[op.inputs[0]].tensor_type.elem_type)
     if to in ("FLOAT", "DOUBLE") or _is_widening_cast(to, source):
         r.set_output(op, x)
@@ -222,7 +227,7 @@ def _is_widening_cast(to: str, source: str) -> bool:
     return more >= 0 if new[1] == old[1] else new[1] == "INT" and more > 0
 
 
-def _convert_dropout(r: GraphReader, op: Operator) -> None:
+def _convert_dropout(r: GraphReader, op: OnnxNode) -> None:
     ratio = r.get_float_option(op, "ratio", 0.5)
     training = (
         not op.get_attribute("is_test")
@@ -235,7 +240,7 @@ def _convert_dropout(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.get_tensor_input(op))
 
 
-def _convert_identity(r: GraphReader, op: Operator) -> None:
+def _convert_identity(r: GraphReader, op: OnnxNode) -> None:
     r.set_output(op, r.get_tensor_input(op))
 
 

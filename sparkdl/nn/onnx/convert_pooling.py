@@ -13,9 +13,9 @@ from sparkdl.nn.layers.elementwise import Elementwise, Power
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.shape import Pad, Reduce
 from sparkdl.nn.onnx.convert_linear import read_kernel_geometry, read_padding, to_channels_last
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader
-from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
+from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, SymbolicTensor
 
 __all__ = ["POOLING_CONVERTERS"]
 
@@ -30,7 +30,7 @@ POOLS: dict[tuple[str, int], type[Layer]] = {
 }
 
 
-def _convert_pool(r: GraphReader, op: Operator) -> None:
+def _convert_pool(r: GraphReader, op: OnnxNode) -> None:
     x = to_channels_last(r, r.get_tensor_input(op))
     size, stride, dilations = win = read_kernel_geometry(op, x.shape[:-1])
     extent = [(k - 1) * d + 1 for k, d in zip(size, dilations, strict=True)]
@@ -58,7 +58,9 @@ def _convert_pool(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.apply_layer(layer, x))
 
 
-def _add_padding_before_pooling(r: GraphReader, op: Operator, x: Tensor, sides: Any, include_pad: bool) -> Tensor:
+def _add_padding_before_pooling(
+    r: GraphReader, op: OnnxNode, x: SymbolicTensor, sides: Any, include_pad: bool
+) -> SymbolicTensor:
     """Add explicit Pad layers, because pooling layers only pad up to half the window size."""
     if any(max(side) >= k for side, k in zip(sides, op.get_attribute("kernel_shape"), strict=True)):
         raise InvalidValueError(f"padding must be smaller than the pooling window; got {sides}")
@@ -71,7 +73,7 @@ def _add_padding_before_pooling(r: GraphReader, op: Operator, x: Tensor, sides: 
     return x
 
 
-def _reduce_axes(r: GraphReader, x: Tensor, reduction: str, axes: list[int], keep: bool) -> Tensor:
+def _reduce_axes(r: GraphReader, x: SymbolicTensor, reduction: str, axes: list[int], keep: bool) -> SymbolicTensor:
     """Reduce a tensor over `axes`, keeping them with length 1 if `keep` is true."""
     sample_axes = sorted(axis for i in axes for axis in x.axes[i])
     if 0 in sample_axes:
@@ -84,13 +86,13 @@ def _reduce_axes(r: GraphReader, x: Tensor, reduction: str, axes: list[int], kee
         y = r.net.add_layer(GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes]), y)
     left = [axis for axis in range(len(x.shape) + 1) if axis not in sample_axes]
     groups = [tuple(left.index(axis) for axis in group if axis in left) for group in x.axes]
-    return Tensor(*y, tuple(group for i, group in enumerate(groups) if keep or i not in axes))
+    return SymbolicTensor(*y, tuple(group for i, group in enumerate(groups) if keep or i not in axes))
 
 
 def _make_reduce_converter(
     reduction: str, layer_before: Layer | None = None, layer_after: Layer | None = None
 ) -> Converter:
-    def convert_node(r: GraphReader, op: Operator) -> None:
+    def convert_node(r: GraphReader, op: OnnxNode) -> None:
         x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes")
         x = x if layer_before is None else r.tensors.apply_layer(layer_before, x)
         if not axes and op.get_attribute("noop_with_empty_axes"):

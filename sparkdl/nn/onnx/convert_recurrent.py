@@ -12,9 +12,9 @@ from sparkdl.nn.layers.activation import LogSigmoid, SiLU
 from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.onnx.common import LAYOUTS, RecurrentGateLayout
 from sparkdl.nn.onnx.convert_shape import select_indices
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader
-from sparkdl.nn.onnx.tensors import Tensor
+from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["RECURRENT", "find_function_converter"]
 
@@ -22,7 +22,7 @@ ACTIVATIONS = {"RNN": ["Tanh"], "GRU": ["Sigmoid", "Tanh"], "LSTM": ["Sigmoid", 
 LENGTHS, STATES = 4, (5, 6)  # input positions of sequence_lens and of the initial states
 
 
-def _convert_recurrent(r: GraphReader, op: Operator) -> None:
+def _convert_recurrent(r: GraphReader, op: OnnxNode) -> None:
     cls: Any = {layout.op: cls for cls, layout in LAYOUTS.items()}[op.kind]
     layout, direction = LAYOUTS[cls], op.get_attribute("direction")
     x, batch_first, directions = (
@@ -51,23 +51,26 @@ def _convert_recurrent(r: GraphReader, op: Operator) -> None:
     if r.is_output_used(op, 0):
         y = r.net.add_layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
         sequence = r.tensors.reshape(
-            Tensor(*y, ((1,), rows, (2,))), (len(time_steps), r.tensors.rows if rows else 1, directions, hidden_size)
+            SymbolicTensor(*y, ((1,), rows, (2,))),
+            (len(time_steps), r.tensors.rows if rows else 1, directions, hidden_size),
         )
         if direction == "reverse":
             sequence = select_indices(r, sequence, 0, time_steps[::-1])
         r.set_output(op, _reorder_axes(sequence, (1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
     if r.is_output_used(op, 1):
         y = r.net.add_layer(cls(hidden_size, **options), x.node_output, params)
-        last = r.tensors.reshape(Tensor(*y, (rows, (1,))), (r.tensors.rows if rows else 1, directions, hidden_size))
+        last = r.tensors.reshape(
+            SymbolicTensor(*y, (rows, (1,))), (r.tensors.rows if rows else 1, directions, hidden_size)
+        )
         r.set_output(op, _reorder_axes(last, (0, 1, 2) if batch_first else (1, 0, 2)), 1)
 
 
-def _reorder_axes(x: Tensor, order: tuple[int, ...]) -> Tensor:
+def _reorder_axes(x: SymbolicTensor, order: tuple[int, ...]) -> SymbolicTensor:
     return x._replace(axes=tuple(x.axes[i] for i in order))
 
 
 def _check_recurrent_options(
-    r: GraphReader, op: Operator, layout: RecurrentGateLayout, time_steps: int, directions: int
+    r: GraphReader, op: OnnxNode, layout: RecurrentGateLayout, time_steps: int, directions: int
 ) -> None:
     """Raise ValueError for variable sequence lengths, nonzero initial states or non-default activations."""
     if op.has_input(LENGTHS) and (r.get_constant_input(op, LENGTHS) != time_steps).any():
@@ -109,7 +112,7 @@ def _convert_rnn_weights(
     return params | {"b": b + recurrent_bias}
 
 
-def _convert_attention(r: GraphReader, op: Operator) -> None:
+def _convert_attention(r: GraphReader, op: OnnxNode) -> None:
     layer = MultiHeadAttention(
         op.get_attribute("heads"), bool(op.get_attribute("causal")), bias=bool(op.get_attribute("bias"))
     )

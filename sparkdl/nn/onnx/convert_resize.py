@@ -14,12 +14,12 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layers.resize import UpSample2D
-from sparkdl.nn.onnx.common import import_onnx, to_shortest_decimal
+from sparkdl.nn.onnx.common import require_onnx_package, to_shortest_decimal
 from sparkdl.nn.onnx.convert_linear import add_matmul, to_channels_last
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.convert_shape import select_indices
 from sparkdl.nn.onnx.fold import evaluate_node
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader
 
 __all__ = ["RESIZE_CONVERTERS"]
@@ -48,7 +48,7 @@ class _AxisResize(NamedTuple):
     part: tuple[float, float]
 
 
-def _convert_resize(r: GraphReader, op: Operator) -> None:
+def _convert_resize(r: GraphReader, op: OnnxNode) -> None:
     x, mode = r.get_tensor_input(op), op.get_attribute("mode")
     attributes = {name: op.get_attribute(name) for name in (*RESIZE_ATTRIBUTES, "nearest_mode")}
     if op.version < 11:
@@ -73,7 +73,7 @@ def _convert_resize(r: GraphReader, op: Operator) -> None:
     r.set_output(op, x)
 
 
-def _read_axis_resizes(r: GraphReader, op: Operator, sizes: Sequence[int]) -> dict[int, _AxisResize]:
+def _read_axis_resizes(r: GraphReader, op: OnnxNode, sizes: Sequence[int]) -> dict[int, _AxisResize]:
     """Read an ONNX Resize node's input and output lengths for each axis that it changes."""
     chosen: list[int] | None = op.get_attribute("axes")
     axes = [axis % len(sizes) for axis in chosen or range(len(sizes))]
@@ -130,7 +130,7 @@ def _compute_resize_matrix(mode: str, attributes: dict[str, Any], change: _AxisR
         raise InvalidValueError(
             f"resizing {n} pixels to {m} exceeds the limit of {MAX_MATRIX_ELEMENTS} interpolation weights"
         )
-    onnx = import_onnx()
+    onnx = require_onnx_package()
     options = {name: value for name, value in attributes.items() if value is not None}
     by_size = m / n == factor  # otherwise the output size does not determine the scale
     names = ["x", "roi", "", "to"] if by_size else ["x", "roi", "to"]

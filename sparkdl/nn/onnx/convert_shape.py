@@ -14,16 +14,16 @@ from sparkdl.nn.containers.graph import DEFAULT_INPUT
 from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
 from sparkdl.nn.layers.shape import Pad, Slice, Take
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, FusablePadNode, GraphReader
-from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, Tensor
+from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, SymbolicTensor
 
 __all__ = ["SHAPE_CONVERTERS", "select_indices"]
 
 PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
 
 
-def _map_onnx_axis_to_array_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[Tensor, int]:
+def _map_onnx_axis_to_array_axis(r: GraphReader, x: SymbolicTensor, axis: int) -> tuple[SymbolicTensor, int]:
     """Reshape the array behind an ONNX tensor, if needed, so that one array axis corresponds to the ONNX `axis`.
 
     Return the tensor and the index of that array axis, not counting the batch axis.
@@ -34,7 +34,7 @@ def _map_onnx_axis_to_array_axis(r: GraphReader, x: Tensor, axis: int) -> tuple[
     return x, x.axes[axis][0] - 1
 
 
-def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -> Tensor:
+def select_indices(r: GraphReader, x: SymbolicTensor, axis: int, which: Sequence[int]) -> SymbolicTensor:
     """Add a layer that selects the given indices along an axis. Evenly spaced indices use a Slice layer."""
     n = r.tensors.get_shape(x)[axis]
     if list(which) == list(range(n)):
@@ -52,7 +52,7 @@ def select_indices(r: GraphReader, x: Tensor, axis: int, which: Sequence[int]) -
     return r.tensors.apply_layer(Take(place, which), x)
 
 
-def _convert_concat(r: GraphReader, op: Operator) -> None:
+def _convert_concat(r: GraphReader, op: OnnxNode) -> None:
     traced = [r.get_tensor_input(op, i) for i in range(len(op.inputs)) if r.is_input_dynamic(op, i)]
     parts = [
         r.get_tensor_input(op, i)
@@ -66,7 +66,7 @@ def _convert_concat(r: GraphReader, op: Operator) -> None:
     )
 
 
-def _convert_split(r: GraphReader, op: Operator) -> None:
+def _convert_split(r: GraphReader, op: OnnxNode) -> None:
     x, widths = r.get_tensor_input(op), r.get_int_list_option(op, "split")
     axis = op.get_attribute("axis") % len(x.axes)
     if widths is None:
@@ -76,7 +76,7 @@ def _convert_split(r: GraphReader, op: Operator) -> None:
     if x.name == DEFAULT_INPUT and x.axes == ((0,), (1,)) and axis == 1 and r.uses[op.inputs[0]] == 1 and not r.inputs:
         for i, width in enumerate(widths):  # the pieces become the Graph's named inputs
             r.inputs.append(Input(f"part_{i}", (width,)))
-            r.set_output(op, Tensor(f"part_{i}", (width,), x.axes), i)
+            r.set_output(op, SymbolicTensor(f"part_{i}", (width,), x.axes), i)
         return
     at = 0
     for i, width in enumerate(widths):
@@ -85,18 +85,18 @@ def _convert_split(r: GraphReader, op: Operator) -> None:
         at += width
 
 
-def _convert_transpose(r: GraphReader, op: Operator) -> None:
+def _convert_transpose(r: GraphReader, op: OnnxNode) -> None:
     x, perm = r.get_tensor_input(op), op.get_attribute("perm")
     r.set_output(op, x._replace(axes=tuple(x.axes[i] for i in perm) if perm else x.axes[::-1]))
 
 
-def _convert_flatten(r: GraphReader, op: Operator) -> None:
+def _convert_flatten(r: GraphReader, op: OnnxNode) -> None:
     x, axis = r.get_tensor_input(op), op.get_attribute("axis")
     sizes = r.tensors.get_shape(x)
     r.set_output(op, r.tensors.reshape(x, (math.prod(sizes[:axis]), math.prod(sizes[axis:]))))
 
 
-def _convert_reshape(r: GraphReader, op: Operator) -> None:
+def _convert_reshape(r: GraphReader, op: OnnxNode) -> None:
     x, sizes = r.get_tensor_input(op), r.get_int_list_option(op, "shape")
     assert sizes is not None
     old = r.tensors.get_shape(x)
@@ -108,7 +108,7 @@ def _convert_reshape(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(x, [math.prod(old) // known if n == -1 else n for n in sizes]))
 
 
-def _convert_squeeze(r: GraphReader, op: Operator) -> None:
+def _convert_squeeze(r: GraphReader, op: OnnxNode) -> None:
     x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes")
     squeezed = (
         {i for i, n in enumerate(r.tensors.get_shape(x)) if n == 1} if not axes else {a % len(x.axes) for a in axes}
@@ -116,7 +116,7 @@ def _convert_squeeze(r: GraphReader, op: Operator) -> None:
     r.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
 
 
-def _convert_unsqueeze(r: GraphReader, op: Operator) -> None:
+def _convert_unsqueeze(r: GraphReader, op: OnnxNode) -> None:
     x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes") or []
     groups = list(x.axes)
     for axis in sorted(axis % (len(x.axes) + len(axes)) for axis in axes):
@@ -124,13 +124,13 @@ def _convert_unsqueeze(r: GraphReader, op: Operator) -> None:
     r.set_output(op, x._replace(axes=tuple(groups)))
 
 
-def _convert_expand(r: GraphReader, op: Operator) -> None:
+def _convert_expand(r: GraphReader, op: OnnxNode) -> None:
     x, shape = r.get_tensor_input(op), r.get_int_list_option(op, "shape")
     wide = np.broadcast_shapes(r.tensors.get_shape(x), tuple(shape or ()))
     r.set_output(op, r.tensors.expand(x, wide) if wide != r.tensors.get_shape(x) else x)
 
 
-def _convert_pixel_shuffle(r: GraphReader, op: Operator) -> None:
+def _convert_pixel_shuffle(r: GraphReader, op: OnnxNode) -> None:
     """Convert DepthToSpace (pixel shuffle) or SpaceToDepth."""
     x, n, sizes = r.get_tensor_input(op), op.get_attribute("blocksize"), r.tensors.get_shape(r.get_tensor_input(op))
     rows, c, h, w = sizes
@@ -144,14 +144,14 @@ def _convert_pixel_shuffle(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape))
 
 
-def _convert_tile(r: GraphReader, op: Operator) -> None:
+def _convert_tile(r: GraphReader, op: OnnxNode) -> None:
     x, repeats = r.get_tensor_input(op), r.get_int_list_option(op, "repeats") or []
     for axis, (n, times) in enumerate(zip(r.tensors.get_shape(x), repeats, strict=True)):
         x = select_indices(r, x, axis, [*range(n)] * times)
     r.set_output(op, x)
 
 
-def _convert_gather(r: GraphReader, op: Operator) -> None:
+def _convert_gather(r: GraphReader, op: OnnxNode) -> None:
     if not r.is_input_dynamic(op, 0):
         _convert_embedding(r, op)
         return
@@ -168,7 +168,7 @@ def _convert_gather(r: GraphReader, op: Operator) -> None:
     r.set_output(op, r.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
 
 
-def _convert_embedding(r: GraphReader, op: Operator) -> None:
+def _convert_embedding(r: GraphReader, op: OnnxNode) -> None:
     """Convert an ONNX Gather from a constant table to an Embedding layer.
 
     Embedding validates its own indices, so they need no cast to integers.
@@ -179,11 +179,11 @@ def _convert_embedding(r: GraphReader, op: Operator) -> None:
         raise InvalidValueError(f"gathering from a constant requires axis 0; got {op.get_attribute('axis')}")
     width = math.prod(E.shape[1:])
     y = r.net.add_layer(Embedding(len(E), width), x.node_output, {"E": E.reshape(len(E), width)})
-    wide = Tensor(*y, (*x.axes, (len(y.shape),)))
+    wide = SymbolicTensor(*y, (*x.axes, (len(y.shape),)))
     r.set_output(op, r.tensors.reshape(wide, (*r.tensors.get_shape(x), *E.shape[1:])))
 
 
-def _convert_slice(r: GraphReader, op: Operator) -> None:
+def _convert_slice(r: GraphReader, op: OnnxNode) -> None:
     x, starts, ends = (
         r.get_tensor_input(op),
         r.get_int_list_option(op, "starts") or [],
@@ -210,7 +210,7 @@ def _compute_slice_indices(n: int, start: int, end: int, step: int) -> range:
     return range(n)[slice(start, None if step < 0 and end < -n else end, step)]
 
 
-def _convert_pad(r: GraphReader, op: Operator) -> None:
+def _convert_pad(r: GraphReader, op: OnnxNode) -> None:
     x, mode, early = r.get_tensor_input(op), op.get_attribute("mode"), op.version < 2
     pads = r.get_int_list_option(op, "paddings" if early else "pads") or []
     value = r.get_float_option(op, "value" if op.version < 11 else "constant_value", 0.0)
@@ -235,7 +235,9 @@ def _convert_pad(r: GraphReader, op: Operator) -> None:
     )
 
 
-def _add_constant_padding(r: GraphReader, x: Tensor, sides: dict[int, tuple[int, int]], value: float) -> Tensor:
+def _add_constant_padding(
+    r: GraphReader, x: SymbolicTensor, sides: dict[int, tuple[int, int]], value: float
+) -> SymbolicTensor:
     for axis in sides:
         x, _ = _map_onnx_axis_to_array_axis(r, x, axis)
     by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
@@ -249,13 +251,13 @@ def _add_constant_padding(r: GraphReader, x: Tensor, sides: dict[int, tuple[int,
     return x
 
 
-def _convert_shape_operator(r: GraphReader, op: Operator) -> None:
+def _convert_shape_operator(r: GraphReader, op: OnnxNode) -> None:
     x, start, end = r.get_tensor_input(op), op.get_attribute("start") or 0, op.get_attribute("end")
     r.row_count_used |= any(0 in group for group in x.axes[start:end])
     r.constants[op.outputs[0]] = np.array(r.tensors.get_shape(x)[start:end], np.int64)
 
 
-def _convert_size_operator(r: GraphReader, op: Operator) -> None:
+def _convert_size_operator(r: GraphReader, op: OnnxNode) -> None:
     r.row_count_used = True
     r.constants[op.outputs[0]] = np.array(math.prod(r.tensors.get_shape(r.get_tensor_input(op))), np.int64)
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl._typing import Shape
 from sparkdl.nn.layer import Layer, Params
-from sparkdl.nn.layers._window import build_image_window, to_2d_padding
+from sparkdl.nn.layers._window import build_sliding_window, to_2d_padding
 from sparkdl.nn.layers.activation import ELU, GELU, LeakyReLU, LogSigmoid, LogSoftmax, SiLU, Softmax
 from sparkdl.nn.layers.conv import Conv2D, Conv2DTranspose
 from sparkdl.nn.layers.conv1d import Conv1D
@@ -58,7 +58,7 @@ def _emit_dense(w: GraphWriter, layer: Dense, p: Params, x: ExportedTensor, path
 
 
 def _emit_conv(w: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    win = build_image_window("Conv2D", x.shape, layer.kernel, layer.stride, layer.padding, layer.dilation)
+    win = build_sliding_window("Conv2D", x.shape, layer.kernel, layer.stride, layer.padding, layer.dilation)
     y_shape, pads = layer.out_shape(x.shape), _to_onnx_pads(win.pads)
     x = w.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(pads):
@@ -74,7 +74,7 @@ def _emit_conv1d(w: GraphWriter, layer: Conv1D, p: Params, x: ExportedTensor, pa
     if layer.padding != "causal":
         padding = to_2d_padding(layer.padding)
     image = (1, *x.shape)
-    win = build_image_window("Conv1D", image, (1, layer.kernel), (1, layer.stride), padding, (1, layer.dilation))
+    win = build_sliding_window("Conv1D", image, (1, layer.kernel), (1, layer.stride), padding, (1, layer.dilation))
     sides, y_shape = win.pads[1], layer.out_shape(x.shape)
     x = w.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(sides):
@@ -89,10 +89,10 @@ def _emit_conv_transpose(
     w: GraphWriter, layer: Conv2DTranspose, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     y_shape = layer.out_shape(x.shape)
-    win = build_image_window(
+    win = build_sliding_window(
         "Conv2DTranspose", (*y_shape[:2], 1), layer.kernel, layer.stride, layer.padding, layer.dilation
     )
-    axes = zip(x.shape, y_shape, win.stride, win.extent, win.pads, strict=False)
+    axes = zip(x.shape, y_shape, win.stride, win.dilated_kernel_size, win.pads, strict=False)
     extra = [out - ((n - 1) * s + e - sum(side)) for n, out, s, e, side in axes]
     kh, kw, c, f = p["W"].shape
     W = p["W"].reshape(kh, kw, c, layer.groups, f // layer.groups).transpose(3, 2, 4, 0, 1)

@@ -8,7 +8,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.nn.layer import Layer, Params
-from sparkdl.nn.layers._window import build_image_window, to_2d_padding
+from sparkdl.nn.layers._window import build_sliding_window, to_2d_padding
 from sparkdl.nn.layers.attention import MultiHeadAttention, PositionalEncoding, build_sinusoidal_encodings
 from sparkdl.nn.layers.conv1d import AvgPool1D, MaxPool1D
 from sparkdl.nn.layers.embedding import Embedding
@@ -32,8 +32,8 @@ def _emit_pool(w: GraphWriter, layer: Pool, p: Params, x: ExportedTensor, path: 
     shape = layer.out_shape(x.shape)
     size, stride, padding, image = _to_2d_pool_options(layer, x.shape)
     dilation: Any = getattr(layer, "dilation", 1)
-    win = build_image_window(type(layer).__name__, image, size, stride, padding, (1, dilation) if is_1d else dilation)
-    axes = zip(image, (1, *shape) if is_1d else shape, win.extent, win.stride, win.pads, strict=False)
+    win = build_sliding_window(type(layer).__name__, image, size, stride, padding, (1, dilation) if is_1d else dilation)
+    axes = zip(image, (1, *shape) if is_1d else shape, win.dilated_kernel_size, win.stride, win.pads, strict=False)
     sides: list[Pair] = [(lo, max(hi, (out - 1) * s + k - n - lo)) for n, out, k, s, (lo, hi) in axes]
     pads, kernel, strides = sides[is_1d:], win.kernel[is_1d:], win.stride[is_1d:]
     x = w.transpose(x, channels_first_order(x.shape))

@@ -14,8 +14,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import import_onnx
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.common import require_onnx_package
+from sparkdl.nn.onnx.operator import OnnxNode
 
 __all__ = ["FOLDABLE_OPS", "ConstantFolder", "evaluate_node"]
 
@@ -40,7 +40,7 @@ class ConstantFolder:
         self.opset, self.entries, self.products = opset, 0, 0
 
     def compute_outputs(
-        self, op: Operator, constants: Mapping[str, Array], shapes: Mapping[str, tuple[int, ...] | None]
+        self, op: OnnxNode, constants: Mapping[str, Array], shapes: Mapping[str, tuple[int, ...] | None]
     ) -> Any:
         """Compute the outputs of an ONNX node whose inputs are all constants.
 
@@ -64,7 +64,7 @@ class ConstantFolder:
 
 def evaluate_node(node: Any, inputs: Mapping[str, Array], outputs: Sequence[str], opset: int) -> list[Array]:
     """Run one node with ONNX's reference evaluator. Raise ValueError if its inputs are invalid."""
-    onnx = import_onnx()
+    onnx = require_onnx_package()
     version = onnx.helper.make_opsetid("", opset)
     function = onnx.helper.make_function("constant", "folded", list(inputs), list(outputs), [node], [version])
     try:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from sparkdl.nn.onnx.common import DOMAIN, OPSET, import_onnx
+from sparkdl.nn.onnx.common import DOMAIN, OPSET, require_onnx_package
 
 __all__ = ["build_attention_function", "build_log_sigmoid_function", "build_silu_function", "name_attention_function"]
 
@@ -77,7 +77,7 @@ def _build_onnx_function(
 
     `attributes` do not affect the computation. `from_onnx` reads them to restore the original layer.
     """
-    onnx = import_onnx()
+    onnx = require_onnx_package()
     nodes = [onnx.helper.make_node(op, ins, [out], name=out, **options) for op, ins, out, options in node_specs]
     versions = [onnx.helper.make_opsetid("", OPSET)]
     return onnx.helper.make_function(DOMAIN, name, list(inputs), ["y"], nodes, versions, list(attributes))

@@ -42,7 +42,7 @@ class NetworkBuilder:
     def add_layer(self, layer: Layer, x: NodeOutput, params: Mapping[str, Array] | None = None) -> NodeOutput:
         """Add a node that applies `layer` to x. Raise ValueError if the input or parameter shapes do not match."""
         shape, weights = tuple(layer.out_shape(x.shape)), dict(params or {})
-        for name, spec in layer.specs(x.shape).items():
+        for name, spec in layer.declare_params(x.shape).items():
             if weights[name].shape != spec.shape:
                 raise InvalidValueError(
                     f"weight {name} must have shape {spec.shape} for input shape {x.shape}; got {weights[name].shape}"

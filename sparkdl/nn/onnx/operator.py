@@ -5,20 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import DOMAIN, import_onnx, to_shortest_decimal
+from sparkdl.nn.onnx.common import DOMAIN, require_onnx_package, to_shortest_decimal
 
-__all__ = ["STANDARD", "Operator"]
+__all__ = ["STANDARD", "OnnxNode"]
 
 STANDARD = ("", "ai.onnx")
 HINTS = {"consumed_inputs"}  # a memory hint in early opsets that does not affect the result
 
 
-class Operator:
+class OnnxNode:
     """An ONNX node that records which attributes and inputs were read, so that none is silently ignored."""
 
     def __init__(self, proto: Any, opset: int) -> None:
         """Look up the node's schema. Raise ValueError if the opset has no such operator."""
-        onnx = import_onnx()
+        onnx = require_onnx_package()
         self.proto, self.kind, self.domain = proto, str(proto.op_type), proto.domain  # op_type may be bytes
         self.inputs, self.outputs = list(proto.input), list(proto.output)
         self.name = proto.name or next(filter(None, self.outputs), "")

@@ -28,11 +28,11 @@ from sparkdl.nn.onnx.convert_recurrent import RECURRENT, find_function_converter
 from sparkdl.nn.onnx.convert_resize import RESIZE_CONVERTERS
 from sparkdl.nn.onnx.convert_shape import SHAPE_CONVERTERS
 from sparkdl.nn.onnx.network import NodeOutput
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.reader import Converter, GraphReader
 from sparkdl.nn.onnx.simplify import fuse_patterns
 from sparkdl.nn.onnx.source import LoadedGraph, load_graph
-from sparkdl.nn.onnx.tensors import Tensor
+from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 if TYPE_CHECKING:
     from onnx import ModelProto
@@ -122,7 +122,7 @@ def _convert_graph_for_batch_size(
     if len(tensors) > 1:
         reader.inputs += [Input(x.name, x.shape) for x in tensors.values()]
     for proto in source.graph.node:
-        op = Operator(proto, source.opset)
+        op = OnnxNode(proto, source.opset)
         try:
             reader.convert_node(op, _find_converter(op))
         except (ArithmeticError, LookupError, TypeError, ValueError) as e:  # a damaged model may cause any of these
@@ -132,18 +132,18 @@ def _convert_graph_for_batch_size(
     ), reader.row_count_used
 
 
-def _find_converter(op: Operator) -> Converter:
+def _find_converter(op: OnnxNode) -> Converter:
     converter = find_function_converter(op.kind) if op.domain == DOMAIN else CONVERTERS.get(op.kind)
     return converter or _raise_unsupported_operator
 
 
-def _raise_unsupported_operator(r: GraphReader, op: Operator) -> None:
+def _raise_unsupported_operator(r: GraphReader, op: OnnxNode) -> None:
     raise InvalidValueError(f"the operator is not supported. Supported operators: {', '.join(sorted(CONVERTERS))}")
 
 
 def _create_input_tensors(
     source: LoadedGraph, batch_size: int, batch_axis: int | None, channels_last: bool
-) -> dict[str, Tensor]:
+) -> dict[str, SymbolicTensor]:
     """Create a tensor for each graph input. A batch axis of size 1 is treated as an ordinary axis of length 1."""
     tensors = {}
     for i, (name, shape) in enumerate(source.inputs.items()):
@@ -152,11 +152,11 @@ def _create_input_tensors(
             shape, axes = (*shape[1:], shape[0]), [axes[-1], *axes[:-1]]
         if batch_axis is not None:
             axes.insert(batch_axis, (0,) if batch_size > 1 else ())
-        tensors[name] = Tensor(DEFAULT_INPUT if len(source.inputs) == 1 else f"part_{i}", shape, tuple(axes))
+        tensors[name] = SymbolicTensor(DEFAULT_INPUT if len(source.inputs) == 1 else f"part_{i}", shape, tuple(axes))
     return tensors
 
 
-def _get_batch_first_output(reader: GraphReader, name: str, input_batch_axis: int | None) -> Tensor:
+def _get_batch_first_output(reader: GraphReader, name: str, input_batch_axis: int | None) -> SymbolicTensor:
     """Return a graph output, rearranged to batch-first with the other axes in ONNX order."""
     try:
         if name in reader.constants:
@@ -170,7 +170,7 @@ def _get_batch_first_output(reader: GraphReader, name: str, input_batch_axis: in
         raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 
 
-def _convert_constant_output(reader: GraphReader, name: str, batch_axis: int | None) -> Tensor:
+def _convert_constant_output(reader: GraphReader, name: str, batch_axis: int | None) -> SymbolicTensor:
     """Convert a constant graph output to a tensor that is the same for every sample."""
     value, batch_size = reader.constants[name], reader.tensors.rows
     if batch_axis is not None and value.shape[batch_axis : batch_axis + 1] != (batch_size,):
@@ -181,10 +181,10 @@ def _convert_constant_output(reader: GraphReader, name: str, batch_axis: int | N
     if batch_axis is not None and (value != np.expand_dims(first, batch_axis)).any():
         raise InvalidValueError("a constant output must be the same for every sample in the batch")
     axes = tuple((axis,) for axis in range(1, first.ndim + 1))
-    return Tensor(*reader.net.add_parameter(first, name in reader.learned), axes)
+    return SymbolicTensor(*reader.net.add_parameter(first, name in reader.learned), axes)
 
 
-def _assemble_network(reader: GraphReader, ys: Sequence[Tensor]) -> ImportedNetwork:
+def _assemble_network(reader: GraphReader, ys: Sequence[SymbolicTensor]) -> ImportedNetwork:
     """Assemble the final network from the nodes that the outputs `ys` depend on."""
     net, x = reader.net, reader.net.input
     needed = {y.name for y in ys}
@@ -209,7 +209,7 @@ def _assemble_network(reader: GraphReader, ys: Sequence[Tensor]) -> ImportedNetw
             replace(node, name=names[node.name], inputs=[renamed.get(i, i) for i in node.inputs]) for node in nodes
         ]
         network = Graph(nodes, [renamed.get(y.name, y.name) for y in ys], reader.inputs)
-    layout = Layout(network.specs(x.shape))
+    layout = Layout(network.declare_params(x.shape))
     vec = np.empty(layout.size, np.float32)
     weights = {f"{name}/{key}": a for node, name in names.items() for key, a in net.params.get(node, {}).items()}
     for name, view in layout.view_by_name(vec).items():

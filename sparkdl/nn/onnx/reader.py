@@ -12,12 +12,12 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
-from sparkdl.nn.onnx.common import DOMAIN, import_onnx, to_shortest_decimal
+from sparkdl.nn.onnx.common import DOMAIN, require_onnx_package, to_shortest_decimal
 from sparkdl.nn.onnx.fold import FOLDABLE_OPS, ConstantFolder
 from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
-from sparkdl.nn.onnx.operator import Operator
+from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.source import MAX_SAMPLE_ELEMENTS
-from sparkdl.nn.onnx.tensors import Tensor, TensorOps
+from sparkdl.nn.onnx.tensors import SymbolicTensor, TensorOps
 
 __all__ = ["Converter", "FusablePadNode", "GraphReader", "Operand"]
 
@@ -25,7 +25,7 @@ BOOL = 9  # ONNX element type
 MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size, which covers shapes, axes and bounds
 
 
-Operand = Tensor | Array
+Operand = SymbolicTensor | Array
 
 
 class FusablePadNode(NamedTuple):
@@ -34,7 +34,7 @@ class FusablePadNode(NamedTuple):
     `sides` maps each axis to the number of elements added (before, after).
     """
 
-    of: Tensor
+    of: SymbolicTensor
     sides: dict[int, tuple[int, int]]
     mode: str
 
@@ -50,7 +50,7 @@ class GraphReader:
         self.learned = {n for n, a in weights.items() if a.dtype.kind == "f" and a.size > 1 and np.isfinite(a).all()}
         self.net = NetworkBuilder(x)
         self.tensors, self.folder = TensorOps(self.net, rows), ConstantFolder(opset)
-        self.values: dict[str, Tensor] = {}
+        self.values: dict[str, SymbolicTensor] = {}
         self.types: dict[str, Any] = {}  # ONNX types of the non-constant tensors
         self.inputs: list[Input] = []  # empty unless the model has several inputs
         self.paddings: dict[str, FusablePadNode] = {}
@@ -58,7 +58,7 @@ class GraphReader:
         self.row_count_used = False  # whether a node has read the batch size
         self._view_counts: Counter[str] = Counter()  # number of ONNX tensors that are views of each node
 
-    def convert_node(self, op: Operator, converter: Converter) -> None:
+    def convert_node(self, op: OnnxNode, converter: Converter) -> None:
         """Convert one ONNX node to layers, or evaluate it now if its inputs are constants.
 
         The outputs are recorded for later nodes. Raise ValueError if the node is unsupported.
@@ -92,7 +92,7 @@ class GraphReader:
                     "Export the model without that optional output"
                 )
 
-    def get_tensor_input(self, op: Operator, i: int = 0) -> Tensor:
+    def get_tensor_input(self, op: OnnxNode, i: int = 0) -> SymbolicTensor:
         """Return an ONNX node's i-th input, which must be computed from the model's input and not be a constant."""
         op.seen.add(i)
         name = op.inputs[i] if op.has_input(i) else ""
@@ -101,7 +101,7 @@ class GraphReader:
             raise InvalidValueError(f"the ONNX node's input {i} {problem}; it must be computed from the model's input")
         return self.values[name]
 
-    def get_constant_input(self, op: Operator, i: int) -> Array:
+    def get_constant_input(self, op: OnnxNode, i: int) -> Array:
         """Return the node's input i, which must be a constant."""
         op.seen.add(i)
         name = op.inputs[i] if op.has_input(i) else ""
@@ -110,11 +110,11 @@ class GraphReader:
             raise InvalidValueError(f"the ONNX node's input {i} {problem}; it must be a constant")
         return self.constants[name]
 
-    def get_operand(self, op: Operator, i: int) -> Operand:
+    def get_operand(self, op: OnnxNode, i: int) -> Operand:
         """Return an ONNX node's i-th input: a NumPy array if it is constant, and otherwise a symbolic tensor."""
         return self.get_tensor_input(op, i) if self.is_input_dynamic(op, i) else self.get_constant_input(op, i)
 
-    def get_attribute_or_input(self, op: Operator, name: str) -> Any:
+    def get_attribute_or_input(self, op: OnnxNode, name: str) -> Any:
         """Return an ONNX node's option by name, or None if absent.
 
         Depending on the opset, the option is stored as an attribute or as a constant input.
@@ -125,36 +125,36 @@ class GraphReader:
             return self.get_constant_input(op, i) if op.has_input(i) else None
         return op.get_attribute(name)
 
-    def get_int_list_option(self, op: Operator, name: str) -> list[int] | None:
+    def get_int_list_option(self, op: OnnxNode, name: str) -> list[int] | None:
         """Return an attribute or constant input as a list of integers, or None if it is absent."""
         value = self.get_attribute_or_input(op, name)
         return None if value is None else [int(n) for n in np.ravel(value)]
 
-    def get_float_option(self, op: Operator, name: str, default: float) -> float:
+    def get_float_option(self, op: OnnxNode, name: str, default: float) -> float:
         """Return an attribute or constant input as a float, or `default` if it is absent."""
         value = self.get_attribute_or_input(op, name)
         return default if value is None else to_shortest_decimal(np.ravel(value)[0])
 
-    def is_input_dynamic(self, op: Operator, i: int) -> bool:
+    def is_input_dynamic(self, op: OnnxNode, i: int) -> bool:
         """Return whether the node's input i depends on the model's input."""
         return op.has_input(i) and op.inputs[i] in self.values
 
-    def is_output_used(self, op: Operator, i: int) -> bool:
+    def is_output_used(self, op: OnnxNode, i: int) -> bool:
         """Return whether the node's output i is consumed by another node or is a graph output."""
         return i < len(op.outputs) and self.uses.get(op.outputs[i], 0) > 0
 
-    def set_output(self, op: Operator, value: Tensor, output: int = 0) -> None:
+    def set_output(self, op: OnnxNode, value: SymbolicTensor, output: int = 0) -> None:
         """Record a tensor as an output of the node."""
         self.values[op.outputs[output]] = value
         self._view_counts[value.name] += 1
 
-    def is_sole_consumer(self, op: Operator, i: int) -> bool:
+    def is_sole_consumer(self, op: OnnxNode, i: int) -> bool:
         """Return whether this node is the only consumer of its input i."""
         return self._view_counts[self.get_tensor_input(op, i).name] == 1 and self.uses[op.inputs[i]] == 1
 
-    def is_input_integer(self, op: Operator, i: int = 0) -> bool:
+    def is_input_integer(self, op: OnnxNode, i: int = 0) -> bool:
         """Return whether the node's input i has an integer or boolean type."""
-        onnx = import_onnx()
+        onnx = require_onnx_package()
         dtype = onnx.helper.tensor_dtype_to_np_dtype(self.types[op.inputs[i]].tensor_type.elem_type)
         return dtype.kind in "iub" or dtype.name.startswith(("int", "uint"))
 
@@ -163,11 +163,11 @@ class GraphReader:
         if each > MAX_SAMPLE_ELEMENTS:
             raise InvalidValueError(f"the output has {each} elements per sample; the limit is {MAX_SAMPLE_ELEMENTS}")
 
-    def _infer_types(self, op: Operator) -> dict[str, Any]:
+    def _infer_types(self, op: OnnxNode) -> dict[str, Any]:
         """Run ONNX type and shape inference on a node. Raise ValueError if the node is invalid."""
         if op.schema is None:
             return dict.fromkeys(op.outputs, self.types[op.inputs[0]])
-        onnx, types, data = import_onnx(), dict[str, Any](), dict[str, Any]()
+        onnx, types, data = require_onnx_package(), dict[str, Any](), dict[str, Any]()
         for name in filter(None, op.inputs):
             if name in self.values:
                 elem = self.types[name].tensor_type.elem_type
@@ -189,15 +189,15 @@ class GraphReader:
         return {name: output_types.get(name) or _guess_output_type(op, i, types) for name, i in outputs.items()}
 
 
-Converter = Callable[[GraphReader, Operator], None]
+Converter = Callable[[GraphReader, OnnxNode], None]
 
 
-def _guess_output_type(op: Operator, output: int, types: Mapping[str, Any]) -> Any:
+def _guess_output_type(op: OnnxNode, output: int, types: Mapping[str, Any]) -> Any:
     """Guess the element type of an ONNX node's output, leaving its shape unknown.
 
     The guess is bool if the operator's schema requires bool, and otherwise the type of the first input.
     """
-    make = import_onnx().helper.make_tensor_type_proto
+    make = require_onnx_package().helper.make_tensor_type_proto
     if op.schema.outputs[min(output, len(op.schema.outputs) - 1)].types == {"tensor(bool)"}:
         return make(BOOL, None)
     return make(next(iter(types.values())).tensor_type.elem_type, None) if types else None

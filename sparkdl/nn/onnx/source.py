@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import import_onnx
+from sparkdl.nn.onnx.common import require_onnx_package
 from sparkdl.nn.onnx.operator import STANDARD
 
 __all__ = ["MAX_SAMPLE_ELEMENTS", "LoadedGraph", "load_graph"]
@@ -33,7 +33,7 @@ def load_graph(source: Any, in_shape: Shape | None, rows: int | None) -> LoadedG
     if len(model.graph.node) > MAX_NODES:
         raise InvalidValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; the limit is {MAX_NODES}.")
     opset = next((v.version for v in model.opset_import if v.domain in STANDARD), 1)
-    if not 0 < opset <= (newest := import_onnx().defs.onnx_opset_version()):
+    if not 0 < opset <= (newest := require_onnx_package().defs.onnx_opset_version()):
         raise InvalidValueError(
             f"from_onnx: the model uses opset {opset}; the installed onnx supports 1 to {newest}. Upgrade onnx."
         )
@@ -80,7 +80,7 @@ def _pop_batch_size(name: str, sizes: list[int], batch_axis: int | None) -> int:
 
 
 def _load_model_proto(source: Any) -> Any:
-    onnx = import_onnx()
+    onnx = require_onnx_package()
     if not isinstance(source, bytes | str | os.PathLike):
         return source
     name = f"{len(source)} bytes" if isinstance(source, bytes) else str(source)
@@ -97,7 +97,7 @@ def _load_model_proto(source: Any) -> Any:
 
 def _read_weight(tensor: Any) -> Array:
     try:
-        array: Array = import_onnx().numpy_helper.to_array(tensor)
+        array: Array = require_onnx_package().numpy_helper.to_array(tensor)
     except Exception as e:  # the exception type depends on the kind of corruption
         raise InvalidValueError(f"from_onnx: the weight {tensor.name!r} {tuple(tensor.dims)} is damaged ({e}).") from e
     return array

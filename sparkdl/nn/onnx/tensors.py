@@ -1,8 +1,8 @@
 """ONNX tensors as views of sparkdl's batch-first, channels-last arrays.
 
 ONNX graphs use other layouts: channels-first images, time-major sequences, and attention heads merged into the batch
-axis. A `Tensor` records which array axes make up each ONNX axis. Transposing, squeezing and merging axes only change
-this mapping, and a layer moves data only when an operator requires it.
+axis. A `SymbolicTensor` records which array axes make up each ONNX axis. Transposing, squeezing and merging axes only
+change this mapping, and a layer moves data only when an operator requires it.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.parameter import Expand
 from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
 
-__all__ = ["Axes", "Tensor", "TensorOps"]
+__all__ = ["Axes", "SymbolicTensor", "TensorOps"]
 
 Axes = tuple[tuple[int, ...], ...]
 INDEPENDENCE_RULE = "samples must be computed independently"
 
 
-class Tensor(NamedTuple):
+class SymbolicTensor(NamedTuple):
     """A symbolic ONNX tensor during import, represented as a view of a sparkdl layer's batch-first output array.
 
     `axes[i]` lists the array axes that are flattened into ONNX axis i. For example, an NCHW tensor stored as NHWC has
@@ -54,20 +54,20 @@ class TensorOps:
     def __init__(self, net: NetworkBuilder, rows: int) -> None:
         self.net, self.rows = net, rows
 
-    def get_axis_length(self, x: Tensor, axis: int) -> int:
+    def get_axis_length(self, x: SymbolicTensor, axis: int) -> int:
         """Return the length of one axis of the array that stores the tensor x. Axis 0 is the batch axis."""
         return x.shape[axis - 1] if axis else self.rows
 
-    def get_shape(self, x: Tensor) -> Shape:
+    def get_shape(self, x: SymbolicTensor) -> Shape:
         """Return the tensor's ONNX shape."""
         return tuple(math.prod(self.get_axis_length(x, axis) for axis in group) for group in x.axes)
 
-    def apply_layer(self, layer: Layer, x: Tensor, params: Mapping[str, Array] | None = None) -> Tensor:
+    def apply_layer(self, layer: Layer, x: SymbolicTensor, params: Mapping[str, Array] | None = None) -> SymbolicTensor:
         """Add a layer with input x to the imported network; return its output. The layer must keep the axis order."""
         y = self.net.add_layer(layer, x.node_output, params)
-        return Tensor(*y, x.axes)
+        return SymbolicTensor(*y, x.axes)
 
-    def permute_and_merge_axes(self, x: Tensor, parts: Sequence[tuple[int, ...]]) -> Tensor:
+    def permute_and_merge_axes(self, x: SymbolicTensor, parts: Sequence[tuple[int, ...]]) -> SymbolicTensor:
         """Permute and merge the axes of the array that stores an ONNX tensor, without changing its ONNX shape.
 
         `parts` lists, for each new non-batch axis, the current axes to merge into it. For example, `[(3,), (1, 2)]`
@@ -85,9 +85,9 @@ class TensorOps:
         y = self.net.reshape(y, tuple(math.prod(x.shape[axis - 1] for axis in part) for part in parts))
         place = {0: 0} | {axis: j for j, part in enumerate(parts, 1) for axis in part}
         axes = tuple(tuple(dict.fromkeys(place[axis] for axis in group if axis in place)) for group in x.axes)
-        return Tensor(*y, axes)
+        return SymbolicTensor(*y, axes)
 
-    def move_axes_last(self, x: Tensor, axes: Sequence[int], alone: bool = False) -> Tensor:
+    def move_axes_last(self, x: SymbolicTensor, axes: Sequence[int], alone: bool = False) -> SymbolicTensor:
         """Rearrange the array behind a tensor so that the given ONNX axes come last.
 
         If `alone` is true, they must be the only axes besides the batch axis.
@@ -113,7 +113,7 @@ class TensorOps:
             groups[axis] = (place,)  # even for length 1, because a layer may change the length
         return y._replace(axes=tuple(groups))
 
-    def to_onnx_order(self, x: Tensor) -> Tensor:
+    def to_onnx_order(self, x: SymbolicTensor) -> SymbolicTensor:
         """Rearrange the array behind a tensor to batch-first, with the remaining axes in ONNX order."""
         if any(0 in group[1:-1] for group in x.axes):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is merged between two other axes.")
@@ -124,7 +124,7 @@ class TensorOps:
             groups[i] = groups[i] or (place,)
         return y._replace(axes=tuple(groups))
 
-    def reshape(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
+    def reshape(self, x: SymbolicTensor, sizes: Sequence[int]) -> SymbolicTensor:
         """Reshape a tensor to the ONNX shape `sizes`.
 
         A layer is added to the network only if an axis of the underlying array must be split.
@@ -142,16 +142,16 @@ class TensorOps:
             factors = at
         return x._replace(axes=tuple(groups))
 
-    def expand(self, x: Tensor, sizes: Sequence[int]) -> Tensor:
+    def expand(self, x: SymbolicTensor, sizes: Sequence[int]) -> SymbolicTensor:
         """Broadcast axes of length 1 to the ONNX shape `sizes`."""
         x = self.to_onnx_order(x._replace(axes=((),) * (len(sizes) - len(x.axes)) + x.axes))
         shape = list(x.shape)
         for group, n in zip(x.axes, sizes, strict=True):
             if 0 not in group and shape[group[0] - 1] == 1:
                 shape[group[0] - 1] = n
-        return Tensor(*self._broadcast_to_sample_shape(x.node_output, tuple(shape)), x.axes)
+        return SymbolicTensor(*self._broadcast_to_sample_shape(x.node_output, tuple(shape)), x.axes)
 
-    def broadcast(self, xs: Sequence[Tensor], own: Sequence[int] = ()) -> list[Tensor]:
+    def broadcast(self, xs: Sequence[SymbolicTensor], own: Sequence[int] = ()) -> list[SymbolicTensor]:
         """Broadcast tensors to a common shape and memory layout.
 
         `own` lists the axes to exclude from broadcasting. These axes keep their lengths and are stored last.
@@ -169,18 +169,18 @@ class TensorOps:
         reference = self.move_axes_last(reference, own)
         return [self._broadcast_like(x, reference, own) for x in xs]
 
-    def as_tensor(self, x: Tensor | Array, other: Tensor) -> Tensor:
+    def as_tensor(self, x: SymbolicTensor | Array, other: SymbolicTensor) -> SymbolicTensor:
         """Convert a NumPy array to a non-trainable tensor that can be combined with the tensor `other`.
 
         A value that is already a tensor is returned unchanged.
         """
-        return x if isinstance(x, Tensor) else self.add_constant(x, other, learned=False)
+        return x if isinstance(x, SymbolicTensor) else self.add_constant(x, other, learned=False)
 
-    def add_merge_node(self, how: Merge, xs: Sequence[Tensor]) -> Tensor:
+    def add_merge_node(self, how: Merge, xs: Sequence[SymbolicTensor]) -> SymbolicTensor:
         """Combine tensors with the same storage layout, for example by addition or concatenation."""
-        return Tensor(*self.net.add_merge_node(how, [x.node_output for x in xs]), xs[0].axes)
+        return SymbolicTensor(*self.net.add_merge_node(how, [x.node_output for x in xs]), xs[0].axes)
 
-    def align_constant_axes(self, array: Array, x: Tensor) -> Array:
+    def align_constant_axes(self, array: Array, x: SymbolicTensor) -> Array:
         """Convert a constant from ONNX axis order to the axis order in which x is stored, for broadcasting."""
         sizes, whole = (1,) * (len(x.axes) - array.ndim) + array.shape, self.get_shape(x)
         if len(sizes) != len(whole) or any(n not in (1, m) for n, m in zip(sizes, whole, strict=True)):
@@ -198,16 +198,16 @@ class TensorOps:
         lengths = dict(zip(sorted(factors), array.shape, strict=True))
         return array.reshape([lengths.get(axis, 1) for axis in range(1, len(x.shape) + 1)])
 
-    def add_broadcast_constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
+    def add_broadcast_constant(self, array: Array, x: SymbolicTensor, learned: bool) -> SymbolicTensor:
         """Add a constant to the network as a tensor with the shape and memory layout of x.
 
         The constant must already be in the axis order in which x is stored.
         """
         first = next((i for i, n in enumerate(array.shape) if n != 1), max(array.ndim - 1, 0))
         y = self.net.add_parameter(array.reshape(array.shape[first:]), learned)
-        return Tensor(*self._broadcast_to_sample_shape(y, x.shape), x.axes)
+        return SymbolicTensor(*self._broadcast_to_sample_shape(y, x.shape), x.axes)
 
-    def add_constant(self, array: Array, x: Tensor, learned: bool) -> Tensor:
+    def add_constant(self, array: Array, x: SymbolicTensor, learned: bool) -> SymbolicTensor:
         """Add a constant array to the imported network and return it as a tensor.
 
         The constant will be broadcast against the tensor x. Raise ValueError if it differs between the samples of x.
@@ -220,12 +220,12 @@ class TensorOps:
         lengths = tuple(n for n in array.shape if n != 1)
         places = iter(range(1, len(lengths) + 1))
         axes = tuple((next(places),) if n != 1 else () for n in array.shape)
-        return Tensor(*self.net.add_parameter(array.reshape(lengths), learned), axes)
+        return SymbolicTensor(*self.net.add_parameter(array.reshape(lengths), learned), axes)
 
     def _broadcast_to_sample_shape(self, x: NodeOutput, shape: Shape) -> NodeOutput:
         return x if x.shape == shape else self.net.add_layer(Expand(shape), x)
 
-    def _split_axis(self, x: Tensor, axis: int, n: int, following_axes: Sequence[int]) -> Tensor:
+    def _split_axis(self, x: SymbolicTensor, axis: int, n: int, following_axes: Sequence[int]) -> SymbolicTensor:
         """Split an array axis of length L into two axes of lengths n and L / n.
 
         If n does not divide L, merge the axis with the next axis.
@@ -243,9 +243,11 @@ class TensorOps:
         shape = (*x.shape[: axis - 1], n, size // n, *x.shape[axis:])
         groups = [[(k, k + 1) if k == axis else (k + (k > axis),) for k in group] for group in x.axes]
         axes = tuple(tuple(k for part in group for k in part) for group in groups)
-        return Tensor(*self.net.reshape(x.node_output, shape), axes)
+        return SymbolicTensor(*self.net.reshape(x.node_output, shape), axes)
 
-    def _broadcast_like(self, x: Tensor, reference: Tensor, excluded_axes: Sequence[int]) -> Tensor:
+    def _broadcast_like(
+        self, x: SymbolicTensor, reference: SymbolicTensor, excluded_axes: Sequence[int]
+    ) -> SymbolicTensor:
         """Broadcast x to the shape and stored axis order of `reference`. The `excluded_axes` keep their lengths."""
         x, k = self.move_axes_last(x, excluded_axes), len(excluded_axes)
         if x.axes == reference.axes and x.shape[: len(x.shape) - k] == reference.shape[: len(reference.shape) - k]:
@@ -264,4 +266,4 @@ class TensorOps:
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is broadcast against another axis.")
         y = self.permute_and_merge_axes(fine, [parts.get(axis, ()) for axis in range(1, len(reference.shape) + 1)])
         shape = (*reference.shape[: len(reference.shape) - k], *y.shape[len(y.shape) - k :])
-        return Tensor(*self._broadcast_to_sample_shape(y.node_output, shape), reference.axes)
+        return SymbolicTensor(*self._broadcast_to_sample_shape(y.node_output, shape), reference.axes)

@@ -10,7 +10,7 @@ import numpy as np
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.onnx.common import DOMAIN, OPSET, ExportedTensor, Order, identity_axis_order, import_onnx
+from sparkdl.nn.onnx.common import DOMAIN, OPSET, ExportedTensor, Order, identity_axis_order, require_onnx_package
 
 __all__ = ["GraphWriter", "build_export_error"]
 
@@ -40,7 +40,7 @@ class GraphWriter:
 
     def add_input(self, name: str, shape: Shape, kind: int = 1) -> ExportedTensor:
         """Add a graph input of shape (N, *shape). `kind` is its ONNX element type, float32 by default."""
-        self.inputs.append(import_onnx().helper.make_tensor_value_info(name, kind, ["N", *shape]))
+        self.inputs.append(require_onnx_package().helper.make_tensor_value_info(name, kind, ["N", *shape]))
         return ExportedTensor(name, shape, identity_axis_order(shape))
 
     def add_node(
@@ -59,7 +59,7 @@ class GraphWriter:
         self._names[op] += 1
         base = f"{op}_{self._names[op]}"
         names = [(f"{base}_{i}" if i else base) if kind else "" for i, kind in enumerate(kinds)]
-        self.nodes.append(import_onnx().helper.make_node(op, list(inputs), names, name=base, **options))
+        self.nodes.append(require_onnx_package().helper.make_node(op, list(inputs), names, name=base, **options))
         return [ExportedTensor(name, *kind) for name, kind in zip(names, kinds, strict=True) if kind]
 
     def add_function_call(
@@ -77,7 +77,7 @@ class GraphWriter:
         if name not in self.weights:
             if not exact:
                 array = array.astype(np.float32) if array.dtype.kind == "f" else array.astype(np.int64)
-            self.weights[name] = import_onnx().numpy_helper.from_array(np.ascontiguousarray(array), name)
+            self.weights[name] = require_onnx_package().numpy_helper.from_array(np.ascontiguousarray(array), name)
         return name
 
     def add_int_constant(self, *values: int) -> str:
@@ -127,7 +127,7 @@ class GraphWriter:
 
     def build_model_proto(self, y: ExportedTensor, kind: int = 1) -> Any:
         """Build and validate the ModelProto with the output y, whose ONNX element type is `kind`."""
-        onnx = import_onnx()
+        onnx = require_onnx_package()
         name = "output_" if any(x.name == "output" for x in self.inputs) else "output"
         self.nodes.append(onnx.helper.make_node("Identity", [self.restore_axis_order(y).name], [name]))
         info = onnx.helper.make_tensor_value_info(name, kind, ["N", *y.shape])

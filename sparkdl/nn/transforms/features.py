@@ -30,7 +30,7 @@ def remove_head(model: Model, params: Array) -> tuple[Model, Array]:
     Parallel heads have their inputs concatenated. If the last layer with parameters is not dense, its output is used.
     """
     body = _remove_final_dense(model.net, model.in_shape)
-    prefix, kept = f"{config_name_of(type(body))}_0/", body.specs(model.in_shape)
+    prefix, kept = f"{config_name_of(type(body))}_0/", body.declare_params(model.in_shape)
     constants = {prefix + name: value for name, value in model.layout.constants.items() if name in kept}
     extractor = Model(Sequential([body, Flatten()]), MSE(), model.in_shape, FrozenParameters(constants) or None)
     views, vec = model.layout.view_by_name(params), np.empty(extractor.layout.size, params.dtype)
@@ -56,7 +56,7 @@ def _remove_final_dense(layer: Layer, in_shape: Shape) -> Layer:
         return Sequential(())
     if isinstance(layer, Sequential):
         for i, (_, child, shape) in reversed(list(enumerate(layer.children(in_shape)))):
-            if child.specs(shape):
+            if child.declare_params(shape):
                 return Sequential([*layer.layers[:i], _remove_final_dense(child, shape), Flatten()])
     if isinstance(layer, Checkpointed):
         return Checkpointed(_remove_final_dense(layer.block, in_shape))
@@ -77,7 +77,7 @@ def _remove_graph_heads(graph: Graph, in_shape: Shape) -> Graph:
     for node in reversed(graph.nodes):
         if uses[node.name] or node.shares:
             nodes.append(node)
-        elif node.layer is not None and node.layer.specs(shapes[node.name]):
+        elif node.layer is not None and node.layer.declare_params(shapes[node.name]):
             nodes.append(replace(node, layer=_remove_final_dense(node.layer, shapes[node.name])))
         else:
             uses.subtract(node.inputs)

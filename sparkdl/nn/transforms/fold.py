@@ -21,17 +21,17 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.shape import Reshape
 from sparkdl.nn.model import Model
-from sparkdl.nn.transforms.transfer import thaw
+from sparkdl.nn.transforms.transfer import unfreeze
 from sparkdl.ops.int8 import Int8Matrix
 
-__all__ = ["for_inference"]
+__all__ = ["fuse_for_inference"]
 
 LINEAR = Conv1D | Conv1DTranspose | Conv2D | Conv2DTranspose | Conv3D | Dense
 
 Folded = tuple[Layer, Params]
 
 
-def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
+def fuse_for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     """Fuse adjacent layers, giving a faster model with the same predictions up to rounding.
 
     A BatchNorm is folded into the weight W and bias b of a preceding dense or convolutional layer: with `s = gamma /
@@ -48,7 +48,7 @@ def for_inference(model: Model, params: Array) -> tuple[Model, Array]:
     """
     if model.constants is not None and any(isinstance(value, Int8Matrix) for value in model.constants.values()):
         return model, params
-    model, params = thaw(model, params)
+    model, params = unfreeze(model, params)
     net, tree = _fuse_sublayers(model.net, model.layout.view_by_layer(params))
     folded = replace(model, net=net)
     values, vec = dict(_flatten_params(tree)), np.empty(folded.layout.size, params.dtype)

@@ -15,7 +15,7 @@ from sparkdl.nn.layers.cross_attention import CrossAttention
 from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
 from sparkdl.nn.model import Model
-from sparkdl.nn.transforms.fold import for_inference
+from sparkdl.nn.transforms.fold import fuse_for_inference
 from sparkdl.nn.transforms.transfer import freeze_at_values
 from sparkdl.ops.int8 import Int8Matrix
 
@@ -31,7 +31,7 @@ def quantize_model(model: Model, params: Array) -> tuple[Model, Array]:
 
     Matrices with fewer than 64 rows or columns stay in floating point.
     """
-    model, params = for_inference(model, params)
+    model, params = fuse_for_inference(model, params)
     chosen = quantize_weights(model.net, model.in_shape, model.layout.view_by_name(params))
     return freeze_at_values(model, params, chosen) if chosen else (model, params)
 
@@ -49,7 +49,7 @@ def export_int8_tensors(model: Model) -> dict[str, Array]:
     Each matrix gives two arrays: its integers under the parameter's name, and its scales under "<name>:scale".
     """
     matrices = dict(model.layout.constants)
-    integers = {name: value.whole for name, value in matrices.items()}
+    integers = {name: value.unpacked_weights for name, value in matrices.items()}
     return integers | {name + SCALE_SUFFIX: value.scale for name, value in matrices.items()}
 
 
@@ -61,7 +61,7 @@ def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], 
         scale = tensors.get(name + SCALE_SUFFIX)
         if w.ndim != 2 or scale is None or scale.dtype.kind != "f" or scale.shape != w.shape[1:]:
             raise InvalidValueError(f"the saved weight matrix {name} is int8 and lacks a scale for each of its columns")
-        matrices[name] = Int8Matrix.of(w, scale)
+        matrices[name] = Int8Matrix.from_quantized(w, scale)
     floats = {
         name: t
         for name, t in tensors.items()
@@ -76,7 +76,7 @@ def _find_quantizable_weights(layer: Layer, in_shape: Shape, path: str = "") -> 
         for child in layer.children(in_shape):
             yield from _find_quantizable_weights(child.layer, child.in_shape, f"{path}{child.name}/")
         return
-    specs = layer.specs(in_shape)
+    specs = layer.declare_params(in_shape)
     projections = layer.dense_weight_shapes if isinstance(layer, PackedTransformer) else ()
     for name in (*PRODUCTS.get(type(layer), ()), *(f"{prefix}/W" for prefix in projections)):
         if min(specs[name].shape) >= MIN_DIM:

@@ -28,7 +28,7 @@ __all__ = [
     "freeze_at_values",
     "match_parameters",
     "replace_head",
-    "thaw",
+    "unfreeze",
 ]
 
 MAX_NAMED = 5  # names listed per category in a report
@@ -71,7 +71,7 @@ def freeze(model: Model, params: Array, patterns: Sequence[str]) -> tuple[Model,
     Raises:
         ValueError: If a pattern matches nothing, or no trainable parameter remains.
     """
-    model, params = thaw(model, params)
+    model, params = unfreeze(model, params)
     views = model.layout.view_by_name(params)
     chosen = match_parameters(views, patterns)
     frozen, rest = freeze_at_values(model, params, {name: views[name] for name in chosen})
@@ -94,7 +94,7 @@ def freeze_at_values(model: Model, params: Array, values: Mapping[str, Array | I
     return frozen_model, vec
 
 
-def thaw(model: Model, params: Array) -> tuple[Model, Array]:
+def unfreeze(model: Model, params: Array) -> tuple[Model, Array]:
     """Unfreeze all parameters.
 
     Args:
@@ -245,4 +245,4 @@ def _swap_graph_head(graph: Graph, head: Layer | int) -> Layer | None:
 
 def _has_parameters(layer: Layer) -> bool:
     """Return whether this type of layer can have weights."""
-    return type(layer).specs is not Layer.specs
+    return type(layer).declare_params is not Layer.declare_params

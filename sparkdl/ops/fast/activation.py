@@ -26,13 +26,13 @@ __all__ = [
     "elu_grad",
     "leaky_relu",
     "leaky_relu_grad",
-    "log1pexp",
     "relu",
     "relu_grad",
     "sigmoid",
     "sigmoid_grad",
     "silu",
     "silu_grad",
+    "softplus",
     "tanh_grad",
 ]
 
@@ -82,7 +82,7 @@ def sigmoid_grad(y: Array, dy: Array) -> Any:
     return dx
 
 
-def log1pexp(x: Array) -> Any:
+def softplus(x: Array) -> Any:
     """Compute the softplus y = log(1 + e^x), in the stable form max(x, 0) + log(1 + e^-|x|)."""
     if x.dtype != np.float32:
         return NotImplemented

@@ -16,16 +16,16 @@ from sparkdl.compiled.simd import (
 )
 from sparkdl.ops.window import Window
 
-__all__ = ["gather_rows", "scatter_rows"]
+__all__ = ["fold_windows", "unfold_windows"]
 
 SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one filter tap at a time
 
 
-def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
+def unfold_windows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
     """Unfold an image region (n, h, w, C) into one matrix row per sliding window (im2row)."""
     if groups > 1 or win.kernel == (1, 1) or not supports_dtypes(seen, buffer):
         return NotImplemented
-    (kh, kw), (sh, sw), (dh, dw), (eh, ew) = win.kernel, win.stride, win.dilation, win.extent
+    (kh, kw), (sh, sw), (dh, dw), (eh, ew) = win.kernel, win.stride, win.dilation, win.dilated_kernel_size
     n, height, width, c = seen.shape
     oh, ow = (height - eh) // sh + 1, (width - ew) // sw + 1
     rows = buffer[: n * oh * ow * kh * kw * c].reshape(n * oh * ow, kh * kw * c)
@@ -40,7 +40,7 @@ def gather_rows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
     return rows[None]
 
 
-def scatter_rows(rows: Array, shape: Shape, win: Window) -> Any:
+def fold_windows(rows: Array, shape: Shape, win: Window) -> Any:
     """Sum flattened convolution windows, one per row, back into images of `shape` (n, H, W, C), as in col2im."""
     if not supports_dtypes(rows):
         return NotImplemented

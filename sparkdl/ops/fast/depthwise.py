@@ -19,7 +19,7 @@ from sparkdl.compiled.tiles import build_tile_intrinsic
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["depthwise", "depthwise_grad_data", "depthwise_grad_weights"]
+__all__ = ["depthwise_conv2d", "depthwise_grad_data", "depthwise_grad_weights"]
 
 INPUT, FILTER, OUTPUT = range(3)
 
@@ -27,22 +27,22 @@ _sum_four_vectors, _sum_two_vectors = (build_tile_intrinsic(1, n, whole=True, la
 _sum_masked_vector = build_tile_intrinsic(1, 1, lanewise=True)
 
 
-def depthwise(x: Array, filters: Array, win: Window) -> Any:
+def depthwise_conv2d(x: Array, filters: Array, win: Window) -> Any:
     """Convolve each channel of x (N, H, W, C) with its filter (kh, kw, C), in the filters' dtype."""
-    return _multiply_and_sum(x, filters[None], (x.shape[1], x.shape[2]), win, (INPUT, FILTER, OUTPUT))
+    return _compute_output_or_grad(x, filters[None], (x.shape[1], x.shape[2]), win, (INPUT, FILTER, OUTPUT))
 
 
 def depthwise_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     """Compute the gradient of the depthwise filters, shape (kh, kw, C)."""
-    return _multiply_and_sum(x, dy, (x.shape[1], x.shape[2]), win, (INPUT, OUTPUT, FILTER))
+    return _compute_output_or_grad(x, dy, (x.shape[1], x.shape[2]), win, (INPUT, OUTPUT, FILTER))
 
 
 def depthwise_grad_data(dy: Array, filters: Array, size: Pair, win: Window) -> Any:
     """Compute the input gradient of a depthwise convolution, shape (N, *size, C)."""
-    return _multiply_and_sum(dy, filters[None], (size[0], size[1]), win, (OUTPUT, FILTER, INPUT))
+    return _compute_output_or_grad(dy, filters[None], (size[0], size[1]), win, (OUTPUT, FILTER, INPUT))
 
 
-def _multiply_and_sum(a: Array, b: Array, size: Pair, win: Window, roles: tuple[int, int, int]) -> Any:
+def _compute_output_or_grad(a: Array, b: Array, size: Pair, win: Window, roles: tuple[int, int, int]) -> Any:
     """Compute one of a depthwise convolution's three arrays (input, filter, output) from the other two.
 
     `roles` says which of the three a, b and the result are. `size` is the height and width of the convolution's input.
@@ -54,14 +54,14 @@ def _multiply_and_sum(a: Array, b: Array, size: Pair, win: Window, roles: tuple[
     if a.shape[3] != b.shape[3] or (over_batch and len(a) != len(b)):
         return NotImplemented
     out = np.zeros((1, *shape), a.dtype) if over_batch else allocate_aligned((len(a), *shape), a.dtype)
-    rows, cols = (_build_index_table(size, win, axis, roles) for axis in range(2))
+    rows, cols = (_list_operand_indices_per_output(size, win, axis, roles) for axis in range(2))
     zeros = np.zeros(a.shape[3], a.dtype)
     _sum_channelwise_products(np.ascontiguousarray(a), np.ascontiguousarray(b), rows, cols, int(over_batch), zeros, out)
     return out[0] if over_batch else out
 
 
 @functools.lru_cache(maxsize=1024)
-def _build_index_table(size: Pair, win: Window, axis: int, roles: tuple[int, int, int]) -> Array:
+def _list_operand_indices_per_output(size: Pair, win: Window, axis: int, roles: tuple[int, int, int]) -> Array:
     """List the terms that each position of the result sums along one image axis.
 
     Each row holds the number of terms, the first position in each of the two factors, and the step in each factor.

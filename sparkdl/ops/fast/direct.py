@@ -26,17 +26,19 @@ from sparkdl.ops.fast.products import clear_prefetch_queue, multiply_in_tiles, q
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["correlate", "direct_grad_weights"]
+__all__ = ["cross_correlate_into", "direct_grad_weights"]
 
 
-def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first: Pair, step: Pair, size: Pair) -> Any:
+def cross_correlate_into(
+    x: Array, W: Array, win: Window, b: Array | None, y: Array, first: Pair, step: Pair, size: Pair
+) -> Any:
     """Cross-correlate x (N, H, W, C) with W (kh, kw, C, F) into a strided region of y, and return y."""
     if win.dilation[1] != 1 or not supports_dtypes(x, W, y) or not y.flags.c_contiguous:
         return NotImplemented
     if W.shape != (*win.kernel, x.shape[3], y.shape[3]) or len(x) != len(y):
         return NotImplemented
     (kh, kw, c, f), (sh, sw), ((top, _), (left, _)) = W.shape, win.stride, win.pads
-    merged = _count_merged_pixels(y, win) if size[1] == y.shape[2] else 1
+    merged = _choose_pixels_per_vector(y, win) if size[1] == y.shape[2] else 1
     filters = allocate_aligned((kh, kw + (merged - 1) * sw, c, merged * f), W.dtype)
     if merged > 1:
         filters[...] = 0
@@ -44,8 +46,9 @@ def correlate(x: Array, W: Array, win: Window, b: Array | None, y: Array, first:
         filters[:, i * sw : i * sw + kw, :, i * f : (i + 1) * f] = W
     bias = np.full((merged, f), 0 if b is None else b, W.dtype).reshape(-1)
     _convolve_images(
-        np.ascontiguousarray(x), filters, bias, sh, sw * merged, win.dilation[0], top, left, _merge_pixels(y, merged),
-        *first, *step, size[0], size[1] // merged, _allocate_padded_image(x, win, size), get_matmul_workspace(W.dtype),
+        np.ascontiguousarray(x), filters, bias, sh, sw * merged, win.dilation[0], top, left,
+        _merge_pixels_into_channels(y, merged), *first, *step, size[0], size[1] // merged,
+        _allocate_padded_image(x, win, size), get_matmul_workspace(W.dtype),
     )  # fmt: skip
     return y
 
@@ -55,28 +58,30 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     if win.dilation[1] != 1 or not supports_dtypes(x, dy) or len(x) != len(dy):
         return NotImplemented
     (kh, kw), (sh, sw), ((top, _), (left, _)) = win.kernel, win.stride, win.pads
-    merged, (_, oh, ow, f) = _count_merged_pixels(dy, win), dy.shape
+    merged, (_, oh, ow, f) = _choose_pixels_per_vector(dy, win), dy.shape
     total = np.zeros((kh, kw + (merged - 1) * sw, x.shape[3], merged * f), dy.dtype)
     _accumulate_filter_grad(
-        np.ascontiguousarray(x), _merge_pixels(np.ascontiguousarray(dy), merged), sh, sw * merged, win.dilation[0],
-        top, left, total, _allocate_padded_image(x, win, (oh, ow)), get_matmul_workspace(x.dtype),
+        np.ascontiguousarray(x), _merge_pixels_into_channels(np.ascontiguousarray(dy), merged), sh, sw * merged,
+        win.dilation[0], top, left, total, _allocate_padded_image(x, win, (oh, ow)), get_matmul_workspace(x.dtype),
     )  # fmt: skip
     return sum(total[:, i * sw : i * sw + kw, :, i * f : (i + 1) * f] for i in range(merged))
 
 
-def _count_merged_pixels(y: Array, win: Window) -> int:
+def _choose_pixels_per_vector(y: Array, win: Window) -> int:
     """Return how many adjacent pixels of the convolution output y (N, OH, OW, F) to compute in one SIMD vector."""
     fitting = BYTES // (y.itemsize * y.shape[3]) if win.stride[1] < win.kernel[1] else 1
     return next((count for count in range(fitting, 1, -1) if y.shape[2] % count == 0), 1)
 
 
-def _merge_pixels(y: Array, count: int) -> Array:
+def _merge_pixels_into_channels(y: Array, count: int) -> Array:
     """View images (N, H, W, F) as (N, H, W / count, count F)."""
     return y.reshape(*y.shape[:2], y.shape[2] // count, count * y.shape[3])
 
 
 def _allocate_padded_image(x: Array, win: Window, out_size: Pair) -> Array:
-    height, width = ((n - 1) * s + extent for n, s, extent in zip(out_size, win.stride, win.extent, strict=True))
+    height, width = (
+        (n - 1) * s + extent for n, s, extent in zip(out_size, win.stride, win.dilated_kernel_size, strict=True)
+    )
     return np.zeros((height, width * x.shape[3]), x.dtype)
 
 

@@ -8,10 +8,10 @@ from sparkdl._typing import Array
 from sparkdl.compiled import Bool1, Real, Real1, kernel, supports_dtypes
 from sparkdl.ops.scratch import allocate_aligned
 
-__all__ = ["drop"]
+__all__ = ["apply_dropout"]
 
 
-def drop(x: Array, kept: Array, rate: float) -> Any:
+def apply_dropout(x: Array, kept: Array, rate: float) -> Any:
     """Apply dropout: zero x where the mask `kept` is False, and scale the rest by 1 / (1 - rate)."""
     if not supports_dtypes(x):
         return NotImplemented

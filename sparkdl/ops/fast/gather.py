@@ -9,21 +9,21 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import inline
 
-__all__ = ["block_offsets", "take"]
+__all__ = ["compute_channel_block_offsets", "gather_channel_blocks"]
 
 
 U = tuple(np.uint64(k) for k in range(9))
 
 
-def block_offsets(pixels: Array, channels: int) -> Array:
-    """Convert pixel indices to the element offsets of their channel blocks, for use with `take`."""
+def compute_channel_block_offsets(pixels: Array, channels: int) -> Array:
+    """Convert pixel indices to the element offsets of their channel blocks, for use with `gather_channel_blocks`."""
     block = next(b for b in (8, 2, 1) if channels % b == 0)
     starts: Array = pixels[:, None] * channels + np.arange(0, channels, block)
     return starts.reshape(-1)
 
 
 @inline
-def take(source: Any, order: Any, target: Any) -> None:
+def gather_channel_blocks(source: Any, order: Any, target: Any) -> None:
     """Copy blocks of channels from `source` to `target`. `order` holds each block's offset in `source`.
 
     Unsigned indices avoid numba's check for negative indices.

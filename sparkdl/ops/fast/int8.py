@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Byte2, Real, Real2, exact_kernel, inline, supports_dtypes
+from sparkdl.compiled import Byte2, Real, Real2, inline, kernel_without_fastmath, supports_dtypes
 from sparkdl.compiled.blas import is_blas_single_threaded
 from sparkdl.compiled.byte_tiles import COLUMNS, GROUP, build_int8_tile_intrinsic, get_int8_register_bytes
 from sparkdl.ops.int8 import STEPS, Int8Matrix
@@ -58,7 +58,7 @@ def _find_row_min_max(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -
         out[1] = 0
 
 
-@exact_kernel  # a rounding difference could change a quantized input by a whole step
+@kernel_without_fastmath  # a rounding difference could change a quantized input by a whole step
 def _quantize_and_multiply(
     x: Real2, steps: Real, w: Byte2, column_params: Real2, y: Real2, q: Byte2, row_params: Real2
 ) -> None:

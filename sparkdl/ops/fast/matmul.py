@@ -28,7 +28,7 @@ from sparkdl.compiled import (
 from sparkdl.compiled.blas import is_batch_invariant, is_blas_single_threaded
 from sparkdl.compiled.fingerprint import cpu_features
 from sparkdl.compiled.simd import count_lanes, get_pointer, load_vector, store_vector
-from sparkdl.compiled.tiles import make_block_copy
+from sparkdl.compiled.tiles import build_block_copy_intrinsic
 from sparkdl.ops.fast.products import (
     AVX512,
     QUEUE_ELEMENTS,
@@ -54,7 +54,7 @@ PACKED_STRIDE = MAX_TERMS + 16  # not a power of two, to avoid cache conflicts
 PACKED_A = QUEUE_ELEMENTS
 PACKED_B = PACKED_A + PACKED_ROWS * PACKED_STRIDE
 
-_transpose_square = make_block_copy(turned=True)
+_transpose_square = build_block_copy_intrinsic(turned=True)
 
 
 def matmul(a: Array, b: Array, out: Array | None = None, bias: Array | None = None) -> Any:

@@ -105,7 +105,7 @@ def _stack_channel_vectors(x: Array, *vectors: Array | float) -> Array:
 
 
 @inline
-def _load_channels(matrix: Any, row: int, first: int) -> Any:
+def _load_simd_vector(matrix: Any, row: int, first: int) -> Any:
     """Load one SIMD vector from a matrix row, starting at column `first`. Columns beyond the row's end are zero."""
     return load_vector(get_pointer(matrix) + (row * matrix.shape[1] + first), matrix.shape[1] - first)
 
@@ -118,7 +118,7 @@ def _sum_columns(x: Real2, total: Double1) -> None:
             partial = fill_vector(x, 0)
             for r in range(max(0, stop - ROWS), stop):
                 prefetch(get_pointer(x) + (r * c + k - max(AHEAD, ROWS * c)))
-                partial += _load_channels(x, r, k)
+                partial += _load_simd_vector(x, r, k)
             add_to_float64(partial, get_pointer(total) + k, c - k)
 
 
@@ -128,14 +128,14 @@ def _sum_values_and_squares(x: Real2, pivots: Real2, sums: Double2) -> None:
     for k in range(0, c if rows else 0, count_lanes(x)):  # a rough mean, subtracted to avoid cancellation
         total = fill_vector(x, 0)
         for sample in range(ROWS):
-            total += _load_channels(x, sample * (rows - 1) // (ROWS - 1), k)
+            total += _load_simd_vector(x, sample * (rows - 1) // (ROWS - 1), k)
         store_vector(get_pointer(pivots) + k, total * fill_vector(x, 1 / ROWS), c - k)
     for stop in range(rows, 0, -ROWS):
         for k in range(0, c, count_lanes(x)):
-            total, squares, pivot = fill_vector(x, 0), fill_vector(x, 0), _load_channels(pivots, 0, k)
+            total, squares, pivot = fill_vector(x, 0), fill_vector(x, 0), _load_simd_vector(pivots, 0, k)
             for r in range(max(0, stop - ROWS), stop):
                 prefetch(get_pointer(x) + (r * c + k - max(AHEAD, ROWS * c)))
-                centered = _load_channels(x, r, k) - pivot
+                centered = _load_simd_vector(x, r, k) - pivot
                 total, squares = total + centered, multiply_add(centered, centered, squares)
             add_to_float64(total, get_pointer(sums) + k, c - k)
             add_to_float64(squares, get_pointer(sums) + (c + k), c - k)
@@ -153,8 +153,8 @@ def _normalize_channels(x: Real2, vectors: Real2, relu: int, y: Real2) -> None:
         for k in range(0, c, count_lanes(x)):
             prefetch(get_pointer(x) + (r * c + k + AHEAD))
             prefetch(get_pointer(y) + (r * c + k + AHEAD))
-            centered = _load_channels(x, r, k) - _load_channels(vectors, 0, k)
-            v = multiply_add(centered, _load_channels(vectors, 1, k), _load_channels(vectors, 2, k))
+            centered = _load_simd_vector(x, r, k) - _load_simd_vector(vectors, 0, k)
+            v = multiply_add(centered, _load_simd_vector(vectors, 1, k), _load_simd_vector(vectors, 2, k))
             store_vector(get_pointer(y) + (r * c + k), select_if_greater(floor, v, floor, v), c - k)  # propagates NaN
 
 
@@ -165,16 +165,16 @@ def _sum_output_gradients(x: Real2, dy: Real2, vectors: Real2, relu: int, sums: 
     for stop in range(rows, 0, -ROWS):
         for k in range(0, c, count_lanes(x)):
             mean, scale, shift = (
-                _load_channels(vectors, 0, k),
-                _load_channels(vectors, 1, k),
-                _load_channels(vectors, 2, k),
+                _load_simd_vector(vectors, 0, k),
+                _load_simd_vector(vectors, 1, k),
+                _load_simd_vector(vectors, 2, k),
             )
             total, weighted = zero, zero
             for r in range(max(0, stop - ROWS), stop):
                 upcoming = r * c + k - max(AHEAD, ROWS * c)
                 prefetch(get_pointer(x) + upcoming)
                 prefetch(get_pointer(dy) + upcoming)
-                centered, d = _load_channels(x, r, k) - mean, _load_channels(dy, r, k)
+                centered, d = _load_simd_vector(x, r, k) - mean, _load_simd_vector(dy, r, k)
                 if relu:
                     d = select_if_greater(multiply_add(centered, scale, shift), zero, d, zero)
                 total, weighted = total + d, multiply_add(centered, d, weighted)
@@ -194,9 +194,9 @@ def _compute_input_gradient(x: Real2, dy: Real2, vectors: Real2, relu: int, dx: 
             prefetch(get_pointer(x) + (r * c + k + AHEAD))
             prefetch(get_pointer(dy) + (r * c + k + AHEAD))
             prefetch(get_pointer(dx) + (r * c + k + AHEAD))
-            centered = _load_channels(x, r, k) - _load_channels(vectors, 0, k)
-            d, scale = _load_channels(dy, r, k), _load_channels(vectors, 1, k)
+            centered = _load_simd_vector(x, r, k) - _load_simd_vector(vectors, 0, k)
+            d, scale = _load_simd_vector(dy, r, k), _load_simd_vector(vectors, 1, k)
             if relu:
-                d = select_if_greater(multiply_add(centered, scale, _load_channels(vectors, 2, k)), zero, d, zero)
-            correction = multiply_add(centered, _load_channels(vectors, 3, k), _load_channels(vectors, 4, k))
+                d = select_if_greater(multiply_add(centered, scale, _load_simd_vector(vectors, 2, k)), zero, d, zero)
+            correction = multiply_add(centered, _load_simd_vector(vectors, 3, k), _load_simd_vector(vectors, 4, k))
             store_vector(get_pointer(dx) + (r * c + k), multiply_add(d, scale, correction), c - k)

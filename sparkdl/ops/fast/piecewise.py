@@ -9,10 +9,10 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Index2, Real2, Real3, kernel, supports_dtypes
 
-__all__ = ["piecewise", "piecewise_grad"]
+__all__ = ["piecewise_linear_embed", "piecewise_linear_embed_grad"]
 
 
-def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Any:  # noqa: E741  # as in the formula
+def piecewise_linear_embed(position: Array, z: Array, w: Array, v: Array, l: Array) -> Any:  # noqa: E741  # as in the formula
     """Compute the piecewise-linear embeddings (N, J, D) of J numeric features."""
     if not supports_dtypes(z, w, v, l):
         return NotImplemented
@@ -22,7 +22,7 @@ def piecewise(position: Array, z: Array, w: Array, v: Array, l: Array) -> Any:  
     return y
 
 
-def piecewise_grad(position: Array, z: Array, dy: Array, bins: int) -> Any:
+def piecewise_linear_embed_grad(position: Array, z: Array, dy: Array, bins: int) -> Any:
     """Compute the parameter gradients of a piecewise-linear embedding from the output gradient dy (N, J, D)."""
     if not supports_dtypes(z, dy):
         return NotImplemented

@@ -13,17 +13,17 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Index1, Index2, Real2, kernel, supports_dtypes
-from sparkdl.ops.fast.gather import block_offsets, take
+from sparkdl.ops.fast.gather import compute_channel_block_offsets, gather_channel_blocks
 from sparkdl.ops.fast.pool2x2 import max_pool_2x2, max_pool_2x2_grad, max_values_2x2, supports_2x2
 from sparkdl.ops.pool import build_averaging_weights
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["avg_pool", "avg_pool_grad", "largest", "max_pool", "max_pool_grad"]
+__all__ = ["avg_pool", "avg_pool_grad", "max_pool", "max_pool_grad", "max_pool_values"]
 
 MIN_ROW_ELEMENTS = 64  # NumPy is faster for rows with fewer elements
 
 
-class _RowIndices(NamedTuple):
+class _RowGatherIndices(NamedTuple):
     """Precomputed indices for pooling one image row."""
 
     order: Array  # block offsets that permute a row; empty for stride 1
@@ -53,7 +53,7 @@ def max_pool(x: Array, win: Window) -> Any:
     return y, at
 
 
-def largest(x: Array, win: Window) -> Any:
+def max_pool_values(x: Array, win: Window) -> Any:
     """Max-pool x without computing argmax indices, for inference."""
     if supports_2x2(x, win):
         return max_values_2x2(x)
@@ -143,15 +143,15 @@ def _flatten_to_image_rows(x: Array) -> Array:
 @functools.lru_cache(64)
 def _build_window_gather_indices(
     width: int, out: int, channels: int, kernel: int, stride: int, left: int
-) -> _RowIndices:
+) -> _RowGatherIndices:
     order = np.argsort(np.arange(width) % stride, kind="stable")
     place, at = np.argsort(order), np.arange(kernel) - left
     first = np.maximum(0, -(at // stride))
     count = np.maximum(0, np.minimum(out, (width - 1 - at) // stride + 1) - first)
     start = place[np.clip(first * stride + at, 0, width - 1)]
     runs = np.vstack((np.where(count > 0, (start, first, count), 0), np.minimum(first, out))).T * channels
-    there, back = (block_offsets(v[: width if stride > 1 else 0], channels) for v in (order, place))
-    return _RowIndices(there, back, np.ascontiguousarray(runs))
+    there, back = (compute_channel_block_offsets(v[: width if stride > 1 else 0], channels) for v in (order, place))
+    return _RowGatherIndices(there, back, np.ascontiguousarray(runs))
 
 
 @kernel
@@ -171,7 +171,7 @@ def _max_pool_with_argmax(
         for i in range(top_row, min(kh, height - h)):
             row = x[first_row + i]
             if order.size:
-                take(row, order, line)
+                gather_channel_blocks(row, order, line)
                 row = line
             for j in range(len(runs)):
                 start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
@@ -198,7 +198,7 @@ def _max_pool_without_argmax(
             for k in range(len(row)):
                 v, w = row[k], best[k]
                 best[k] = w if (v <= w) | (w != w) else v
-        take(best, order, line)
+        gather_channel_blocks(best, order, line)
         row, maxima = line if order.size else best, y[r]
         maxima[:] = -np.inf
         for j in range(len(runs)):
@@ -230,7 +230,7 @@ def _compute_max_pool_grad(
                     for k in range(count):
                         target[k] += part[k] if p[k] == tap else zero
             i, source = i + sh, source - 1
-        take(line, back, dx[r])
+        gather_channel_blocks(line, back, dx[r])
 
 
 @kernel
@@ -245,7 +245,7 @@ def _compute_avg_pool(
             row = x[image * height + h * sh - top + i]
             for k in range(len(row)):
                 total[k] += row[k]
-        take(total, order, line)
+        gather_channel_blocks(total, order, line)
         row, mean, scale = line if order.size else total, y[r], weights[h]
         mean[:] = 0
         for j in range(len(runs)):
@@ -280,4 +280,4 @@ def _compute_avg_pool_grad(
             part, target = total[first : first + count], row[start : start + count]
             for k in range(count):
                 target[k] += part[k]
-        take(line, back, dx[r])
+        gather_channel_blocks(line, back, dx[r])

@@ -8,13 +8,13 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Index2, Real2, kernel, supports_dtypes
-from sparkdl.ops.fast.gather import block_offsets, take
+from sparkdl.ops.fast.gather import compute_channel_block_offsets, gather_channel_blocks
 from sparkdl.ops.window import Pair
 
-__all__ = ["nearest_grad", "resample_separable"]
+__all__ = ["resample_separable", "upsample_nearest_grad"]
 
 
-def nearest_grad(dy: Array, scale: Pair) -> Any:
+def upsample_nearest_grad(dy: Array, scale: Pair) -> Any:
     """Compute the input gradient of nearest-neighbor upsampling by summing each block of dy."""
     sizes = [n // s for n, s in zip(dy.shape[1:3], scale, strict=True)]
     rows, cols = (np.eye(n, dtype=dy.dtype).repeat(s, axis=1) for n, s in zip(sizes, scale, strict=True))
@@ -28,7 +28,7 @@ def resample_separable(x: Array, rows: Array, cols: Array) -> Any:
     n, h, w, c = x.shape
     y = np.empty((n, len(rows), len(cols), c), x.dtype)
     (row, row_weight), (pixel, weight) = _list_nonzeros_per_row(rows), _list_nonzeros_per_row(cols)
-    starts = np.stack([block_offsets(v, c) for v in pixel.T])
+    starts = np.stack([compute_channel_block_offsets(v, c) for v in pixel.T])
     flat = np.ascontiguousarray(x).reshape(n * h, w * c)
     _resample_images(
         flat, h, row, row_weight, starts, weight.T.repeat(c, axis=1), y.reshape(n * len(rows), len(cols) * c)
@@ -59,7 +59,7 @@ def _resample_images(
                 line[k] += s * source[k]
         target[:] = 0
         for t in range(len(starts)):
-            take(line, starts[t], moved)
+            gather_channel_blocks(line, starts[t], moved)
             w = weight[t]
             for k in range(len(target)):
                 target[k] += w[k] * moved[k]

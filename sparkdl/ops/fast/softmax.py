@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, float32_kernel, inline
 from sparkdl.ops.fast.elementary import ONE, ZERO, exp
 
-__all__ = ["cross_entropy", "log_softmax", "scores_grad", "softmax", "to_probabilities"]
+__all__ = ["cross_entropy", "log_softmax", "softmax", "softmax_grad_in_place", "softmax_in_place"]
 
 
 def softmax(z: Array) -> Any:
@@ -43,7 +43,7 @@ def cross_entropy(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> An
     return _compute_cross_entropy_and_grad(z, y, a, w, u, dz), dz
 
 
-def to_probabilities(S: Array, scale: float) -> Any:
+def softmax_in_place(S: Array, scale: float) -> Any:
     """Replace the scores S (..., T) by softmax(scale S), in place. A fully masked row becomes zeros."""
     if S.dtype != np.float32 or not S.size or not S.flags.c_contiguous:
         return NotImplemented
@@ -51,7 +51,7 @@ def to_probabilities(S: Array, scale: float) -> Any:
     return None
 
 
-def scores_grad(S: Array, P: Array, scale: float) -> Any:
+def softmax_grad_in_place(S: Array, P: Array, scale: float) -> Any:
     """Convert S, the gradient of the attention probabilities P, to the gradient of the scores, in place."""
     if S.dtype != np.float32 or P.dtype != np.float32 or not (S.flags.c_contiguous and P.flags.c_contiguous):
         return NotImplemented

@@ -23,7 +23,7 @@ from sparkdl.compiled import (
     supports_dtypes,
 )
 from sparkdl.compiled.simd import count_lanes, fill_vector, get_pointer, load_vector
-from sparkdl.compiled.tiles import build_transform_intrinsic
+from sparkdl.compiled.tiles import build_winograd_transform_intrinsic
 from sparkdl.ops.fast.matmul import get_matmul_workspace
 from sparkdl.ops.fast.products import clear_prefetch_queue, multiply_in_tiles, queue_prefetches
 from sparkdl.ops.scratch import allocate_aligned, get_scratch_buffer
@@ -36,7 +36,7 @@ __all__ = [
     "transform_inputs",
     "transform_output_grads",
     "transform_outputs",
-    "winograd",
+    "winograd_conv2d",
     "winograd_grad_data",
     "winograd_grad_weights",
 ]
@@ -44,14 +44,14 @@ __all__ = [
 MAX_FUSED_WEIGHTS = 128 * 128  # C F; up to this size, one kernel transforms and multiplies tiles within the L2 cache
 FUSED_TILES = 48  # tiles per block of that kernel; a multiple of every register tile's height
 
-_transform_input2, _transform_input4 = (build_transform_intrinsic(B[m].T) for m in (2, 4))
-_transform_output2, _transform_output4 = (build_transform_intrinsic(A[m].T) for m in (2, 4))
-_transform_output_grad2, _transform_output_grad4 = (build_transform_intrinsic(A[m]) for m in (2, 4))
-_transform_filter2, _transform_filter4 = (build_transform_intrinsic(G[m]) for m in (2, 4))
-_transform_filter_grad2, _transform_filter_grad4 = (build_transform_intrinsic(G[m].T) for m in (2, 4))
+_transform_input2, _transform_input4 = (build_winograd_transform_intrinsic(B[m].T) for m in (2, 4))
+_transform_output2, _transform_output4 = (build_winograd_transform_intrinsic(A[m].T) for m in (2, 4))
+_transform_output_grad2, _transform_output_grad4 = (build_winograd_transform_intrinsic(A[m]) for m in (2, 4))
+_transform_filter2, _transform_filter4 = (build_winograd_transform_intrinsic(G[m]) for m in (2, 4))
+_transform_filter_grad2, _transform_filter_grad4 = (build_winograd_transform_intrinsic(G[m].T) for m in (2, 4))
 
 
-def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Any:
+def winograd_conv2d(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Any:
     """Run a Winograd convolution with few channels in one kernel. Return NotImplemented for wider layers."""
     c, f = W.shape[2:]
     if c * f > MAX_FUSED_WEIGHTS or not supports_dtypes(x, W) or W.shape[:3] != (3, 3, x.shape[3]):
@@ -69,7 +69,7 @@ def winograd(x: Array, W: Array, win: Window, b: Array | None, m: int) -> Any:
 def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> Any:
     """Compute the input gradient of a Winograd convolution with few channels, or return NotImplemented."""
     window = Window((3, 3), pads=compute_input_grad_pads(size, dy.shape, win))
-    return winograd(dy, W[::-1, ::-1].transpose(0, 1, 3, 2), window, None, m)
+    return winograd_conv2d(dy, W[::-1, ::-1].transpose(0, 1, 3, 2), window, None, m)
 
 
 def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int, *, buffer: Array | None = None) -> Any:

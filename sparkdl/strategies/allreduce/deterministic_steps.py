@@ -16,21 +16,21 @@ from sparkdl._typing import Array
 from sparkdl.comm import allgather, allreduce, chunk_bounds
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.train import Step, StepVector, apply_update
-from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, find_covered_subtrees
+from sparkdl.train import StepResult, StepVector, apply_update
+from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, find_locally_summable_subtrees
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
 
-__all__ = ["VirtualWorkerSteps", "list_subtrees_by_rank"]
+__all__ = ["VirtualWorkerSteps", "list_reduction_subtrees_by_rank"]
 
 
-def list_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
+def list_reduction_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
     """List, for each of `size` ranks, the partial gradient sums that it can compute without communication.
 
     For reproducibility, the gradients of `count` fixed parts of a minibatch are added along a binary tree. Each partial
     sum is a subtree whose leaves are all on one rank.
     """
     placement = Placement.from_rank_count(size, ranges=count)
-    return [find_covered_subtrees(count, placement.get_hash_ranges(rank)) for rank in range(size)]
+    return [find_locally_summable_subtrees(count, placement.get_hash_ranges(rank)) for rank in range(size)]
 
 
 class VirtualWorkerSteps(WorkerSteps):
@@ -43,12 +43,12 @@ class VirtualWorkerSteps(WorkerSteps):
         super().__init__(context)
         self._virtual = VirtualWorkers(context.worker)
         self._count = context.task.training.virtual_workers or 1
-        self._roots = list_subtrees_by_rank(self._count, context.comm.size)
+        self._roots = list_reduction_subtrees_by_rank(self._count, context.comm.size)
 
     def allreduce(self, vec: Array) -> None:
         allreduce(self.context.comm, vec, algorithm="tree")
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, started = self.context, time.perf_counter()
         layout = context.task.model.layout
         part = self._virtual.compute_gradient_sums(context.run.params, epoch, index)
@@ -61,11 +61,11 @@ class VirtualWorkerSteps(WorkerSteps):
         exposed_s = time.perf_counter() - computed
         sums = StepVector.wrap_array(layout, vec)
         summary = apply_update(context.task, context.run, sums)
-        context.record_time(started, part.data_s, exposed_s)
-        context.stop_if_requested(sums.stop_requests)
+        context.record_time_breakdown(started, part.data_s, exposed_s)
+        context.stop_if_requested(sums.num_stop_requests)
         if context.comm.rank:
             metrics[...] = 0  # already reduced, and `totals` sums over the ranks again
-        return Step(summary, metrics, part.profile)
+        return StepResult(summary, metrics, part.profile)
 
     def evaluate(self, params: Array) -> Array:
         part = self._virtual.evaluate(params)

@@ -14,7 +14,7 @@ from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePart
 from sparkdl.nn import Model
 from sparkdl.train import StepVector
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
-from sparkdl.train.sparse.working_set import WorkingSet
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
 __all__ = ["EmbeddingShards", "ShardedEmbeddingLookup"]
 
@@ -37,16 +37,16 @@ class EmbeddingShards:
         ranks = range(self.size)
         return StatePartitioning(tuple(map(self._build_rank_partition, ranks)), tuple(ranks))
 
-    def create_empty_row_selection(self, rank: int) -> WorkingSet:
-        """Describe a rank's shard of the embedding tables as a `WorkingSet` (row subset) with no rows selected."""
+    def create_empty_row_selection(self, rank: int) -> EmbeddingWorkingSet:
+        """Describe a rank's shard of the embedding tables as an `EmbeddingWorkingSet` with no rows selected."""
         tables = SparseEmbeddings(
             tuple(
                 t._replace(size=n)
                 for t, n in zip(self.tables.tables, self._count_rows_per_embedding(rank), strict=True)
             )
         )
-        return WorkingSet(
-            self.model.with_embedding_rows(self._count_rows_per_parameter(rank)), tables, np.empty(0, np.int64)
+        return EmbeddingWorkingSet(
+            self.model.with_resized_embeddings(self._count_rows_per_parameter(rank)), tables, np.empty(0, np.int64)
         )
 
     def split_rows_by_rank(self, rows: Array) -> Iterator[tuple[Array, Array]]:
@@ -63,13 +63,15 @@ class EmbeddingShards:
 
     def get_dense_partition(self, rank: int) -> ModelPart:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
-        nothing = WorkingSet(self.model, self.tables, np.empty(0, np.int64))
+        nothing = EmbeddingWorkingSet(self.model, self.tables, np.empty(0, np.int64))
         return ModelPart(self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank))
 
     def _build_rank_partition(self, rank: int) -> ModelPart:
         layout = self.model.layout
         return ModelPart(
-            layout.with_row_counts(self._count_rows_per_parameter(rank)), layout, self._get_parameter_slices(rank)
+            layout.with_resized_embeddings(self._count_rows_per_parameter(rank)),
+            layout,
+            self._get_parameter_slices(rank),
         )
 
     def _get_parameter_slices(self, rank: int) -> dict[str, ParameterSlice]:
@@ -97,7 +99,9 @@ class ShardedEmbeddingLookup:
         held: The embedding rows stored on this rank that any rank has requested.
     """
 
-    def __init__(self, comm: Transport, shards: EmbeddingShards, held: WorkingSet, asked: WorkingSet) -> None:
+    def __init__(
+        self, comm: Transport, shards: EmbeddingShards, held: EmbeddingWorkingSet, asked: EmbeddingWorkingSet
+    ) -> None:
         self._comm, self._asked = comm, asked
         self._places, numbers = zip(*shards.split_rows_by_rank(asked.rows), strict=True)
         wanted = alltoallv(comm, numbers)

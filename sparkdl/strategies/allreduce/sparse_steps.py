@@ -19,10 +19,10 @@ from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
 from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards, ShardedEmbeddingLookup
-from sparkdl.train import Step, StepVector
+from sparkdl.train import StepResult, StepVector
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
-from sparkdl.train.sparse.working_set import WorkingSet
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
 __all__ = ["ShardedEmbeddingSteps", "SparseEmbeddingSteps"]
 
@@ -48,7 +48,7 @@ class SparseEmbeddingSteps(_BaseEmbeddingSteps):
     Only the embedding rows that some rank's minibatch looks up are allreduced and updated.
     """
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, run, started = self.context, self.context.run, time.perf_counter()
         read_s = read_ahead(context.worker, epoch, index)
         own = context.worker.prefetch_minibatches(epoch, index)
@@ -65,11 +65,11 @@ class SparseEmbeddingSteps(_BaseEmbeddingSteps):
         self.allreduce(sums.values)
         exposed_s += time.perf_counter() - sent
         summary = working.apply_optimizer_step(context.task, run, sums)
-        context.record_time(started, read_s + part.data_s, exposed_s)
-        context.stop_if_requested(sums.stop_requests)
-        return Step(summary, part.metrics, part.profile, changed=working.rows)
+        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
+        context.stop_if_requested(sums.num_stop_requests)
+        return StepResult(summary, part.metrics, part.profile, changed=working.rows)
 
-    def changed_rows(self) -> EmbeddingRowSelection | None:
+    def changed_embedding_rows(self) -> EmbeddingRowSelection | None:
         return self.context.run.changed_rows()
 
 
@@ -83,7 +83,7 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
         self._shards = EmbeddingShards(task.model, task.sparse_embeddings, comm.size)
         self._held = self._shards.create_empty_row_selection(comm.rank)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, run, started = self.context, self.context.run, time.perf_counter()
         read_s = read_ahead(context.worker, epoch, index)
         needed_rows = context.worker.prefetch_minibatches(epoch, index)
@@ -98,14 +98,14 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
         sums.request_stop(context.stop_request is not None)
         sent = time.perf_counter()
         total = lookup.reduce_gradients(sums, self.allreduce)
-        stop_requests = total.stop_requests
+        stop_requests = total.num_stop_requests
         exposed_s += time.perf_counter() - sent
         summary = lookup.held.apply_optimizer_step(
             context.task, run, total, held, self._build_gradient_norm_function(lookup.held)
         )
-        context.record_time(started, read_s + part.data_s, exposed_s)
+        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
-        return Step(summary, part.metrics, part.profile)
+        return StepResult(summary, part.metrics, part.profile)
 
     def evaluate(self, params: Array) -> Array:
         """Compute validation metrics. A rank that runs out of data keeps sending embedding rows to the others."""
@@ -114,23 +114,23 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
 
         def predict_batch(x: Array) -> Array:
             self._count_active_ranks(1)
-            needed_rows = WorkingSet.from_samples(task.model, self._shards.tables, [x])
+            needed_rows = EmbeddingWorkingSet.from_samples(task.model, self._shards.tables, [x])
             return worker.threads.compute_model_outputs(
                 needed_rows.reduced_model, self._fetch_params(needed_rows), needed_rows.remap_sample_indices(x)
             )
 
         sums = worker.evaluate(params, predict_batch).metrics
-        nothing = WorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
+        nothing = EmbeddingWorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
         while self._count_active_ranks(0):
             self._fetch_params(nothing)
         self.allreduce(sums)
         return sums
 
-    def _fetch_params(self, needed_rows: WorkingSet) -> Array:
+    def _fetch_params(self, needed_rows: EmbeddingWorkingSet) -> Array:
         lookup = self._create_embedding_lookup(needed_rows)
         return lookup.fetch_batch_parameters(lookup.held.gather_from_full_vector(self.context.run.params))
 
-    def _create_embedding_lookup(self, needed_rows: WorkingSet) -> ShardedEmbeddingLookup:
+    def _create_embedding_lookup(self, needed_rows: EmbeddingWorkingSet) -> ShardedEmbeddingLookup:
         return ShardedEmbeddingLookup(self.context.comm, self._shards, self._held, needed_rows)
 
     def _count_active_ranks(self, is_active: int) -> int:
@@ -139,7 +139,7 @@ class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
         recursive_doubling_allreduce(self.context.comm, count)
         return int(count[0])
 
-    def _build_gradient_norm_function(self, local_rows: WorkingSet) -> Callable[[Array], float]:
+    def _build_gradient_norm_function(self, local_rows: EmbeddingWorkingSet) -> Callable[[Array], float]:
         """Build the global gradient norm function. Replicated parameters count on rank 0 only."""
 
         def compute_global_norm(gradient: Array) -> float:

@@ -13,14 +13,14 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import Slots
+from sparkdl.backends.base import TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed, estimate_compression_traffic
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
-from sparkdl.distributed.reduce.overlap import MIB, Buckets, BucketSizeTuner, ReductionThread
+from sparkdl.distributed.reduce.overlap import MIB, BucketSizeTuner, GradientBucketReducer, ReductionThread
 from sparkdl.distributed.reduce.reduction import (
-    CompressedSum,
-    check_algorithm,
+    CompressedGradientReducer,
     check_algorithm_suits_hosts,
+    check_allreduce_algorithm_name,
     create_reducer,
     export_compressor_states,
     restore_compressor_states,
@@ -35,7 +35,7 @@ from sparkdl.strategies.allreduce.sparse_steps import ShardedEmbeddingSteps, Spa
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import FitSpec, Step, StepSums, StepVector, apply_update
+from sparkdl.train import FitSpec, StepResult, StepSums, StepVector, apply_update
 from sparkdl.train.read_ahead import read_ahead
 
 __all__ = ["AllReduce"]
@@ -74,7 +74,7 @@ class AllReduce(PeerStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_algorithm(self.algorithm)
+        check_allreduce_algorithm_name(self.algorithm)
         check_compatibility(self)
 
     def describe_fallback_changes(self) -> list[str]:
@@ -83,7 +83,7 @@ class AllReduce(PeerStrategy):
         options["shard_optimizer (and with it the dense updates of large embedding tables)"] = self.shard_optimizer
         return [name for name, enabled in options.items() if enabled]
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Check that the algorithm suits the hosts and resolve the worker count. See `Strategy.plan`.
 
         Args:
@@ -137,7 +137,7 @@ class AllReduce(PeerStrategy):
             return None
         return EmbeddingShards(task.model, task.sparse_embeddings, workers).build_state_partitioning()
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the object that computes, allreduces and applies the gradients on one rank.
 
         Args:
@@ -158,7 +158,7 @@ class AllReduce(PeerStrategy):
             )
         return _AllReduceSteps(self, context)
 
-    def simulated(self, workers: int) -> simulate.SimulatedMode:
+    def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe allreduce to the performance simulator. A sharded optimizer is modeled as a ring allreduce.
 
         Args:
@@ -184,18 +184,20 @@ class _AllReduceSteps(WorkerSteps):
         task, dtype = context.task, context.run.params.dtype
         layout = task.model.layout
         self._reducer = create_reducer(strategy.algorithm, context)
-        self._sums = StepVector.wrap_array(layout, self._reducer.zeros(StepVector.compute_buffer_length(layout), dtype))
+        self._sums = StepVector.wrap_array(
+            layout, self._reducer.allocate_shared_zeros(StepVector.compute_buffer_length(layout), dtype)
+        )
         self._reductions = ReductionThread(self.allreduce, context.comm.interrupt)
         self._sharded: ShardedOptimizerStep | None = None
-        self._compressed: CompressedSum | None = None
-        self._buckets: Buckets | None = None
+        self._compressed: CompressedGradientReducer | None = None
+        self._buckets: GradientBucketReducer | None = None
         self._bucket_size: BucketSizeTuner | None = None
         context.worker.exchange = CommunicationHooks(
             allreduce=self._allreduce_blocking if strategy.sync_batch_norm else None
         )
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
-            self._compressed = CompressedSum(strategy.compressor, summed, dtype, task.training.seed)
+            self._compressed = CompressedGradientReducer(strategy.compressor, summed, dtype, task.training.seed)
             restore_compressor_states(self._compressed.compressor_states, context, sums_of=task.rows_in_update(0))
         elif strategy.shard_optimizer:
             self._sharded = ShardedOptimizerStep(task, context.run, context.comm, self.allreduce)
@@ -206,17 +208,17 @@ class _AllReduceSteps(WorkerSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, sums, started = self.context, self._sums, time.perf_counter()
         read_s = read_ahead(context.worker, epoch, index)
         part = context.worker.gradient(context.run.params, epoch, index, sums)
         sums.request_stop(context.stop_request is not None)
         summary, exposed_s = self._reduce_and_apply_update()
-        context.record_time(started, read_s + part.data_s, exposed_s)
+        context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
         if self._bucket_size is not None and self._bucket_size.record_step_time(time.perf_counter() - started - read_s):
             self._rebuild_buckets(self._bucket_size.nbytes)
-        context.stop_if_requested(sums.stop_requests)
-        return Step(summary, part.metrics, part.profile)
+        context.stop_if_requested(sums.num_stop_requests)
+        return StepResult(summary, part.metrics, part.profile)
 
     def optimizer_state(self) -> Mapping[str, Array]:
         return super().optimizer_state() if self._sharded is None else self._sharded.optimizer_state()
@@ -250,12 +252,12 @@ class _AllReduceSteps(WorkerSteps):
 
     def _allreduce_blocking(self, sums: Array) -> None:
         """Allreduce batch normalization sums in place, after any queued gradient buckets, and wait for the result."""
-        sent: Future[None] = self._reductions.send(sums)
+        sent: Future[None] = self._reductions.submit_reduction(sums)
         sent.result()
 
     def _rebuild_buckets(self, bucket_bytes: int) -> None:
         segments, sums = self.context.task.model.layout.trainable_segments, self._sums
-        self._buckets = Buckets.from_bucket_size(
+        self._buckets = GradientBucketReducer.from_bucket_size(
             segments, sums.values, sums.buffers_and_totals, bucket_bytes, self._reductions
         )
         worker, ready = self.context.worker, None if self._buckets is None else self._buckets.mark_gradients_ready

@@ -20,25 +20,25 @@ from sparkdl.optim import OuterOptimizer
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import (
     FitSpec,
-    Loop,
     PartialResult,
-    Step,
-    Steps,
+    StepResult,
+    StepRunner,
     StepSums,
     StepVector,
+    TrainingLoop,
     TrainState,
     apply_update,
     get_cached_shard_worker,
 )
 from sparkdl.train.update import learning_rate
 
-__all__ = ["OUTER_SLOTS", "DriverAveragingSteps", "RoundConfig", "get_outer_optimizer_state"]
+__all__ = ["OUTER_SLOTS", "DriverAveragingSteps", "LocalSgdConfig", "get_outer_optimizer_state"]
 
 OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strategy state
 
 
 @dataclass(frozen=True)
-class RoundConfig:
+class LocalSgdConfig:
     """Configuration of local SGD, where a round is several independent steps followed by a weight average.
 
     Attributes:
@@ -101,7 +101,7 @@ def _list_float_optimizer_states(run: TrainState) -> list[str]:
     return sorted(name for name, slot in run.opt_state.items() if slot.dtype.kind == "f")
 
 
-class DriverAveragingSteps(Steps):
+class DriverAveragingSteps(StepRunner):
     """Runs local SGD from the driver, with one Spark job per averaging round.
 
     In a round, each worker takes up to `period` steps independently. The driver then averages their weights and updates
@@ -110,7 +110,7 @@ class DriverAveragingSteps(Steps):
     """
 
     def __init__(
-        self, rounds: RoundConfig, loop: Loop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
+        self, rounds: LocalSgdConfig, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
         self._rounds, self._loop, self._shards, self._backend, self._task = rounds, loop, shards, backend, task
         run, layout = loop.run, loop.task.model.layout
@@ -120,7 +120,7 @@ class DriverAveragingSteps(Steps):
         self._depth = choose_tree_depth(len(shards.handles), nbytes, backend.max_result_bytes)
         self._pace, self._evaluation_pace = AdaptiveTimeout(rounds.timeout_s), AdaptiveTimeout(rounds.timeout_s)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         loop, run = self._loop, self._loop.run
         count = 1 if run.step < self._rounds.start_step else self._rounds.period
         count = min(count, loop.task.steps_per_epoch - index)
@@ -132,19 +132,19 @@ class DriverAveragingSteps(Steps):
             fn = functools.partial(
                 _run_local_steps_and_record_usage, self._task, params, slots, state, epoch, index, count
             )
-            part = self._backend.tree_aggregate(self._shards, fn, PartialResult.plus, self._depth, self._pace)
+            part = self._backend.tree_aggregate(self._shards, fn, PartialResult.add_in_place, self._depth, self._pace)
         run.record_job_usage(part.usage, time.perf_counter() - started, kernels=part.kernels)
         with loop.time_phase("update"):
             sums = self._apply_averaged_update(
                 _LocalSgdUpdateVector.from_flat_array(loop.task.model.layout, self._slots, part.vec), count
             )
-        return Step(sums, part.metrics, part.profile, updates=count)
+        return StepResult(sums, part.metrics, part.profile, updates=count)
 
     def evaluate(self, params: Array) -> Array:
         with self._backend.share(params) as weights:
             fn = functools.partial(evaluate_shard, self._task, weights)
             part = self._backend.tree_aggregate(
-                self._shards, fn, PartialResult.plus, self._depth, self._evaluation_pace
+                self._shards, fn, PartialResult.add_in_place, self._depth, self._evaluation_pace
             )
             return part.metrics
 
@@ -152,24 +152,24 @@ class DriverAveragingSteps(Steps):
         """Update the global model in place with the workers' mean weight change over `count` local SGD steps."""
         rounds, run, sums = self._rounds, self._loop.run, reduced.step
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
-        if sums.weight > 0:
+        if sums.sample_weight_sum > 0:
             lr = learning_rate(self._loop.task, run)
             rounds.outer.step(
                 weights, weights + sums.average_gradient_in_place(), self._outer, lr, len(self._shards.handles)
             )
-            statistics += sums.average_gradient_in_place(sums.buffers)
+            statistics += sums.average_gradient_in_place(sums.batch_norm_sums)
             for name, slot in reduced.slots.items():
                 run.opt_state[name][...] = sums.average_gradient_in_place(slot) if rounds.average_slots else 0
         if "t" in run.opt_state:
             run.opt_state["t"] += count if rounds.average_slots else 0
         run.step += count
         run.skipped += int(reduced.values[-1])
-        return StepSums(sums.loss, sums.weight, sums.rows, learning_rate(self._loop.task, run), 0.0)
+        return StepSums(sums.loss, sums.sample_weight_sum, sums.num_rows, learning_rate(self._loop.task, run), 0.0)
 
 
 def _run_local_steps_and_record_usage(*args: Any) -> PartialResult:
     """Run one worker's local SGD steps, and return its weight changes together with its resource usage."""
-    return PartialResult.compute_with_usage(args[-1].part, functools.partial(_run_local_sgd_steps, *args))
+    return PartialResult.compute_and_measure_usage(args[-1].part, functools.partial(_run_local_sgd_steps, *args))
 
 
 def _run_local_sgd_steps(

@@ -12,7 +12,7 @@ from sparkdl._typing import Array
 from sparkdl.comm import Transport, allgatherv
 from sparkdl.nn import Model
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
-from sparkdl.train.sparse.working_set import WorkingSet
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
 __all__ = ["AveragingRoundState", "ChangedEmbeddingRowTracker"]
 
@@ -40,7 +40,7 @@ class AveragingRoundState(NamedTuple):
         return [self.params, self.shared, *slots]
 
     @contextmanager
-    def restrict_to_embedding_rows(self, working: WorkingSet) -> Iterator[AveragingRoundState]:
+    def restrict_to_embedding_rows(self, working: EmbeddingWorkingSet) -> Iterator[AveragingRoundState]:
         """Yield a copy of the weights and optimizer state with only the embedding rows selected by `working`.
 
         Changes to the copy are written back when the context exits.
@@ -72,10 +72,10 @@ class ChangedEmbeddingRowTracker:
     """
 
     def __init__(self, model: Model, tables: SparseEmbeddings, params: Array, shared: Array) -> None:
-        self._empty = WorkingSet(model, tables, np.empty(0, np.int64))
+        self._empty = EmbeddingWorkingSet(model, tables, np.empty(0, np.int64))
         self._own = self._empty.union_with_rows([_find_differing_embedding_rows(model, tables, params, shared)])
 
-    def add(self, working: WorkingSet) -> None:
+    def add(self, working: EmbeddingWorkingSet) -> None:
         """Record the embedding rows that a training step modified."""
         self._own = self._own.union_with_rows([working.rows])
 
@@ -88,7 +88,7 @@ class ChangedEmbeddingRowTracker:
         """Reset the set of modified embedding rows after the workers have averaged their weights."""
         self._own = self._empty
 
-    def gather_union(self, comm: Transport) -> WorkingSet:
+    def gather_union(self, comm: Transport) -> EmbeddingWorkingSet:
         """Return the embedding rows that any rank has modified. All ranks must call this."""
         return self._empty.union_with_rows(allgatherv(comm, self._own.rows))
 

@@ -16,26 +16,26 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import Backend, Shards, Slots
+from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import (
-    CompressedSum,
-    check_algorithm,
+    CompressedGradientReducer,
     check_algorithm_suits_hosts,
+    check_allreduce_algorithm_name,
     create_reducer,
     export_compressor_states,
     restore_compressor_states,
 )
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
-from sparkdl.strategies.averaging.driver import DriverAveragingSteps, RoundConfig, get_outer_optimizer_state
+from sparkdl.strategies.averaging.driver import DriverAveragingSteps, LocalSgdConfig, get_outer_optimizer_state
 from sparkdl.strategies.averaging.rounds import AveragingRoundState, ChangedEmbeddingRowTracker
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import DRIVER_BYTES_PER_S, STAGE_S
-from sparkdl.train import Loop, PartialResult, Step, StepSums, StepVector, apply_update
+from sparkdl.train import PartialResult, StepResult, StepSums, StepVector, TrainingLoop, apply_update
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.update import learning_rate
 
@@ -77,10 +77,10 @@ class ModelAveraging(PeerStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_algorithm(self.algorithm)
+        check_allreduce_algorithm_name(self.algorithm)
         check_compatibility(self)
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Resolve the worker count. Averaging through the driver works with any number of task slots.
 
         Args:
@@ -95,7 +95,7 @@ class ModelAveraging(PeerStrategy):
         check_algorithm_suits_hosts(self.algorithm, slots)
         return super().plan(workers, slots)
 
-    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Train with local SGD, averaging the weights by allreduce or on the driver as `self.through` selects.
 
         Args:
@@ -108,10 +108,10 @@ class ModelAveraging(PeerStrategy):
             return
         with backend.share(loop.task) as task:
             average_slots, timeout_s = self.optimizer_state == "average", self.network.operation_timeout_s
-            rounds = RoundConfig(self.period, self.outer, self.start_step, average_slots, timeout_s)
+            rounds = LocalSgdConfig(self.period, self.outer, self.start_step, average_slots, timeout_s)
             loop.fit(DriverAveragingSteps(rounds, loop, shards, backend, task))
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the local SGD step implementation for one rank.
 
         Args:
@@ -122,7 +122,7 @@ class ModelAveraging(PeerStrategy):
         """
         return _AveragingSteps(self, context)
 
-    def simulated(self, workers: int) -> simulate.SimulatedMode:
+    def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Return the performance simulator's model of periodic averaging, without the synchronous warm-up.
 
         Args:
@@ -132,7 +132,7 @@ class ModelAveraging(PeerStrategy):
             The communication pattern from which the simulator estimates step times.
         """
         if self.through == "driver":
-            return simulate.SimulatedThroughDriver(STAGE_S, DRIVER_BYTES_PER_S, self.period, slots=True)
+            return simulate.SimulatedDriverAggregation(STAGE_S, DRIVER_BYTES_PER_S, self.period, slots=True)
         averaged = self.optimizer_state == "average"
         return simulate.SimulatedAveraging(self.period, self.algorithm, self.compressor, slots=averaged)
 
@@ -149,10 +149,12 @@ class _AveragingSteps(WorkerSteps):
         self._strategy, self._m = strategy, layout.num_trainable
         self._reducer = create_reducer(strategy.algorithm, context)
         self._sums = StepVector.empty(layout, run.params.dtype)
-        self._compressed: CompressedSum | None = None
+        self._compressed: CompressedGradientReducer | None = None
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
-            self._compressed = CompressedSum(strategy.compressor, summed, run.params.dtype, context.task.training.seed)
+            self._compressed = CompressedGradientReducer(
+                strategy.compressor, summed, run.params.dtype, context.task.training.seed
+            )
             restore_compressor_states(self._compressed.compressor_states, context)
         self._outer = get_outer_optimizer_state(strategy.outer, run, self._m)
         self._shared = run.strategy_state.setdefault("shared", run.params.copy())
@@ -169,7 +171,7 @@ class _AveragingSteps(WorkerSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, run, started = self.context, self.context.run, time.perf_counter()
         changed: Array | None = None
         if run.step < self._strategy.start_step:
@@ -179,9 +181,9 @@ class _AveragingSteps(WorkerSteps):
             part, summary = self._step_locally(epoch, index)
             stop_requests, exposed_s = self._average_weights_if_due()
             changed = None if self._changed is None else self._changed.rows
-        context.record_time(started, part.data_s, exposed_s)
+        context.record_time_breakdown(started, part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
-        return Step(summary, part.metrics, part.profile, changed=changed)
+        return StepResult(summary, part.metrics, part.profile, changed=changed)
 
     def parameters(self) -> Array:
         """Return the weighted average of all workers' parameters, or the center variable of elastic averaging."""
@@ -194,7 +196,7 @@ class _AveragingSteps(WorkerSteps):
             now.shared[at] += mean[at]
         return result
 
-    def changed_rows(self) -> EmbeddingRowSelection | None:
+    def changed_embedding_rows(self) -> EmbeddingRowSelection | None:
         return self.context.run.changed_rows()
 
     def reports_skipped_updates(self) -> bool:
@@ -231,7 +233,7 @@ class _AveragingSteps(WorkerSteps):
         if context.comm.rank:  # a skipped synchronous step counts once
             context.run.skipped = skipped
         self._shared[...] = context.run.params
-        return summary, sums.stop_requests, exposed_s
+        return summary, sums.num_stop_requests, exposed_s
 
     def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         """Train on one minibatch without communication, updating embedding tables sparsely if enabled."""
@@ -239,7 +241,7 @@ class _AveragingSteps(WorkerSteps):
         working = None if self._changed is None else context.worker.prefetch_minibatches(epoch, index)
         if self._changed is None or working is None:
             part = context.worker.gradient(run.params, epoch, index, sums)
-            self._weight += sums.weight
+            self._weight += sums.sample_weight_sum
             summary = apply_update(context.task, run, sums)
         else:
             params, sums = (
@@ -247,7 +249,7 @@ class _AveragingSteps(WorkerSteps):
                 StepVector.empty(working.layout, run.params.dtype),
             )
             part = context.worker.gradient(params, epoch, index, sums, working)
-            self._weight += sums.weight
+            self._weight += sums.sample_weight_sum
             summary = working.apply_optimizer_step(context.task, run, sums, params)
             self._changed.add(working)
         return part, summary._replace(rows=context.task.rows_in_update(index))

@@ -9,10 +9,10 @@ from contextlib import suppress
 from typing import Any
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint
+from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport
 from sparkdl.comm.gossip import (
-    Bipartite,
+    BipartitePairing,
     consensus_distance,
     finish_averaging_requests,
     request_average,
@@ -33,7 +33,7 @@ class AsyncGossipSteps(AsyncSteps):
     Each gradient is computed on a copy of the weights, because a peer may change them during the computation.
     """
 
-    def __init__(self, period: int, pairs: Bipartite, context: WorkerContext) -> None:
+    def __init__(self, period: int, pairs: BipartitePairing, context: WorkerContext) -> None:
         super().__init__(context)
         run, rank, size = context.run, context.comm.rank, context.comm.size
         self._period, self._pairs = period, pairs
@@ -47,14 +47,14 @@ class AsyncGossipSteps(AsyncSteps):
         self._answering: ServiceThread | None = None
         if size > 1:
             peers = tuple(self._passive) if self._active else ()
-            self._pair_comm = MeteredTransport(context.new_group("pairs", [Endpoint(rank, size, peers)])[0])
+            self._pair_comm = MeteredTransport(context.new_group("pairs", [GroupMembership(rank, size, peers)])[0])
         if self._pair_comm is not None and not self._active:
             self._answering = ServiceThread(self._serve_requests, self._pair_comm, "answers")
 
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, started = self.context, time.perf_counter()
         with self._lock:
             params = context.run.params.copy()
@@ -63,7 +63,7 @@ class AsyncGossipSteps(AsyncSteps):
             summary = apply_update(context.task, context.run, self._sums)
         self._updates += 1
         exposed_s = self._average_with_peer() if self._updates % self._period == 0 else 0.0
-        context.record_time(started, part.data_s, exposed_s)
+        context.record_time_breakdown(started, part.data_s, exposed_s)
         return part, summary
 
     def parameters(self) -> Array:

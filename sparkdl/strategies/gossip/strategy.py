@@ -17,15 +17,15 @@ from sparkdl import simulate
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip import (
-    Bipartite,
+    BipartitePairing,
     OnePeerExponential,
     Topology,
     check_topology,
-    compressed_mix,
+    compressed_gossip_average,
     consensus_distance,
+    gossip_average,
     init_compressed_gossip_state,
-    mix,
-    push_sum_mix,
+    push_sum_average,
 )
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
@@ -36,7 +36,7 @@ from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.gossip.asynchronous import AsyncGossipSteps
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import FitSpec, Step, StepVector, TrainState, apply_update
+from sparkdl.train import FitSpec, StepResult, StepVector, TrainState, apply_update
 
 __all__ = ["Gossip"]
 
@@ -97,7 +97,7 @@ class Gossip(PeerStrategy):
         except ValueError as e:
             raise ConfigError(f"strategy.topology is not a valid gossip graph for {workers} workers: {e}") from e
 
-    def simulated(self, workers: int) -> simulate.SimulatedMode:
+    def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe gossip to the performance simulator. See `Strategy.simulated`.
 
         Args:
@@ -107,7 +107,7 @@ class Gossip(PeerStrategy):
             The communication pattern from which the simulator estimates step times.
         """
         if self.asynchronous:
-            return simulate.SimulatedAsyncGossip(Bipartite(self.seed), self.period)
+            return simulate.SimulatedAsyncGossip(BipartitePairing(self.seed), self.period)
         return simulate.SimulatedGossip(self.topology, self.period, self.compressor, self.listen)
 
     def recover(self, run: TrainState, survivors: SurvivorStates) -> bool:
@@ -126,7 +126,7 @@ class Gossip(PeerStrategy):
         run.params[...] = run.strategy_state[f"{BY_RANK}params"].mean(axis=0)
         return True
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the synchronous or asynchronous gossip step implementation for one rank.
 
         Args:
@@ -136,7 +136,7 @@ class Gossip(PeerStrategy):
             The object that runs this rank's training steps.
         """
         return (
-            AsyncGossipSteps(self.period, Bipartite(self.seed), context)
+            AsyncGossipSteps(self.period, BipartitePairing(self.seed), context)
             if self.asynchronous
             else _GossipSteps(self, context)
         )
@@ -168,7 +168,7 @@ class _GossipSteps(WorkerSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, run, strategy, started = self.context, self.context.run, self._strategy, time.perf_counter()
         part = context.worker.gradient(run.params, epoch, index, self._sums)
         due = (run.step + 1) % strategy.period == 0
@@ -186,8 +186,8 @@ class _GossipSteps(WorkerSteps):
             wait_started = time.perf_counter()
             self.sync_stop_decision()
             exposed_s += time.perf_counter() - wait_started
-        context.record_time(started, part.data_s, exposed_s)
-        return Step(summary._replace(rows=context.task.rows_in_update(index)), part.metrics, part.profile)
+        context.record_time_breakdown(started, part.data_s, exposed_s)
+        return StepResult(summary._replace(rows=context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def parameters(self) -> Array:
         """Return the mean of all workers' parameters, weighted by their bias-correction scalars if push-sum is on."""
@@ -221,12 +221,14 @@ class _GossipSteps(WorkerSteps):
         turn = run.step // strategy.period  # the same on all ranks, before an update as after it
         if strategy.push_sum:
             run.params *= float(self._weight[0])
-            self._weight[0] = push_sum_mix(self._meter, strategy.topology, run.params, float(self._weight[0]), turn)
+            self._weight[0] = push_sum_average(self._meter, strategy.topology, run.params, float(self._weight[0]), turn)
             run.params /= float(self._weight[0])
         elif self._memory:
             seed = self.context.task.training.seed
             state, rate = self._memory, strategy.rate
-            compressed_mix(self._meter, strategy.topology, strategy.compressor, run.params, state, seed, turn, rate)
+            compressed_gossip_average(
+                self._meter, strategy.topology, strategy.compressor, run.params, state, seed, turn, rate
+            )
         else:
-            mix(self._meter, strategy.topology, run.params, turn)
+            gossip_average(self._meter, strategy.topology, run.params, turn)
         return time.perf_counter() - started

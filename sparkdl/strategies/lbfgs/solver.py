@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, deterministic_dot, search_strong_wolfe
-from sparkdl.train import FitSpec, PartialResult, ShardWorker, Step, StepSums, StepVector, TrainState
+from sparkdl.train import FitSpec, PartialResult, ShardWorker, StepResult, StepSums, StepVector, TrainState
 
 STATE_KEYS = ("lbfgs/s", "lbfgs/y", "lbfgs/rho")
 MAX_CHUNK_ROWS = 1024  # enough for fast matrix products, with activations that stay in cache
@@ -23,8 +23,8 @@ def compute_full_gradient(worker: ShardWorker, params: Array) -> PartialResult:
     model, metrics = worker.task.model, worker.task.metrics
     total = StepVector.wrap_array(model.layout, np.zeros(StepVector.compute_buffer_length(model.layout)))
     grad, metric_sums, totals = np.empty_like(params), metrics.create_accumulator(), np.zeros(3)
-    chunk = min(MAX_CHUNK_ROWS * worker.threads.count, model.inference_chunk_rows(params.dtype))
-    ctx = worker.create_layer_context(0, 0, None)
+    chunk = min(MAX_CHUNK_ROWS * worker.threads.count, model.choose_inference_batch_size(params.dtype))
+    ctx = worker.create_forward_context(0, 0, None)
     with np.errstate(all="ignore"):  # the line search backs off from non-finite values
         for start in range(0, worker.rows.stop, chunk):
             x, y, w, objective = worker.load_training_batch(np.arange(start, min(start + chunk, worker.rows.stop)), 0)
@@ -76,7 +76,7 @@ class Solver:
     _current: _ObjectiveEvaluation | None = None
     _evaluations: int = 0
 
-    def iterate(self) -> Step:
+    def iterate(self) -> StepResult:
         """Run one line search along the L-BFGS direction and update the training state in place."""
         run, self._evaluations = self.run, 0
         history = CurvatureHistory(*(run.strategy_state[key] for key in STATE_KEYS))
@@ -99,7 +99,9 @@ class Solver:
             "evaluations": self._evaluations,
             "converged": int(converged),
         }
-        return Step(StepSums(*new.sums, step, math.sqrt(deterministic_dot(new.gradient, new.gradient))), new.metrics)
+        return StepResult(
+            StepSums(*new.sums, step, math.sqrt(deterministic_dot(new.gradient, new.gradient))), new.metrics
+        )
 
     def _run_line_search(
         self, origin: _ObjectiveEvaluation, history: CurvatureHistory
@@ -128,11 +130,16 @@ class Solver:
     def _evaluate_objective(self, params: Array) -> _ObjectiveEvaluation:
         layout, part = self.task.model.layout, self.reduce(params)
         sums = StepVector.wrap_array(layout, part.vec)
-        value, gradient = sums.loss / (sums.weight or 1.0), sums.average_gradient_in_place().astype(params.dtype)
+        value, gradient = (
+            sums.loss / (sums.sample_weight_sum or 1.0),
+            sums.average_gradient_in_place().astype(params.dtype),
+        )
         for segment in layout.trainable_segments if self.l2 else ():
             if len(segment.shape) > 1:
                 weights = params[segment.start : segment.stop]
                 value += self.l2 / 2 * deterministic_dot(weights, weights)
                 gradient[segment.start : segment.stop] += self.l2 * weights
         self._evaluations += 1
-        return _ObjectiveEvaluation(params, value, gradient, (sums.loss, sums.weight, sums.rows), part.metrics)
+        return _ObjectiveEvaluation(
+            params, value, gradient, (sums.loss, sums.sample_weight_sum, sums.num_rows), part.metrics
+        )

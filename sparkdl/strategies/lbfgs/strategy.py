@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, Slots
+from sparkdl.backends.base import AdaptiveTimeout, Backend, BroadcastRef, Shards, TaskSlots
 from sparkdl.data import ShardHandle
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import create_reducer
@@ -26,11 +26,11 @@ from sparkdl.strategies.tree_aggregate import TreeAggregate, choose_tree_depth, 
 from sparkdl.train import (
     Callback,
     FitSpec,
-    Loop,
     PartialResult,
-    Step,
-    Steps,
+    StepResult,
+    StepRunner,
     StepVector,
+    TrainingLoop,
     TrainState,
     get_cached_shard_worker,
 )
@@ -60,7 +60,7 @@ class LBFGS(PeerStrategy):
     through: Literal["peers", "driver"] = "peers"
     on_insufficient_slots: Literal["error", "run", "tree_aggregate"] = field(default="tree_aggregate", kw_only=True)
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Resolve the worker count. Tree aggregation works with any number of task slots. See `Strategy.plan`.
 
         Args:
@@ -93,7 +93,7 @@ class LBFGS(PeerStrategy):
         training = replace(task.training, batch_size=rows, accumulate=1, steps_per_epoch=None)
         return replace(task, training=replace(training, embedding_updates="dense"))
 
-    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Iterate until the objective converges or the epochs run out. See `Strategy.train`.
 
         Args:
@@ -111,7 +111,7 @@ class LBFGS(PeerStrategy):
         with loop.manage_fit_lifecycle():
             self.continue_training(loop, shards, backend)
 
-    def continue_training(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def continue_training(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Run the remaining iterations by tree aggregation, without restarting callbacks.
 
         Args:
@@ -122,7 +122,7 @@ class LBFGS(PeerStrategy):
         with backend.share(loop.task) as task:
             loop.run_remaining_epochs(_DriverLbfgsSteps(self, loop, shards, backend, task))
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the object that runs L-BFGS iterations on one rank, with gradients summed by allreduce.
 
         Args:
@@ -133,7 +133,7 @@ class LBFGS(PeerStrategy):
         """
         return _AllReduceLbfgsSteps(self, context)
 
-    def simulated(self, workers: int) -> simulate.SimulatedMode:
+    def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe the reduction of one gradient to the performance simulator. See `Strategy.simulated`.
 
         Args:
@@ -185,7 +185,7 @@ class _AllReduceLbfgsSteps(WorkerSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         return self._solver.iterate()
 
     def collect_epoch_metrics(self) -> dict[str, Any]:
@@ -196,15 +196,15 @@ class _AllReduceLbfgsSteps(WorkerSteps):
         part = compute_full_gradient(self.context.worker, params)
         computed = time.perf_counter()
         self.allreduce(part.vec)
-        self.context.record_time(started, 0.0, time.perf_counter() - computed)
+        self.context.record_time_breakdown(started, 0.0, time.perf_counter() - computed)
         return part
 
 
-class _DriverLbfgsSteps(Steps):
+class _DriverLbfgsSteps(StepRunner):
     """Runs the solver on the driver, with one backend job per evaluation of the objective."""
 
     def __init__(
-        self, options: LBFGS, loop: Loop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
+        self, options: LBFGS, loop: TrainingLoop, shards: Shards, backend: Backend, task: BroadcastRef[FitSpec]
     ) -> None:
         self._run, self._shards, self._backend, self._task = loop.run, shards, backend, task
         nbytes = 8 * StepVector.compute_buffer_length(loop.task.model.layout)
@@ -214,7 +214,7 @@ class _DriverLbfgsSteps(Steps):
             loop.task, loop.run, self._sum_full_gradient, options.tol, options.l2, options.max_evaluations
         )
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         return self._solver.iterate()
 
     def evaluate(self, params: Array) -> Array:
@@ -234,12 +234,12 @@ class _DriverLbfgsSteps(Steps):
     ) -> PartialResult:
         with self._backend.share(params) as weights:
             job = partial(compute, self._task, weights)
-            return self._backend.tree_aggregate(self._shards, job, PartialResult.plus, self._depth, timeout)
+            return self._backend.tree_aggregate(self._shards, job, PartialResult.add_in_place, self._depth, timeout)
 
 
 def _compute_shard_gradient(
     task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle
 ) -> PartialResult:
-    return PartialResult.compute_with_usage(
+    return PartialResult.compute_and_measure_usage(
         handle.part, lambda: compute_full_gradient(get_cached_shard_worker(task.value, handle), params.value)
     )

@@ -12,10 +12,10 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.backends.base import Endpoint
+from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, MeteredTransport, Transport
 from sparkdl.distributed.worker.groups import NewGroup
-from sparkdl.strategies.model_parallel.grid import Grid
+from sparkdl.strategies.model_parallel.grid import ProcessGrid
 
 __all__ = ["AHEAD", "ExpectedArray", "StageChannel", "StageChannels"]
 
@@ -90,7 +90,7 @@ class StageChannels(NamedTuple):
     gradients_out: StageChannel | None
 
     @classmethod
-    def connect(cls, grid: Grid, rank: int, new_group: NewGroup, ring: bool = False) -> StageChannels:
+    def connect(cls, grid: ProcessGrid, rank: int, new_group: NewGroup, ring: bool = False) -> StageChannels:
         """Open this rank's connections to the previous and next pipeline stages. Collective.
 
         Sending and receiving activations and gradients use four separate connections, because a thread that is blocked
@@ -109,7 +109,7 @@ class StageChannels(NamedTuple):
             None if after is None else 3 * size + after,
             None if before is None else 2 * size + before,
         )
-        ends = [Endpoint(k * size + rank, 4 * size, () if p is None else (p,)) for k, p in enumerate(peers)]
+        ends = [GroupMembership(k * size + rank, 4 * size, () if p is None else (p,)) for k, p in enumerate(peers)]
         comms = new_group("pipeline", ends)
         channels = [None if p is None else StageChannel(comm, p) for comm, p in zip(comms, peers, strict=True)]
         for comm, channel in zip(comms, channels, strict=True):

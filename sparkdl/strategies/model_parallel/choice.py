@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl.backends.base import Backend, Shards
 from sparkdl.data import ShardHandle
 from sparkdl.resources import BASE_BYTES, available_memory
-from sparkdl.simulate import Cluster, Compute, SimulatedMode, simulate
+from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedStrategy, simulate
 from sparkdl.strategies.model_parallel.division import MICROBATCH, READ, TRAINED, Partitioning
 
 __all__ = ["estimate_step_seconds", "measure_available_memory"]
@@ -20,16 +20,18 @@ SPEED = 7e10  # assumed FLOP/s per core; real networks are within a factor of tw
 _Hosts = dict[str, tuple[int, int]]  # host name -> (free bytes, worker count)
 
 
-def estimate_step_seconds(division: Partitioning, mode: SimulatedMode) -> float:
+def estimate_step_seconds(division: Partitioning, mode: SimulatedStrategy) -> float:
     """Estimate the step time from FLOP counts and 10 Gbit/s links, to compare partitionings."""
     task, workers, count = division.task, division.grid.size, division.microbatches_per_update
-    layout, training, cost = task.model.layout, task.training, task.model.net.cost(task.model.in_shape)
+    layout, training, cost = task.model.layout, task.training, task.model.net.estimate_cost(task.model.in_shape)
     rows = training.batch_size * training.accumulate / workers
     microbatches = count * (MICROBATCH + READ * cost.parameters / division.grid.pipeline)
     own_s = (TRAINED * rows * cost.work + microbatches) / SPEED
     itemsize = np.dtype(training.dtype).itemsize
     nbytes = layout.size * itemsize
-    report = simulate(mode, Cluster(workers), Compute(own_s), nbytes, rows, 1, 0, itemsize, layout.trainable_segments)
+    report = simulate(
+        mode, Cluster(workers), ComputeTimeModel(own_s), nbytes, rows, 1, 0, itemsize, layout.trainable_segments
+    )
     return report.throughput.step_s
 
 

@@ -12,16 +12,16 @@ from sparkdl.comm import chunk_bounds
 from sparkdl.comm.compress import Compressor
 from sparkdl.comm.compress.base import is_finite
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduce.reduction import MEMORY, CompressedSum
+from sparkdl.distributed.reduce.reduction import MEMORY, CompressedGradientReducer
 from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer
 from sparkdl.train import StepVector
 
-__all__ = ["StageCompression"]
+__all__ = ["StageGradientCompressor"]
 
 RESIDUAL_KEY = f"{MEMORY}0/residual"
 
 
-class StageCompression:
+class StageGradientCompressor:
     """Averages a pipeline stage's gradients, with compression, over the ranks that hold the same parameters.
 
     Each rank's accumulated compression error is checkpointed at its parameters' positions in the full model, so
@@ -33,9 +33,9 @@ class StageCompression:
     ) -> None:
         self._size, self._dtype = size, context.run.params.dtype
         summed = [(group.reducer, group.segments) for group in groups]
-        self._sum = CompressedSum(compressor, summed, self._dtype, context.task.training.seed)
+        self._sum = CompressedGradientReducer(compressor, summed, self._dtype, context.task.training.seed)
         self.figures = self._sum.collect_traffic_metrics
-        self._vectors = compressor.memory.init(0, self._dtype).keys()  # names of the per-parameter state
+        self._vectors = compressor.error_feedback_policy.init(0, self._dtype).keys()  # names of the per-parameter state
         # The key identifies the group and its parameters, so either all of its ranks restore the state or none does.
         self._labels = [crc32(repr((compressor, group.ranks, group.segments)).encode()) for group in groups]
         self._leftover: Array | None = None  # restored residual of parameters that are no longer replicated
@@ -47,12 +47,12 @@ class StageCompression:
         After a restart with a different worker layout, the saved error-feedback residual is added once.
         """
         mean = self._sum.average_gradients(sums, step)
-        if self._leftover is not None and sums.weight > 0 and is_finite(mean):
+        if self._leftover is not None and sums.sample_weight_sum > 0 and is_finite(mean):
             mean += self._leftover
             self._leftover = None
         return mean
 
-    def partition_state(self) -> Mapping[str, Array]:
+    def get_per_parameter_state(self) -> Mapping[str, Array]:
         """Return the gradient compressor's state vectors that have one entry per parameter stored on this rank."""
         arrays = {} if self._leftover is None else {RESIDUAL_KEY: self._leftover.copy()}
         for where, _, state in self._sum.pieces:

@@ -15,10 +15,10 @@ from sparkdl._typing import Shape
 from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePartitioning
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Sequential, SoftmaxCrossEntropy
-from sparkdl.nn.containers.sequential import Child
+from sparkdl.nn.containers.sequential import NamedSublayer
 from sparkdl.nn.cost import Cost
 from sparkdl.strategies.model_parallel.cuts import find_balanced_stage_boundaries
-from sparkdl.strategies.model_parallel.grid import Grid
+from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.strategies.model_parallel.needed_memory import MemoryEstimator, StageFootprint
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, count_peak_in_flight
 from sparkdl.strategies.model_parallel.splitting import TensorParallelBuilder, select_layers_to_shard
@@ -48,7 +48,7 @@ class Partitioning:
     """
 
     task: FitSpec
-    grid: Grid
+    grid: ProcessGrid
     cuts: tuple[str, ...] = ()
     microbatches: int = 0
     small: bool = False
@@ -127,7 +127,7 @@ class Partitioning:
         return StatePartitioning(parts, tuple(rank % len(parts) for rank in range(grid.size)), rows)
 
     @cached_property
-    def _top_level_layers(self) -> Sequence[Child]:
+    def _top_level_layers(self) -> Sequence[NamedSublayer]:
         net = self.task.model.net
         if not isinstance(net, Sequential):
             raise ConfigError(
@@ -135,14 +135,14 @@ class Partitioning:
                 'Sequential or use the "allreduce" strategy.'
             )
         children = list(net.children(self.task.model.in_shape))
-        if len(children) < self._num_layer_ranges:
+        if len(children) < self._num_virtual_stages:
             chunk_note, remedy = "", f"Lower it to {len(children)} or less"
             if self.chunks > 1:
                 chunk_note = f" with strategy.chunks = {self.chunks}"
                 remedy = f"Lower strategy.chunks to {max(1, len(children) // self.grid.pipeline)} or less"
             raise ConfigError(
-                f"strategy.pipeline = {self.grid.pipeline}{chunk_note} needs {self._num_layer_ranges} layers or more, "
-                f"and this net has {len(children)}. {remedy}."
+                f"strategy.pipeline = {self.grid.pipeline}{chunk_note} needs {self._num_virtual_stages} layers "
+                f"or more, and this net has {len(children)}. {remedy}."
             )
         return children
 
@@ -186,7 +186,7 @@ class Partitioning:
             bounds = self._resolve_configured_boundaries()
         else:
             memory = [self._estimate_stage_bytes(0, i, i + 1) for i in range(len(self._top_level_layers))]
-            smallest = find_balanced_stage_boundaries(memory, [0.0] * (len(memory) + 1), self._num_layer_ranges)
+            smallest = find_balanced_stage_boundaries(memory, [0.0] * (len(memory) + 1), self._num_virtual_stages)
             assert smallest is not None
             bounds = smallest
         return max(self._estimate_stage_bytes(s, *pair) for s, pair in enumerate(pairwise(bounds))) / 1e9
@@ -215,7 +215,7 @@ class Partitioning:
         rows = self._batch_rows_per_worker
         loads = [TRAINED * rows * cost.work + UPDATED * cost.parameters for cost in self._layer_costs]
         return find_balanced_stage_boundaries(
-            loads, [SENT * rows * size for size in sizes], self._num_layer_ranges, self._stage_fits_in_memory
+            loads, [SENT * rows * size for size in sizes], self._num_virtual_stages, self._stage_fits_in_memory
         )
 
     def _resolve_configured_boundaries(self) -> tuple[int, ...]:
@@ -227,19 +227,19 @@ class Partitioning:
                     + format_suggestion(name, names[1:], noun="layers")
                 )
         bounds = (0, *map(names.index, self.cuts), len(names))
-        if len(bounds) != self._num_layer_ranges + 1 or list(bounds) != sorted(set(bounds)):
+        if len(bounds) != self._num_virtual_stages + 1 or list(bounds) != sorted(set(bounds)):
             raise ConfigError(
-                f"strategy.cuts must name {self._num_layer_ranges - 1} layers in network order to make "
-                f"{self._num_layer_ranges} stages; got {', '.join(self.cuts)}."
+                f"strategy.cuts must name {self._num_virtual_stages - 1} layers in network order to make "
+                f"{self._num_virtual_stages} stages; got {', '.join(self.cuts)}."
             )
         return bounds
 
     @cached_property
     def _layer_costs(self) -> Sequence[Cost]:
-        return [child.layer.cost(child.in_shape) for child in self._top_level_layers]
+        return [child.layer.estimate_cost(child.in_shape) for child in self._top_level_layers]
 
     @property
-    def _num_layer_ranges(self) -> int:
+    def _num_virtual_stages(self) -> int:
         """The number of consecutive layer ranges that the model is cut into, over all pipeline stages."""
         return self.grid.pipeline * self.chunks
 

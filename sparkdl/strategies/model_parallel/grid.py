@@ -9,7 +9,7 @@ from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, check_fields
 
-__all__ = ["Grid", "GridPosition"]
+__all__ = ["GridPosition", "ProcessGrid"]
 
 
 class GridPosition(NamedTuple):
@@ -21,7 +21,7 @@ class GridPosition(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Grid:
+class ProcessGrid:
     """A process grid of `data` model replicas, each with `pipeline` stages of `tensor` shards.
 
     rank = (replica * pipeline + stage) * tensor + shard, so tensor-parallel ranks, which communicate most, are
@@ -36,7 +36,7 @@ class Grid:
         check_fields(self)
 
     @classmethod
-    def from_worker_count(cls, workers: int, pipeline: int, tensor: int) -> Grid:
+    def from_worker_count(cls, workers: int, pipeline: int, tensor: int) -> ProcessGrid:
         """Build the grid for `workers` ranks; raise ConfigError unless pipeline * tensor divides that number."""
         model = pipeline * tensor
         if workers < 1 or workers % model:

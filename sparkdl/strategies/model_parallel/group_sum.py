@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
 from sparkdl.distributed.context import WorkerContext
-from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread
+from sparkdl.distributed.reduce.overlap import GradientBucketReducer, ReductionThread
 from sparkdl.distributed.reduce.reduction import create_reducer
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 
 __all__ = ["GroupGradientReducer"]
 
@@ -21,7 +21,7 @@ class GroupGradientReducer:
     """
 
     def __init__(
-        self, context: WorkerContext, ranks: Sequence[int], comm: Transport, segments: Sequence[Segment]
+        self, context: WorkerContext, ranks: Sequence[int], comm: Transport, segments: Sequence[ParameterSegment]
     ) -> None:
         self.ranks, self.reducer = tuple(ranks), create_reducer("auto", context, comm)
         self.segments = [s for s in segments if s.trainable]
@@ -30,12 +30,12 @@ class GroupGradientReducer:
             _get_covering_slice([s for s in segments if not s.trainable]),
         )
         self._reductions = ReductionThread(self.reducer.allreduce, self.reducer.transport.interrupt)
-        self._buckets: Buckets | None = None
+        self._buckets: GradientBucketReducer | None = None
 
     def set_bucket_size(self, vec: Array, bucket_bytes: int) -> None:
         """Set the gradient bucket size in bytes. With 0, gradients are reduced only after the backward pass."""
         tail = vec[self._buffers]
-        self._buckets = Buckets.from_bucket_size(self.segments, vec, tail, bucket_bytes, self._reductions)
+        self._buckets = GradientBucketReducer.from_bucket_size(self.segments, vec, tail, bucket_bytes, self._reductions)
 
     def mark_gradients_ready(self, path: str) -> None:
         """Mark the gradients of the layer at `path` as complete and send any completed buckets."""
@@ -61,6 +61,6 @@ class GroupGradientReducer:
         self._reductions.close()
 
 
-def _get_covering_slice(segments: Sequence[Segment]) -> slice:
+def _get_covering_slice(segments: Sequence[ParameterSegment]) -> slice:
     """Return the slice of the flat parameter vector that the given consecutive tensors occupy."""
     return slice(segments[0].start, segments[-1].stop) if segments else slice(0, 0)

@@ -8,11 +8,11 @@ from typing import NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.strategies.model_parallel.grid import Grid
+from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.train import FitSpec
 from sparkdl.train.step.gradient import ShardBatchIndex
 
-__all__ = ["Microbatch", "Microbatches"]
+__all__ = ["Microbatch", "MicrobatchSplitter"]
 
 
 class Microbatch(NamedTuple):
@@ -27,13 +27,13 @@ class Microbatch(NamedTuple):
     counts: tuple[int, ...]
 
 
-class Microbatches:
+class MicrobatchSplitter:
     """Computes the microbatches that a rank shares with its tensor-parallel group.
 
     Every rank derives the sizes independently, so messages need no length header.
     """
 
-    def __init__(self, task: FitSpec, grid: Grid, rank: int, cut: Callable[[int], int]) -> None:
+    def __init__(self, task: FitSpec, grid: ProcessGrid, rank: int, cut: Callable[[int], int]) -> None:
         """Store the configuration. `cut` is a function from a worker's row count to its number of microbatches."""
         self._cut, self._own = cut, grid.get_coordinates(rank).slice
         self._readers = [grid.get_data_loading_rank(r) for r in grid.get_tensor_parallel_ranks(rank)]

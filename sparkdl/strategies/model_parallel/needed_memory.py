@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
 
-from sparkdl.nn.containers.sequential import Child
+from sparkdl.nn.containers.sequential import NamedSublayer
 
 __all__ = ["MemoryEstimator", "StageFootprint"]
 
@@ -39,7 +39,7 @@ class MemoryEstimator:
         remembered: Size of the compressor state of each layer.
     """
 
-    children: Sequence[Child]
+    children: Sequence[NamedSublayer]
     itemsize: int
     parameters: Sequence[float]
     remembered: Sequence[float]

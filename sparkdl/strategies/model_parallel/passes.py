@@ -20,7 +20,7 @@ from sparkdl.nn import CommunicationHooks, Ctx, SoftmaxCrossEntropy
 from sparkdl.strategies.model_parallel.channels import AHEAD, ExpectedArray, StageChannel, StageChannels
 from sparkdl.strategies.model_parallel.classes import VocabParallelCrossEntropy
 from sparkdl.strategies.model_parallel.division import Partitioning
-from sparkdl.strategies.model_parallel.microbatches import Microbatches
+from sparkdl.strategies.model_parallel.microbatches import MicrobatchSplitter
 from sparkdl.strategies.model_parallel.rows import TensorParallelExchange
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, PipelinePass
 from sparkdl.strategies.model_parallel.stage import Stage
@@ -62,7 +62,7 @@ class PipelineStageRunner:
         self.division, self.context, self.links = division, context, links
         self.place, self.reader = grid.get_coordinates(rank), grid.get_data_loading_rank(rank)
         self.stage, self._ready = stage, ready
-        self.microbatches = Microbatches(context.task, grid, rank, division.choose_microbatch_count)
+        self.microbatches = MicrobatchSplitter(context.task, grid, rank, division.choose_microbatch_count)
         self.waited_s = self.data_s = 0.0
         self.sharing = (
             TensorParallelExchange(Subgroup(context.comm, grid.get_tensor_parallel_ranks(rank)))
@@ -75,7 +75,7 @@ class PipelineStageRunner:
             assert isinstance(loss, SoftmaxCrossEntropy)
             assert self.sharing is not None
             self.classes = VocabParallelCrossEntropy(loss, classes, self.sharing)
-        self._targets = context.worker.reader.train_batch(np.empty(0, np.int64))[1:]  # for shapes and dtypes
+        self._targets = context.worker.reader.read_training_batch(np.empty(0, np.int64))[1:]  # for shapes and dtypes
 
     @property
     def tensor_parallel_seconds(self) -> float:
@@ -108,7 +108,7 @@ class PipelineStageRunner:
     def evaluate(self) -> Array:
         """Compute validation metric sums on the last stage; other stages return zeros."""
         task, params = self.context.task, self.context.run.params
-        sums, most = task.metrics.create_accumulator(), task.model.inference_chunk_rows(params.dtype)
+        sums, most = task.metrics.create_accumulator(), task.model.choose_inference_batch_size(params.dtype)
         pieces = self.microbatches.list_validation_batch_sizes(most)
         order = [work for work in self.list_scheduled_passes("gpipe", len(pieces)) if work.kind == "forward"]
         with np.errstate(all="ignore"):
@@ -116,7 +116,7 @@ class PipelineStageRunner:
                 ctx = Ctx(keep=False, exchange=self.build_communication_hooks(pieces[work.microbatch]))
                 z = self.stage.forward(params, work.chunk, x, ctx)[0]
                 if self.is_last_chunk(work) and self.classes is not None:
-                    task.metrics.update_ranks(sums, *self.classes(z, y, w).top_k_metric_inputs)
+                    task.metrics.update_from_ranks(sums, *self.classes(z, y, w).top_k_metric_inputs)
                 elif self.is_last_chunk(work):
                     task.metrics.update(sums, z, y, w)
                 else:
@@ -175,7 +175,9 @@ class PipelineStageRunner:
         coming = deque(islice(rest, AHEAD))
         for work in order:
             if self.is_first_chunk(work):
-                x, y, w = next(read) if counts[work.microbatch] else worker.reader.train_batch(np.empty(0, np.int64))
+                x, y, w = (
+                    next(read) if counts[work.microbatch] else worker.reader.read_training_batch(np.empty(0, np.int64))
+                )
                 yield model.cast_input(x, dtype), y, w
             else:
                 message = self.wait_for_receive(coming.popleft())
@@ -237,7 +239,7 @@ class MinibatchForwardBackward:
         """
         stage, ctx, keep = self._stage, self._make_layer_context(work), soon or not self._recompute
         x, y, w = self._load_or_receive_input(work, ctx)
-        with ctx.span("compute"):
+        with ctx.profile_span("compute"):
             z, cache = stage.stage.forward(self.params, work.chunk, x, replace(ctx, keep=keep))
         dz = None
         if stage.is_last_chunk(work):
@@ -250,18 +252,18 @@ class MinibatchForwardBackward:
         """Accumulate a microbatch's loss and metrics, and return the loss gradient."""
         task, classes = self._stage.context.task, self._stage.classes
         if classes is not None:
-            with ctx.span("loss"):
+            with ctx.profile_span("loss"):
                 result = classes(z, y, w)
-            task.metrics.update_ranks(self.metrics, *result.top_k_metric_inputs)
+            task.metrics.update_from_ranks(self.metrics, *result.top_k_metric_inputs)
             self.loss, self.weight, self.rows = self.loss + result.loss, self.weight + result.weight, self.rows + len(y)
             return result.dz
         mixed = self._stage.microbatches.rows.draw_mixup_coefficients(
             self._microbatches[work.microbatch].places, self._at[0]
         )
         objective = task.model.loss if mixed is None else partial(mixed.loss, task.model.loss)
-        with ctx.span("loss"):
+        with ctx.profile_span("loss"):
             loss, weight, dz = objective(z, y, w)
-        with ctx.span("metrics"):
+        with ctx.profile_span("metrics"):
             task.metrics.update(self.metrics, z, y, w, known=(loss, weight))
         self.loss, self.weight, self.rows = self.loss + loss, self.weight + weight, self.rows + len(z)
         return dz
@@ -273,7 +275,7 @@ class MinibatchForwardBackward:
         if dz is None:
             (dz,) = stage.wait_for_receive(self._gradients.popleft())
         ctx = self._make_layer_context(work)
-        with ctx.span("compute"):
+        with ctx.profile_span("compute"):
             if cache is None:
                 cache = stage.stage.forward(params, chunk, x, self._make_layer_context(work))[
                     1
@@ -289,7 +291,7 @@ class MinibatchForwardBackward:
             message = stage.wait_for_receive(self._inputs.popleft())
             return message[0], message[1], message[2] if len(message) > 2 else None
         started = time.perf_counter()
-        with ctx.span("data"):
+        with ctx.profile_span("data"):
             x, y, w, _ = worker.load_training_batch(self._microbatches[work.microbatch].places, self._at[0])
         stage.data_s += time.perf_counter() - started
         return stage.context.task.model.cast_input(x, stage.context.run.params.dtype), y, w

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint
+from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.compress.base import is_finite
@@ -16,9 +16,9 @@ from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.overlap import BucketSizeTuner
 from sparkdl.optim.clip import norm
-from sparkdl.strategies.model_parallel.compression import StageCompression
+from sparkdl.strategies.model_parallel.compression import StageGradientCompressor
 from sparkdl.strategies.model_parallel.division import Partitioning
-from sparkdl.strategies.model_parallel.grid import Grid
+from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer
 from sparkdl.train import StepVector
 
@@ -52,11 +52,13 @@ class StageGradientReducer:
         self._groups = [GroupGradientReducer(context, ranks, comm, part) for (ranks, comm), part in shared if part]
 
         length = max(StepVector.compute_buffer_length(stage.layout) for stage in stages)  # shared buffers must be equal
-        values = self._groups[0].reducer.zeros(length, dtype) if self._groups else np.zeros(length, dtype)
+        values = (
+            self._groups[0].reducer.allocate_shared_zeros(length, dtype) if self._groups else np.zeros(length, dtype)
+        )
         self.sums = StepVector.wrap_array(layout, values[: StepVector.compute_buffer_length(layout)])
-        self._compression: StageCompression | None = None
+        self._compression: StageGradientCompressor | None = None
         if compresses:
-            self._compression = StageCompression(compressor, self._groups, layout.num_trainable, context)
+            self._compression = StageGradientCompressor(compressor, self._groups, layout.num_trainable, context)
         common = max((s.stop for s in parts[0] if s.trainable), default=0)
         self._counted = slice(0, 0) if replica else slice(common if own else 0, layout.num_trainable)
         self._rebuild_buckets()
@@ -98,9 +100,9 @@ class StageGradientReducer:
         length = norm(grad[self._counted])
         return length * length
 
-    def partition_state(self) -> Mapping[str, Array]:
+    def get_per_parameter_compressor_state(self) -> Mapping[str, Array]:
         """Return the gradient compressor's state vectors that have one entry per parameter stored on this rank."""
-        return {} if self._compression is None else self._compression.partition_state()
+        return {} if self._compression is None else self._compression.get_per_parameter_state()
 
     def per_rank_state(self) -> Mapping[str, Array]:
         """Return the gradient compressor's state that is not per parameter, such as PowerSGD factors."""
@@ -121,7 +123,7 @@ class StageGradientReducer:
 
 
 def _create_gradient_process_groups(
-    grid: Grid, context: WorkerContext, dedicated: bool
+    grid: ProcessGrid, context: WorkerContext, dedicated: bool
 ) -> list[tuple[tuple[int, ...], Transport]]:
     """Create the process groups for replicated and for sharded parameters. Collective.
 
@@ -139,7 +141,7 @@ def _create_gradient_process_groups(
     # Rank r has the number k size + r in the k-th group.
     numbers = [tuple(k * size + r for r in ranks) for k, ranks in enumerate(groups)]
     ends = [
-        Endpoint(k * size + rank, len(groups) * size, tuple(n for n in of_group if n != k * size + rank))
+        GroupMembership(k * size + rank, len(groups) * size, tuple(n for n in of_group if n != k * size + rank))
         for k, of_group in enumerate(numbers)
     ]
     comms = map(Subgroup, context.new_group("gradients", ends), numbers)

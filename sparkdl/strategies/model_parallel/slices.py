@@ -26,7 +26,7 @@ from sparkdl.nn import (
     ParamSpec,
     TransformerBlock,
 )
-from sparkdl.nn.containers.sequential import Child
+from sparkdl.nn.containers.sequential import NamedSublayer
 from sparkdl.nn.initializers import Zeros
 from sparkdl.nn.layers._window import fill_masked_steps, find_unmasked_steps
 
@@ -46,8 +46,8 @@ class ColumnParallel(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.layer.out_shape(in_shape)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
-        return self.layer.specs(in_shape)
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
+        return self.layer.declare_params(in_shape)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         assert ctx.exchange.rows is not None
@@ -73,9 +73,9 @@ class RowParallel(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.layer.out_shape(in_shape)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         bias = {"b": ParamSpec(self.out_shape(in_shape)[-1:], Zeros())} if self.bias else {}
-        return self.layer.specs(in_shape) | bias
+        return self.layer.declare_params(in_shape) | bias
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         assert ctx.exchange.rows is not None
@@ -134,22 +134,24 @@ class HeadParallelAttention(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.whole.out_shape(in_shape)
 
-    def specs(self, in_shape: Shape) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: Shape) -> dict[str, ParamSpec]:
         d = in_shape[1]
         k = d // self.whole.heads * self.heads
         shapes = {"W": (d, 3 * k), "b": (3 * k,), "Wo": (k, d), "bo": (d,)}
-        return {name: spec._replace(shape=shapes[name]) for name, spec in self.whole.specs(in_shape).items()}
+        return {name: spec._replace(shape=shapes[name]) for name, spec in self.whole.declare_params(in_shape).items()}
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         keep = find_unmasked_steps(x, self.whole.mask_value)
-        y, cache = self.attend(p, x, keep, ctx)
+        y, cache = self.forward_with_mask(p, x, keep, ctx)
         return fill_masked_steps(y, keep, self.whole.mask_value), cache
 
-    def attend(self, p: Params, x: Array, keep: Array | None, ctx: Ctx) -> tuple[Array, Any]:
+    def forward_with_mask(self, p: Params, x: Array, keep: Array | None, ctx: Ctx) -> tuple[Array, Any]:
         """Compute this worker's attention heads and sum the outputs over the workers. `keep` is the padding mask."""
         assert ctx.exchange.rows is not None
         steps = None if keep is None else ctx.exchange.rows.gather(keep.astype(np.uint8)).astype(bool)
-        terms, cache = self._local_attention.attend(_drop_output_bias(p), ctx.exchange.rows.gather(x), steps, ctx)
+        terms, cache = self._local_attention.forward_with_mask(
+            _drop_output_bias(p), ctx.exchange.rows.gather(x), steps, ctx
+        )
         y = ctx.exchange.rows.reduce_scatter_samples(terms)
         if self.whole.bias:
             y += p["bo"]
@@ -174,9 +176,9 @@ class TensorParallelBlock(Container):
     block: TransformerBlock
     parts: tuple[tuple[str, Layer], ...]
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         for name, layer in self.parts:
-            yield Child(name, layer, in_shape)
+            yield NamedSublayer(name, layer, in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
         return self.block.out_shape(in_shape)

@@ -32,7 +32,7 @@ from sparkdl.nn import (
     Tanh,
     TransformerBlock,
 )
-from sparkdl.nn.containers.sequential import Child
+from sparkdl.nn.containers.sequential import NamedSublayer
 from sparkdl.strategies.model_parallel.slices import (
     ColumnParallel,
     GatherFeatures,
@@ -53,7 +53,7 @@ BY_FEATURE += (Sigmoid, Softplus, Tanh)  # type: ignore[assignment]
 SHARE = 0.01  # fraction of the model's parameters from which a layer is sharded by default
 
 
-def select_layers_to_shard(children: Sequence[Child], patterns: Sequence[str], count: int) -> frozenset[str]:
+def select_layers_to_shard(children: Sequence[NamedSublayer], patterns: Sequence[str], count: int) -> frozenset[str]:
     """Select the layers to shard over `count` workers by glob patterns such as "dense_*".
 
     Without patterns, select every shardable layer with at least 1% of the parameters, except convolutions, whose
@@ -63,7 +63,7 @@ def select_layers_to_shard(children: Sequence[Child], patterns: Sequence[str], c
         ConfigError: If a pattern matches a layer that cannot be sharded, or if no layer is selected.
     """
     kinds = ", ".join(kind.__name__ for kind in (*OUTPUTS, *HEADS))
-    least = SHARE * sum(layer.cost(in_shape).parameters for _, layer, in_shape in children)
+    least = SHARE * sum(layer.estimate_cost(in_shape).parameters for _, layer, in_shape in children)
     chosen = set[str]()
     for name, layer, in_shape in children:
         pieces, named = _count_max_shards(layer, in_shape), any(fnmatchcase(name, pattern) for pattern in patterns)
@@ -74,7 +74,7 @@ def select_layers_to_shard(children: Sequence[Child], patterns: Sequence[str], c
                 f"{f'has {pieces} outputs or heads' if pieces else 'cannot be split'}. "
                 f"Remove it from strategy.split. Supported layer types: {kinds}."
             )
-        large = pieces >= count and layer.cost(in_shape).parameters >= least and not isinstance(layer, Conv2D)
+        large = pieces >= count and layer.estimate_cost(in_shape).parameters >= least and not isinstance(layer, Conv2D)
         if named or (large and not patterns):
             chosen.add(name)
     if not chosen:
@@ -100,7 +100,7 @@ class TensorParallelBuilder:
     slices: dict[str, ParameterSlice] = field(default_factory=dict)
     _width: int = 0  # full width of the currently sharded features, or 0 if they are not sharded
 
-    def add_layers(self, children: Iterable[Child], names: frozenset[str]) -> None:
+    def add_layers(self, children: Iterable[NamedSublayer], names: frozenset[str]) -> None:
         """Append layers, sharding those listed in `names`."""
         for name, layer, in_shape in children:
             widens = name in names and layer.out_shape(in_shape)[-1] > self._width
@@ -109,7 +109,7 @@ class TensorParallelBuilder:
             elif self._width and _treats_features_independently(layer):
                 self.named.append((name, layer))
                 self._record_parameter_slices(
-                    name, layer.specs(in_shape), (..., self._get_local_shard_slice(self._width))
+                    name, layer.declare_params(in_shape), (..., self._get_local_shard_slice(self._width))
                 )
             else:
                 self.gather_sharded_output(name)
@@ -136,7 +136,7 @@ class TensorParallelBuilder:
         at = self._get_local_shard_slice(self._width)
         narrow = replace(layer, **{OUTPUTS[type(layer)]: at.stop - at.start})  # type: ignore[type-var]
         self.named.append((name, ColumnParallel(narrow)))
-        self._record_parameter_slices(name, layer.specs(in_shape), (..., at))
+        self._record_parameter_slices(name, layer.declare_params(in_shape), (..., at))
 
     def _add_row_parallel(self, name: str, layer: Layer) -> None:
         assert isinstance(layer, Dense | Conv2D)

@@ -10,9 +10,9 @@ from typing import Any
 from sparkdl._typing import Array, Shape
 from sparkdl.distributed.state_parts import ParameterSlice
 from sparkdl.nn import Container, Ctx, Grads, Layer, Layout, Model, Params
-from sparkdl.nn.containers.sequential import Child, FusedLayerChain, run_backward, run_forward
+from sparkdl.nn.containers.sequential import FusedLayerChain, NamedSublayer, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
-from sparkdl.nn.layout import FrozenParameters, Segment
+from sparkdl.nn.layout import FrozenParameters, ParameterSegment
 
 __all__ = ["LayerRange", "Stage"]
 
@@ -23,9 +23,9 @@ class LayerRange(Container):
 
     named: tuple[tuple[str, Layer], ...]
 
-    def children(self, in_shape: Shape) -> Iterator[Child]:
+    def children(self, in_shape: Shape) -> Iterator[NamedSublayer]:
         for name, layer in self.named:
-            yield Child(name, layer, in_shape)
+            yield NamedSublayer(name, layer, in_shape)
             in_shape = layer.out_shape(in_shape)
 
     def out_shape(self, in_shape: Shape) -> Shape:
@@ -66,7 +66,7 @@ class Stage:
 
         Sharded parameters come last, so replicated parameters have the same offsets on all ranks of the stage.
         """
-        named_specs = [item for net, in_shape in self.chunks for item in net.specs(in_shape).items()]
+        named_specs = [item for net, in_shape in self.chunks for item in net.declare_params(in_shape).items()]
         specs = dict(sorted(named_specs, key=lambda item: item[0] in self.slices))
         known: Mapping[str, Array] = self.model.constants or {}
         frozen = {name: known[name] for name in specs if name in known}
@@ -75,7 +75,7 @@ class Stage:
         return Layout(specs, FrozenParameters(frozen))
 
     @property
-    def replicated_and_sharded_tensors(self) -> tuple[list[Segment], list[Segment]]:
+    def replicated_and_sharded_tensors(self) -> tuple[list[ParameterSegment], list[ParameterSegment]]:
         """Two lists of tensor locations in the flat parameter vector: replicated tensors, then sharded tensors."""
         segments = self.layout.segments
         return [s for s in segments if s.name not in self.slices], [s for s in segments if s.name in self.slices]

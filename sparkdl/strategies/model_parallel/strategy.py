@@ -10,25 +10,25 @@ from typing import Literal
 
 import numpy as np
 
-from sparkdl.backends.base import Backend, Shards, Slots
+from sparkdl.backends.base import Backend, Shards, TaskSlots
 from sparkdl.comm.compress import Compressor, Uncompressed, estimate_compression_traffic
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.overlap import MIB
-from sparkdl.distributed.reduce.reduction import rebase_segments
+from sparkdl.distributed.reduce.reduction import shift_segment_offsets_to_zero
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.errors import ConfigError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE
-from sparkdl.simulate import SimulatedMode, SimulatedPipeline
+from sparkdl.simulate import SimulatedPipeline, SimulatedStrategy
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.model_parallel.choice import estimate_step_seconds, measure_available_memory
 from sparkdl.strategies.model_parallel.division import Partitioning
-from sparkdl.strategies.model_parallel.grid import Grid
+from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES
 from sparkdl.strategies.model_parallel.worker import ModelParallelSteps
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import FitSpec, Loop
+from sparkdl.train import FitSpec, TrainingLoop
 
 __all__ = ["ModelParallel"]
 
@@ -89,11 +89,11 @@ class ModelParallel(PeerStrategy):
         check_compatibility(self)
 
     @property
-    def stages(self) -> int:
+    def num_stages(self) -> int:
         """The number of pipeline stages, or 1 while "auto" is unresolved."""
         return 1 if self.pipeline == "auto" else self.pipeline
 
-    def plan(self, workers: int, slots: Slots) -> tuple[Strategy, int]:
+    def plan(self, workers: int, slots: TaskSlots) -> tuple[Strategy, int]:
         """Choose the worker count. If the cluster size is unknown, the default is enough for one model replica.
 
         Args:
@@ -103,7 +103,7 @@ class ModelParallel(PeerStrategy):
         Returns:
             The strategy to train with and the number of workers (0 lets the backend choose).
         """
-        replica = self.stages * self.tensor
+        replica = self.num_stages * self.tensor
         if (
             slots.tasks is not None
             and slots.tasks < replica
@@ -127,7 +127,7 @@ class ModelParallel(PeerStrategy):
         Returns:
             The number of workers to start, or 0 if the cluster is too small.
         """
-        return slots - slots % (self.stages * self.tensor)
+        return slots - slots % (self.num_stages * self.tensor)
 
     def placement(self, workers: int) -> Placement:
         """Assign data shards to the first-stage workers. See `Strategy.placement`.
@@ -153,7 +153,7 @@ class ModelParallel(PeerStrategy):
         check_fit_compatibility(self, task)
         partitioning = self._partition_model(task, workers)
         self._check_compressor(partitioning)
-        for number in range(self.stages):
+        for number in range(self.num_stages):
             stage = partitioning.build_stage(number)
             layers = " and ".join(f"{net.named[0][0]} to {net.named[-1][0]}" for net, _ in stage.chunks)
             log.info("stage %d: %s, %s parameters", number, layers, f"{stage.layout.size:,}")
@@ -170,7 +170,7 @@ class ModelParallel(PeerStrategy):
         """
         return self._partition_model(task, workers).build_state_partitioning()
 
-    def train(self, loop: Loop, shards: Shards, backend: Backend) -> None:
+    def train(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
         """Train the partitioned model, first choosing the number of stages if `pipeline="auto"`.
 
         Args:
@@ -185,10 +185,11 @@ class ModelParallel(PeerStrategy):
         memory_gb = self.memory_gb or measure_available_memory(backend, shards) / 1e9
         chosen = replace(self, memory_gb=memory_gb).resolve_stage_count(loop.task, workers)
         loop.callbacks.start_phase(
-            f"a model in {chosen.stages} stage{'s' * (chosen.stages > 1)} on {workers} worker{'s' * (workers > 1)}"
+            f"a model in {chosen.num_stages} stage{'s' * (chosen.num_stages > 1)} "
+            f"on {workers} worker{'s' * (workers > 1)}"
         )
         with ExitStack() as stack:
-            if chosen.stages > 1:  # only first-stage workers read data
+            if chosen.num_stages > 1:  # only first-stage workers read data
                 shards = backend.spread(shards, chosen.placement(workers))
                 stack.callback(shards.delete)
             chosen.train(loop, shards, backend)
@@ -211,7 +212,7 @@ class ModelParallel(PeerStrategy):
         check_fit_compatibility(self, task)
         self._build_process_grid(workers)  # checks that `tensor` divides the workers
         least = 1 + (self.chunks > 1)
-        most = Partitioning(task, Grid(1, least), chunks=self.chunks).max_stages
+        most = Partitioning(task, ProcessGrid(1, least), chunks=self.chunks).max_stages
         rows, by_step_time = task.training.batch_size * task.training.accumulate / workers, dict[float, ModelParallel]()
         for stages in range(least, min(most, workers) + 1):
             strategy = replace(self, pipeline=stages)
@@ -227,7 +228,7 @@ class ModelParallel(PeerStrategy):
             raise self._make_memory_error(task, workers, range(least, most + 1))
         return by_step_time[min(by_step_time)]
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the model-parallel step implementation for one rank.
 
         Args:
@@ -239,7 +240,7 @@ class ModelParallel(PeerStrategy):
         partitioning = self._partition_model(context.task, context.comm.size)
         return ModelParallelSteps(partitioning, context, self.recompute, self.bucket_mb, self.compressor)
 
-    def simulated(self, workers: int) -> SimulatedMode:
+    def simulated(self, workers: int) -> SimulatedStrategy:
         """Describe a balanced pipeline to the performance simulator. See `Strategy.simulated`.
 
         Args:
@@ -250,10 +251,12 @@ class ModelParallel(PeerStrategy):
         """
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
         return SimulatedPipeline(
-            self.stages, self.microbatches, self.tensor, self.asynchronous, bucket_bytes, self.compressor
+            self.num_stages, self.microbatches, self.tensor, self.asynchronous, bucket_bytes, self.compressor
         )
 
-    def build_simulation(self, task: FitSpec, workers: int, rows: float, seconds: Mapping[str, float]) -> SimulatedMode:
+    def build_simulation(
+        self, task: FitSpec, workers: int, rows: float, seconds: Mapping[str, float]
+    ) -> SimulatedStrategy:
         """Describe the actual stages of a model to the performance simulator.
 
         Args:
@@ -272,7 +275,7 @@ class ModelParallel(PeerStrategy):
 
     def _build_simulated_pipeline(
         self, partitioning: Partitioning, workers: int, rows: float, seconds: Mapping[str, float]
-    ) -> SimulatedMode:
+    ) -> SimulatedStrategy:
         task, mode = partitioning.task, self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
         count = partitioning.microbatches_per_update
@@ -280,7 +283,7 @@ class ModelParallel(PeerStrategy):
         message_bytes = (
             partitioning.max_boundary_activation_size
             * rows
-            * self.stages
+            * self.num_stages
             / count
             * np.dtype(task.training.dtype).itemsize
         )
@@ -301,7 +304,7 @@ class ModelParallel(PeerStrategy):
             for part, ranks in zip(
                 stage.replicated_and_sharded_tensors, (grid.data * grid.tensor, grid.data), strict=True
             ):
-                trainable = rebase_segments([s for s in part if s.trainable])
+                trainable = shift_segment_offsets_to_zero([s for s in part if s.trainable])
                 size = trainable[-1].stop if trainable else 0
                 if warning := estimate_compression_traffic(self.compressor, size, itemsize, ranks, trainable).warning:
                     log.warning("strategy.compressor: %s", warning)
@@ -324,8 +327,8 @@ class ModelParallel(PeerStrategy):
             f"Use {least * self.tensor} workers, or a multiple of that."
         )
 
-    def _build_process_grid(self, workers: int) -> Grid:
-        return Grid.from_worker_count(workers, self.stages, self.tensor)
+    def _build_process_grid(self, workers: int) -> ProcessGrid:
+        return ProcessGrid.from_worker_count(workers, self.num_stages, self.tensor)
 
     def _partition_model(self, task: FitSpec, workers: int) -> Partitioning:
         partitioning = Partitioning(
@@ -339,6 +342,6 @@ class ModelParallel(PeerStrategy):
             chunks=self.chunks,
             asynchronous=self.asynchronous,
             recompute=self.recompute,
-            remembered=len(self.compressor.memory.init(0, np.dtype(task.training.dtype))),
+            remembered=len(self.compressor.error_feedback_policy.init(0, np.dtype(task.training.dtype))),
         )
         return partitioning if partitioning.fits_in_memory else replace(partitioning, small=True)

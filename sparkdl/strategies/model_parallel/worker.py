@@ -18,7 +18,7 @@ from sparkdl.strategies.model_parallel.channels import StageChannels
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, PipelineStageRunner
 from sparkdl.strategies.model_parallel.reduction import StageGradientReducer
-from sparkdl.train import Step, apply_update
+from sparkdl.train import StepResult, apply_update
 from sparkdl.train.update import ParameterShard
 
 __all__ = ["ModelParallelSteps"]
@@ -65,7 +65,7 @@ class ModelParallelSteps(WorkerSteps):
     def allreduce(self, vec: Array) -> None:
         recursive_doubling_allreduce(self.context.comm, vec)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         context, passes, sums, reduction = self.context, self._passes, self._sums, self._reduction
         started = time.perf_counter()
         passes.waited_s = passes.data_s = 0.0
@@ -86,18 +86,18 @@ class ModelParallelSteps(WorkerSteps):
         mean = reduction.sum_over_ranks(context.run.step, bool(totals[4]))
         exposed_s = time.perf_counter() - started - busy_s + passes.tensor_parallel_seconds - shared_s
         summary = apply_update(context.task, context.run, sums, mean, self._own)
-        context.record_time(started, passes.data_s, exposed_s)
+        context.record_time_breakdown(started, passes.data_s, exposed_s)
         reduction.record_step_time(time.perf_counter() - started)
         self._handle_stop_requests(index, float(totals[3]))
-        return Step(summary, update.metrics, update.profile)
+        return StepResult(summary, update.metrics, update.profile)
 
     def evaluate(self, params: Array) -> Array:
         sums = self._passes.evaluate()
         self.allreduce(sums)
         return sums
 
-    def partition_state(self) -> Mapping[str, Array]:
-        return self._reduction.partition_state()
+    def get_per_parameter_compressor_state(self) -> Mapping[str, Array]:
+        return self._reduction.get_per_parameter_compressor_state()
 
     def per_rank_state(self) -> Mapping[str, Array]:
         return self._reduction.per_rank_state()

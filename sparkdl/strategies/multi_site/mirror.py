@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm import CommError, Transport, allreduce
 from sparkdl.comm.transport.metered import MeteredTransport
-from sparkdl.strategies.parameter_server.weights import WeightSlice
+from sparkdl.strategies.parameter_server.weights import ShardState
 
 TAG = 0
 
@@ -30,7 +30,7 @@ def _should_send_indices_as_bitmap(count: int, size: int) -> bool:
     return 32 * count > size or size > 1 << 32
 
 
-class CrossSiteWeightShard(WeightSlice):
+class CrossSiteWeightShard(ShardState):
     """A parameter server shard that exchanges large weight updates with its copies in other data centers (sites).
 
     Remote updates are applied exactly `staleness` steps after they were sent. That hides the network latency, bounds
@@ -44,7 +44,7 @@ class CrossSiteWeightShard(WeightSlice):
         staleness: The delay of remote updates, in training steps.
     """
 
-    def __init__(self, shard: WeightSlice, mirrors: Transport, share: float, threshold: float, staleness: int) -> None:
+    def __init__(self, shard: ShardState, mirrors: Transport, share: float, threshold: float, staleness: int) -> None:
         super().__init__(shard.params, shard.buffers, shard.slots, shard.update)
         self.mirrors, self.epoch = MeteredTransport(mirrors), 1
         self._share, self._threshold, self._staleness = share, threshold, staleness

@@ -13,7 +13,7 @@ import numpy as np
 
 from sparkdl import simulate
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint
+from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import Transport, allreduce, barrier
 from sparkdl.comm.transport.addresses import iter_network_interfaces
 from sparkdl.comm.transport.subgroup import Subgroup
@@ -24,7 +24,7 @@ from sparkdl.strategies.multi_site.mirror import CrossSiteWeightShard
 from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import Step
+from sparkdl.train import StepResult
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +61,7 @@ class MultiSite(PeerStrategy):
                 f'strategy.hosts must list host name globs or subnets like "10.0.1.0/24": {error}.'
             ) from None
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Assign this rank to a data center (site) and connect it to the parameter servers there.
 
         Args:
@@ -72,7 +72,7 @@ class MultiSite(PeerStrategy):
         """
         return _MultiSiteTrainer(self, context, self._assign_sites(context.comm))
 
-    def simulated(self, workers: int) -> simulate.SimulatedMode:
+    def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe synchronous parameter servers to the simulator, which does not model cross-site links.
 
         Args:
@@ -116,7 +116,7 @@ class _MultiSiteTrainer(WorkerSteps):
         )
         shard = group.node.shard
         copies = [] if shard is None else [site[group.comm.rank] for site in sites]
-        endpoint = Endpoint(rank, context.comm.size, tuple(peer for peer in copies if peer != rank))
+        endpoint = GroupMembership(rank, context.comm.size, tuple(peer for peer in copies if peer != rank))
         (self._wide_area,) = context.new_group("mirrors", [endpoint])
         self._mirror: CrossSiteWeightShard | None = None
         if shard is not None:  # no clock can close before this rank's first push
@@ -130,7 +130,7 @@ class _MultiSiteTrainer(WorkerSteps):
     def allreduce(self, vec: Array) -> None:
         allreduce(self.context.comm, vec, algorithm="tree")
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         if self._mirror is not None:
             self._mirror.epoch = epoch + 1
         return self._server_group.step(self, epoch, index)
@@ -144,7 +144,7 @@ class _MultiSiteTrainer(WorkerSteps):
             barrier(group.comm)  # the site's servers are idle from here
             if self._mirror is not None and group.node.shard is not None:
                 self._mirror.synchronize()
-                group.node.shard.discard_snapshot()
+                group.node.shard.invalidate_weights_cache()
             barrier(group.comm)
             group.pull_all_weights()
         return self.context.run.params

@@ -9,16 +9,16 @@ from dataclasses import replace
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint
+from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import Transport, allreduce
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import NewGroup, WorkerGroup
 from sparkdl.nn import Layout
-from sparkdl.strategies.parameter_server.node import ServerNode
+from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.pusher import GradientPusher
 from sparkdl.strategies.parameter_server.strategy import ParameterServer
-from sparkdl.train import PartialResult, Step, StepSums
+from sparkdl.train import PartialResult, StepResult, StepSums
 
 STOP_CHECK_STEPS = 16  # cells share no clock, so they agree on stop requests at this interval
 
@@ -51,7 +51,7 @@ class ParameterServerGroup:
         self._outer, self._context = context, replace(context, task=task, comm=self.comm, new_group=new_group)
         self._settings = replace(options.resolve_server_settings(self._context), layout=layout)
         group = WorkerGroup(self.comm, new_group)
-        self.node = ServerNode(self._settings, self._context, group)
+        self.node = ParameterServerSession(self._settings, self._context, group)
         self.pusher = GradientPusher(self._settings, self._context, self.node, group, gradient=gradient)
 
     def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
@@ -59,15 +59,15 @@ class ParameterServerGroup:
         self._context.spent_s = self._outer.spent_s  # replaced after every epoch
         clock, bound, started = self.pusher.clock, self._settings.lead, time.perf_counter()
         self.node.pull(self._context.run.params, clock, 0 if bound is None else max(0, clock - bound), begins=False)
-        self._context.record_time(started, 0.0, time.perf_counter() - started)
+        self._context.record_time_breakdown(started, 0.0, time.perf_counter() - started)
         return self.pusher.train_minibatch(epoch, index)
 
-    def step(self, steps: WorkerSteps, epoch: int, index: int) -> Step:
+    def step(self, steps: WorkerSteps, epoch: int, index: int) -> StepResult:
         """Run one training step on every rank of the job, and periodically check for stop requests."""
         part, sums = self.train_minibatch(epoch, index)
         if self._context.run.step % STOP_CHECK_STEPS == 0:
             steps.sync_stop_decision()
-        return Step(sums._replace(rows=self._context.task.rows_in_update(index)), part.metrics, part.profile)
+        return StepResult(sums._replace(rows=self._context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def pull_all_weights(self) -> Array:
         """Pull the weights once the servers have applied all gradients. All ranks of the group must call this."""
@@ -85,14 +85,14 @@ def _create_subgroup_factory(new_group: NewGroup, rank_groups: Sequence[Sequence
     its peers explicitly.
     """
 
-    def join_process_group(name: str, endpoints: Sequence[Endpoint]) -> list[Transport]:
+    def join_process_group(name: str, endpoints: Sequence[GroupMembership]) -> list[Transport]:
         own, size = rank_groups[index], sum(map(len, rank_groups))
         services = endpoints[0].size - len(own)
         hosts = sorted(rank for ranks in rank_groups for rank in ranks[:services])
         # Workers keep their global ranks, so that errors name the right worker. Services follow in host order.
         numbers = [*own, *(size + hosts.index(rank) for rank in own[:services])]
         renumbered = [
-            Endpoint(numbers[rank], size + len(hosts), tuple(numbers[peer] for peer in peers or ()))
+            GroupMembership(numbers[rank], size + len(hosts), tuple(numbers[peer] for peer in peers or ()))
             for rank, _, peers in endpoints
         ]
         return [Subgroup(comm, numbers) for comm in new_group(name, renumbered)]

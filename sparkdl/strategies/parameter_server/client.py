@@ -16,7 +16,7 @@ from sparkdl.comm.compress import Compressor, Forgetful, Uncompressed, create_me
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.factors import GradientFactors
-from sparkdl.train import WorkingSet
+from sparkdl.train import EmbeddingWorkingSet
 
 __all__ = [
     "TAG",
@@ -82,7 +82,7 @@ class PullReply(NamedTuple):
 
 def uses_error_feedback(compressor: Compressor) -> bool:
     """Return whether a compressor uses error feedback."""
-    return compressor.memory != Forgetful()
+    return compressor.error_feedback_policy != Forgetful()
 
 
 class ServerClient(ABC):
@@ -95,7 +95,13 @@ class ServerClient(ABC):
 
     @abstractmethod
     def push(
-        self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
+        self,
+        vec: Array,
+        clock: int,
+        weight: float,
+        rows: float,
+        loss: float,
+        working: EmbeddingWorkingSet | None = None,
     ) -> None:
         """Send a gradient or parameter change to the servers, and block until `vec` can be reused.
 
@@ -179,7 +185,13 @@ class ContiguousShardClient(ServerClient):
         self._residuals = memories
 
     def push(
-        self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
+        self,
+        vec: Array,
+        clock: int,
+        weight: float,
+        rows: float,
+        loss: float,
+        working: EmbeddingWorkingSet | None = None,
     ) -> None:
         self._sequence += 1
         pending, divisors = [], self._fetch_gradient_normalizers(clock, weight)

@@ -53,7 +53,7 @@ class SynchronousShard(WeightShard):
         self.squares: tuple[int, float] | None = None  # (clock, squared norm) to send to the other servers
 
     @property
-    def progress(self) -> int:
+    def completed_steps(self) -> int:
         """Number of synchronous steps whose update has been applied."""
         return self.version
 

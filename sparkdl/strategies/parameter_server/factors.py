@@ -38,7 +38,7 @@ class _TensorRange(NamedTuple):
     columns: int
 
     @property
-    def rows(self) -> int:
+    def num_rows(self) -> int:
         return (self.stop - self.start) // max(self.columns, 1)
 
 
@@ -91,15 +91,15 @@ class LowRankGradientCodec:
                 chunks.append(vec[p.start : p.stop])
             else:
                 table[i] = len(pair.x)
-                chunks += [pair.x[:, p.row : p.row + p.rows].ravel(), pair.delta.ravel()]
+                chunks += [pair.x[:, p.row : p.row + p.num_rows].ravel(), pair.delta.ravel()]
         return np.concatenate([a.view(np.uint8) for a in (table, *chunks)])
 
-    def add_into(self, vec: Array, message: Array) -> None:
+    def decode_and_add(self, vec: Array, message: Array) -> None:
         """Decode a gradient message and add it to `vec` in place. Raise ValueError if the message is malformed."""
         table = message[: 8 * len(self.pieces)].view(np.int64).tolist()
         values, at = message[8 * len(self.pieces) :].view(vec.dtype), 0
         known = tuple(zip(table, self.pieces, strict=True))
-        wanted = sum(p.stop - p.start if r == DENSE else r * (p.rows + p.columns) for r, p in known)
+        wanted = sum(p.stop - p.start if r == DENSE else r * (p.num_rows + p.columns) for r, p in known)
         if values.size != wanted or any(r < DENSE or (r > DENSE and not p.columns) for r, p in known):
             raise InvalidValueError(
                 f"Malformed low-rank gradient from a worker: a message with header {table} "
@@ -108,11 +108,11 @@ class LowRankGradientCodec:
         for r, p in known:
             target = vec[p.start : p.stop]
             if r != DENSE:
-                x = values[at : at + r * p.rows].reshape(r, p.rows)
+                x = values[at : at + r * p.num_rows].reshape(r, p.num_rows)
                 at += x.size
                 delta = values[at : at + r * p.columns].reshape(r, p.columns)
                 at += delta.size
-                target.reshape(p.rows, p.columns)[...] += x.T @ delta
+                target.reshape(p.num_rows, p.columns)[...] += x.T @ delta
             else:
                 target += values[at : at + target.size]
                 at += target.size

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.backends.base import Endpoint
+from sparkdl.backends.base import GroupMembership
 from sparkdl.comm import CommError, Transport, allgather, broadcast
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
@@ -29,18 +29,18 @@ from sparkdl.strategies.parameter_server.weights import (
     AsynchronousShard,
     PushStatistics,
     Replica,
+    ShardState,
     WeightShard,
-    WeightSlice,
 )
-from sparkdl.train import WorkingSet
+from sparkdl.train import EmbeddingWorkingSet
 
-__all__ = ["PART", "ServerNode"]
+__all__ = ["PART", "ParameterServerSession"]
 
 NUM_STATS = 5
 PART = "part/"  # key prefix of server shards in the state that survivors report
 
 
-class ServerNode:
+class ParameterServerSession:
     """Manages a rank's connection to the parameter servers, and its server thread if the rank hosts one.
 
     P workers and m servers form a process group of P + m ranks, where rank P + k is a thread of worker k. If several
@@ -71,14 +71,14 @@ class ServerNode:
         comm, group, m = self._context.comm, self._group, self._settings.servers
         servers = range(comm.size, comm.size + m)
         size = comm.size + m
-        endpoints = [Endpoint(comm.rank, size, tuple(servers) if group.is_client else ())]
+        endpoints = [GroupMembership(comm.rank, size, tuple(servers) if group.is_parameter_server_client else ())]
         if comm.rank < m:
             beside = tuple(servers) if self._settings.replicate or self._exchanges_gradient_norms else ()
-            endpoints.append(Endpoint(comm.size + comm.rank, size, beside))
+            endpoints.append(GroupMembership(comm.size + comm.rank, size, beside))
         client, *own = self._context.new_group("servers", endpoints)
         ranks = (*group.clients, *servers)
         return (
-            Subgroup(client, ranks) if group.is_client else client,
+            Subgroup(client, ranks) if group.is_parameter_server_client else client,
             Subgroup(own[0], ranks) if own else None,
             len(group.clients),
         )
@@ -112,7 +112,13 @@ class ServerNode:
         return self._slices if isinstance(self._slices, RowWiseSharding) else None
 
     def push(
-        self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
+        self,
+        vec: Array,
+        clock: int,
+        weight: float,
+        rows: float,
+        loss: float,
+        working: EmbeddingWorkingSet | None = None,
     ) -> None:
         """Send a gradient or weight change to the servers. If several ranks act as one worker, only the first sends."""
         if self._group.leads:
@@ -124,7 +130,7 @@ class ServerNode:
         If several ranks act as one worker, the first fetches the weights and broadcasts them to the others.
         """
         reply, pulled = np.empty(2, np.int64), self._slices.get_pull_buffer(params)
-        if self._group.is_client:
+        if self._group.is_parameter_server_client:
             reply[:] = self.client.pull(pulled, clock, need, begins=begins, stop_request=stop_request)
         self._group.broadcast(reply, pulled)
         self._slices.copy_pulled_weights(pulled, params)
@@ -210,14 +216,14 @@ class ServerNode:
             comm.abort(f"{type(error).__name__}: {error}")
         self._group.close(error)
         with suppress(CommError), comm:  # a rank that has failed has reported it
-            if self._group.is_client:
+            if self._group.is_parameter_server_client:
                 self.client.disconnect()
         if self._service is not None:
             self._service.close()
             if error is None:
                 self._service.raise_if_failed()
 
-    def _create_shard(self, part: WeightSlice) -> WeightShard:
+    def _create_shard(self, part: ShardState) -> WeightShard:
         settings, workers = self._settings, self._group.count
         trace: Any = [] if settings.trace else None
         if settings.quorum:
@@ -244,7 +250,7 @@ class ServerNode:
             ) from e
 
 
-def _export_shard(shard_index: int, shard: WeightSlice, version: int) -> dict[str, Array]:
+def _export_shard(shard_index: int, shard: ShardState, version: int) -> dict[str, Array]:
     """Return a server shard's arrays by name, to send to the driver for failure recovery."""
     exported = {f"{PART}{shard_index}/version": np.array([version])}
     exported |= {f"{PART}{shard_index}/now/{name}": array for name, array in shard.get_state_arrays().items()}

@@ -13,10 +13,10 @@ from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
-from sparkdl.strategies.parameter_server.node import ServerNode
+from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.slices import ServerSettings
 from sparkdl.strategies.parameter_server.tables import RowWiseSharding
-from sparkdl.train import PartialResult, StepSums, StepVector, WorkingSet, apply_update
+from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepSums, StepVector, apply_update
 from sparkdl.train.update import check_finite_update, learning_rate
 
 __all__ = ["GradientPusher"]
@@ -33,7 +33,7 @@ class GradientPusher:
         self,
         settings: ServerSettings,
         context: WorkerContext,
-        node: ServerNode,
+        node: ParameterServerSession,
         group: WorkerGroup,
         *,
         gradient: Callable[..., PartialResult] | None = None,
@@ -45,7 +45,7 @@ class GradientPusher:
         self._factors = node.factors
         if self._factors is not None:
             context.worker.exchange = CommunicationHooks(outer=self._factors.try_store_factors)
-        self._working: WorkingSet | None = None  # the working set that `_sums` covers in a sparse step
+        self._working: EmbeddingWorkingSet | None = None  # the working set that `_sums` covers in a sparse step
         self._fetched = np.empty(0, np.int64)  # embedding rows fetched since the last pull
         self.rows = self._fetched  # embedding rows of the last minibatch
         self._from = np.empty_like(context.run.params) if settings.local else np.empty(0)  # weights as they were pulled
@@ -86,7 +86,7 @@ class GradientPusher:
         self.made += 1
         if self.settings.local and self.made == self.settings.window:
             self.push_weight_delta()
-        context.record_time(started, part.data_s, self.exposed_s)
+        context.record_time_breakdown(started, part.data_s, self.exposed_s)
         return part, summary
 
     def push_weight_delta(self) -> None:
@@ -109,12 +109,12 @@ class GradientPusher:
         self._push(change, window.weight, window.rows, window.loss)
         self.made = 0
 
-    def _fetch_embedding_rows(self, tables: RowWiseSharding, epoch: int, index: int) -> WorkingSet:
+    def _fetch_embedding_rows(self, tables: RowWiseSharding, epoch: int, index: int) -> EmbeddingWorkingSet:
         """Fetch the embedding rows that a minibatch needs, and return the model reduced to these rows."""
         own = self.context.worker.prefetch_minibatches(epoch, index)
         assert own is not None
         wait_started = time.perf_counter()
-        working = own.union_with_rows(self.group.gather(own.rows))
+        working = own.union_with_rows(self.group.allgather_vectors(own.rows))
         into = [self.context.run.params, *([self._from] if self.settings.local else [])]
         tables.fetch_embedding_rows(np.setdiff1d(working.rows, self._fetched, assume_unique=True), *into)
         self._fetched, self.rows = np.union1d(self._fetched, working.rows), working.rows
@@ -141,7 +141,7 @@ class GradientPusher:
         """
         task, run, sums = self.context.task, self.context.run, self._sums
         lr, grad_norm = learning_rate(task, run), 0.0
-        loss, weight, rows = sums.loss, sums.weight, sums.rows
+        loss, weight, rows = sums.loss, sums.sample_weight_sum, sums.num_rows
         if weight > 0 and self.group.leads:
             grad_norm = (
                 self._compute_gradient_norm(sums.gradient) / weight
@@ -161,7 +161,7 @@ class GradientPusher:
         """Turn the summed gradient into a mean and clip it, in place. Return the norm before clipping."""
         clip, factors = self.context.task.training.clip, self._factors
         if factors is not None:
-            factors.scale(1 / self._sums.weight)
+            factors.scale(1 / self._sums.sample_weight_sum)
         grad_norm = clip.apply(self._sums.average_gradient_in_place(), self._compute_gradient_norm)
         if factors is not None and clip.norm is not None and clip.norm < grad_norm < math.inf:
             factors.scale(clip.norm / grad_norm)

@@ -167,7 +167,7 @@ class Server:
         for rank, pull in list(self._waiting.items()):
             wanted = pull.request
             stops = wanted.kind == RequestKind.WATCH and self._stop.is_stop_reached(wanted.clock)
-            if pull.until is None and (stops or shard.progress >= wanted.need):
+            if pull.until is None and (stops or shard.completed_steps >= wanted.need):
                 pull.until = shard.version if self._neighbours is not None else 0
             if pull.until is not None and self._copied >= pull.until:
                 del self._waiting[rank]
@@ -176,7 +176,7 @@ class Server:
     def _answer_pull(self, rank: int, request: Request) -> None:
         t, shard = self._t, self._shard
         stops = self._stop.should_stop_worker(request, max(request.clock, shard.oldest_step_accepting_gradients))
-        t.isend(rank, TAG, np.array([shard.progress, stops]))
+        t.isend(rank, TAG, np.array([shard.completed_steps, stops]))
         self._send_weights(rank, shard.read(rank, request.clock) if rank < shard.workers else shard.weights())
 
     def _send_weights(self, rank: int, weights: Array) -> None:
@@ -187,7 +187,7 @@ class Server:
             self._t.isend(rank, TAG, weights[n:])
 
     def _send_progress_and_loss(self, rank: int, request: Request) -> None:
-        self._t.isend(rank, TAG, np.array([self._shard.progress, self._stop.is_stop_reached(request.clock)]))
+        self._t.isend(rank, TAG, np.array([self._shard.completed_steps, self._stop.is_stop_reached(request.clock)]))
         self._t.isend(rank, TAG, self._shard.get_cumulative_loss(request.need))
 
     def _update_replica(self, rank: int, request: Request) -> None:
@@ -229,7 +229,7 @@ class Server:
             t.recv(rank, TAG, message := np.empty(request.nbytes, np.uint8))
             vec = np.zeros_like(params)
             if message.size:
-                codec.add_into(vec, message)
+                codec.decode_and_add(vec, message)
         return self._receive_push_metadata(rank, request, vec)
 
     def _receive_push_metadata(

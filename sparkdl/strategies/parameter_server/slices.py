@@ -17,11 +17,11 @@ from sparkdl.distributed.reduce.reduction import restore_compressor_states
 from sparkdl.distributed.reduce.sharded_optimizer import compute_shard_boundaries, restrict_segments_to_range
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import Layout
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 from sparkdl.strategies.parameter_server.client import ContiguousShardClient, ServerClient
 from sparkdl.strategies.parameter_server.factors import GradientFactors, align_bounds_to_rows
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
-from sparkdl.strategies.parameter_server.weights import Damping, Update, WeightShard, WeightSlice
+from sparkdl.strategies.parameter_server.weights import Damping, ShardState, Update, WeightShard
 from sparkdl.train.update import learning_rate_at
 
 __all__ = ["WHOLE", "ContiguousSharding", "ServerSettings"]
@@ -99,19 +99,19 @@ class ContiguousSharding:
         codec = self._settings.compressor if self.factors is None else self.factors.codecs[k]
         return Server(clients, shard, codec, neighbours, others)
 
-    def extract_server_shard(self, k: int) -> WeightSlice:
+    def extract_server_shard(self, k: int) -> ShardState:
         """Copy the weights and optimizer state that parameter server k will own out of the training state."""
         settings, run, part, n = self._settings, self._context.run, self._places[k], self._bounds[-1]
         params, buffers = run.params[part].copy(), run.params[n:].copy() if k == 0 else run.params[:0].copy()
         previous: Any = {} if settings.replicate and settings.quorum else None  # shards may differ by one clock
         held = {} if settings.local else run.opt_state
         slots = {name: np.array(a if name in WHOLE else a[part]) for name, a in held.items()}
-        return WeightSlice(
+        return ShardState(
             params, buffers, slots, self._build_update_function(params, slots, self._segments[k]), previous
         )
 
     def _build_update_function(
-        self, params: Array, optimizer_state: dict[str, Array], segments: Sequence[Segment]
+        self, params: Array, optimizer_state: dict[str, Array], segments: Sequence[ParameterSegment]
     ) -> Update:
         """Build a shard's update function: the optimizer, or plain addition if workers push weight changes."""
         task, run, base = self._context.task, self._context.run, self._base

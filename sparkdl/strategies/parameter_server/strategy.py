@@ -133,7 +133,7 @@ class ParameterServer(PeerStrategy):
                 f"strategy.backup must be less than the {groups} {unit} that push gradients; got {self.backup}."
             )
 
-    def simulated(self, workers: int) -> simulate.SimulatedMode:
+    def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe the parameter servers to the performance simulator. See `Strategy.simulated`.
 
         Args:
@@ -167,7 +167,7 @@ class ParameterServer(PeerStrategy):
             run, survivors, self.servers or survivors.size, self.is_bulk_synchronous
         )
 
-    def steps(self, context: WorkerContext) -> WorkerSteps:
+    def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the bounded-staleness or asynchronous step implementation for one rank.
 
         Args:

@@ -14,17 +14,17 @@ from sparkdl.comm import CommError, Transport
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
 from sparkdl.strategies.parameter_server.client import TAG, Dtypes, Request, RequestKind, ServerClient
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.slices import WHOLE, ContiguousSharding, ServerSettings
-from sparkdl.strategies.parameter_server.weights import Update, WeightShard, WeightSlice, WorkerPush
-from sparkdl.train import WorkingSet
+from sparkdl.strategies.parameter_server.weights import ShardState, Update, WeightShard, WorkerPush
+from sparkdl.train import EmbeddingWorkingSet
 
 __all__ = ["EmbeddingClient", "EmbeddingServer", "EmbeddingServerShard", "RowWiseSharding"]
 
-UpdateOf = Callable[[Array, dict[str, Array], Sequence[Segment]], Update]
+UpdateOf = Callable[[Array, dict[str, Array], Sequence[ParameterSegment]], Update]
 
 
 class RowWiseSharding(ContiguousSharding):
@@ -42,10 +42,10 @@ class RowWiseSharding(ContiguousSharding):
         task = context.task
         assert task.sparse_embeddings is not None
         self._shards = EmbeddingShards(task.model, task.sparse_embeddings, settings.servers, divided=True)
-        self.whole = WorkingSet(
+        self.whole = EmbeddingWorkingSet(
             task.model, task.sparse_embeddings, np.arange(task.sparse_embeddings.table_row_boundaries[-1])
         )
-        self.nothing = WorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
+        self.nothing = EmbeddingWorkingSet(task.model, task.sparse_embeddings, np.empty(0, np.int64))
 
     @staticmethod
     def is_applicable(settings: ServerSettings, context: WorkerContext) -> bool:
@@ -67,7 +67,7 @@ class RowWiseSharding(ContiguousSharding):
         ends = np.cumsum([self.whole.count_values_in_rows(of_server) for of_server in held])
         values = np.empty(ends[-1], into[0].dtype)
         pieces = np.split(values, ends[:-1])
-        if self._group.is_client:
+        if self._group.is_parameter_server_client:
             self._client.fetch_rows(numbers, pieces)
         self._group.broadcast(values)
         for vec in into:
@@ -85,7 +85,7 @@ class RowWiseSharding(ContiguousSharding):
     ) -> Server:
         return EmbeddingServer(clients, shard, Uncompressed(), neighbours, others)
 
-    def extract_server_shard(self, k: int) -> WeightSlice:
+    def extract_server_shard(self, k: int) -> ShardState:
         run, part = self._context.run, self._shards.build_state_partitioning().parts[k]
         held = {} if self._settings.local else run.opt_state
         slots = {name: a.copy() if name in WHOLE else part.extract_from_full_vector(a) for name, a in held.items()}
@@ -100,14 +100,20 @@ class RowWiseSharding(ContiguousSharding):
 class EmbeddingClient(ServerClient):
     """Client for servers with row-wise shards of sparse embedding tables."""
 
-    def __init__(self, transport: Transport, first: int, shards: EmbeddingShards, whole: WorkingSet) -> None:
+    def __init__(self, transport: Transport, first: int, shards: EmbeddingShards, whole: EmbeddingWorkingSet) -> None:
         super().__init__(transport, first, shards.size)
         self._shards, self._parts = shards, shards.build_state_partitioning().parts
         self._common = [shards.get_dense_partition(k) for k in range(shards.size)]
         self._whole = whole
 
     def push(
-        self, vec: Array, clock: int, weight: float, rows: float, loss: float, working: WorkingSet | None = None
+        self,
+        vec: Array,
+        clock: int,
+        weight: float,
+        rows: float,
+        loss: float,
+        working: EmbeddingWorkingSet | None = None,
     ) -> None:
         assert working is not None
         self._sequence += 1
@@ -162,13 +168,13 @@ class EmbeddingClient(ServerClient):
         part.write_into_full_vector(own, params)
 
 
-class EmbeddingServerShard(WeightSlice):
+class EmbeddingServerShard(ShardState):
     """One parameter server's rows of each parameter. Updates touch only the embedding rows that have gradients.
 
     `held` describes the shard's embedding tables, and `vec` holds its parameters and non-trainable buffers.
     """
 
-    def __init__(self, held: WorkingSet, vec: Array, slots: dict[str, Array], update_of: UpdateOf) -> None:
+    def __init__(self, held: EmbeddingWorkingSet, vec: Array, slots: dict[str, Array], update_of: UpdateOf) -> None:
         layout = held.whole.layout
         n = layout.num_trainable
         super().__init__(vec[:n], vec[n:], slots, update_of(vec[:n], slots, layout.trainable_segments))

@@ -22,9 +22,9 @@ __all__ = [
     "Event",
     "PushStatistics",
     "Replica",
+    "ShardState",
     "Update",
     "WeightShard",
-    "WeightSlice",
     "WorkerPush",
 ]
 
@@ -84,7 +84,7 @@ class PushStatistics:
 
 
 @dataclass
-class WeightSlice:
+class ShardState:
     """A shard of the weights with its optimizer state and buffers, all updated in place.
 
     If `previous` is not None, it holds a copy of the arrays from before the last update.
@@ -128,7 +128,7 @@ class WeightShard(ABC):
     pull, and `made` collects the applied updates for replication.
     """
 
-    part: WeightSlice
+    part: ShardState
     workers: int
     trace: list[Event] | None = None
     made: list[AppliedUpdate] | None = None
@@ -145,7 +145,7 @@ class WeightShard(ABC):
 
     @property
     @abstractmethod
-    def progress(self) -> int:
+    def completed_steps(self) -> int:
         """The number of completed steps or updates. Weight requests wait on this counter to limit their staleness."""
 
     @property
@@ -189,7 +189,7 @@ class WeightShard(ABC):
             self._copy = self.part.weights()
         return self._copy
 
-    def discard_snapshot(self) -> None:
+    def invalidate_weights_cache(self) -> None:
         """Invalidate the cached copy of the weights that is sent to workers. Call this after modifying the shard."""
         self._copy = None
 
@@ -230,7 +230,7 @@ class AsynchronousShard(WeightShard):
     bounded: bool = False
 
     @property
-    def progress(self) -> int:
+    def completed_steps(self) -> int:
         """The slowest worker's step count if staleness is bounded, otherwise the total number of pushes."""
         return min(self.clocks) if self.bounded else self.version
 
@@ -246,7 +246,7 @@ class AsynchronousShard(WeightShard):
 class Replica:
     """A bitwise identical backup of another server's shard, maintained by replaying its updates."""
 
-    part: WeightSlice
+    part: ShardState
     version: int = 0
 
     def replay_update(self, applied: AppliedUpdate) -> None:

@@ -14,11 +14,11 @@ from sparkdl.comm import allgatherv, allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.distributed.worker.work_queue import AsyncSteps
-from sparkdl.strategies.parameter_server.node import ServerNode
+from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.pusher import GradientPusher
 from sparkdl.strategies.parameter_server.recovery import AT, RECENT
 from sparkdl.strategies.parameter_server.slices import ServerSettings
-from sparkdl.train import PartialResult, Step, StepSums
+from sparkdl.train import PartialResult, StepResult, StepSums
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.update import learning_rate
 
@@ -30,7 +30,7 @@ UNKNOWN = -1  # sentinel row index: any embedding row may have changed
 class _ParameterServerTrainer(WorkerSteps):
     """Base class that runs a worker's training steps against parameter servers, with or without a staleness bound."""
 
-    node: ServerNode
+    node: ParameterServerSession
     _pusher: GradientPusher
     _settings: ServerSettings
     _loss_totals: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
@@ -45,13 +45,13 @@ class _ParameterServerTrainer(WorkerSteps):
         allreduce(self.context.comm, vec, algorithm="tree")
 
     def optimizer_state(self) -> Mapping[str, Array]:
-        rows = self.changed_rows()
+        rows = self.changed_embedding_rows()
         return self.node.optimizer_state(None if rows is None else rows.rows)
 
     def reports_skipped_updates(self) -> bool:
         return self._pusher.group.leads
 
-    def changed_rows(self) -> EmbeddingRowSelection | None:
+    def changed_embedding_rows(self) -> EmbeddingRowSelection | None:
         return None if self.node.embedding_sharding is None else self.context.run.changed_rows()
 
     def per_rank_state(self) -> Mapping[str, Array]:
@@ -72,7 +72,7 @@ class _ParameterServerTrainer(WorkerSteps):
 
         All ranks must call this together.
         """
-        run, changed = self.context.run, self.changed_rows()
+        run, changed = self.context.run, self.changed_embedding_rows()
         if self.node.embedding_sharding is not None:
             own = np.array([UNKNOWN]) if changed is None else changed.rows
             rows = reduce(np.union1d, allgatherv(self.context.comm, own))
@@ -82,7 +82,7 @@ class _ParameterServerTrainer(WorkerSteps):
             self._pusher.clock, min_server_progress, None if changed is None else changed.rows
         )
 
-    def _attach_changed_embedding_rows(self, step: Step) -> Step:
+    def _attach_changed_embedding_rows(self, step: StepResult) -> StepResult:
         """Attach the modified embedding rows to a step result."""
         return step if self.node.embedding_sharding is None else step._replace(changed=self._pusher.rows)
 
@@ -97,10 +97,10 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
         super().__init__(context)
         self.group = group = WorkerGroup(context.comm, context.new_group, settings.group, settings.dedicated)
         _restore_optimizer_state(settings, context, group)
-        self.node = ServerNode(settings, context, group)
+        self.node = ParameterServerSession(settings, context, group)
         self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, group)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         return self._attach_changed_embedding_rows(
             self._train(epoch, index) if self.group.trains else self._wait_for_worker_progress(index)
         )
@@ -111,7 +111,7 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
     def close(self, error: BaseException | None = None) -> None:
         self.node.close(error)
 
-    def _train(self, epoch: int, index: int) -> Step:
+    def _train(self, epoch: int, index: int) -> StepResult:
         context, run, pusher, at = self.context, self.context.run, self._pusher, self.context.run.step
         if pusher.made == 0 or not self._settings.local:
             wait_started = time.perf_counter()
@@ -130,7 +130,7 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
             pusher.push_weight_delta()
         count = run.step - at
         pusher.recent += part.metrics  # lets recovery roll back the epoch's metrics
-        return Step(
+        return StepResult(
             sums._replace(rows=self._count_samples_in_steps(index + 1 - count, count)),
             part.metrics,
             part.profile,
@@ -146,7 +146,7 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
         pusher.clock += behind
         return answer.stop, behind
 
-    def _wait_for_worker_progress(self, index: int) -> Step:
+    def _wait_for_worker_progress(self, index: int) -> StepResult:
         """On a server-only rank, wait until the workers complete their next update."""
         context, run, pusher, wait_started = self.context, self.context.run, self._pusher, time.perf_counter()
         answer, losses = self.node.client.wait_for_progress(
@@ -160,7 +160,7 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
             pusher.clock += 1
             count = self._count_steps_until_push(index)
             run.step += count
-        return Step(
+        return StepResult(
             self.build_step_stats_from_server_totals(losses, self._count_samples_in_steps(index, count)),
             np.zeros_like(run.epoch_metrics),
             None,
@@ -180,10 +180,10 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
     def _count_samples_in_steps(self, index: int, count: int) -> int:
         return sum(self.context.task.rows_in_update(index + i) for i in range(count))
 
-    def _build_skipped_step_result(self, count: int, index: int) -> Step:
+    def _build_skipped_step_result(self, count: int, index: int) -> StepResult:
         lr = learning_rate(self.context.task, self.context.run)
         empty = StepSums(0.0, 0.0, self._count_samples_in_steps(index, count), lr, 0.0)
-        return Step(empty, np.zeros_like(self.context.run.epoch_metrics), None, count)
+        return StepResult(empty, np.zeros_like(self.context.run.epoch_metrics), None, count)
 
 
 class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
@@ -192,13 +192,13 @@ class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
     def __init__(self, settings: ServerSettings, context: WorkerContext) -> None:
         super().__init__(context, WorkerGroup(context.comm, context.new_group, settings.group, settings.dedicated))
         _restore_optimizer_state(settings, context, self.group)
-        self.node = ServerNode(settings, context, self.group)
+        self.node = ParameterServerSession(settings, context, self.group)
         self._settings, self._pusher = settings, GradientPusher(settings, context, self.node, self.group)
 
-    def step(self, epoch: int, index: int) -> Step:
+    def step(self, epoch: int, index: int) -> StepResult:
         return self._attach_changed_embedding_rows(super().step(epoch, index))
 
-    def update(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
         context, pusher, wait_started = self.context, self._pusher, time.perf_counter()
         if pusher.made == 0 or not self._settings.local:
             self.node.pull(context.run.params, pusher.clock, 0, begins=False)

@@ -17,7 +17,7 @@ from typing import Any
 
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, LocalFiles
-from sparkdl.train.callbacks.monitor import BestTracker, Monitor, MonitorMode
+from sparkdl.train.callbacks.monitor import BestEpochTracker, MonitoredMetric, MonitorMode
 from sparkdl.train.state import TrainState
 
 __all__ = [
@@ -61,7 +61,7 @@ class Callback:
             run: The training state.
         """
 
-    def resumed(self, run: TrainState) -> None:
+    def on_resume(self, run: TrainState) -> None:
         """Called after `begin` and `load` when resuming, so that the callback can stop an already finished fit.
 
         Args:
@@ -91,7 +91,7 @@ class Callback:
             run: The training state.
         """
 
-    def failed(self, run: TrainState, error: BaseException) -> None:
+    def on_failure(self, run: TrainState, error: BaseException) -> None:
         """Called instead of `end` when training fails. The error is re-raised afterwards.
 
         Args:
@@ -139,7 +139,7 @@ class Callbacks(Callback):
             if name in run.callback_state:
                 callback.load(run.callback_state[name])
             if run.step:
-                callback.resumed(run)
+                callback.on_resume(run)
 
     def step_end(self, run: TrainState, logs: Logs) -> None:
         for callback in self.items.values():
@@ -153,11 +153,11 @@ class Callbacks(Callback):
         for callback in self.items.values():
             callback.end(run)
 
-    def failed(self, run: TrainState, error: BaseException) -> None:
-        """Call each callback's `failed` hook. An exception in a hook is only logged, to preserve the training error."""
+    def on_failure(self, run: TrainState, error: BaseException) -> None:
+        """Call each callback's `on_failure` hook. A hook's exception is only logged, to keep the original error."""
         for callback in self.items.values():
             try:
-                callback.failed(run, error)
+                callback.on_failure(run, error)
             except Exception as e:
                 log.warning("%s: %s", type(callback).__name__, e)
 
@@ -201,11 +201,11 @@ class EarlyStopping(Callback):
             raise ConfigError(f"patience must be an integer >= 1; got {self.patience}.")
         if not self.min_delta >= 0:
             raise ConfigError(f"min_delta must be a number >= 0; got {self.min_delta}.")
-        self._monitor = Monitor(self.monitor, self.mode)
+        self._monitor = MonitoredMetric(self.monitor, self.mode)
         self._reset()
 
     def _reset(self) -> None:
-        self._best = BestTracker(self._monitor.sign)
+        self._best = BestEpochTracker(self._monitor.sign)
         self._waited = 0
 
     def begin(self, run: TrainState) -> None:
@@ -231,9 +231,9 @@ class EarlyStopping(Callback):
             self._waited = 0
             return
         self._waited += 1
-        self.resumed(run)
+        self.on_resume(run)
 
-    def resumed(self, run: TrainState) -> None:
+    def on_resume(self, run: TrainState) -> None:
         """Stop training if the metric has already gone `patience` epochs without improving.
 
         Args:
@@ -279,8 +279,8 @@ class BestModel(Callback):
     mode: MonitorMode = "auto"
 
     def __post_init__(self) -> None:
-        self._monitor = Monitor(self.monitor, self.mode)
-        self._best = BestTracker(self._monitor.sign)
+        self._monitor = MonitoredMetric(self.monitor, self.mode)
+        self._best = BestEpochTracker(self._monitor.sign)
 
     def begin(self, run: TrainState) -> None:
         """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric.
@@ -288,7 +288,7 @@ class BestModel(Callback):
         Args:
             run: The current training state.
         """
-        self._best = BestTracker(self._monitor.sign)
+        self._best = BestEpochTracker(self._monitor.sign)
         self._monitor.check_metric_available(run)
 
     def epoch_end(self, run: TrainState, logs: Logs) -> None:
@@ -340,7 +340,7 @@ class StopAtValue(Callback):
     mode: MonitorMode = "auto"
 
     def __post_init__(self) -> None:
-        self._monitor = Monitor(self.monitor, self.mode)
+        self._monitor = MonitoredMetric(self.monitor, self.mode)
 
     def begin(self, run: TrainState) -> None:
         """Prepare for a new fit. Raise ConfigError if the fit does not compute the monitored metric.
@@ -361,7 +361,7 @@ class StopAtValue(Callback):
         if value is not None and self._monitor.sign * (value - self.value) >= 0:
             run.stop(f"{self.monitor} {value:.4g} has reached {self.value:.4g}")
 
-    def resumed(self, run: TrainState) -> None:
+    def on_resume(self, run: TrainState) -> None:
         """Stop training if the checkpoint's last epoch had already reached the target value.
 
         Args:
@@ -404,9 +404,9 @@ class TimeBudget(Callback):
             run: The current training state.
             logs: The step's loss, lr, grad_norm and samples_per_s.
         """
-        self.resumed(run)
+        self.on_resume(run)
 
-    def resumed(self, run: TrainState) -> None:
+    def on_resume(self, run: TrainState) -> None:
         """Stop training if the time budget is already used up.
 
         Args:

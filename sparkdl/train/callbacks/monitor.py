@@ -13,7 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.train.state import TrainState
 
-__all__ = ["BestTracker", "Monitor", "MonitorMode", "improvement_sign"]
+__all__ = ["BestEpochTracker", "MonitorMode", "MonitoredMetric", "improvement_sign"]
 
 MonitorMode = Literal["auto", "min", "max"]
 
@@ -42,7 +42,7 @@ def improvement_sign(monitor: str, mode: MonitorMode = "auto") -> int:
 
 
 @dataclass
-class Monitor:
+class MonitoredMetric:
     """Reads the metric that a callback watches from each epoch's logs. `sign` is +1 to maximize it, -1 to minimize."""
 
     name: str
@@ -79,7 +79,7 @@ class Monitor:
 
 
 @dataclass
-class BestTracker:
+class BestEpochTracker:
     """The best metric value so far, with its epoch and weights. NaN is never an improvement."""
 
     sign: int

@@ -190,7 +190,7 @@ class Progress(Callback):
         self._started = time.monotonic()
         self._first_epoch = self._reported_epoch = run.epoch
 
-    def resumed(self, run: TrainState) -> None:
+    def on_resume(self, run: TrainState) -> None:
         """Report the epoch and step at which training resumes.
 
         Args:

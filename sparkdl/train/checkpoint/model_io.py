@@ -30,7 +30,7 @@ from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.quantize import export_int8_tensors, split_int8_tensors
 from sparkdl.storage.files import Files
-from sparkdl.storage.folders import find_published_folder, publish_folder
+from sparkdl.storage.folders import find_complete_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, to_safetensors, verify_checksum
 from sparkdl.train.checkpoint.warm_start import (
@@ -39,7 +39,7 @@ from sparkdl.train.checkpoint.warm_start import (
     MODEL,
     WEIGHTS,
     copy_tensors_into,
-    read_encoders,
+    read_pretrained_encoders,
 )
 from sparkdl.train.history import History
 from sparkdl.train.metrics import METRICS, Metric, decode_metric, encode_metric
@@ -147,7 +147,7 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
         ModelFormatError: If the folder is not a model, is corrupt, or has a newer format version.
     """
     for retries_left in reversed(range(READ_ATTEMPTS)):
-        folder = find_published_folder(files, path, FILES)
+        folder = find_complete_folder(files, path, FILES)
         try:
             return _read_model_folder(files, folder, layers, losses)
         except FileNotFoundError as e:
@@ -163,7 +163,7 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
 
 def model_exists(files: Files, path: str) -> bool:
     """Return whether `path` exists, or holds a model whose replacement was interrupted."""
-    return files.exists(path) or find_published_folder(files, path, FILES) != path
+    return files.exists(path) or find_complete_folder(files, path, FILES) != path
 
 
 def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: CustomLosses) -> ModelState:
@@ -192,7 +192,7 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     params = np.empty(sum(t.size for t in tensors.values()), record["dtype"])  # bounded by the file size
     copy_tensors_into(params, path, tensors, model.layout)
     metrics = tuple(decode_metric(m) for m in record["metrics"])
-    epochs, encoders = History.from_json(history.decode()), read_encoders(files, path, record)
+    epochs, encoders = History.from_json(history.decode()), read_pretrained_encoders(files, path, record)
     return ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
 
 

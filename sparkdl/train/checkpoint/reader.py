@@ -12,7 +12,7 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
 from sparkdl.storage.files import Files, NotARegularFileError, list_folder
-from sparkdl.storage.folders import find_published_folder
+from sparkdl.storage.folders import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import from_safetensors, verify_checksum
 from sparkdl.train.checkpoint.incremental import merge_increment
@@ -54,7 +54,7 @@ class Checkpoint(NamedTuple):
         return self.state.get("about", {}).get(part)
 
     @property
-    def data(self) -> dict[str, Any] | None:
+    def dataset_metadata(self) -> dict[str, Any] | None:
         """The stored description of the training data (shapes, classes and preprocessing) as a dict, or None."""
         info: dict[str, Any] | None = self.get_run_metadata("data")
         return info
@@ -86,7 +86,7 @@ def list_checkpoint_names(files: Files, folder: str, *, entries: list[str] | Non
 
 
 def _read_checkpoint(files: Files, path: str) -> Checkpoint:
-    location = find_published_folder(files, path, (STATE, TENSORS))
+    location = find_complete_folder(files, path, (STATE, TENSORS))
     state = read_checksummed_json(files, posixpath.join(location, STATE))
     check_format_version(state, FORMAT_VERSION, f"Checkpoint {path}")
     if missing := [name for name in REQUIRED_KEYS if name not in state]:
@@ -103,7 +103,7 @@ def _merge_with_full_checkpoint(
     """Read the full checkpoint that an incremental one depends on, apply the changes and return the tensors."""
     base = posixpath.join(posixpath.dirname(path), state["builds_on"]["name"])
     try:
-        base_tensors = _read_tensors(files, find_published_folder(files, base, (STATE, TENSORS)), state["builds_on"])
+        base_tensors = _read_tensors(files, find_complete_folder(files, base, (STATE, TENSORS)), state["builds_on"])
     except DAMAGED as e:
         raise InvalidValueError(f"the incremental checkpoint builds on {base}, which cannot be used: {e}") from e
     return merge_increment(state, increment, base_tensors)

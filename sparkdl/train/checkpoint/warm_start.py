@@ -15,7 +15,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError, ModelFormatError
 from sparkdl.nn import Layout, copy_matching_weights
 from sparkdl.storage.files import Files
-from sparkdl.storage.folders import find_published_folder
+from sparkdl.storage.folders import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, from_safetensors, verify_checksum
 
@@ -29,7 +29,7 @@ __all__ = [
     "check_parameter_shapes",
     "copy_tensors_into",
     "load_weights",
-    "read_encoders",
+    "read_pretrained_encoders",
     "read_weights",
 ]
 
@@ -107,7 +107,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         ModelFormatError: If the weights are missing, corrupt, quantized or in a newer format.
     """
     standalone = path.endswith(".safetensors")
-    folder = path if standalone else find_published_folder(files, path, (MODEL, WEIGHTS))
+    folder = path if standalone else find_complete_folder(files, path, (MODEL, WEIGHTS))
     name = path if standalone else posixpath.join(folder, WEIGHTS)
     try:
         raw, data, net, encoders = files.read_bytes(name), None, None, None
@@ -115,7 +115,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
             record = read_checksummed_json(files, posixpath.join(folder, MODEL))
             check_format_version(record, FORMAT_VERSION, f"The model in {path}")
             verify_checksum(raw, record["weights"])
-            data, net, encoders = record["data"], record["net"], read_encoders(files, folder, record)
+            data, net, encoders = record["data"], record["net"], read_pretrained_encoders(files, folder, record)
         tensors = from_safetensors(raw)
         if any(tensor.dtype == np.int8 for tensor in tensors.values()):
             raise InvalidValueError("int8 weights are for predictions only. Start from the unquantized model.")
@@ -126,7 +126,7 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         raise ModelFormatError(f"The weights in {name} cannot be read: {e}") from e
 
 
-def read_encoders(files: Files, folder: str, record: Mapping[str, Any]) -> dict[str, Array]:
+def read_pretrained_encoders(files: Files, folder: str, record: Mapping[str, Any]) -> dict[str, Array]:
     """Read the pretrained encoders that model.json lists, if any. Raise ValueError if they are missing or damaged."""
     if "encoders" not in record:
         return {}

@@ -18,7 +18,7 @@ import numpy as np
 
 import sparkdl
 from sparkdl._typing import Array
-from sparkdl.compiled import kernels_in_use
+from sparkdl.compiled import describe_kernel_backend
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
@@ -40,13 +40,13 @@ from sparkdl.train.checkpoint.warm_start import check_parameter_shapes
 from sparkdl.train.history import History
 from sparkdl.train.state import StateSnapshot, TrainState, split_arrays_from_state
 
-__all__ = ["Checkpoints"]
+__all__ = ["CheckpointManager"]
 
 log = logging.getLogger(__name__)
 
 
 @dataclass
-class Checkpoints:
+class CheckpointManager:
     """Writes, prunes and restores the checkpoints of one fit.
 
     A checkpoint is always written when the fit ends. A failed write is logged and does not stop training.
@@ -248,7 +248,7 @@ class Checkpoints:
             "format_version": FULL_FORMAT,
             "versions": _get_library_versions(run.params),
             "about": dict(self.about),
-            **run.state().values,
+            **run.snapshot().values,
             "stop_reason": run.stop_reason,
             "callbacks": {name: split_arrays_from_state("", state)[1] for name, state in run.callback_state.items()},
             "layout": {name: list(shape) for name, shape in self.layout.shapes().items()},
@@ -258,7 +258,7 @@ class Checkpoints:
 
 def _get_library_versions(params: Array) -> dict[str, str]:
     """Return the sparkdl and NumPy versions and whether compiled kernels are used. All three affect rounding."""
-    return {"sparkdl": sparkdl.__version__, "numpy": np.__version__, "kernels": kernels_in_use(params.dtype)}
+    return {"sparkdl": sparkdl.__version__, "numpy": np.__version__, "kernels": describe_kernel_backend(params.dtype)}
 
 
 def _warn_of_library_changes(checkpoint: Checkpoint, params: Array) -> None:
@@ -274,7 +274,7 @@ def _warn_of_library_changes(checkpoint: Checkpoint, params: Array) -> None:
 
 
 def _collect_tensors(run: TrainState) -> dict[str, Array]:
-    arrays = dict(run.state().arrays)
+    arrays = dict(run.snapshot().arrays)
     for callback, state in run.callback_state.items():
         arrays |= split_arrays_from_state(f"callbacks/{callback}/", state)[0]
     return arrays

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled import enabled
+from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.blas import batch_invariant_matmul
 from sparkdl.nn import Conv2D, Ctx, Dense, Layer, Model, Sequential
 from sparkdl.nn.containers._fusion import EXACT
@@ -30,7 +30,7 @@ from sparkdl.nn.gradients import (
 )
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum
 
-__all__ = ["BatchedPass", "VirtualWorkerBatch"]
+__all__ = ["BatchedForwardBackward", "VirtualWorkerBatch"]
 
 ROW_WISE_LAYERS = (Dense, Conv2D)  # layers with parameters whose output rows are independent
 BATCH_INVARIANT_ALGORITHMS = ("im2row", "direct", "winograd2", "winograd4", "unpadded")  # of convolutions
@@ -51,7 +51,7 @@ class VirtualWorkerBatch(NamedTuple):
     judge: LossGradientFunction
 
 
-class BatchedPass:
+class BatchedForwardBackward:
     """Runs the forward and backward passes of several virtual workers as one batch.
 
     Virtual workers are fixed slices of the minibatch that make results independent of the real worker count. There are
@@ -70,9 +70,12 @@ class BatchedPass:
 
         That requires compiled kernels and a Sequential network dominated by Dense and Conv2D layers.
         """
-        if not isinstance(model.net, Sequential) or not enabled(dtype):
+        if not isinstance(model.net, Sequential) or not are_kernels_enabled(dtype):
             return False
-        works = [(child.layer, child.layer.cost(child.in_shape).work) for child in model.net.children(model.in_shape)]
+        works = [
+            (child.layer, child.layer.estimate_cost(child.in_shape).work)
+            for child in model.net.children(model.in_shape)
+        ]
         return 2 * sum(work for layer, work in works if isinstance(layer, ROW_WISE_LAYERS)) > sum(
             work for _, work in works
         )
@@ -99,7 +102,7 @@ class BatchedPass:
             self, params, parts, held, {subtree: layout.view_by_layer(vec) for subtree, vec in sums.items()}
         ).run()
 
-    def get_layer_with_fixed_algorithm(self, place: int, shape: Shape, dtype: str) -> Layer:
+    def get_layer_with_pinned_conv_algorithm(self, place: int, shape: Shape, dtype: str) -> Layer:
         """Return the network's layer at index `place`. A convolution is pinned to one algorithm.
 
         Pinning keeps floating-point rounding independent of how many rows are processed together.
@@ -133,7 +136,7 @@ class _ForwardBackwardPass:
 
     def __init__(
         self,
-        batched_pass: BatchedPass,
+        batched_pass: BatchedForwardBackward,
         params: Array,
         parts: Sequence[VirtualWorkerBatch],
         held: Sequence[int],
@@ -159,17 +162,17 @@ class _ForwardBackwardPass:
 
     def _forward(self, x: Array) -> Array:
         for place, (name, _) in enumerate(self.batched_pass.named):
-            layer = self.batched_pass.get_layer_with_fixed_algorithm(place, x.shape[1:], self.dtype.str)
+            layer = self.batched_pass.get_layer_with_pinned_conv_algorithm(place, x.shape[1:], self.dtype.str)
             p, by_rows = self.p.get(name, {}), isinstance(layer, ROW_WISE_LAYERS)
             with batch_invariant_matmul() if by_rows else nullcontext():
                 if isinstance(layer, EXACT) or (
                     by_rows and self.batched_pass.is_batch_invariant(place, layer, p, x, self.rows)
                 ):
-                    x, cache = run_forward(layer, p, x, self.parts[0].ctx.child(name))
+                    x, cache = run_forward(layer, p, x, self.parts[0].ctx.for_sublayer(name))
                     self.caches.append(cache)
                     continue
                 results = [
-                    run_forward(layer, p, x[at], part.ctx.child(name))
+                    run_forward(layer, p, x[at], part.ctx.for_sublayer(name))
                     for part, at in zip(self.parts, self.rows, strict=True)
                 ]
             x = np.concatenate([y for y, _ in results])
@@ -205,7 +208,7 @@ class _ForwardBackwardPass:
 
     def _compute_input_gradient(self, name: str, layer: Layer, p: Any, cache: Any, dy: Array) -> Array:
         """Compute a layer's input gradient without its parameter gradients."""
-        none, ctx = _make_readonly_gradients(p), self.parts[0].ctx.child(name)
+        none, ctx = _make_frozen_gradient_placeholders(p), self.parts[0].ctx.for_sublayer(name)
         if not isinstance(cache, _PerWorkerActivations):
             return run_backward(layer, p, cache, dy, none, ctx)
         parts = zip(cache, self.rows, strict=True)
@@ -219,7 +222,7 @@ class _ForwardBackwardPass:
 
         def backpropagate_slice(i: int, g: Any) -> None:
             part, places = self.parts[i], Gradients(g)
-            ctx = replace(part.ctx.child(name), dx=dx)
+            ctx = replace(part.ctx.for_sublayer(name), dx=dx)
             results.append(run_backward(layer, p, caches[i], dy[self.rows[i]], places, ctx))
             zero_untouched_gradients(places)
 
@@ -286,7 +289,7 @@ def _slice_saved_activations(cache: Any, rows: slice) -> Any:
 
 
 def _probe_batch_invariance(layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
-    rng, ctx, none = np.random.default_rng(0), Ctx(train=True), _make_readonly_gradients(p)
+    rng, ctx, none = np.random.default_rng(0), Ctx(train=True), _make_frozen_gradient_placeholders(p)
     x = np.asarray(rng.standard_normal(x.shape), x.dtype)
     y, cache = layer.forward(p, x, ctx)
     dy = np.asarray(rng.standard_normal(y.shape), x.dtype)
@@ -298,7 +301,7 @@ def _probe_batch_invariance(layer: Layer, p: Any, x: Array, rows: Sequence[slice
     return True
 
 
-def _make_readonly_gradients(p: Mapping[str, Array]) -> Gradients:
+def _make_frozen_gradient_placeholders(p: Mapping[str, Array]) -> Gradients:
     """Build read-only gradient buffers, which tell a layer to skip its parameter gradients."""
     places = {name: array.view() for name, array in p.items()}
     for array in places.values():

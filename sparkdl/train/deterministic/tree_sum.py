@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Arrays", "Subtree", "TreeSum", "find_covered_subtrees"]
+__all__ = ["Arrays", "Subtree", "TreeSum", "find_locally_summable_subtrees"]
 
 Subtree = tuple[int, int]  # (level, index): over the terms [index 2^level, (index + 1) 2^level)
 Arrays = tuple[Array, ...]
@@ -59,7 +59,7 @@ class TreeSum:
         return total
 
 
-def find_covered_subtrees(count: int, held: Iterable[int]) -> list[Subtree]:
+def find_locally_summable_subtrees(count: int, held: Iterable[int]) -> list[Subtree]:
     """Find which partial sums a worker can compute alone when `count` terms are added along a binary tree.
 
     `held` lists the indices of the worker's terms. Return the largest subtrees that contain only those terms, as sorted

@@ -14,19 +14,19 @@ from sparkdl.compiled.blas import is_blas_single_threaded, limit_blas_threads
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Container, Layer
-from sparkdl.train.deterministic.batched_pass import BatchedPass, VirtualWorkerBatch
-from sparkdl.train.deterministic.tree_sum import Arrays, TreeSum, find_covered_subtrees
+from sparkdl.train.deterministic.batched_pass import BatchedForwardBackward, VirtualWorkerBatch
+from sparkdl.train.deterministic.tree_sum import Arrays, TreeSum, find_locally_summable_subtrees
 from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["VirtualWorkers", "wrap_virtual_workers"]
+__all__ = ["VirtualWorkers", "split_into_virtual_workers"]
 
 NONE = np.zeros(0)
 _cache: WeakKeyDictionary[ShardWorker, VirtualWorkers] = WeakKeyDictionary()
 
 
-def wrap_virtual_workers(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
+def split_into_virtual_workers(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
     """Wrap a worker so that its gradient sums do not depend on the number of workers.
 
     The worker is returned unchanged unless `training.virtual_workers` is set.
@@ -73,9 +73,11 @@ class VirtualWorkers:
         ]
         if not is_blas_single_threaded():
             limit_blas_threads()
-        self._batched_pass: BatchedPass | None = None
-        if task.training.accumulate == 1 and BatchedPass.is_batching_faster(task.model, task.training.dtype):
-            self._batched_pass = BatchedPass(task.model, self.count, -(-task.training.batch_size // self.count))
+        self._batched_pass: BatchedForwardBackward | None = None
+        if task.training.accumulate == 1 and BatchedForwardBackward.is_batching_faster(task.model, task.training.dtype):
+            self._batched_pass = BatchedForwardBackward(
+                task.model, self.count, -(-task.training.batch_size // self.count)
+            )
 
     def compute_gradient_sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient sums for the virtual workers of this data shard.
@@ -89,7 +91,7 @@ class VirtualWorkers:
         results = self._threads.parallel_map(
             lambda group: self._compute_batched_gradients(group, params, epoch, step), each
         )
-        total = functools.reduce(PartialResult.plus, results)
+        total = functools.reduce(PartialResult.add_in_place, results)
         return total._replace(data_s=total.data_s / len(each), work_s=total.work_s / len(each))
 
     def evaluate(self, params: Array) -> PartialResult:
@@ -101,7 +103,7 @@ class VirtualWorkers:
         total = PartialResult(NONE, NONE, virtual=TreeSum(self.count))
         for worker, part in zip(self._workers, self._threads.parallel_map(compute, self._workers), strict=True):
             term = TreeSum(self.count, {(0, worker.share.number): (part.vec, part.metrics)})
-            total = total.plus(part._replace(vec=NONE, metrics=NONE, virtual=term))
+            total = total.add_in_place(part._replace(vec=NONE, metrics=NONE, virtual=term))
         return total._replace(data_s=total.data_s / at_once, work_s=total.work_s / at_once)
 
     def _compute_batched_gradients(
@@ -112,7 +114,7 @@ class VirtualWorkers:
         begun, layout, profile = time.perf_counter(), self._task.model.layout, workers[0].create_profile_if_due()
         held = [worker.share.number for worker in workers]
         length = StepVector.compute_buffer_length(layout)
-        vecs = {subtree: np.empty(length, params.dtype) for subtree in find_covered_subtrees(self.count, held)}
+        vecs = {subtree: np.empty(length, params.dtype) for subtree in find_locally_summable_subtrees(self.count, held)}
         totals = {
             i: (np.zeros(length - layout.size, params.dtype), self._task.metrics.create_accumulator()) for i in held
         }
@@ -125,7 +127,7 @@ class VirtualWorkers:
                     )
                     rows.append(
                         VirtualWorkerBatch(
-                            worker.share.number, x, worker.create_layer_context(epoch, step, profile), loss_gradient
+                            worker.share.number, x, worker.create_forward_context(epoch, step, profile), loss_gradient
                         )
                     )
         data_s = time.perf_counter() - begun

@@ -25,7 +25,7 @@ class Metric(ABC):
         """The metric's key in histories and evaluation results."""
 
     @abstractmethod
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         """Return the number of running sums that the metric needs.
 
         Args:

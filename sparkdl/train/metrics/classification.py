@@ -21,20 +21,20 @@ __all__ = [
     "ConfusionMatrix",
     "LogLoss",
     "Precision",
-    "RankMetric",
     "Recall",
     "RecallAtK",
     "TopKAccuracy",
+    "TrueClassRankMetric",
 ]
 
 AverageKind = Literal["macro", "micro", "binary"]
 
 
-class RankMetric(Metric):
+class TrueClassRankMetric(Metric):
     """A metric that needs only the rank of the true class among the predicted probabilities."""
 
     @abstractmethod
-    def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
+    def update_from_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
         """Add a batch to the metric's running sums, in place.
 
         Args:
@@ -46,7 +46,7 @@ class RankMetric(Metric):
 
 
 @dataclass(frozen=True)
-class Accuracy(RankMetric):
+class Accuracy(TrueClassRankMetric):
     """Weighted fraction of rows whose most probable class is the true class.
 
     Ties go to the lowest class index. A single output predicts class 1 if its probability exceeds 0.5.
@@ -58,14 +58,14 @@ class Accuracy(RankMetric):
     def name(self) -> str:
         return "accuracy"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         _count_classes(self, out_shape)
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
         acc += w @ (_predict_classes(pred) == y), w.sum()
 
-    def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
+    def update_from_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
         acc += w @ (ranks == 0), w.sum()
 
     def result(self, acc: Array) -> float:
@@ -86,7 +86,7 @@ class LogLoss(Metric):
     def name(self) -> str:
         return "log_loss"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         _count_classes(self, out_shape)
         return 2
 
@@ -99,7 +99,7 @@ class LogLoss(Metric):
 
 
 @dataclass(frozen=True)
-class TopKAccuracy(RankMetric):
+class TopKAccuracy(TrueClassRankMetric):
     """Weighted fraction of rows whose true class is among the k most probable classes.
 
     Args:
@@ -118,7 +118,7 @@ class TopKAccuracy(RankMetric):
     def name(self) -> str:
         return f"top_{self.k}"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         if self.k >= _count_classes(self, out_shape):
             raise InvalidValueError(
                 f"TopKAccuracy(k={self.k}) is always 1 for outputs of shape {out_shape}. "
@@ -132,9 +132,9 @@ class TopKAccuracy(RankMetric):
         p_true = pred[np.arange(len(y)), y][:, None]
         outranks = ~(pred <= p_true)  # also where either is NaN, so that a NaN is never a hit
         outranks |= (pred == p_true) & (np.arange(pred.shape[1]) < y[:, None])
-        self.update_ranks(acc, outranks.sum(axis=1), w)
+        self.update_from_ranks(acc, outranks.sum(axis=1), w)
 
-    def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
+    def update_from_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
         acc += w @ (ranks < self.k), w.sum()
 
     def result(self, acc: Array) -> float:
@@ -142,7 +142,7 @@ class TopKAccuracy(RankMetric):
 
 
 @dataclass(frozen=True)
-class RecallAtK(RankMetric):
+class RecallAtK(TrueClassRankMetric):
     """Fraction of a row's true labels that are among its k most probable, averaged over rows that have a label.
 
     With one class per row, this equals `TopKAccuracy`.
@@ -163,7 +163,7 @@ class RecallAtK(RankMetric):
     def name(self) -> str:
         return f"recall_at_{self.k}"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         _count_classes(self, out_shape)
         return 2
 
@@ -175,8 +175,8 @@ class RecallAtK(RankMetric):
         hits, counts = np.take_along_axis(relevant & ~np.isnan(pred), top, axis=1).sum(axis=1), relevant.sum(axis=1)
         acc += w @ (hits / np.maximum(counts, 1)), w @ (counts > 0)
 
-    def update_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
-        TopKAccuracy(self.k).update_ranks(acc, ranks, w)
+    def update_from_ranks(self, acc: Array, ranks: Array, w: Array) -> None:
+        TopKAccuracy(self.k).update_from_ranks(acc, ranks, w)
 
     def result(self, acc: Array) -> float:
         return divide_or_zero(acc[0], acc[1])
@@ -192,7 +192,7 @@ class ConfusionMatrix(Metric):
     def name(self) -> str:
         return "confusion_matrix"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         return _count_classes(self, out_shape) ** 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -223,7 +223,7 @@ class _PerClassMetric(Metric):
         kind = type(self).__name__.lower()
         return kind if self.average == "macro" else f"{kind}_{self.average}"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         classes = _count_classes(self, out_shape)
         if self.average == "binary" and classes != 2:
             raise InvalidValueError(
@@ -319,7 +319,7 @@ class AUC(Metric):
     def name(self) -> str:
         return "auc"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         if _count_classes(self, out_shape) != 2:
             raise InvalidValueError(
                 f"AUC is for two classes and requires outputs of shape (1,) or (2,); got {out_shape}."

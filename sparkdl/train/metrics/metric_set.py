@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.codec import NamedVariants, Schema
+from sparkdl.codec import ClassRegistry, Schema
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn import BinaryCrossEntropy, Loss, Standardized, unwrap_loss
 from sparkdl.nn.losses.regression import LogLinkLoss, Quantile
@@ -24,10 +24,10 @@ from sparkdl.train.metrics.classification import (
     ConfusionMatrix,
     LogLoss,
     Precision,
-    RankMetric,
     Recall,
     RecallAtK,
     TopKAccuracy,
+    TrueClassRankMetric,
 )
 from sparkdl.train.metrics.regression import (
     R2,
@@ -62,7 +62,7 @@ METRICS: dict[str, type[Metric]] = {
     "rmse": RootMeanSquaredError,
     "top_k": TopKAccuracy,
 }
-_FAMILY = NamedVariants(METRICS, tag="kind")
+_FAMILY = ClassRegistry(METRICS, tag="kind")
 _SCHEMA = Schema({Metric: _FAMILY}, tagged=_FAMILY)
 
 
@@ -93,7 +93,7 @@ def decode_metric(data: str | Mapping[str, Any]) -> Metric:
     Raises:
         ValueError: If the name is unknown or an argument is invalid.
     """
-    metric: Metric = _SCHEMA.from_python(Metric, data, "metric")
+    metric: Metric = _SCHEMA.convert_argument(Metric, data, "metric")
     return metric
 
 
@@ -175,7 +175,7 @@ class MetricSet:
                     f"{metric.name} needs one prediction per target; got {len(self._quantile_levels)} quantiles. "
                     "Use the metric pinball or coverage."
                 )
-            metric.size(self._get_prediction_shape(metric))
+            metric.accumulator_size(self._get_prediction_shape(metric))
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -183,13 +183,13 @@ class MetricSet:
         return ("loss", *(name for name, _, _ in self._reported_metrics))
 
     @property
-    def size(self) -> int:
+    def accumulator_size(self) -> int:
         """Number of running sums needed to compute the loss and all metrics."""
         return self._accumulator_end_offsets[-1]
 
     def create_accumulator(self) -> Array:
         """Create a vector of zeros in which `update` accumulates the running sums of the loss and metrics."""
-        return np.zeros(self.size)
+        return np.zeros(self.accumulator_size)
 
     def update(self, acc: Array, z: Array, y: Array, w: Array | None, known: tuple[float, float] | None = None) -> None:
         """Add a batch's contribution to the running sums of the loss and metrics, in place.
@@ -212,7 +212,7 @@ class MetricSet:
             z, y, weights = z[kept], y[kept], weights[kept]
         if self.loss.target == "classes":
             y = y.astype(np.int64, copy=False)
-        pred = self.loss.link(z.astype(np.float64) if self._needs_float64 else z)
+        pred = self.loss.to_predictions(z.astype(np.float64) if self._needs_float64 else z)
         for (_, _, column), (metric, sums) in zip(self._reported_metrics, self._split_sums_by_metric(acc), strict=True):
             y_pred, y_true = pred, y
             if isinstance(metric, R2) and self.target_mean_for_r2 is not None:
@@ -251,9 +251,9 @@ class MetricSet:
     @property
     def needs_only_label_ranks(self) -> bool:
         """Whether all metrics need only the true class's position among the sorted predictions, as accuracy does."""
-        return all(isinstance(metric, RankMetric) for metric in self.metrics)
+        return all(isinstance(metric, TrueClassRankMetric) for metric in self.metrics)
 
-    def update_ranks(self, acc: Array, loss: float, weight: float, ranks: Array, w: Array) -> None:
+    def update_from_ranks(self, acc: Array, loss: float, weight: float, ranks: Array, w: Array) -> None:
         """Add a batch to the running sums, given only its loss and the rank of each row's true class.
 
         Use this when the output layer is sharded across workers, so that no worker has all the logits.
@@ -267,8 +267,8 @@ class MetricSet:
         """
         acc[:3] += loss, weight, len(ranks)
         for metric, sums in self._split_sums_by_metric(acc):
-            assert isinstance(metric, RankMetric)
-            metric.update_ranks(sums, ranks, w)
+            assert isinstance(metric, TrueClassRankMetric)
+            metric.update_from_ranks(sums, ranks, w)
 
     def results(self, acc: Array) -> dict[str, Any]:
         """Compute the loss and metrics from an accumulator.
@@ -298,7 +298,8 @@ class MetricSet:
     def _accumulator_end_offsets(self) -> list[int]:
         """The positions at which the loss's section and each metric's section end in the vector of running sums."""
         sizes = (
-            m.size(self._get_prediction_shape(m) if column is None else (1,)) for _, m, column in self._reported_metrics
+            m.accumulator_size(self._get_prediction_shape(m) if column is None else (1,))
+            for _, m, column in self._reported_metrics
         )
         return list(itertools.accumulate(sizes, initial=3))
 
@@ -334,7 +335,7 @@ class MetricSet:
         return metric.target == "classes" and self.loss.target == "values" and not isinstance(metric, RecallAtK)
 
     def _get_prediction_shape(self, metric: Metric) -> Shape:
-        return (1,) if self._is_multilabel(metric) else self.loss.predicted(self.out_shape)
+        return (1,) if self._is_multilabel(metric) else self.loss.infer_prediction_shape(self.out_shape)
 
     def _split_sums_by_metric(self, acc: Array) -> Iterator[tuple[Metric, Array]]:
         for (_, metric, _), start, stop in zip(

@@ -28,7 +28,7 @@ class MeanSquaredError(Metric):
     def name(self) -> str:
         return "mse"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -48,7 +48,7 @@ class MeanAbsoluteError(Metric):
     def name(self) -> str:
         return "mae"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         return 2
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -72,7 +72,7 @@ class R2(Metric):
     def name(self) -> str:
         return "r2"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         return 1 + 3 * math.prod(out_shape)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -101,7 +101,7 @@ class RootMeanSquaredError(Metric):
     def name(self) -> str:
         return "rmse"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         return 1 + math.prod(out_shape)
 
     def update(self, acc: Array, z: Array, pred: Array, y: Array, w: Array) -> None:
@@ -117,7 +117,7 @@ class _RowAveragedMetric(Metric):
 
     target = "values"
 
-    def size(self, out_shape: Shape) -> int:
+    def accumulator_size(self, out_shape: Shape) -> int:
         return 2
 
     def result(self, acc: Array) -> float:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from sparkdl._text import format_table
-from sparkdl.nn.summary import DisplayText
+from sparkdl.nn.summary import UnquotedReprString
 
 __all__ = ["Profile"]
 
@@ -71,7 +71,7 @@ class Profile:
             profile._add_span_time(tuple(text.split(" > ")), span["seconds"], int(span["calls"]))
         return profile
 
-    def layers(self) -> dict[str, dict[str, float]]:
+    def get_seconds_by_layer(self) -> dict[str, dict[str, float]]:
         """Return the "forward" and "backward" seconds by layer path, such as `residual_0/body/conv2d_1`."""
         times: dict[str, dict[str, float]] = {}
         for path, seconds in [*self.seconds.items()]:
@@ -81,7 +81,7 @@ class Profile:
                 row[direction] = row.get(direction, 0.0) + seconds
         return times
 
-    def table(self) -> DisplayText:
+    def format_report(self) -> UnquotedReprString:
         """Format the time per phase and the time per layer as two text tables."""
         phases, layers = self._build_phase_timing_rows(), self._build_layer_timing_rows()
         parts = []
@@ -89,7 +89,7 @@ class Profile:
             parts.append(_format_table_with_header(("phase", "seconds", "share", "calls"), phases))
         if layers:
             parts.append(_format_table_with_header(("layer", "forward s", "share", "backward s", "share"), layers))
-        return DisplayText("\n\n".join(parts) or "profile: nothing was timed")
+        return UnquotedReprString("\n\n".join(parts) or "profile: nothing was timed")
 
     def _add_span_time(self, path: Path, seconds: float, calls: int) -> None:
         self.seconds[path] = self.seconds.get(path, 0.0) + seconds
@@ -113,7 +113,7 @@ class Profile:
             yield from self._build_nested_timing_rows(path, spans, total)
 
     def _build_layer_timing_rows(self) -> list[Sequence[str]]:
-        times = self.layers()
+        times = self.get_seconds_by_layer()
         total = sum(sum(row.values()) for row in times.values())
         return [
             (

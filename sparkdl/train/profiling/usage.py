@@ -15,12 +15,12 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
 
-__all__ = ["Usage", "WorkerUsage", "describe_process"]
+__all__ = ["ResourceUsage", "ResourceUsageByRank", "format_host_and_pid"]
 
 log = logging.getLogger(__name__)
 
 
-class Usage(NamedTuple):
+class ResourceUsage(NamedTuple):
     """The resource usage of one worker.
 
     Attributes:
@@ -42,18 +42,18 @@ class Usage(NamedTuple):
     @classmethod
     def measure_current_process(
         cls, data_s: float, compute_s: float, exposed_s: float = 0.0, sent_bytes: float = 0.0
-    ) -> Usage:
+    ) -> ResourceUsage:
         """Create a usage record with this process's total CPU time and current resident memory."""
         return cls(data_s, compute_s, exposed_s, time.process_time(), sent_bytes, _get_rss_bytes())
 
 
-class WorkerUsage:
+class ResourceUsageByRank:
     """Cumulative resource usage by rank. It is replaced whenever the workers restart.
 
     Attributes:
         began: `time.monotonic` value at which the workers started.
         places: Host and process ID of each worker, or "" if unknown.
-        spent: Usage values (workers, fields of `Usage`).
+        spent: Usage values (workers, fields of `ResourceUsage`).
         heard: `time.monotonic` value of each worker's last report.
     """
 
@@ -61,20 +61,20 @@ class WorkerUsage:
         self.began = time.monotonic() if began is None else began
         self.places = [""] * size
         self.kernels: list[KernelStatus | None] = [None] * size  # None until the rank has reported
-        self.spent: Array = np.zeros((size, len(Usage._fields)))
+        self.spent: Array = np.zeros((size, len(ResourceUsage._fields)))
         self.heard: Array = np.zeros(size)
 
-    def record_usage(self, rank: int, usage: Usage) -> None:
+    def record_usage(self, rank: int, usage: ResourceUsage) -> None:
         """Store a worker's latest totals of time, CPU, network and memory use."""
         self.spent[rank], self.heard[rank] = usage, time.monotonic()
 
-    def record_kernel_status(self, rank: int, status: KernelStatus) -> None:
+    def record_numba_status(self, rank: int, status: KernelStatus) -> None:
         """Record whether a rank uses compiled kernels. Warn once for each cause that forces ranks to use NumPy."""
         if status.problem and not any(other and other.problem == status.problem for other in self.kernels):
             log.warning("Rank %d (%s) uses the slower NumPy kernels: %s", rank, self.places[rank], status.problem)
         self.kernels[rank] = status
 
-    def add_job_usage(self, shares: Mapping[int, tuple[str, Usage]], seconds: float) -> None:
+    def add_job_usage(self, shares: Mapping[int, tuple[str, ResourceUsage]], seconds: float) -> None:
         """Add the resource usage of one job to each worker's totals.
 
         `shares` maps each rank to its process description and its usage. `seconds` is the job's wall time.
@@ -90,7 +90,7 @@ class WorkerUsage:
 _get_hostname = functools.cache(socket.gethostname)
 
 
-def describe_process() -> str:
+def format_host_and_pid() -> str:
     """Return the host name and process ID as text."""
     return f"{_get_hostname()}, process {os.getpid()}"
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.inputs import Bags
+from sparkdl.inputs import SparseVectorBatch
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 
 __all__ = ["find_used_embedding_rows", "remap_embedding_indices"]
@@ -49,16 +49,16 @@ def remap_embedding_indices(tables: SparseEmbeddings, rows: Array, x: Array) -> 
             indices = positions[bags.indices]
         cells = (
             bags._replace(indices=indices).serialize_vectors()
-            if Bags.is_sparse_column(x[:, table.entries[0]])
+            if SparseVectorBatch.is_sparse_column(x[:, table.entries[0]])
             else indices
         )
         result[:, table.entries] = cells.reshape(len(x), len(table.entries))
     return result
 
 
-def _iter_lookup_indices(tables: SparseEmbeddings, x: Array) -> Iterator[tuple[int, Bags]]:
+def _iter_lookup_indices(tables: SparseEmbeddings, x: Array) -> Iterator[tuple[int, SparseVectorBatch]]:
     """For each embedding table, yield its position and the validated row indices that x (N, width) looks up."""
     for number, table in enumerate(tables.tables):
-        bags = Bags.deserialize_vectors(x[:, table.entries].reshape(-1))
+        bags = SparseVectorBatch.deserialize_vectors(x[:, table.entries].reshape(-1))
         bags.check_indices(table.size)
         yield number, bags

@@ -28,7 +28,7 @@ CUT = "[rows]"  # key suffix of arrays that contain only the modified rows
 class EmbeddingRowSelection:
     """Selected rows of the embedding tables, together with all non-embedding parameters.
 
-    Unlike `WorkingSet`, this class needs no model, so the checkpoint reader can use it.
+    Unlike `EmbeddingWorkingSet`, this class needs no model, so the checkpoint reader can use it.
 
     Attributes:
         shapes: Shape of each parameter, in the order of the flat vector.

@@ -17,7 +17,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.nn import Layout, Model
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 from sparkdl.optim.clip import norm
 from sparkdl.train.config import FitSpec
 from sparkdl.train.sparse.bag_lookups import find_used_embedding_rows, remap_embedding_indices
@@ -27,13 +27,13 @@ from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.update import ParameterShard, StepSums, apply_update
 
-__all__ = ["WorkingSet"]
+__all__ = ["EmbeddingWorkingSet"]
 
 MAX_GATHERED = 2_000_000  # with more dense parameters, copying them costs more than one optimizer call per table
 
 
 @dataclass(frozen=True, eq=False)
-class WorkingSet:
+class EmbeddingWorkingSet:
     """A reduced model with only the embedding rows that a step uses, plus all non-embedding parameters.
 
     Args:
@@ -47,7 +47,7 @@ class WorkingSet:
     rows: Array
 
     @classmethod
-    def from_samples(cls, whole: Model, tables: SparseEmbeddings, samples: Iterable[Array]) -> WorkingSet:
+    def from_samples(cls, whole: Model, tables: SparseEmbeddings, samples: Iterable[Array]) -> EmbeddingWorkingSet:
         """Build a reduced model that keeps only the embedding rows that the samples look up.
 
         Args:
@@ -61,18 +61,18 @@ class WorkingSet:
             whole, tables, find_used_embedding_rows(tables, samples) if has_bags else tables.find_used_rows(samples)
         )
 
-    def union_with_rows(self, rows: Sequence[Array]) -> WorkingSet:
+    def union_with_rows(self, rows: Sequence[Array]) -> EmbeddingWorkingSet:
         """Return a copy of this selection of embedding rows, extended with the given rows.
 
         Args:
             rows: Arrays of row indices, numbered as if all embedding tables were concatenated.
         """
-        return WorkingSet(self.whole, self.tables, reduce(np.union1d, rows, self.rows))
+        return EmbeddingWorkingSet(self.whole, self.tables, reduce(np.union1d, rows, self.rows))
 
     @cached_property
     def reduced_model(self) -> Model:
         """The model with only the selected embedding rows. Pass its inputs through `remap_sample_indices` first."""
-        return self.whole.with_embedding_rows(
+        return self.whole.with_resized_embeddings(
             {name: len(rows) for name, rows in self._embedding_rows_by_parameter.items()}
         )
 
@@ -153,7 +153,7 @@ class WorkingSet:
         params, slots = run.params, run.opt_state
         own = ParameterShard(slice(0, self.layout.num_trainable), self.layout.trainable_segments, length)
         dense = sum(place.stop - place.start for place in self._non_embedding_slices)
-        if dense > MAX_GATHERED and not sums.buffers.size:
+        if dense > MAX_GATHERED and not sums.batch_norm_sums.size:
             return apply_update(
                 task, run, sums, own=replace(own, step=partial(self._run_optimizer_in_place, task, run))
             )
@@ -274,14 +274,14 @@ class WorkingSet:
         Returns:
             The total, which covers all selected embedding rows.
         """
-        return self._zero_pad_sparse_gradient(a).plus(self._zero_pad_sparse_gradient(b))
+        return self._zero_pad_sparse_gradient(a).add_in_place(self._zero_pad_sparse_gradient(b))
 
     def _zero_pad_sparse_gradient(self, part: PartialResult) -> PartialResult:
         """Pad a sparse gradient with zeros so that it covers all selected embedding rows."""
         assert part.rows is not None
         if len(part.rows) == len(self.rows):
             return part
-        own = WorkingSet(self.whole, self.tables, part.rows)
+        own = EmbeddingWorkingSet(self.whole, self.tables, part.rows)
         values = np.zeros(StepVector.compute_buffer_length(self.layout), part.vec.dtype)
         for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
             place = _view_parameter_range(values, target)
@@ -309,7 +309,7 @@ class WorkingSet:
                 yield _view_parameter_range(vec, self._parameter_ranges_by_name[name]), row_positions[a:b] - start
 
     @cached_property
-    def _parameter_ranges_by_name(self) -> dict[str, Segment]:
+    def _parameter_ranges_by_name(self) -> dict[str, ParameterSegment]:
         """Each parameter's index range, by name, in a flat vector that omits the unused embedding rows."""
         return {segment.name: segment for segment in self.layout.segments}
 
@@ -326,12 +326,12 @@ class WorkingSet:
         return {name: piece - first for table, piece, first in per_table for name in table.names}
 
     @cached_property
-    def _parameter_ranges_to_copy(self) -> list[tuple[Segment, Segment, Array | None]]:
+    def _parameter_ranges_to_copy(self) -> list[tuple[ParameterSegment, ParameterSegment, Array | None]]:
         """Matching ranges of the full parameter vector and of a reduced one that omits unused embedding rows.
 
         Each entry is (reduced range, full range, embedding row indices). The indices are None for other parameters.
         """
-        runs: list[tuple[Segment, Segment, Array | None]] = []
+        runs: list[tuple[ParameterSegment, ParameterSegment, Array | None]] = []
         for local, full in zip(self.layout.segments, self.whole.layout.segments, strict=True):
             rows = self._embedding_rows_by_parameter.get(local.name)
             if rows is None and runs and runs[-1][2] is None and runs[-1][0].trainable == local.trainable:
@@ -354,10 +354,10 @@ class WorkingSet:
                 yield _view_parameter_range(reduced_vector, local), _view_parameter_range(full_vector, full), rows
 
 
-def _merge_parameter_ranges(first: Segment, last: Segment) -> Segment:
+def _merge_parameter_ranges(first: ParameterSegment, last: ParameterSegment) -> ParameterSegment:
     """Merge two adjacent ranges of the flat parameter vector into one range."""
-    return Segment(first.name, first.start, last.stop, (last.stop - first.start,), first.trainable)
+    return ParameterSegment(first.name, first.start, last.stop, (last.stop - first.start,), first.trainable)
 
 
-def _view_parameter_range(vec: Array, segment: Segment) -> Array:
+def _view_parameter_range(vec: Array, segment: ParameterSegment) -> Array:
     return vec[segment.start : segment.stop].reshape(segment.shape)

@@ -12,7 +12,7 @@ from sparkdl.nn import Loss, Model, SoftmaxCrossEntropy
 
 __all__ = ["Teacher"]
 
-softmax = SoftmaxCrossEntropy().link
+softmax = SoftmaxCrossEntropy().to_predictions
 
 
 @dataclass(frozen=True, eq=False)

@@ -20,12 +20,12 @@ from sparkdl.nn.model import Objective
 from sparkdl.resources import available_cpus
 from sparkdl.train.config import FitSpec
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.sparse.working_set import WorkingSet
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from sparkdl.train.step import allocator
 from sparkdl.train.step.category_dropout import CategoryDropout
 from sparkdl.train.step.mixup import MixupCoefficients, draw_mixup_coefficients
 from sparkdl.train.step.partial_result import PartialResult
-from sparkdl.train.step.threads import Threads, get_worker_core_count
+from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
 from sparkdl.train.step.vector import StepVector
 
 __all__ = ["DROPOUT", "RowAssignment", "ShardBatchIndex", "ShardWorker", "get_cached_shard_worker"]
@@ -55,7 +55,7 @@ class ShardBatchIndex:
         """Return the shard's row indices for one optimizer step, as one array per accumulated minibatch."""
         task = self._task
         if epoch != self._epoch:
-            batches = task.batch_plan.batches(self.offset + self.start, self.offset + self.stop, epoch)
+            batches = task.batch_plan.select_batch_rows(self.offset + self.start, self.offset + self.stop, epoch)
             self._batches = [self.start + index for index in batches]
             self._epoch = epoch
         k = task.training.accumulate
@@ -97,14 +97,14 @@ class ShardWorker:
         self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed
         self._category_dropout = CategoryDropout(task.info, task.training.seed)
         self.exchange = CommunicationHooks()
-        self.threads = Threads(get_worker_core_count() if share is None else 1)
+        self.threads = MinibatchThreadPool(get_worker_core_count() if share is None else 1)
         self._next_profile_at = math.inf if self.share.number else time.perf_counter() + PROFILE_DELAY_S
         self._prefetched: Sequence[_Batch] = ()  # set by `prefetch_minibatches`
         self._prefetch_s = 0.0
         self._gathered: Array = np.empty(0)
         allocator.retain_freed_memory()
 
-    def prefetch_minibatches(self, epoch: int, step: int) -> WorkingSet | None:
+    def prefetch_minibatches(self, epoch: int, step: int) -> EmbeddingWorkingSet | None:
         """Prefetch an update's minibatches to find the sparse embedding rows that they use.
 
         Args:
@@ -112,8 +112,8 @@ class ShardWorker:
             step: Position of the optimizer step in the epoch, counted from 0.
 
         Returns:
-            A `WorkingSet` that selects those rows, to pass to `gradient`. The caller may add rows first. The result is
-                None if the model has no sparse embedding tables.
+            An `EmbeddingWorkingSet` that selects those rows, to pass to `gradient`. The caller may add rows first. The
+                result is None if the model has no sparse embedding tables.
         """
         if self.task.sparse_embeddings is None:
             return None
@@ -121,7 +121,7 @@ class ShardWorker:
         self._prefetched = [
             self.load_training_batch(index, epoch) for index in self.rows.get_minibatch_indices(epoch, step)
         ]
-        working = WorkingSet.from_samples(
+        working = EmbeddingWorkingSet.from_samples(
             self.task.model, self.task.sparse_embeddings, [x for x, *_ in self._prefetched]
         )
         self._prefetch_s = time.perf_counter() - started
@@ -133,7 +133,7 @@ class ShardWorker:
         epoch: int,
         step: int,
         out: StepVector | None = None,
-        working: WorkingSet | None = None,
+        working: EmbeddingWorkingSet | None = None,
     ) -> PartialResult:
         """Compute this shard's gradient and metric sums for one update.
 
@@ -152,7 +152,7 @@ class ShardWorker:
         vec = out or StepVector.empty(model.layout, params.dtype)
         grad = vec.gradient_and_buffer_sums
         acc = task.metrics.create_accumulator()
-        ctx = replace(self.create_layer_context(epoch, step, profile), exchange=replace(self.exchange, ready=None))
+        ctx = replace(self.create_forward_context(epoch, step, profile), exchange=replace(self.exchange, ready=None))
         loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._prefetch_s
         minibatches = self.rows.get_minibatch_indices(epoch, step)
         if not minibatches:
@@ -162,17 +162,17 @@ class ShardWorker:
                 if i == len(minibatches):
                     ctx = replace(ctx, exchange=self.exchange)
                 started = time.perf_counter()
-                with ctx.span("data"):
+                with ctx.profile_span("data"):
                     x, y, w, objective = (
                         self.load_training_batch(index, epoch) if prefetched is None else next(prefetched)
                     )
                     x = x if working is None else working.remap_sample_indices(x)
                 data_s += time.perf_counter() - started
-                with ctx.span("compute"):
+                with ctx.profile_span("compute"):
                     sums, z = self.threads.accumulate_gradients(
                         model, params, grad, x, y, w, ctx, objective, first=i == 1
                     )
-                with ctx.span("metrics"):
+                with ctx.profile_span("metrics"):
                     task.metrics.update(acc, z, y, w, known=(sums.loss, sums.weight))
                 loss, weight, rows = loss + sums.loss, weight + sums.weight, rows + sums.rows
         vec.set_totals(loss, weight, rows)
@@ -188,7 +188,7 @@ class ShardWorker:
             return None
         return Profile()
 
-    def create_layer_context(self, epoch: int, step: int, profile: Profile | None) -> Ctx:
+    def create_forward_context(self, epoch: int, step: int, profile: Profile | None) -> Ctx:
         """Create the layer context of a training step, with a random generator specific to this worker.
 
         Args:
@@ -199,7 +199,7 @@ class ShardWorker:
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
         return Ctx(train=True, rng=rng, clock=profile)
 
-    def gather_used_parameters(self, working: WorkingSet, params: Array) -> Array:
+    def gather_used_parameters(self, working: EmbeddingWorkingSet, params: Array) -> Array:
         """Copy the embedding rows that a step uses, and all non-embedding parameters, into a reused buffer.
 
         Args:
@@ -238,7 +238,7 @@ class ShardWorker:
         outputs = outputs or partial(self.threads.compute_model_outputs, model, params)
         with np.errstate(all="ignore"):
             for x, y, w in self.reader.iter_validation_batches(
-                model.inference_chunk_rows(params.dtype), self.share.valid
+                model.choose_inference_batch_size(params.dtype), self.share.valid
             ):
                 metrics.update(acc, outputs(x), y, w)
         return PartialResult(np.zeros(0, params.dtype), acc)
@@ -258,7 +258,7 @@ class ShardWorker:
         Returns:
             Inputs, targets, sample weights (or None), and the mixup or distillation loss function (or None).
         """
-        x, y, w = self.reader.train_batch(index, self._build_augmenter(index, epoch))
+        x, y, w = self.reader.read_training_batch(index, self._build_augmenter(index, epoch))
         if self.task.teacher is None:  # the teacher's predictions are cached per row
             self._category_dropout.apply(x, self.rows.offset + index, epoch)
         mixed = self.rows.draw_mixup_coefficients(index, epoch)
@@ -283,7 +283,7 @@ class ShardWorker:
             targets = teacher.compute_soft_targets(x)
         else:
             if self._targets is None:
-                shape = teacher.model.loss.predicted(teacher.model.out_shape)
+                shape = teacher.model.loss.infer_prediction_shape(teacher.model.out_shape)
                 dtype = np.float64 if teacher.model.loss.target == "values" else x.dtype
                 self._targets = np.full((self.rows.stop - self.rows.start, *shape), np.nan, dtype)
             positions = index - self.rows.start

@@ -12,7 +12,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus, kernel_status
 from sparkdl.train.deterministic.tree_sum import TreeSum
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.profiling.usage import Usage, describe_process
+from sparkdl.train.profiling.usage import ResourceUsage, format_host_and_pid
 
 __all__ = ["PartialResult"]
 
@@ -26,10 +26,10 @@ class PartialResult(NamedTuple):
         data_s: Seconds spent reading data.
         profile: Detailed timings, if the step was profiled.
         work_s: Total seconds spent.
-        usage: Worker location and resource usage by shard, set by `compute_with_usage`.
+        usage: Worker location and resource usage by shard, set by `compute_and_measure_usage`.
         virtual: Partial sums of virtual workers, which `finalize_sums` turns into `vec` and `metrics`.
-        rows: The sparse embedding rows that `vec` covers (see `WorkingSet`), or None for all.
-        kernels: Whether each shard's worker used compiled kernels, set by `compute_with_usage`.
+        rows: The sparse embedding rows that `vec` covers (see `EmbeddingWorkingSet`), or None for all.
+        kernels: Whether each shard's worker used compiled kernels, set by `compute_and_measure_usage`.
     """
 
     vec: Array
@@ -37,12 +37,12 @@ class PartialResult(NamedTuple):
     data_s: float = 0.0
     profile: Profile | None = None
     work_s: float = 0.0
-    usage: Mapping[int, tuple[str, Usage]] = {}
+    usage: Mapping[int, tuple[str, ResourceUsage]] = {}
     virtual: TreeSum | None = None
     rows: Array | None = None
     kernels: Mapping[int, KernelStatus] = {}
 
-    def plus(self, other: PartialResult) -> PartialResult:
+    def add_in_place(self, other: PartialResult) -> PartialResult:
         """Add `other` to this result's arrays in place, and return the combined result.
 
         Args:
@@ -71,7 +71,7 @@ class PartialResult(NamedTuple):
         return self._replace(vec=vec, metrics=metrics, virtual=None)
 
     @classmethod
-    def compute_with_usage(cls, number: int, make: Callable[[], PartialResult]) -> PartialResult:
+    def compute_and_measure_usage(cls, number: int, make: Callable[[], PartialResult]) -> PartialResult:
         """Compute a shard's result by calling `make()`, and attach the time and memory that the call used.
 
         Args:
@@ -80,6 +80,6 @@ class PartialResult(NamedTuple):
         """
         began, cpu_s = time.perf_counter(), time.process_time()
         part = make()
-        spent = Usage.measure_current_process(part.data_s, time.perf_counter() - began - part.data_s)
-        usage = {number: (describe_process(), spent._replace(cpu_s=spent.cpu_s - cpu_s))}
+        spent = ResourceUsage.measure_current_process(part.data_s, time.perf_counter() - began - part.data_s)
+        usage = {number: (format_host_and_pid(), spent._replace(cpu_s=spent.cpu_s - cpu_s))}
         return part._replace(usage=usage, kernels={number: kernel_status()})

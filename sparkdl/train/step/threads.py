@@ -24,7 +24,7 @@ from sparkdl.compiled.blas import limit_blas_threads, warm_up_blas
 from sparkdl.nn import CommunicationHooks, Ctx, Layer, Model
 from sparkdl.nn.model import BatchTotals, Objective
 
-__all__ = ["Threads", "get_worker_core_count"]
+__all__ = ["MinibatchThreadPool", "get_worker_core_count"]
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -40,7 +40,7 @@ def get_worker_core_count() -> int:
     return int(text) if text.isdecimal() and int(text) > 0 else 1
 
 
-class Threads:
+class MinibatchThreadPool:
     """A pool of `count` threads that splits a minibatch by rows.
 
     The pass runs in the calling thread if `count` is 1, if the batch is small relative to the network, or if
@@ -80,7 +80,7 @@ class Threads:
             or ctx.exchange.outer is not None
             or not self._should_split_batch(model, len(x), passes=3)
         ):
-            return model.accumulate(params, grad, x, y, w, ctx, objective, first)
+            return model.accumulate_gradients(params, grad, x, y, w, ctx, objective, first)
         size = model.layout.size
         if self._grads.shape != (self.count - 1, size) or self._grads.dtype != grad.dtype:
             self._grads = np.empty((self.count - 1, size), grad.dtype)
@@ -92,12 +92,12 @@ class Threads:
     def compute_model_outputs(self, model: Model, params: Array, x: Array) -> Array:
         """Compute the network's outputs for x in inference mode, with the rows split across threads."""
         if self._pool is None or not self._should_split_batch(model, len(x), passes=1):
-            return model.outputs(params, x)
+            return model.predict_raw(params, x)
         parts = [x[rows] for rows in _split_evenly(len(x), self.count)]
         futures = [
-            self._pool.submit(_call_with_errstate, np.geterr(), model.outputs, params, part) for part in parts[1:]
+            self._pool.submit(_call_with_errstate, np.geterr(), model.predict_raw, params, part) for part in parts[1:]
         ]
-        first = model.outputs(params, parts[0])
+        first = model.predict_raw(params, parts[0])
         return np.concatenate([first, *(future.result() for future in futures)])
 
     def parallel_map(self, function: Callable[[U], T], items: Iterable[U]) -> Iterator[T]:
@@ -110,7 +110,7 @@ class Threads:
         `passes` is the amount of work in forward passes. A backward pass counts as two.
         """
         if model.net is not self._net:
-            self._net, self._work = model.net, model.net.cost(model.in_shape).work
+            self._net, self._work = model.net, model.net.estimate_cost(model.in_shape).work
         work = passes * rows * self._work
         min_work = max(LEAST_WORK * self.count, LEAST_REUSE * model.layout.num_trainable)
         if rows < LEAST_ROWS * self.count or work < min_work:
@@ -196,7 +196,7 @@ class _ThreadedForwardBackward:
         self.barrier.wait()
 
     def _compute_loss(self) -> None:
-        with self.ctx.span("loss"):
+        with self.ctx.profile_span("loss"):
             loss, weight, self.dz = self.loss_fn(self.z)
         self.sums = BatchTotals(loss, weight, len(self.x))
 

@@ -72,7 +72,7 @@ class StepVector:
         return self.values[: self.trainable]
 
     @property
-    def buffers(self) -> Array:
+    def batch_norm_sums(self) -> Array:
         """View of the model's new non-trainable values, such as BatchNorm statistics, multiplied by the row count."""
         return self.values[self.trainable : self.size]
 
@@ -87,17 +87,17 @@ class StepVector:
         return float(self.values[self.size + LOSS])
 
     @property
-    def weight(self) -> float:
+    def sample_weight_sum(self) -> float:
         """Sum of the sample weights, which is the divisor of the gradient sums."""
         return float(self.values[self.size + WEIGHT])
 
     @property
-    def rows(self) -> int:
+    def num_rows(self) -> int:
         """Number of rows in the step. The summed BatchNorm statistics are divided by this count."""
         return int(self.values[self.size + ROWS])
 
     @property
-    def stop_requests(self) -> float:
+    def num_stop_requests(self) -> float:
         """Number of workers that request training to stop."""
         return float(self.values[self.size + STOP_REQUESTS])
 
@@ -129,6 +129,6 @@ class StepVector:
             The divided array. It is unchanged if the total sample weight is zero.
         """
         sums = self.gradient if sums is None else sums
-        if self.weight > 0:
-            sums /= self.weight
+        if self.sample_weight_sum > 0:
+            sums /= self.sample_weight_sum
         return sums

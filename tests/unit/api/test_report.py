@@ -15,7 +15,7 @@ import sparkdl
 from sparkdl import nn
 from sparkdl.__main__ import main
 from sparkdl.api.inspection.error_analysis import _encode_thumbnails
-from sparkdl.dashboard.page import extract_data
+from sparkdl.dashboard.page import extract_embedded_report_data
 from sparkdl.errors import DataError
 from tests.support.browser import opened
 
@@ -66,7 +66,7 @@ def test_report_command_compares_a_report_with_a_model_folder(
     page = tmp_path / "both.html"
     assert main(["report", str(tmp_path / "one.html"), str(tmp_path / "two" / "model"), "--output", str(page)]) == 0
     assert capsys.readouterr().out == f"report: {page}\n"
-    assert [fit["name"] for fit in extract_data(page.read_text())["fits"]] == ["one.html", "two"]
+    assert [fit["name"] for fit in extract_embedded_report_data(page.read_text())["fits"]] == ["one.html", "two"]
     assert page.stat().st_size < 2_000_000
     rendered = opened(page.read_text(), tmp_path)
     assert "<h2>Worst predictions</h2>" in rendered
@@ -83,7 +83,7 @@ def test_foreign_html_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[
 
 def test_report_from_a_newer_release_is_rejected(model: sparkdl.TrainedModel) -> None:
     with pytest.raises(ValueError, match="format version 2"):
-        extract_data(model.report().html.replace('"version":1', '"version":2'))
+        extract_embedded_report_data(model.report().html.replace('"version":1', '"version":2'))
 
 
 def test_empty_data_is_rejected(model: sparkdl.TrainedModel) -> None:

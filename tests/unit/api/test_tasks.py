@@ -28,14 +28,14 @@ def test_deviance_losses_match_scikit_learn(loss):
     rng = np.random.default_rng(0)
     z, y, w = rng.normal(size=(50, 1)), rng.poisson(1.0, 50) + 0.5 * (loss.power == 2), rng.random(50)
     total, weight, _ = loss(z, y, w)
-    expected = sk.mean_tweedie_deviance(y, loss.link(z), sample_weight=w, power=loss.power)
+    expected = sk.mean_tweedie_deviance(y, loss.to_predictions(z), sample_weight=w, power=loss.power)
     assert loss.unit * total / weight == pytest.approx(expected)
 
 
 def test_quantile_loss_matches_scikit_learn():
     loss, (z, y, w) = nn.Quantile(0.8, mean=-1.0, std=3.0), np.random.default_rng(0).random((3, 50))
     total, weight, _ = loss(z[:, None], y, w)
-    expected = sk.mean_pinball_loss(y, loss.link(z[:, None]), sample_weight=w, alpha=0.8)
+    expected = sk.mean_pinball_loss(y, loss.to_predictions(z[:, None]), sample_weight=w, alpha=0.8)
     assert loss.unit * total / weight == pytest.approx(expected)
 
 
@@ -51,7 +51,7 @@ def test_quantiles_are_ordered_calibrated_and_saved(tmp_path):
         assert scores[f"coverage/{q}"] == pytest.approx((TEST.amount <= column).mean())
         assert scores[f"pinball/{q}"] == pytest.approx(sk.mean_pinball_loss(TEST.amount, column, alpha=q))
     assert scores["coverage"] == pytest.approx(0.8, abs=0.03)
-    assert model.importance(TEST[:200], repeats=1).rows()[0][0] == "x"
+    assert model.importance(TEST[:200], repeats=1).list_feature_importances()[0][0] == "x"
 
 
 @pytest.mark.parametrize(("loss", "power"), [("poisson", 1), ({"name": "tweedie", "power": 1.7}, 1.7)])

@@ -28,7 +28,7 @@ def fit(kind, rows=FEW, net="tabular", features=("text",), epochs=1, training=()
 
 def test_free_text_is_detected_and_learned_with_default_settings():
     model = fit(None, TRAIN, epochs=2)
-    assert model.data.preprocess.kinds == {"text": Text()}
+    assert model.data.preprocess.column_kinds == {"text": Text()}
     assert model.evaluate(TEST, 1)["accuracy"] > 0.93
 
 
@@ -38,12 +38,14 @@ def test_text_and_other_columns_both_contribute(net):
     rows["intent"] = (rows.intent < "f").astype(str) + rows.shop
     model = fit(SMALL, rows[200:], net, ("shop", "text"), epochs=5)
     assert model.evaluate(rows[:200], 1)["accuracy"] > 0.9
-    assert all(mean > 0.5 for _, mean, _ in model.importance(rows[:200], repeats=1, workers=1).rows())
+    assert all(
+        mean > 0.5 for _, mean, _ in model.importance(rows[:200], repeats=1, workers=1).list_feature_importances()
+    )
 
 
 def test_a_model_that_read_text_as_categories_keeps_doing_so(tmp_path):
     fit(Category()).save(tmp_path / "old")
-    assert fit(None, weights=tmp_path / "old").data.preprocess.kinds == {"text": Category()}
+    assert fit(None, weights=tmp_path / "old").data.preprocess.column_kinds == {"text": Category()}
 
 
 @pytest.mark.parametrize("name", ["ngrams", "frozen", "full"])
@@ -78,8 +80,10 @@ def test_saved_model_predicts_and_trains_without_the_original_encoder(tune, tmp_
 
 
 def test_frozen_encoder_runs_once_per_row(monkeypatch):
-    counts, embed = [], pretrained.Encoder.embed
-    monkeypatch.setattr(pretrained.Encoder, "embed", lambda self, x: counts.append(len(x)) or embed(self, x))
+    counts, embed = [], pretrained.Encoder.embed_preprocessed
+    monkeypatch.setattr(
+        pretrained.Encoder, "embed_preprocessed", lambda self, x: counts.append(len(x)) or embed(self, x)
+    )
     fit(KINDS["frozen"], epochs=3)
     assert sum(counts) == len(FEW)
 
@@ -127,7 +131,7 @@ def test_images_of_any_size_are_learned_and_corrupt_ones_reported(tune):
     model = fit(Image(GOLDEN / "resnet", tune), rows, epochs=8 if tune == "frozen" else 1)
     assert model.predict_labels(rows[:4]).tolist() == list("abcd")
     corrupt = {"text": [b"junk", rows.text[1]]}
-    assert model.tolerant().predict_labels(corrupt).tolist() == [None, "b"]
+    assert model.with_invalid_rows_allowed().predict_labels(corrupt).tolist() == [None, "b"]
     with pytest.raises(DataError, match="not an image"):
         model.predict(corrupt)
 

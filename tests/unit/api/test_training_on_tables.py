@@ -13,7 +13,7 @@ import pytest
 import sparkdl
 from sparkdl import DataSpec
 from sparkdl.api import CheckpointPlan
-from sparkdl.api.training.presets import FitComponents, TabularRecipe
+from sparkdl.api.training.presets import FitComponents, TabularModelPreset
 from sparkdl.data import Category, Number, TableEncoder
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import MSE, MemberMean, SoftmaxCrossEntropy
@@ -23,7 +23,7 @@ from sparkdl.strategies import AllReduce
 from sparkdl.train import EarlyStopping, Training
 
 SPEC = DataSpec(("age", "job", "since"), "y")
-SMALL = TabularRecipe({"hidden": 8, "members": 2, "dim": 4})
+SMALL = TabularModelPreset({"hidden": 8, "members": 2, "dim": 4})
 SHORT: dict[str, Any] = {"training": Training(epochs=2, batch_size=64), "workers": 2, "strategy": AllReduce()}
 
 
@@ -50,7 +50,7 @@ def vectors(model: sparkdl.TrainedModel, name: str = "job") -> Any:
 
 
 def test_a_table_trains_scores_and_is_saved(tmp_path: Path) -> None:
-    recipe = TabularRecipe({"hidden": 32, "members": 2, "dropout": 0.0})
+    recipe = TabularModelPreset({"hidden": 32, "members": 2, "dropout": 0.0})
     model = sparkdl.fit(people(), recipe, SPEC, **{**SHORT, "training": Training(epochs=20, batch_size=32)})
     test = people(100, seed=1)
     p = model.predict(test)
@@ -93,20 +93,20 @@ def test_version_1_keeps_the_released_hyperparameters() -> None:
     assert free == ["members_1/r"]
 
     given = FitComponents(None, SGD(0.5), None, Training(), (EarlyStopping(patience=1),))
-    chosen = TabularRecipe().fill_unset_components(info, given._replace(training=Training(epochs=10)))
+    chosen = TabularModelPreset().fill_unset_components(info, given._replace(training=Training(epochs=10)))
     assert (chosen.optimizer, chosen.training.epochs, len(chosen.callbacks)) == (SGD(0.5), 10, 1)
-    free_choice = TabularRecipe().fill_unset_components(info, given._replace(optimizer=None, callbacks=()))
+    free_choice = TabularModelPreset().fill_unset_components(info, given._replace(optimizer=None, callbacks=()))
     assert free_choice.training.epochs == 25
     assert len(free_choice.callbacks) == 1
-    many = TabularRecipe().fill_unset_components(replace(info, train_counts=(10**6,)), given)
+    many = TabularModelPreset().fill_unset_components(replace(info, train_counts=(10**6,)), given)
     assert (many.training.epochs, many.training.batch_size) == (3, 512)
-    values = TabularRecipe().fill_unset_components(
+    values = TabularModelPreset().fill_unset_components(
         replace(info, train_counts=(10**6,), labels=None), given._replace(loss=MSE())
     )
     assert (values.training.epochs, values.training.batch_size) == (3, 256)
     for classes, smoothing in ((2, 0.0), (3, 0.1)):
         labels = sparkdl.data.LabelMap(tuple(range(classes)))
-        loss = TabularRecipe().fill_unset_components(replace(info, labels=labels), given).loss
+        loss = TabularModelPreset().fill_unset_components(replace(info, labels=labels), given).loss
         assert loss == MemberMean(SoftmaxCrossEntropy(label_smoothing=smoothing))
 
 
@@ -138,7 +138,7 @@ def test_balanced_classes_weigh_the_same() -> None:
 def test_any_network_accepts_tabular_features(tmp_path: Path) -> None:
     model = sparkdl.fit(people(), "mlp", SPEC, **SHORT)
     assert model.model.layout.shapes()["table_embedding_0/job/E"] == (5, 16)
-    assert model.data.preprocess.kinds["age"] == Number()  # type: ignore[union-attr]
+    assert model.data.preprocess.column_kinds["age"] == Number()  # type: ignore[union-attr]
     plain = sparkdl.fit(people().drop_null(), "mlp", replace(SPEC, features=("age",)), **SHORT)
     plain.save(str(tmp_path / "plain"))
     with pytest.raises(DataError, match="trained on arrays of numbers, but these features are tabular"):

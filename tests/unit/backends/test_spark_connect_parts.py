@@ -57,10 +57,10 @@ def test_small_values_are_embedded_in_the_reference() -> None:
     session: SparkSession = None  # type: ignore[assignment]  # it would be asked to take a file
     for value in (np.arange(4), {"a": ShardHandle}):
         shared: ConnectBroadcastValue[object] = broadcast_via_connect(session, value, 1000)
-        assert 0 < shared.embedded_bytes <= 1000
+        assert 0 < shared.inline_payload_size <= 1000
         assert str(shared.value) == str(value)
         shared.destroy()
-        assert shared.embedded_bytes == 0
+        assert shared.inline_payload_size == 0
     with pytest.raises(AttributeError, match="addArtifacts"):
         broadcast_via_connect(session, np.arange(400), 1000)
 

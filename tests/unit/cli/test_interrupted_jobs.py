@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from sparkdl.cli.command import INTERRUPT_CODE, run_job
+from sparkdl.cli.command import INTERRUPT_CODE, run_command_reporting_errors
 
 
 class Finalized:
@@ -30,7 +30,7 @@ def test_ctrl_c_in_a_finalizer_ends_the_job(capsys: pytest.CaptureFixture[str]) 
         return 0
 
     try:
-        assert run_job(main, argparse.Namespace(verbose=False)) == INTERRUPT_CODE
+        assert run_command_reporting_errors(main, argparse.Namespace(verbose=False)) == INTERRUPT_CODE
     finally:
         signal.signal(signal.SIGINT, handler)
     assert capsys.readouterr().err == "stopped\n"
@@ -49,5 +49,5 @@ def test_errors_caused_by_ctrl_c_are_not_logged(caplog: pytest.LogCaptureFixture
                 logging.exception("after %s", first.__name__)
         return 0
 
-    assert run_job(main, argparse.Namespace(verbose=False)) == 0
+    assert run_command_reporting_errors(main, argparse.Namespace(verbose=False)) == 0
     assert [record.getMessage() for record in caplog.records] == ["after ValueError"]

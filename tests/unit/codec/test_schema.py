@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sparkdl.codec import Codec, ConfigLocation, Inline, NamedVariants, Schema, format_value, resolve_path
+from sparkdl.codec import ClassRegistry, Codec, ConfigLocation, FlattenKeysMarker, Schema, format_value, resolve_path
 from sparkdl.errors import ConfigError
 from sparkdl.fields import FRACTION, PATH, POSITIVE, Interval
 
@@ -57,7 +57,7 @@ class Inner:
 @dataclass(frozen=True)
 class Everything:
     count: Annotated[int, COUNT]
-    inner: Annotated[Inner, Inline(without=("hidden",))] = field(default_factory=Inner)
+    inner: Annotated[Inner, FlattenKeysMarker(without=("hidden",))] = field(default_factory=Inner)
     rate: float = field(default=0.5, metadata=FRACTION)
     flag: bool = False
     text: str = "x"
@@ -75,12 +75,12 @@ class Everything:
     figures: tuple[Shape, ...] = ()
 
 
-SCHEMA = Schema({Shape: NamedVariants({"circle": Circle, "group": Group}, tag="kind")})
+SCHEMA = Schema({Shape: ClassRegistry({"circle": Circle, "group": Group}, tag="kind")})
 WHERE = ConfigLocation("f.toml", "t", "/base")
 
 
 def build(**table: Any) -> Everything:
-    return SCHEMA.build(Everything, {"count": 1, **table}, WHERE)
+    return SCHEMA.build_dataclass(Everything, {"count": 1, **table}, WHERE)
 
 
 def refusal(**table: Any) -> str:
@@ -158,7 +158,7 @@ def test_invalid_value_is_rejected_with_its_key(table: dict[str, Any], sentence:
 
 def test_missing_required_key_is_reported() -> None:
     with pytest.raises(ConfigError, match=r"^f\.toml: t\.count is required: an integer >= 1\.$"):
-        SCHEMA.build(Everything, {}, WHERE)
+        SCHEMA.build_dataclass(Everything, {}, WHERE)
 
 
 def test_integer_too_large_for_float_is_rejected() -> None:
@@ -197,7 +197,7 @@ def test_dump_round_trips() -> None:
         figures=[{"kind": "circle", "radius": 2.0}], resume="hdfs://x/y",
     )  # fmt: skip
     table = SCHEMA.dump(made)
-    assert SCHEMA.build(Everything, table, WHERE) == made
+    assert SCHEMA.build_dataclass(Everything, table, WHERE) == made
     assert table["figures"] == [{"kind": "circle", "radius": 2.0}]
     assert (table["clip_norm"], table["clip"]) == (1.0, {"value": 3.0})
     assert "clip_value" not in table
@@ -234,12 +234,12 @@ keys = st.sampled_from([*Everything.__dataclass_fields__, "seed", "clip_norm", "
 @given(st.dictionaries(keys, values, max_size=4))
 def test_arbitrary_input_round_trips_or_raises_config_error(table: dict[str, Any]) -> None:
     try:
-        made = SCHEMA.build(Everything, table, WHERE)
+        made = SCHEMA.build_dataclass(Everything, table, WHERE)
     except ConfigError as e:
         sentence = str(e)
     else:
         sentence = "f.toml: taken"
-        again = SCHEMA.build(Everything, SCHEMA.dump(made), WHERE)
+        again = SCHEMA.build_dataclass(Everything, SCHEMA.dump(made), WHERE)
         assert repr(again) == repr(made)  # repr: a NaN inside `anything` is not equal to itself
         assert type(made.count) is int
         assert type(made.rate) is float

@@ -25,7 +25,7 @@ from sparkdl.comm.collectives import ALLREDUCE_ALGORITHMS, SEGMENT_BYTES
 from sparkdl.comm.cost import COSTS, LinkCost, simulate_schedule_seconds
 from sparkdl.comm.measure import TIMED_BYTES, measure_latency_and_bandwidth
 from sparkdl.comm.schedules import ALLREDUCE
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from tests.support.ranks import group
 from tests.support.ranks import run as on_threads
 
@@ -34,7 +34,7 @@ LOCAL = LinkCost(alpha=5e-6, beta=2e-10, gamma=1e-10)
 
 
 def one_host(size):
-    return Hosts.from_host_names([0] * size)
+    return RankPlacement.from_host_names([0] * size)
 
 
 def pick(table, nbytes):
@@ -77,13 +77,13 @@ def test_short_vectors_favor_latency_and_long_vectors_bandwidth():
 
 
 def test_slow_links_between_hosts_select_hierarchical_allreduce():
-    hosts = Hosts.from_host_names("aaaabbbb")
+    hosts = RankPlacement.from_host_names("aaaabbbb")
     assert list(available_algorithms(hosts)) == [*ALLREDUCE_ALGORITHMS, "hierarchical", "hierarchical_sliced"]
-    assert list(available_algorithms(Hosts.from_host_names("aaab"))) == [*ALLREDUCE_ALGORITHMS, "hierarchical"]
+    assert list(available_algorithms(RankPlacement.from_host_names("aaab"))) == [*ALLREDUCE_ALGORITHMS, "hierarchical"]
     assert (
         list(available_algorithms(one_host(4)))
         == list(ALLREDUCE_ALGORITHMS)
-        == list(available_algorithms(Hosts.from_host_names("abcd")))
+        == list(available_algorithms(RankPlacement.from_host_names("abcd")))
     )
     # Eight ranks that all use the link between the hosts at once get a fraction of it each.
     flat = ETHERNET._replace(beta=4 * ETHERNET.beta)
@@ -102,7 +102,7 @@ def test_shared_memory_is_selected_where_available():
             assert ("shared" in {e.name for e in sort_algorithms_by_cost(hosts, links, nbytes)}) == known
     table = choose_algorithms_by_size(hosts, NetworkMeasurements(LOCAL, arenas=hosts), {})
     assert {pick(table, nbytes).algorithm for nbytes in (1 << 12, 1 << 24)} == {"shared"}
-    pairs = Hosts.from_host_names("aabb")
+    pairs = RankPlacement.from_host_names("aabb")
     slow = NetworkMeasurements(ETHERNET._replace(beta=4 * ETHERNET.beta), within=LOCAL, between=ETHERNET, arenas=pairs)
     seconds = {e.name: e.predicted_s for e in sort_algorithms_by_cost(pairs, slow, 1 << 22)}
     assert seconds["shared"] < 1.1 * seconds["hierarchical_sliced"] < seconds["ring"]
@@ -263,7 +263,7 @@ class SlowTransport(Transport):
     def wait_any(self, peers, timeout_s=None):
         return self.inner.wait_any(peers, timeout_s)
 
-    def subgroup_arena(self, ranks):
+    def get_subgroup_shared_memory(self, ranks):
         return None
 
     def abort(self, reason):

@@ -39,7 +39,7 @@ from sparkdl.comm.schedules import (
     tree_broadcast,
     tree_reduce,
 )
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 
 by_name = pytest.mark.parametrize("name", ALLREDUCE)
 
@@ -86,7 +86,7 @@ def test_rooted_and_scattered_collectives_for_all_sizes(size):
 def test_hierarchical_allreduce_is_correct_for_any_host_layout(size):
     rng = random.Random(size)
     for count_hosts in {1, 2, 3, size}:
-        hosts = Hosts.from_host_names([rng.randrange(count_hosts) for _ in range(size)])
+        hosts = RankPlacement.from_host_names([rng.randrange(count_hosts) for _ in range(size)])
         for leaders in {1, hosts.max_leaders_per_host}:
             for between in (rabenseifner_schedule, ring_schedule):
                 check_allreduce(HierarchicalSchedule(hosts, leaders, between), size, size + 3, 1)
@@ -119,7 +119,7 @@ def test_bytes_sent_match_the_formulas(size):
 
 @pytest.mark.parametrize("leaders", [1, 3])
 def test_hierarchical_crosses_between_hosts_once_per_host(leaders):
-    hosts = Hosts.from_host_names("abcdabcdabcd")
+    hosts = RankPlacement.from_host_names("abcdabcdabcd")
     schedule, count = HierarchicalSchedule(hosts, leaders), 1200
     assert schedule.hosts.ranks_by_host == ((0, 4, 8), (1, 5, 9), (2, 6, 10), (3, 7, 11))
     for host in hosts.ranks_by_host:
@@ -134,12 +134,12 @@ def test_hierarchical_crosses_between_hosts_once_per_host(leaders):
 
 
 def test_hosts_groups_ranks_by_name():
-    hosts = Hosts.from_host_names(["x", "y", "x", "x", "y"])
+    hosts = RankPlacement.from_host_names(["x", "y", "x", "x", "y"])
     assert hosts.ranks_by_host == ((0, 2, 3), (1, 4))
     assert (hosts.max_leaders_per_host, hosts.is_hierarchical, hosts.get_colocated_ranks(4)) == (2, True, (1, 4))
-    assert hosts == Hosts.from_host_names([7, 3, 7, 7, 3])
-    assert not Hosts.from_host_names("xxx").is_hierarchical
-    assert not Hosts.from_host_names("xyz").is_hierarchical
+    assert hosts == RankPlacement.from_host_names([7, 3, 7, 7, 3])
+    assert not RankPlacement.from_host_names("xxx").is_hierarchical
+    assert not RankPlacement.from_host_names("xyz").is_hierarchical
     with pytest.raises(ValueError, match=r"between 1 and 2, .* got 3"):
         HierarchicalSchedule(hosts, 3)
     with pytest.raises(ValueError, match="must describe all 4 ranks; got 5"):

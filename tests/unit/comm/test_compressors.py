@@ -28,7 +28,7 @@ def round_trip(c, v, state=None, seed=0):
     """Compress and decompress a vector, using the residual in `state`."""
     out = np.zeros_like(v)
     state = c.init(v.size, v.dtype) if state is None else state
-    c.add_into(out, c.encode(v, state, np.random.default_rng(seed)))
+    c.decode_and_add(out, c.encode(v, state, np.random.default_rng(seed)))
     return out
 
 

@@ -17,7 +17,7 @@ from sparkdl.comm.cost import (
     simulate_schedule_seconds,
 )
 from sparkdl.comm.schedules import ALLREDUCE, HierarchicalSchedule, Recv, ScheduleStep, Send
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 
 ETHERNET = LinkCost(alpha=30e-6, beta=4e-10, gamma=1e-10)
 SIZES = [*range(1, 18), 23, 31, 32, 33, 64]
@@ -37,7 +37,7 @@ def test_formula_equals_simulation(name):
 def test_hierarchical_formula_equals_simulation(hosts, per_host):
     within, between = LinkCost(5e-6, 1e-10, 1e-10), LinkCost(1e-4, 1e-9, 1e-10)
     size = hosts * per_host
-    layout = Hosts.from_host_names([rank // per_host for rank in range(size)])
+    layout = RankPlacement.from_host_names([rank // per_host for rank in range(size)])
     for leaders in {1, per_host}:
         shared = between._replace(beta=leaders * between.beta)  # the simulation gives each pair a link of its own
         simulated = simulate_schedule_seconds(
@@ -58,14 +58,14 @@ def test_shared_memory_synchronises_three_times_with_fewer_copies_than_a_ring():
     # Copied at 0.8 beta: the others' slices in, the own one, the others' out. Added: a slice, k - 1 times.
     inner = {2: 15e-6 + 1.5e6 * 0.8e-10 + 0.5e6 * 2e-10, 4: 15e-6 + 1.75e6 * 0.8e-10 + 0.75e6 * 2e-10}
     for size, seconds in inner.items():
-        layout = Hosts.from_host_names([0] * size)
+        layout = RankPlacement.from_host_names([0] * size)
         assert shared_memory_allreduce_cost(layout, n, within, between) == pytest.approx(seconds)
         assert shared_memory_allreduce_cost(layout, 100, within, between, short=True) == pytest.approx(
             5e-6 + 100 * (0.8e-10 + (size - 1) * 2e-10)
         )
     link = between._replace(gamma=between.gamma / 2)
     for short in (False, True):
-        seconds = shared_memory_allreduce_cost(Hosts.from_host_names("aabb"), n, within, between, short)
+        seconds = shared_memory_allreduce_cost(RankPlacement.from_host_names("aabb"), n, within, between, short)
         assert seconds == pytest.approx(inner[2] + rabenseifner_cost(2, n, link))
 
 

@@ -11,19 +11,19 @@ import pytest
 
 from sparkdl.comm import compress, gossip, in_process_group
 from sparkdl.comm.gossip import (
-    Bipartite,
+    BipartitePairing,
     Neighbours,
     Topology,
     check_ranks_agree_on_topology,
     check_topology,
-    compressed_mix,
+    compressed_gossip_average,
     consensus_distance,
     finish_averaging_requests,
+    gossip_average,
     init_compressed_gossip_state,
-    mix,
     mixing_matrix,
     mixing_weights,
-    push_sum_mix,
+    push_sum_average,
     request_average,
     serve_averaging_request,
     spectral_gap,
@@ -102,8 +102,8 @@ def test_only_push_sum_finds_the_mean_on_an_unbalanced_graph():
     def work(t):
         x, z, weight = start[[t.rank]].copy(), start[[t.rank]].copy(), 1.0
         for step in range(200):
-            mix(t, topology, x, step)
-            weight = push_sum_mix(t, topology, z, weight, step)
+            gossip_average(t, topology, x, step)
+            weight = push_sum_average(t, topology, z, weight, step)
         return x[0], z[0] / weight
 
     with group("inproc", 6) as transports:
@@ -189,9 +189,9 @@ def test_network_transports_match_in_process_transport(kind):
         vec, weight = np.random.default_rng(t.rank).standard_normal(300_000), 1.0
         state = init_compressed_gossip_state(compress.TopK(), vec)
         for topology in (gossip.Full(), gossip.Exponential(), gossip.RandomPairs(), gossip.Star()):
-            mix(t, topology, vec, 0)
-            weight = push_sum_mix(t, topology, vec, weight, 0)
-        compressed_mix(t, gossip.Ring(), compress.TopK(), vec, state, 0, 0)
+            gossip_average(t, topology, vec, 0)
+            weight = push_sum_average(t, topology, vec, weight, 0)
+        compressed_gossip_average(t, gossip.Ring(), compress.TopK(), vec, state, 0, 0)
         return vec
 
     with group(kind, 4) as transports, group("inproc", 4) as threads:
@@ -221,7 +221,7 @@ def test_compressed_mixing_reaches_the_mean(compressor, rate, steps):
         vec, seen = start[t.rank].copy(), []
         state = init_compressed_gossip_state(compressor, vec, [Segment()])
         for step in range(steps):
-            traffic = compressed_mix(t, gossip.Ring(), compressor, vec, state, 0, step, rate)
+            traffic = compressed_gossip_average(t, gossip.Ring(), compressor, vec, state, 0, step, rate)
             seen.append(vec.copy())
         assert traffic.dense == 2 * vec.nbytes
         return seen
@@ -241,14 +241,14 @@ def test_compressed_mixing_needs_a_static_graph():
     (t,) = in_process_group(1)
     state = init_compressed_gossip_state(compress.TopK(), np.zeros(3))
     with pytest.raises(ValueError, match="same neighbours in every step; RandomPairs"):
-        compressed_mix(t, gossip.RandomPairs(), compress.TopK(), np.zeros(3), state, 0, 0)
+        compressed_gossip_average(t, gossip.RandomPairs(), compress.TopK(), np.zeros(3), state, 0, 0)
 
 
 # ---- asynchronous
 
 
 def test_even_ranks_are_active():
-    roles = Bipartite(seed=2)
+    roles = BipartitePairing(seed=2)
     assert [roles.initiates_exchanges(rank) for rank in range(4)] == [True, False, True, False]
     assert list(roles.peers(2, 6)) == [1, 3, 5]
     assert list(roles.peers(3, 5)) == [0, 2, 4]
@@ -259,7 +259,7 @@ def test_even_ranks_are_active():
 @pytest.mark.parametrize("size", [2, 5, 6])
 def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
     """Each rank also applies local updates during the exchanges."""
-    roles, steps = Bipartite(), 150
+    roles, steps = BipartitePairing(), 150
     edges = {
         (a, b): in_process_group(2) for a in range(size) if roles.initiates_exchanges(a) for b in roles.peers(a, size)
     }

@@ -7,7 +7,7 @@ import pytest
 
 from sparkdl.comm import AllReducer, Transport, allreduce
 from sparkdl.comm.arena_allreduce import matches_recursive_doubling_sum_order
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from tests.support.ranks import group, on_ranks
 
 COUNT = 1001
@@ -55,4 +55,6 @@ def test_reproducible_mode_selects_only_butterfly_algorithms(kind: str) -> None:
 
 def test_butterfly_order_is_detected_from_the_host_layout() -> None:
     orders = {"aaa": True, "abc": True, "aabb": True, "abab": False, "aaab": False, "aabbcc": False, "aaaabbbb": True}
-    assert {names: matches_recursive_doubling_sum_order(Hosts.from_host_names(names)) for names in orders} == orders
+    assert {
+        names: matches_recursive_doubling_sum_order(RankPlacement.from_host_names(names)) for names in orders
+    } == orders

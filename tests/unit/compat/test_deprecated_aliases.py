@@ -20,6 +20,7 @@ from sparkdl import nn, optim
 from sparkdl._compat import aliases, check_format_version, translate_deprecated_key, upgrade_keys
 from sparkdl._compat.deprecation import alias_arguments, alias_member
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
+from sparkdl.optim import Adam
 from tests.support import api_snapshot, releases
 
 ignore_deprecations = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
@@ -105,6 +106,27 @@ def test_override_of_an_old_method_name_is_still_called():
     assert (Base().scaled(by=3), Custom.created().scale(3)) == (6, 31)
     with pytest.raises(TypeError, match="got both factor and its old name by"):
         Base().scale(by=1, factor=1)
+
+
+@ignore_deprecations
+def test_old_method_name_can_be_overridden_by_a_mixin():
+    class WithGain:
+        def specs(self, in_shape):
+            return super().specs(in_shape) | {"gain": nn.ParamSpec((1,), nn.Zeros())}
+
+    class Custom(WithGain, nn.Dense):
+        pass
+
+    assert list(nn.Sequential([Custom(2)]).declare_params((3,))) == ["custom_0/W", "custom_0/b", "custom_0/gain"]
+
+
+@ignore_deprecations
+def test_old_property_name_can_be_overridden_by_a_dataclass_field():
+    @dataclasses.dataclass(frozen=True)
+    class Custom(Adam):
+        slots: tuple = ("m", "v")
+
+    assert Custom(slots=("m", "v", "extra")).state_vector_names == ("m", "v", "extra")
 
 
 @ignore_deprecations

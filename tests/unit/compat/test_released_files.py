@@ -65,8 +65,8 @@ def test_search_runs_only_the_remaining_trials(release, tmp_path):
 def test_registry_serves_and_rolls_back(release, tmp_path):
     registry = sparkdl.lake.Registry.at(str(shutil.copytree(GOLDEN / release / "registry", tmp_path / "r")), "golden")
     first, second, _ = read_expected(release, "registry")
-    np.testing.assert_allclose(predict(sparkdl.load(registry.current().model)), second, rtol=1e-9)
-    np.testing.assert_allclose(predict(sparkdl.load(registry.rollback().model)), first, rtol=1e-9)
+    np.testing.assert_allclose(predict(sparkdl.load(registry.get_production_version().model_path)), second, rtol=1e-9)
+    np.testing.assert_allclose(predict(sparkdl.load(registry.rollback().model_path)), first, rtol=1e-9)
 
 
 @pytest.mark.long
@@ -75,7 +75,7 @@ def test_retraining_continues_from_the_production_version(release, tmp_path, spa
     for name in ("lake", "registry"):
         shutil.copytree(GOLDEN / release / name, tmp_path / name)
     versions = releases.retrain(tmp_path, releases.DAYS[3], spark).versions()
-    predictions = [predict(sparkdl.load(version.model)) for version in versions]
+    predictions = [predict(sparkdl.load(version.model_path)) for version in versions]
     np.testing.assert_allclose(predictions, read_expected(release, "registry"), rtol=1e-9)
 
 

@@ -12,7 +12,14 @@ import numpy as np
 import pytest
 
 from sparkdl import compiled
-from sparkdl.compiled import compiling, dispatch, dispatch_to, enabled, kernel_status, supports_dtypes
+from sparkdl.compiled import (
+    are_kernels_enabled,
+    dispatch,
+    dispatch_to,
+    kernel_status,
+    supports_dtypes,
+    use_compiled_kernels,
+)
 from sparkdl.compiled.fingerprint import list_kernel_modules
 from sparkdl.compiled.kernels import KERNELS, Kernel
 
@@ -27,11 +34,11 @@ def test_dispatch_falls_back_when_disabled_or_unsupported(monkeypatch: pytest.Mo
         return "plain"
 
     assert double.__doc__ == "Example docstring."
-    with compiling(True):
-        assert enabled()
+    with use_compiled_kernels(True):
+        assert are_kernels_enabled()
         assert (double(1.0), double(1)) == ("compiled", "plain")
-        with compiling(False):
-            assert not enabled()
+        with use_compiled_kernels(False):
+            assert not are_kernels_enabled()
             assert double(1.0) == "plain"
             assert kernel_status() == ("numpy", "", "", 0, 0.0)
         assert double(1.0) == "compiled"
@@ -56,7 +63,7 @@ def test_read_only_arrays_do_not_trigger_recompilation() -> None:
     x.flags.writeable = False
     assert last(x) == 4
     assert not x.flags.writeable
-    assert kernel.compiled.signatures == [kernel.signature("float64")] != [kernel.signature("float32")]
+    assert kernel.numba_dispatcher.signatures == [kernel.signature("float64")] != [kernel.signature("float32")]
 
 
 def test_all_kernel_arguments_are_annotated() -> None:
@@ -83,4 +90,4 @@ def test_invalid_environment_setting_is_rejected(monkeypatch: pytest.MonkeyPatch
 def test_racing_first_calls_share_one_dispatcher() -> None:
     """From Python 3.12, two threads can both run the body of a cached property."""
     shared = Kernel(lambda x: x, exact=False, dtypes=("float32",))
-    assert Kernel.compiled.func(shared) is Kernel.compiled.func(shared) is shared.compiled
+    assert Kernel.numba_dispatcher.func(shared) is Kernel.numba_dispatcher.func(shared) is shared.numba_dispatcher

@@ -41,7 +41,7 @@ REPORT = """
 import json, sys, sparkdl.compiled
 assert ".zip" in sparkdl.__file__
 status = sparkdl.compiled.kernel_status()._asdict()
-compiled = sum(sum(k.compiled.stats.cache_misses.values()) for k in sparkdl.compiled.kernels.KERNELS)
+compiled = sum(sum(k.numba_dispatcher.stats.cache_misses.values()) for k in sparkdl.compiled.kernels.KERNELS)
 print(json.dumps(status | {"compiled": compiled, "imported": "numba" in sys.modules, "result": vars().get("result")}))
 """
 

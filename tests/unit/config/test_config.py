@@ -23,7 +23,7 @@ from sparkdl.nn import Dense, Flatten, Layer, Loss, ReLU, Sequential
 from sparkdl.nn.losses.basic import MSE, Huber, SoftmaxCrossEntropy
 from sparkdl.nn.zoo import ZOO
 from sparkdl.optim import SGD, Adam, Clip, ConstantRate, Cosine, Optimizer, Schedule, StepDecay, WarmUp
-from sparkdl.simulate import Compute
+from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, TreeAggregate
 from sparkdl.train.callbacks.base import EarlyStopping, StopAtValue
 from sparkdl.train.config import Training
@@ -212,9 +212,9 @@ def test_full_configuration_is_parsed(write, tmp_path: Path) -> None:
     assert config.checkpoint.resume == str(base / "older")
     assert (config.output.model, config.output.history) == (str(base / "model"), str(base / "history.csv"))
     simulated = config.simulate
-    assert (simulated.compute_s, simulated.compute) == (0.25, Compute(distribution="lognormal", cv=0.3))
+    assert (simulated.compute_s, simulated.compute) == (0.25, ComputeTimeModel(distribution="lognormal", cv=0.3))
     assert (simulated.per_host, simulated.link_file) == (4, str(base / "links.toml"))
-    assert simulated.link.link == pytest.approx(LinkCost(50e-6, 8e-9 / 25, 1e-10))
+    assert simulated.link.link_cost_model == pytest.approx(LinkCost(50e-6, 8e-9 / 25, 1e-10))
 
 
 def test_omitted_sections_get_defaults(write) -> None:
@@ -511,7 +511,7 @@ def test_relative_path_resolves_against_config_directory(
 
 def test_shape_of_the_data_reaches_the_builder() -> None:
     model = from_dict(table(model={"name": "mlp", "hidden": [5]})).model
-    net = model.net((2, 3), 4)
+    net = model.build_network((2, 3), 4)
     assert net.out_shape((2, 3)) == (4,)
     assert isinstance(net, Sequential)
     assert [layer.units for layer in net.layers if isinstance(layer, Dense)] == [5, 4]
@@ -524,7 +524,7 @@ def test_inline_layers_build_sequential() -> None:
         {"kind": "dense", "units": 3, "init": {"kind": "orthogonal", "gain": 2.0}},
     ]
     config = from_dict(table(model={"layers": layers}))
-    net = config.model.net((2, 3), 3)
+    net = config.model.build_network((2, 3), 3)
     assert isinstance(net, Sequential)
     assert (net.layers[0], net.layers[2].init.gain) == (Flatten(), 2.0)
     assert net.out_shape((2, 3)) == (3,)
@@ -582,7 +582,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_builder_function_receives_arguments(model: dict[str, Any], expected: Any) -> None:
     config = from_dict(table(model=model), allow_code=CODE)
-    assert config.model.net((4,), 3) == expected
+    assert config.model.build_network((4,), 3) == expected
     assert from_dict(to_dict(config), allow_code=CODE) == config
 
 
@@ -630,12 +630,12 @@ def test_invalid_builder_function_is_rejected(model: dict[str, Any], sentence: s
 def test_builder_errors_become_config_errors() -> None:
     model = from_dict(table(model={"function": "my_net:net", "units": 101}), allow_code=CODE).model
     with pytest.raises(ConfigError, match=r"^\[model\] my_net:net: too many units$"):
-        model.net((4,), 3)
+        model.build_network((4,), 3)
     model = from_dict(table(model={"function": "my_net:odd"}), allow_code=CODE).model
     with pytest.raises(ConfigError, match=r"my_net:odd must return a Layer; got str"):
-        model.net((4,), 3)
+        model.build_network((4,), 3)
     with pytest.raises(ConfigError, match=r"^\[model\] cnn: "):
-        from_dict(table(model={"name": "cnn"})).model.net((4,), 3)
+        from_dict(table(model={"name": "cnn"})).model.build_network((4,), 3)
 
 
 def test_warmup_without_schedule_and_bare_names_are_accepted() -> None:
@@ -711,8 +711,8 @@ def test_saved_links_round_trip(tmp_path: Path, name: str) -> None:
     for inner in (None, within):
         save_link_costs(tmp_path / name, between, inner)
         found = load_network_speeds(tmp_path / name)
-        assert found.between.link == pytest.approx(between, rel=1e-5)
-        assert (found.within and found.within.link) == (inner and pytest.approx(inner, rel=1e-5))
+        assert found.between.link_cost_model == pytest.approx(between, rel=1e-5)
+        assert (found.within and found.within.link_cost_model) == (inner and pytest.approx(inner, rel=1e-5))
 
 
 @pytest.mark.parametrize(

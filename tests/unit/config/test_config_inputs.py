@@ -15,9 +15,9 @@ from sparkdl._compat import config_keys
 from sparkdl.config import (
     CheckpointConfig,
     apply_overrides,
+    convert_argument_to_config,
     find_relative_paths,
     from_dict,
-    from_python,
     load,
     load_network_speeds,
 )
@@ -101,7 +101,7 @@ def test_absurd_search_size_is_rejected(sampler: str, key: str) -> None:
 def test_absurd_model_is_rejected_before_allocation(model: dict[str, Any], shape: nn.Shape, message: str) -> None:
     config = from_dict({"data": DATA, "model": model})
     with pytest.raises(ConfigError, match=message):
-        nn.Model(config.model.net(shape, 2), config.loss, shape).init(np.random.default_rng(0))
+        nn.Model(config.model.build_network(shape, 2), config.loss, shape).init(np.random.default_rng(0))
 
 
 @pytest.mark.parametrize(
@@ -123,14 +123,14 @@ def test_errors_do_not_quote_credentials(override: str) -> None:
 
 
 def test_python_dicts_become_objects(tmp_path: Path) -> None:
-    training = from_python(Training, {"epochs": np.int64(3), "clip_norm": 2, "mixup": None}, "training")
+    training = convert_argument_to_config(Training, {"epochs": np.int64(3), "clip_norm": 2, "mixup": None}, "training")
     assert (training.epochs, training.clip.norm) == (3, 2.0)
-    assert from_python(Training, {"epochs": 3, "clip": {"norm": 2}}, "training") == training
-    assert from_python(Training, training, "training") is training
-    spec = from_python(DataSpec, {"features": pd.Index(["a"]), "numbers": {"scale": "quantile"}}, "spec")
+    assert convert_argument_to_config(Training, {"epochs": 3, "clip": {"norm": 2}}, "training") == training
+    assert convert_argument_to_config(Training, training, "training") is training
+    spec = convert_argument_to_config(DataSpec, {"features": pd.Index(["a"]), "numbers": {"scale": "quantile"}}, "spec")
     assert spec == DataSpec(("a",), numbers=Number(scale="quantile"))
-    assert from_python(Optimizer, "sgd", "optimizer") == SGD()
-    assert from_python(CheckpointConfig, {"folder": tmp_path}, "checkpoint").folder == str(tmp_path)
+    assert convert_argument_to_config(Optimizer, "sgd", "optimizer") == SGD()
+    assert convert_argument_to_config(CheckpointConfig, {"folder": tmp_path}, "checkpoint").folder == str(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_python_dicts_become_objects(tmp_path: Path) -> None:
 )
 def test_python_callers_get_errors_in_python_syntax(value: object, message: str) -> None:
     with pytest.raises(ConfigError, match=f"^{re.escape(message)}$"):
-        from_python(Training, value, "training")
+        convert_argument_to_config(Training, value, "training")
 
 
 def test_renamed_key_works_at_every_entry_point(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,7 +153,7 @@ def test_renamed_key_works_at_every_entry_point(tmp_path: Path, monkeypatch: pyt
         lambda: load(write_config(tmp_path, "[optimizer]\nrate = 0.5")).optimizer,
         lambda: load(write_config(tmp_path, "[optimizer]\nlr = 0.1"), ["optimizer.rate=0.5"]).optimizer,
         lambda: from_dict({"data": DATA, "optimizer": {"rate": 0.5}}).optimizer,
-        lambda: from_python(Optimizer, {"rate": 0.5}, "optimizer"),
+        lambda: convert_argument_to_config(Optimizer, {"rate": 0.5}, "optimizer"),
         lambda: apply_overrides("optimizer", SGD(), {"rate": 0.5}),
     ):
         with pytest.warns(DeprecationWarning, match=r"optimizer\.rate"):
@@ -173,8 +173,8 @@ def test_relative_paths_exclude_urls_absolute_paths_and_keywords(tmp_path: Path)
 
 def test_integer_layers_is_a_builder_argument() -> None:
     model = load(None, ["model.layers=3"], defaults={"data": DATA, "model": {"name": "lstm_classifier"}}).model
-    assert model.net((5, 2), 2) == nn.Sequential([nn.LSTM(128, 3), nn.Dense(2)])
-    assert apply_overrides("model", model, {"layers": 1}).net((5, 2), 2) == nn.Sequential(
+    assert model.build_network((5, 2), 2) == nn.Sequential([nn.LSTM(128, 3), nn.Dense(2)])
+    assert apply_overrides("model", model, {"layers": 1}).build_network((5, 2), 2) == nn.Sequential(
         [nn.LSTM(128, 1), nn.Dense(2)]
     )
 

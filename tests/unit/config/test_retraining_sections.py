@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from sparkdl.config import CheckpointConfig, LakeConfig, Limits, from_dict, load, to_dict
+from sparkdl.config import CheckpointConfig, DataCheckThresholds, LakeConfig, from_dict, load, to_dict
 from sparkdl.errors import ConfigError
 
 DATA = {"features": ["x"], "label": "y"}
@@ -22,7 +22,7 @@ def test_lake_section_replaces_data_train() -> None:
     read = config(checks={"drift": {"warn": 0.2, "stop": 1}}, registry={"path": "out", "name": "m"})
     assert read.lake == LakeConfig("day", path="/lake")
     assert read.data.train is None
-    assert read.checks.drift == Limits(0.2, 1.0)
+    assert read.checks.drift == DataCheckThresholds(0.2, 1.0)
     assert (read.registry.path, read.registry.keep) == ("/f/out", 30)
     assert from_dict(to_dict(read)) == read
     assert read.get_user_specified_section("checkpoint") is None

@@ -96,7 +96,7 @@ def test_no_port_is_opened_unless_the_url_is_printed(board: DashboardRegistry) -
     fit(Progress(io.StringIO(), quiet=True))
     fit(Progress(io.StringIO(), rare=True))
     fit(Progress(io.StringIO()), dashboard=False)
-    assert not board.is_open
+    assert not board.is_serving
     assert not board.fits
 
 
@@ -109,7 +109,7 @@ def test_a_log_file_gets_the_address_with_its_first_line(board: DashboardRegistr
 
 def test_configured_address_opens_even_when_quiet(board: DashboardRegistry) -> None:
     fit(Progress(io.StringIO(), quiet=True), dashboard="127.0.0.1:0")
-    assert board.is_open
+    assert board.is_serving
 
 
 def test_invalid_data_is_shown_as_a_failed_fit(board: DashboardRegistry) -> None:

@@ -20,7 +20,7 @@ def describe(net: Layer, shape: Shape) -> list[dict[str, Any]]:
 def test_layers_add_up_to_the_whole_network(name: str, shape: Shape) -> None:
     net = ZOO[name](shape, 10)
     assert isinstance(net, Layer)
-    layers, cost = describe(net, shape), net.cost(shape)
+    layers, cost = describe(net, shape), net.estimate_cost(shape)
     assert sum(layer["work"] for layer in layers) == cost.work
     assert sum(layer["parameters"] for layer in layers) == cost.parameters
     assert layers[-1]["shape"] == [10]
@@ -55,4 +55,4 @@ def test_large_network_collapses_nested_containers(monkeypatch: pytest.MonkeyPat
     assert isinstance(net, Layer)
     layers = describe(net, (32, 32, 3))
     assert len(layers) <= 30
-    assert sum(layer["parameters"] for layer in layers) == net.cost((32, 32, 3)).parameters
+    assert sum(layer["parameters"] for layer in layers) == net.estimate_cost((32, 32, 3)).parameters

@@ -87,7 +87,7 @@ def test_stalled_client_is_disconnected(monkeypatch: pytest.MonkeyPatch, server:
         client.settimeout(60)
         assert client.recv(1) == b"H"
         for _ in range(600):
-            if not server.connections:
+            if not server.num_open_connections:
                 break
             threading.Event().wait(0.1)
-        assert not server.connections
+        assert not server.num_open_connections

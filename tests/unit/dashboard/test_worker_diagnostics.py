@@ -6,17 +6,17 @@ import threading
 import numpy as np
 import pytest
 
-from sparkdl.dashboard.diagnostics import diagnose
+from sparkdl.dashboard.diagnostics import diagnose_performance
 from sparkdl.dashboard.log_capture import LogEntry, WarningHandler
 from sparkdl.dashboard.workers import WorkerTimeline, split_time_by_activity
-from sparkdl.train.profiling.usage import Usage, WorkerUsage
+from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 
 
-def make_usage(*rows: tuple[float, float, float], cpu: float = 1.0) -> WorkerUsage:
+def make_usage(*rows: tuple[float, float, float], cpu: float = 1.0) -> ResourceUsageByRank:
     """Build worker usage from (data, compute, blocked) seconds per rank. Busy workers use `cpu` cores."""
-    table = WorkerUsage(len(rows), began=100.0)
+    table = ResourceUsageByRank(len(rows), began=100.0)
     for rank, (data, compute, exposed) in enumerate(rows):
-        table.record_usage(rank, Usage(data, compute, exposed, cpu * (data + compute)))
+        table.record_usage(rank, ResourceUsage(data, compute, exposed, cpu * (data + compute)))
         table.places[rank] = f"host-{rank}"
     return table
 
@@ -35,8 +35,8 @@ def test_timeline_tracks_utilization_per_worker() -> None:
     table, timeline = make_usage((0, 0, 0), (0, 0, 0)), WorkerTimeline()
     for second in range(1, 41):
         late = second > 20
-        table.record_usage(0, Usage(0, second, 0))
-        table.record_usage(1, Usage(0, min(second, 20), second - 20 if late else 0))
+        table.record_usage(0, ResourceUsage(0, second, 0))
+        table.record_usage(1, ResourceUsage(0, min(second, 20), second - 20 if late else 0))
         timeline.record_usage_snapshot(table, 100.0 + second)
         timeline.record_usage_snapshot(table, 100.5 + second)  # too early for another mark
     summary = timeline.to_json(140.0, began=100.0)
@@ -50,7 +50,7 @@ def test_timeline_tracks_utilization_per_worker() -> None:
 def test_timeline_size_is_bounded() -> None:
     table, timeline = make_usage((0, 1, 0)), WorkerTimeline(capacity=10)
     for second in range(1, 5000):
-        table.record_usage(0, Usage(0, second, 0))
+        table.record_usage(0, ResourceUsage(0, second, 0))
         timeline.record_usage_snapshot(table, 100.0 + second)
         summary = timeline.to_json(100.0 + second, 100.0)
         assert summary is not None
@@ -70,13 +70,17 @@ def test_restart_resets_the_timeline() -> None:
     assert summary["course_times"] == [60, 63]
 
 
-def run_diagnostics(table: WorkerUsage, *, seconds: int = 20, warmup: WorkerUsage | None = None) -> list[str]:
+def run_diagnostics(
+    table: ResourceUsageByRank, *, seconds: int = 20, warmup: ResourceUsageByRank | None = None
+) -> list[str]:
     """Diagnose a fit whose workers accrue the usage in `table` every ten seconds, after an optional warm-up."""
     timeline, rate = WorkerTimeline(), table.spent / 10
     for second in range(1, seconds + 1):
         table.spent = rate * second + (0 if warmup is None else warmup.spent)
         timeline.record_usage_snapshot(table, 100.0 + second)
-    return [diagnostic.text for diagnostic in diagnose({"workers": timeline.to_json(100.0 + seconds, 100.0)})]
+    return [
+        diagnostic.text for diagnostic in diagnose_performance({"workers": timeline.to_json(100.0 + seconds, 100.0)})
+    ]
 
 
 @pytest.mark.parametrize("seconds", [1, 4, 10])
@@ -98,7 +102,7 @@ def test_straggler_warning_names_the_cause() -> None:
     (text,) = run_diagnostics(make_usage((0, 4, 6), (6, 4, 0), (0, 4, 6)))
     assert text.endswith("It takes 2.5 times as long to load data.")
     table = make_usage((0, 4, 6), (0, 10, 0), (0, 4, 6))
-    table.spent[1, Usage._fields.index("cpu_s")] = 4
+    table.spent[1, ResourceUsage._fields.index("cpu_s")] = 4
     (text,) = run_diagnostics(table)
     assert text.endswith("to compute, and gets only 40% of a core, so its host may be overloaded.")
 
@@ -159,9 +163,9 @@ def test_warnings_are_still_shown_where_nobody_has_set_up_logging(
 
 
 def test_spark_job_overhead_counts_as_blocked_time() -> None:
-    table = WorkerUsage(2)
+    table = ResourceUsageByRank(2)
     for _ in range(3):
-        shares_ = {0: ("a", Usage(1, 2, cpu_s=3, memory_bytes=7)), 1: ("b", Usage(0, 1))}
+        shares_ = {0: ("a", ResourceUsage(1, 2, cpu_s=3, memory_bytes=7)), 1: ("b", ResourceUsage(0, 1))}
         table.add_job_usage(shares_, seconds=5)
     assert table.places == ["a", "b"]
     assert np.array_equal(table.spent[:, :3], [[3, 6, 6], [0, 3, 12]])

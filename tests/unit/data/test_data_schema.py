@@ -125,7 +125,7 @@ def test_duplicate_column_name_is_rejected():
 
 def test_columns_are_read_once():
     spec = DataSpec(("a", "b"), "y", "w", ("b", "k"), valid_column="v")
-    assert spec.read_columns == ("a", "b", "y", "w", "v", "k")
+    assert spec.required_columns == ("a", "b", "y", "w", "v", "k")
     assert spec.for_scoring() == DataSpec(("a", "b"))
 
 

@@ -19,7 +19,7 @@ import pytest
 
 from sparkdl.comm import PeerAborted, TransportOptions
 from sparkdl.comm.transport import handshake as handshake_module
-from sparkdl.comm.transport.auth import ConnectionId, Identity, client_handshake
+from sparkdl.comm.transport.auth import ConnectionId, RankCredentials, client_handshake
 from sparkdl.comm.transport.handshake import MAX_REFUSALS, MIN_UNKNOWN, Handshake
 from sparkdl.comm.transport.stream import wrap_socket
 from sparkdl.distributed.driver import coordinator
@@ -56,9 +56,9 @@ GOOD = {  # what each kind of report must hold
 }  # fmt: skip
 
 
-def identity(rank: int, **changes: Any) -> Identity:
+def identity(rank: int, **changes: Any) -> RankCredentials:
     given = {"size": SIZE + 1, "job_id": "job", "attempt": 2, "secret": SECRET} | changes
-    return Identity.from_job_credentials(rank, **given)
+    return RankCredentials.from_job_credentials(rank, **given)
 
 
 def options(timeout_s: float = 30.0, **settings: Any) -> TransportOptions:

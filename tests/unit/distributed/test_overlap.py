@@ -15,7 +15,7 @@ import pytest
 
 from sparkdl import nn
 from sparkdl.comm import PeerAborted, allreduce
-from sparkdl.distributed.reduce.overlap import Buckets, ReductionThread, bucket_bounds
+from sparkdl.distributed.reduce.overlap import GradientBucketReducer, ReductionThread, bucket_bounds
 from sparkdl.nn.containers.sequential import run_backward, run_forward
 from tests.catalogue import LAYERS, LayerCase
 from tests.support.ranks import group, on_ranks
@@ -31,7 +31,7 @@ NET = nn.Sequential(
         nn.Dense(4),
     )
 )
-LAYOUT = nn.Layout(NET.specs((3,)))
+LAYOUT = nn.Layout(NET.declare_params((3,)))
 LEAVES = sorted({s.name.rpartition("/")[0] for s in LAYOUT.trainable_segments})
 SIZES = [0, 1, 30, 100, 400, 1 << 20]  # bytes of a bucket; the net's parameters take 8 to 280
 
@@ -42,7 +42,7 @@ class Twice:
     def __init__(self, vec: nn.Array) -> None:
         self._vec, self.sent = vec, list[tuple[int, int] | str]()
 
-    def send(self, part: nn.Array) -> Future[None]:
+    def submit_reduction(self, part: nn.Array) -> Future[None]:
         start = (part.ctypes.data - self._vec.ctypes.data) // part.itemsize
         inside = np.shares_memory(part, self._vec)
         self.sent.append((start, start + part.size) if inside else "rest")
@@ -52,16 +52,16 @@ class Twice:
         return future
 
 
-def buckets_over(layout: nn.Layout, bucket_bytes: int) -> tuple[Buckets, nn.Array, Twice]:
+def buckets_over(layout: nn.Layout, bucket_bytes: int) -> tuple[GradientBucketReducer, nn.Array, Twice]:
     vec = np.zeros(layout.size + TAIL)
     reductions: Any = Twice(vec)
     return cut(layout, vec, bucket_bytes, reductions), vec, reductions
 
 
-def cut(layout: nn.Layout, vec: nn.Array, bucket_bytes: int, reductions: Any) -> Buckets:
+def cut(layout: nn.Layout, vec: nn.Array, bucket_bytes: int, reductions: Any) -> GradientBucketReducer:
     segments = layout.trainable_segments
     bounds = bucket_bounds(segments, vec.itemsize, bucket_bytes)
-    return Buckets(segments, vec, vec[layout.num_trainable :], bounds, reductions)
+    return GradientBucketReducer(segments, vec, vec[layout.num_trainable :], bounds, reductions)
 
 
 def write(layout: nn.Layout, vec: nn.Array, path: str) -> None:
@@ -77,7 +77,7 @@ def expected(layout: nn.Layout) -> nn.Array:
 
 def test_buckets_are_minimal_and_aligned_to_parameters() -> None:
     for case, itemsize, bucket_bytes in product(LAYERS, (4, 8), SIZES):
-        layout = nn.Layout(case.layer.specs(case.in_shape))
+        layout = nn.Layout(case.layer.declare_params(case.in_shape))
         bounds = bucket_bounds(layout.trainable_segments, itemsize, bucket_bytes)
         starts = [s.start for s in layout.trainable_segments]
         assert (bounds[0], bounds[-1]) == (layout.num_trainable, 0), case
@@ -143,7 +143,7 @@ def test_buckets_are_sent_during_the_backward_pass() -> None:
 @pytest.mark.parametrize("bucket_bytes", [1, 60])
 def test_every_layer_reports_its_gradients(case: LayerCase, bucket_bytes: int) -> None:
     """Covers leaf layers, a single-layer network (path "") and nested containers."""
-    layout = nn.Layout(case.layer.specs(case.in_shape))
+    layout = nn.Layout(case.layer.declare_params(case.in_shape))
     buckets, vec, reductions = buckets_over(layout, bucket_bytes)
     params = layout.init(np.random.default_rng(0), np.dtype(np.float64))
     x = case.make_x(np.random.default_rng(1), (3, *case.in_shape))
@@ -203,14 +203,14 @@ class TestReductionThread:
             couriers = [
                 ReductionThread(partial(allreduce, t, op="sum", algorithm="ring"), t.interrupt) for t in transports
             ]
-            stuck = couriers[0].send(np.ones(1000))
-            waiting = couriers[0].send(np.ones(1000))
+            stuck = couriers[0].submit_reduction(np.ones(1000))
+            waiting = couriers[0].submit_reduction(np.ones(1000))
             while not stuck.running():
                 time.sleep(0.001)
             couriers[0].close()  # the peer never joins, as after a failed pass
             assert isinstance(stuck.exception(0), PeerAborted)
             assert waiting.cancelled() or waiting.exception(0) is not None
-            told = couriers[1].send(np.ones(1000)).exception(2)
+            told = couriers[1].submit_reduction(np.ones(1000)).exception(2)
             assert isinstance(told, PeerAborted)
             assert told.culprit == 0
             assert "the step failed while its gradients were being reduced" in str(told)
@@ -222,7 +222,7 @@ class TestReductionThread:
             def work(rank: int) -> None:
                 comm, vec = transports[rank], np.ones(3)
                 reductions = ReductionThread(partial(allreduce, comm, op="sum", algorithm="ring"), comm.interrupt)
-                reductions.send(vec).result()
+                reductions.submit_reduction(vec).result()
                 reductions.close()
                 allreduce(comm, vec, "sum", "ring")
                 np.testing.assert_array_equal(vec, 4.0)
@@ -235,5 +235,5 @@ class TestReductionThread:
 
         reductions = ReductionThread(reduce, lambda reason: None)
         with pytest.raises(OSError, match="cut off"):
-            reductions.send(np.ones(1)).result()
+            reductions.submit_reduction(np.ones(1)).result()
         reductions.close()

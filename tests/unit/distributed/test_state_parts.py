@@ -38,7 +38,7 @@ def run(value: float) -> TrainState:
 
 
 def held(state: TrainState, part: int) -> dict[str, np.ndarray]:
-    return {name: a for name, a in PARTS.iter_partition_arrays(part, state.state().arrays) if name != "metrics"}
+    return {name: a for name, a in PARTS.iter_partition_arrays(part, state.snapshot().arrays) if name != "metrics"}
 
 
 def test_each_rank_gets_its_partition() -> None:

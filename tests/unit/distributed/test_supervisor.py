@@ -20,7 +20,7 @@ from sparkdl.distributed.driver.supervisor import (
     SendMessage,
     Supervisor,
 )
-from sparkdl.distributed.failure import Failure, RankFailure
+from sparkdl.distributed.failure import LaunchFailure, RankFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 from sparkdl.errors import ConfigError, TrainingError
 
@@ -50,7 +50,7 @@ class SimulatedLaunch:
         self.now += passed_s
         return self.supervisor.decide_next_actions(self.now, stop)
 
-    def failure(self, job_error: Exception = JOB_ERROR) -> Failure:
+    def failure(self, job_error: Exception = JOB_ERROR) -> LaunchFailure:
         """All connections end, and the job with an error."""
         for rank in range(3):
             self.gone(rank)
@@ -207,7 +207,7 @@ class TestCause:
     def test_job_error_is_the_cause_if_no_rank_reported(self, text: str, transient: bool) -> None:
         launch, error = SimulatedLaunch(here=0), TrainingError(text)
         launch.supervisor.record_job_end(error)
-        assert launch.tick() == [FinishLaunch(Failure(error, transient))]
+        assert launch.tick() == [FinishLaunch(LaunchFailure(error, transient))]
 
     def test_failure_carries_the_survivors_state(self) -> None:
         launch = SimulatedLaunch()
@@ -244,7 +244,7 @@ class TestCutBetweenRanks:
         launch, error = SimulatedLaunch(here=here), DriverUnreachableError("any wording")
         for rank in range(here):  # Spark ends them all with one
             launch.gone(rank)
-        assert launch.failure(error) == Failure(error, transient=bool(here), unreachable=True)
+        assert launch.failure(error) == LaunchFailure(error, transient=bool(here), unreachable=True)
 
     def test_message_text_does_not_make_a_failure_a_network_problem(self) -> None:
         launch, text = SimulatedLaunch(), "the ranks could not connect: cannot reach the driver"
@@ -257,14 +257,14 @@ class TestStaggeredStart:
 
     def start(self, progress: WorkerStartupProgress, connected: int = 1) -> SimulatedLaunch:
         launch = SimulatedLaunch(here=connected)
-        launch.supervisor.record_progress(progress)
+        launch.supervisor.record_startup_progress(progress)
         assert launch.tick() == []
         return launch
 
     def test_partial_start_is_cancelled_after_the_last_progress(self) -> None:
         launch = self.start(WorkerStartupProgress(1))
         assert launch.tick(179) == []
-        launch.supervisor.record_progress(WorkerStartupProgress(2))
+        launch.supervisor.record_startup_progress(WorkerStartupProgress(2))
         assert launch.tick() == launch.tick(179) == []
         assert list(map(type, launch.tick(2))) == [AbortRanks, CancelJob]
         error = launch.failure().error

@@ -12,12 +12,12 @@ import pytest
 from pyspark.sql import SparkSession
 
 from sparkdl.__main__ import main
-from sparkdl.doctor import examine, tasks
+from sparkdl.doctor import check_cluster_readiness, tasks
 from sparkdl.errors import TrainingError
 
 
 def test_healthy_cluster_passes(spark: SparkSession) -> None:
-    results = {finding.check: finding for finding in examine(spark).findings}
+    results = {finding.check: finding for finding in check_cluster_readiness(spark).findings}
     required = ("Java", "Spark", "task slots", "Python", "packages", "sparkdl", "driver", "connections", "clocks")
     assert {name: results[name].status for name in required} == dict.fromkeys(required, "ok")
     assert results["task slots"].value == "2 free of 2"
@@ -45,7 +45,7 @@ def test_broken_executor_python_is_reported(
         python.write_text(f'#!/bin/sh\nexec "{sys.executable}" {options} "$@"\n')
         python.chmod(0o755)
     monkeypatch.setattr(spark.sparkContext, "pythonExec", str(python))
-    results = examine(spark)
+    results = check_cluster_readiness(spark)
     assert not results.is_ready_for_training
     (finding,) = [f for f in results.findings if f.status == "error"]
     assert finding.check == check

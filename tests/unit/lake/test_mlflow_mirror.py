@@ -46,7 +46,7 @@ def test_alias_follows_promotion_and_rollback(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(sys, "path", [*sys.path])  # MLflow prepends the model's code folder
     model = mlflow.pyfunc.load_model("models:/blobs@champion")
     rows = lake[5].drop_columns(["y"])
-    original = sparkdl.load(registry.version("1").model)
+    original = sparkdl.load(registry.version("1").model_path)
     expected = np.array(original.classes)[original.predict(rows).argmax(axis=1)]
     assert list(model.predict(rows.to_pandas())) == list(expected)
     assert np.mean(expected == lake[5]["y"].to_numpy()) > 0.9

@@ -102,7 +102,7 @@ def test_invalid_values_are_rejected_when_set(given: dict[str, Any], message: st
 class Halving(Schedule):
     """A custom schedule."""
 
-    def factor(self, *_: Any) -> float:
+    def compute_lr_factor(self, *_: Any) -> float:
         return 0.5
 
 

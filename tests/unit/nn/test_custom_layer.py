@@ -50,7 +50,7 @@ class Projection(nn.Layer):
     def out_shape(self, in_shape: nn.Shape) -> nn.Shape:
         return (self.units,)
 
-    def specs(self, in_shape: nn.Shape) -> dict[str, nn.ParamSpec]:
+    def declare_params(self, in_shape: nn.Shape) -> dict[str, nn.ParamSpec]:
         draw = nn.GlorotUniform()
         return {"W": nn.ParamSpec((in_shape[0], self.units), draw), "b": nn.ParamSpec((self.units,), nn.Zeros())}
 
@@ -69,7 +69,7 @@ def gradient(middle: nn.Layer, batches: int = 2) -> nn.Array:
     params, grad = model.init(rng, np.float64), np.full(model.layout.size, np.nan)
     for i in range(batches):
         x, y = rng.standard_normal((6, 3)), rng.integers(0, 4, 6)
-        model.accumulate(params, grad, x, y, None, nn.Ctx(train=True), first=i == 0)
+        model.accumulate_gradients(params, grad, x, y, None, nn.Ctx(train=True), first=i == 0)
     return grad
 
 

@@ -38,7 +38,8 @@ def test_missing_methods_are_listed() -> None:
     with pytest.raises(TypeError) as loss:
         Absolute(2.0)  # type: ignore[abstract]
     assert str(loss.value) == (
-        "Absolute lacks target = ..., def link(self, z), def check(self, out_shape, classes, target_shape). "
+        "Absolute lacks target = ..., def to_predictions(self, z), "
+        "def check_shapes(self, out_shape, classes, target_shape). "
         "See help(sparkdl.nn.Loss) for the interface."
     )
 

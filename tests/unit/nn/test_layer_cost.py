@@ -377,21 +377,21 @@ def trees(p: Any, counter: Counter) -> Any:
 @pytest.mark.parametrize(("layer", "in_shape", "loop"), CASES, ids=[type(c[0]).__name__ for c in CASES])
 def test_operations_and_depth_match_a_plain_loop(layer: nn.Layer, in_shape: Any, loop: Loop) -> None:
     rng, counter = np.random.default_rng(0), Counter()
-    layout = Layout(layer.specs(in_shape))
+    layout = Layout(layer.declare_params(in_shape))
     vec = 0.5 + rng.random(layout.size)
     x = rng.standard_normal((1, *in_shape))
     y = loop(layer, trees(layout.view_by_layer(vec), counter), numbers(x[0], counter))
     np.testing.assert_allclose(
         values(y), layer.forward(layout.view_by_layer(vec), x, Ctx())[0][0], rtol=1e-10, atol=1e-12
     )
-    cost = layer.cost(in_shape)
+    cost = layer.estimate_cost(in_shape)
     assert (cost.work, cost.depth) == (counter.work, max(n.depth for n in y.ravel()))
 
 
 @pytest.mark.parametrize("case", LAYERS, ids=lambda case: case.id)
 def test_memory_cost_counts_activations_and_parameters(case: LayerCase) -> None:
-    layer, cost = case.layer, case.layer.cost(case.in_shape)
-    assert cost.parameters == Layout(layer.specs(case.in_shape)).size
+    layer, cost = case.layer, case.layer.estimate_cost(case.in_shape)
+    assert cost.parameters == Layout(layer.declare_params(case.in_shape)).size
     views = (nn.Flatten, nn.Reshape, nn.Permute, nn.Crop2D, nn.Dropout, nn.Expand, nn.Parameter, nn.Slice)
     if isinstance(layer, nn.Embedding):
         rows = math.prod(case.in_shape)
@@ -418,12 +418,12 @@ def test_memory_cost_counts_activations_and_parameters(case: LayerCase) -> None:
     ids=lambda v: str(v)[:40],
 )
 def test_memory_moved_between_layers(layer: nn.Layer, in_shape: Any, moved: int) -> None:
-    assert layer.cost(in_shape).moved == moved
+    assert layer.estimate_cost(in_shape).moved == moved
 
 
 def test_costs_add_up() -> None:
     a, b = Cost(1, 2, 3, 4, 5), Cost(10, 20, 30, 40, 50)
-    assert a.then(b) == Cost(11, 22, 33, 44, 55)
+    assert a.in_series_with(b) == Cost(11, 22, 33, 44, 55)
     assert a.in_parallel_with(b) == b.in_parallel_with(a) == Cost(11, 22, 30, 44, 55)
     assert a.repeat_in_parallel(3) == Cost(3, 6, 3, 12, 15)
 
@@ -456,5 +456,5 @@ GIGA = {
 def test_multiply_adds_match_published_counts(name: str) -> None:
     """Counts in billions, from torchvision and, for MobileNet, Howard et al. 2017."""
     side = 299 if name == "inception_v3" else 224
-    madds = ZOO[name]((side, side, 3), 1000).madds((side, side, 3))
+    madds = ZOO[name]((side, side, 3), 1000).count_multiply_adds((side, side, 3))
     assert madds / 1e9 == pytest.approx(GIGA[name], abs=0.0051)

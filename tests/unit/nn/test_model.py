@@ -109,7 +109,7 @@ def test_linear_regression_matches_worked_example() -> None:
     params = np.array([2.0, 3.0, 1.0])  # W, b
     grad = np.full(3, 100.0)
     x, y, w = np.array([[1.0, 0.0], [0.0, 1.0]]), np.array([2.0, 5.0]), np.array([1.0, 10.0])
-    sums, z = model.accumulate(params, grad, x, y, w, Ctx(train=True))
+    sums, z = model.accumulate_gradients(params, grad, x, y, w, Ctx(train=True))
     assert z.tolist() == [[3], [4]]
     assert sums == (1 * 1 + 10 * 1, 11.0, 2)
     assert grad.tolist() == [100 + 2, 100 - 20, 100 + 2 - 20]
@@ -121,9 +121,9 @@ def test_sums_over_shards_equal_the_whole() -> None:
     params = model.init(np.random.default_rng(0), np.float64)
     x, y, w = batch(7)
     whole, parts = np.zeros_like(params), np.zeros_like(params)
-    sums, _ = model.accumulate(params, whole, x, y, w, Ctx(train=True))
+    sums, _ = model.accumulate_gradients(params, whole, x, y, w, Ctx(train=True))
     cuts = [slice(0, 1), slice(1, 1), slice(1, 7)]
-    shards = [model.accumulate(params, parts, x[at], y[at], w[at], Ctx(train=True))[0] for at in cuts]
+    shards = [model.accumulate_gradients(params, parts, x[at], y[at], w[at], Ctx(train=True))[0] for at in cuts]
     np.testing.assert_allclose(parts, whole, rtol=1e-12, atol=1e-14)
     np.testing.assert_allclose(np.sum(shards, axis=0), sums, rtol=1e-12)
 
@@ -133,7 +133,7 @@ def test_batch_of_zero_rows_changes_nothing() -> None:
     params = model.init(np.random.default_rng(0))
     grad = np.arange(params.size, dtype=np.float32)
     x, y, w = batch(0)
-    sums, z = model.accumulate(params, grad, x, y, w, Ctx(train=True))
+    sums, z = model.accumulate_gradients(params, grad, x, y, w, Ctx(train=True))
     assert sums == (0.0, 0.0, 0)
     assert z.shape == (0, 3)
     assert z.dtype == np.float32
@@ -146,7 +146,7 @@ def test_buffers_carry_rows_times_their_next_value() -> None:
     params = model.init(np.random.default_rng(0), np.float64)
     x, y, _ = batch(6)
     grad = np.zeros_like(params)
-    sums, _ = model.accumulate(params, grad, x, y, None, Ctx(train=True))
+    sums, _ = model.accumulate_gradients(params, grad, x, y, None, Ctx(train=True))
     after = model.layout.view_by_name(grad / sums.rows)["batch_norm_2/mean"]
     momentum = model.net.layers[2].momentum  # type: ignore[attr-defined]
     h = x.reshape(6, 4) @ model.layout.view_by_name(params)["dense_1/W"]
@@ -159,7 +159,7 @@ def test_passes_leave_parameters_alone_and_follow_their_dtype() -> None:
     params.flags.writeable = False
     x, y, w = batch(4)
     grad = np.zeros_like(params)
-    sums, z = model.accumulate(params, grad, x, y, w, Ctx(train=True))  # x is float64
+    sums, z = model.accumulate_gradients(params, grad, x, y, w, Ctx(train=True))  # x is float64
     assert (z.dtype, model.predict(params, x).dtype) == (np.float32, np.float32)
     assert isinstance(sums.loss, float)
     raw = np.arange(16, dtype=np.uint8).reshape(4, 2, 2)
@@ -269,7 +269,9 @@ def test_input_of_another_shape_is_rejected_even_by_flatten() -> None:
         with pytest.raises(ValueError, match=r"takes x of shape \(N, 2, 2\); got"):
             model.predict(params, np.zeros(shape))
         with pytest.raises(ValueError, match=r"takes x of shape \(N, 2, 2\); got"):
-            model.accumulate(params, params.copy(), np.zeros(shape), np.zeros(len(np.zeros(shape)), int), None, Ctx())
+            model.accumulate_gradients(
+                params, params.copy(), np.zeros(shape), np.zeros(len(np.zeros(shape)), int), None, Ctx()
+            )
 
 
 def test_shape_of_the_input_becomes_a_tuple() -> None:

@@ -52,7 +52,7 @@ def accuracy_after(net: Layer, task: object, steps: int) -> float:
     for _ in range(steps):
         x, y = task(rng)  # type: ignore[operator]
         grad = np.zeros_like(vec)
-        sums, _ = model.accumulate(vec, grad, x, y, None, Ctx(train=True, rng=rng))
+        sums, _ = model.accumulate_gradients(vec, grad, x, y, None, Ctx(train=True, rng=rng))
         rule.step(vec, grad / np.float32(sums.weight), state, 0.01, model.layout.segments)
     x, y = task(rng)  # type: ignore[operator]
     return float((model.predict(vec, x).argmax(axis=1) == y).mean())

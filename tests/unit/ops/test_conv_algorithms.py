@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import Conv2D, Ctx
 from sparkdl.ops import algorithms, conv, direct, fft, winograd
 from sparkdl.ops.algorithms import (
@@ -18,8 +18,8 @@ from sparkdl.ops.algorithms import (
     ConvProblem,
     choose_by_heuristic,
     choose_conv_algorithm,
-    default_algorithm,
     find_fastest_algorithm,
+    use_conv_algorithm,
 )
 from sparkdl.ops.window import Window
 from tests.support.conv_cases import CASES, Case, by_loops, each_case
@@ -41,7 +41,7 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     """Run each test with NumPy and with compiled kernels, including the Winograd path of wide layers."""
     if request.param == "compiled-wide":
         monkeypatch.setattr("sparkdl.ops.fast.winograd.MAX_FUSED_WEIGHTS", 0)
-    with compiling(request.param != "plain"):
+    with use_compiled_kernels(request.param != "plain"):
         yield
 
 
@@ -167,14 +167,14 @@ def test_heuristic_selects_an_applicable_algorithm(case: Case) -> None:
     ],
 )
 def test_heuristic_selects_the_expected_algorithm(case: Case, name: str, strict_name: str) -> None:
-    with compiling(True):
+    with use_compiled_kernels(True):
         assert choose_by_heuristic(problem(case, 64)) == name
         assert choose_by_heuristic(problem(case, 64), strict=True) == strict_name
 
 
 def test_strict_mode_excludes_less_accurate_algorithms() -> None:
     shape = ConvProblem((64, 32, 32, 64), 64, PADDED, 1, "<f4")
-    with compiling(True), default_algorithm(strict=True):
+    with use_compiled_kernels(True), use_conv_algorithm(strict=True):
         assert choose_conv_algorithm("auto", shape) is ALGORITHMS["winograd2"]
         assert choose_conv_algorithm("winograd4", shape) is ALGORITHMS["winograd4"]  # asked for by name
     assert choose_conv_algorithm("auto", shape) is ALGORITHMS["winograd4"]
@@ -182,14 +182,14 @@ def test_strict_mode_excludes_less_accurate_algorithms() -> None:
 
 def test_inapplicable_default_falls_back_to_the_heuristic() -> None:
     strided = ConvProblem((2, 8, 8, 4), 4, Window((3, 3), (2, 2)), 1, "<f4")
-    with default_algorithm("winograd4"):
+    with use_conv_algorithm("winograd4"):
         assert choose_conv_algorithm("auto", strided) is ALGORITHMS[choose_by_heuristic(strided)]
         assert choose_conv_algorithm("auto", strided._replace(win=PADDED)) is ALGORITHMS["winograd4"]
     with pytest.raises(ValueError, match=r"'winograd4' does not apply .*Use algorithm="):
         choose_conv_algorithm("winograd4", strided)
     with (
         pytest.raises(ValueError, match=r"Unknown convolution algorithm 'gemm'.*rule, tuned, im2row"),
-        default_algorithm("gemm"),
+        use_conv_algorithm("gemm"),
     ):
         pass
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn, optim
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.ops.attention import attention, attention_grad
@@ -45,9 +45,9 @@ def draw(*shape, seed=0):
 
 
 def assert_kernels_match_numpy(compute, tolerance=5e-5):
-    with compiling(False):
+    with use_compiled_kernels(False):
         expected = compute()
-    with compiling(True), single_threaded_blas():
+    with use_compiled_kernels(True), single_threaded_blas():
         actual = compute()
     for got, want in zip(actual, expected, strict=True):
         np.testing.assert_allclose(got, want, rtol=0, atol=tolerance * np.abs(want).max(), equal_nan=False)
@@ -56,7 +56,7 @@ def assert_kernels_match_numpy(compute, tolerance=5e-5):
 @pytest.mark.parametrize("name", LAYERS)
 def test_layer_matches_numpy_and_keeps_its_inputs(name):
     layer, shape = LAYERS[name]
-    layout, ctx = nn.Layout(layer.specs(shape)), nn.Ctx(train=True)
+    layout, ctx = nn.Layout(layer.declare_params(shape)), nn.Ctx(train=True)
     p = layout.view_by_layer(layout.init(np.random.default_rng(1)) + 0.01 * draw(layout.size))
     x, dy = draw(7, *shape), draw(7, *layer.out_shape(shape), seed=1)
 
@@ -119,7 +119,7 @@ def test_optimizer_subclass_keeps_its_own_update():
 @pytest.mark.parametrize("name", ["direct-wide", "winograd2", "depthwise", "batch-norm", "pool-wide"])
 def test_gradient_with_wrong_channels_raises_instead_of_reaching_a_kernel(name):
     layer, shape = LAYERS[name]
-    layout, ctx = nn.Layout(layer.specs(shape)), nn.Ctx(train=True)
+    layout, ctx = nn.Layout(layer.declare_params(shape)), nn.Ctx(train=True)
     p, g = (layout.view_by_layer(np.ones(layout.size, np.float32)) for _ in range(2))
     y, cache = layer.forward(p, draw(2, *shape), ctx)
     with pytest.raises(ValueError, match=r"broadcast|shape"):

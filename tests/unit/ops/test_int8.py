@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.ops.fast import int8 as fast
 from sparkdl.ops.int8 import Int8Matrix, matmul_int8
 
@@ -19,7 +19,7 @@ SHAPES = [(1, 8, 16), (2, 3, 1), (5, 17, 33), (121, 64, 16), (130, 259, 47), (7,
 @pytest.fixture(params=[True, False], ids=["compiled", "numpy"], autouse=True)
 def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
     monkeypatch.setattr(fast, "is_blas_single_threaded", lambda: True)
-    with compiling(request.param):
+    with use_compiled_kernels(request.param):
         yield request.param
 
 
@@ -67,8 +67,8 @@ def test_small_integer_inputs_give_exact_products() -> None:
     rng = np.random.default_rng(3)
     w, x = rng.integers(-32, 33, (40, 24)), rng.integers(0, 127, (9, 40))
     x[:, 0], x[:, 1] = 126, 0
-    matrix = Int8Matrix.of(w.astype(np.int8), np.ones(24, np.float32))
-    np.testing.assert_array_equal(matrix.whole, w)
+    matrix = Int8Matrix.from_quantized(w.astype(np.int8), np.ones(24, np.float32))
+    np.testing.assert_array_equal(matrix.unpacked_weights, w)
     np.testing.assert_array_equal(matmul_int8(x.astype(np.float32), matrix), x @ w)
 
 
@@ -80,7 +80,9 @@ def test_columns_of_equal_weights_are_exact() -> None:
 
 def test_legacy_weights_are_requantized_to_avoid_overflow() -> None:
     w, x = np.full((32, 16), 60, np.int8), np.ones((2, 32), np.float32)
-    np.testing.assert_allclose(matmul_int8(x, Int8Matrix.of(w, np.full(16, 0.5, np.float32))), 32 * 30, rtol=0.01)
+    np.testing.assert_allclose(
+        matmul_int8(x, Int8Matrix.from_quantized(w, np.full(16, 0.5, np.float32))), 32 * 30, rtol=0.01
+    )
 
 
 def test_nonfinite_rows_do_not_affect_other_rows() -> None:
@@ -98,6 +100,6 @@ def test_nonfinite_rows_do_not_affect_other_rows() -> None:
 
 def test_compiled_result_is_bitwise_identical_to_numpy(kernels: bool) -> None:
     x, matrix = drawn(500, 128), Int8Matrix.quantize(drawn(128, 64))
-    with compiling(not kernels):
+    with use_compiled_kernels(not kernels):
         other = matmul_int8(x, matrix)
     np.testing.assert_array_equal(matmul_int8(x, matrix), other)

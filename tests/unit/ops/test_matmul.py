@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.compiled import compiling, flat_view
+from sparkdl.compiled import flat_view, use_compiled_kernels
 from sparkdl.compiled.blas import batch_invariant_matmul
 from sparkdl.ops.fast import matmul as fast
 from sparkdl.ops.matmul import add_matmul, matmul
@@ -41,7 +41,7 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(fast, "MIN_WORK", 0)
     monkeypatch.setattr(fast, "MIN_TERMS", 1)
     monkeypatch.setattr(fast, "is_blas_single_threaded", lambda: True)
-    with compiling(request.param):
+    with use_compiled_kernels(request.param):
         yield request.param
 
 
@@ -50,7 +50,7 @@ def kernels(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 def test_batch_invariant_mode_is_bitwise_independent_of_batch_size(dtype: str, inner: int, cols: int) -> None:
     """Only the compiled kernel guarantees this."""
     a, b = drawn(133, inner, dtype=dtype), drawn(inner, cols, dtype=dtype)
-    with compiling(True), batch_invariant_matmul():
+    with use_compiled_kernels(True), batch_invariant_matmul():
         whole = matmul(a, b)
         for start, stop in ((0, 1), (1, 33), (32, 64), (50, 133)):
             assert np.array_equal(matmul(a[start:stop], b), whole[start:stop])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from tests.catalogue import OPTIMIZERS, OptimizerCase
 
 
@@ -17,7 +17,7 @@ def test_compiled_update_is_bitwise_identical_to_numpy(case: OptimizerCase, dtyp
         rng = np.random.default_rng(0)
         params = rng.standard_normal(1003).astype(dtype)
         state = case.optimizer.init(params)
-        with compiling(on):
+        with use_compiled_kernels(on):
             for _ in range(5):
                 grad = rng.standard_normal(1003).astype(dtype)
                 case.optimizer.step(params, grad, state, 0.013, ())

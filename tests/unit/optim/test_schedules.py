@@ -14,7 +14,7 @@ from sparkdl.optim import ConstantRate, Cosine, MultiStep, OneCycle, OnPlateau, 
 
 def factors(schedule: Schedule, total: int, per_epoch: int = 1) -> list[float]:
     state = schedule.init()
-    return [schedule.factor(step, per_epoch, total, state) for step in range(total)]
+    return [schedule.compute_lr_factor(step, per_epoch, total, state) for step in range(total)]
 
 
 def watch(schedule: Schedule, metrics: list[float], state: dict[str, Any] | None = None) -> list[float]:
@@ -22,7 +22,7 @@ def watch(schedule: Schedule, metrics: list[float], state: dict[str, Any] | None
     state, seen = schedule.init() if state is None else state, []
     for figure in metrics:
         schedule.observe(state, {"loss": 0.0, "val_loss": figure})
-        seen.append(schedule.factor(0, 1, 10, state))
+        seen.append(schedule.compute_lr_factor(0, 1, 10, state))
     return seen
 
 
@@ -98,7 +98,7 @@ def test_single_step_run_uses_the_full_rate(schedule: Schedule) -> None:
     ids=repr,
 )
 def test_factor_is_constant_past_the_last_step(schedule: Schedule, last: float) -> None:
-    assert [schedule.factor(step, 2, 8, {}) for step in (8, 9, 100)] == pytest.approx([last] * 3)
+    assert [schedule.compute_lr_factor(step, 2, 8, {}) for step in (8, 9, 100)] == pytest.approx([last] * 3)
 
 
 WARM = [0.2, 0.4, 0.6, 0.8, 1.0]
@@ -181,7 +181,7 @@ def test_warm_up_scales_a_stateful_schedule() -> None:
     state = schedule.init()
     schedule.observe(state, {"val_loss": 1})
     schedule.observe(state, {"val_loss": 1})
-    assert [schedule.factor(step, 1, 10, state) for step in (1, 7)] == [0.25, 0.5]
+    assert [schedule.compute_lr_factor(step, 1, 10, state) for step in (1, 7)] == [0.25, 0.5]
 
 
 @pytest.mark.parametrize(
@@ -189,10 +189,10 @@ def test_warm_up_scales_a_stateful_schedule() -> None:
 )
 def test_step_based_schedules_have_no_state(schedule: Schedule) -> None:
     state = schedule.init()
-    before = schedule.factor(3, 2, 20, state)
+    before = schedule.compute_lr_factor(3, 2, 20, state)
     schedule.observe(state, {"val_loss": 1.0})
     assert state == {}
-    assert schedule.factor(3, 2, 20, state) == before
+    assert schedule.compute_lr_factor(3, 2, 20, state) == before
 
 
 @pytest.mark.parametrize(

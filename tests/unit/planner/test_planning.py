@@ -69,10 +69,13 @@ def test_plan_uses_cluster_measurements(spark: SparkSession, digits: tuple[DataF
     assert conditions.links.within is not None
     assert conditions.job_s is not None
     assert result.workers <= 2
-    assert tomllib.loads(result.toml) == {"strategy": {"name": result.mode}, "training": {"workers": result.workers}}
+    assert tomllib.loads(result.recommended_config_toml) == {
+        "strategy": {"name": result.mode},
+        "training": {"workers": result.workers},
+    }
     text = str(result)
     assert "measured with 2 tasks on 1 host" in text
-    assert result.reason in text
+    assert result.recommendation_reason in text
 
 
 def test_virtual_workers_exclude_unsupported_strategies() -> None:
@@ -94,7 +97,7 @@ def test_model_too_large_for_one_task_is_pipelined(
     assert list(result.rows) == ["model_parallel"]
     assert [row.workers for row in result.rows["model_parallel"]] == [2, 4]
     expected = {"strategy": {"name": "model_parallel", "pipeline": 2}, "training": {"workers": 2}}
-    assert tomllib.loads(result.toml) == expected
+    assert tomllib.loads(result.recommended_config_toml) == expected
     assert "each of which holds a part of the model" in str(result)
 
 

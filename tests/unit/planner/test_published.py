@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 
 from sparkdl.comm.cost import LinkCost
-from sparkdl.simulate import Cluster, Compute, SimulatedAllReduce, SimulatedMode, SimulatedServers, simulate
+from sparkdl.simulate import (
+    Cluster,
+    ComputeTimeModel,
+    SimulatedAllReduce,
+    SimulatedServers,
+    SimulatedStrategy,
+    simulate,
+)
 
 PARAMETERS = {
     "AlexNet": 61.0e6,
@@ -21,9 +28,9 @@ ETHERNET = LinkCost(50e-6, 8 / 10e9, 1e-10)  # 10 Gbit/s; 50 us and sums at 10 G
 INFINIBAND = LinkCost(2e-6, 8 / 56e9, 0)  # FDR, assumed
 
 
-def efficiency(mode: SimulatedMode, cluster: Cluster, net: str, seconds: float) -> float:
+def efficiency(mode: SimulatedStrategy, cluster: Cluster, net: str, seconds: float) -> float:
     """Return the simulated throughput relative to linear scaling."""
-    return simulate(mode, cluster, Compute(seconds), 4 * PARAMETERS[net], steps=4).throughput.efficiency
+    return simulate(mode, cluster, ComputeTimeModel(seconds), 4 * PARAMETERS[net], steps=4).throughput.efficiency
 
 
 @pytest.mark.parametrize(

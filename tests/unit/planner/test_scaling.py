@@ -20,7 +20,7 @@ from sparkdl.errors import DataError
 from sparkdl.planner.local_step import StepTime, measure_step
 from sparkdl.planner.scaling import ScalingEstimate, format_scaling_table, simulate_scaling
 from sparkdl.planner.task import build_benchmark_fit_spec
-from sparkdl.simulate import Cluster, Compute, simulate
+from sparkdl.simulate import Cluster, ComputeTimeModel, simulate
 from sparkdl.strategies import STRATEGIES, AllReduce, Gossip, ModelAveraging
 from tests import catalogue
 
@@ -283,7 +283,7 @@ def test_every_strategy_can_be_simulated(case: Any) -> None:
     assert type(case.strategy) in STRATEGIES.values()
     for workers in (1, 2, 8):
         mode = case.strategy.simulated(workers)
-        report = simulate(mode, Cluster(workers), Compute(0.1), 4e6, steps=8, slots=2)
+        report = simulate(mode, Cluster(workers), ComputeTimeModel(0.1), 4e6, steps=8, slots=2)
         assert 0 < report.throughput.efficiency <= 1.0001
         # A single worker still sends to a driver or server. Hogwild workers never send.
         elsewhere = any(how in repr(mode) for how in ("ThroughDriver", "colocated=False", "SharedMemory"))
@@ -301,7 +301,7 @@ def test_strategies_map_to_their_simulated_counterparts() -> None:
         5, "auto", slots=True
     )
     driven = ModelAveraging(period=5, optimizer_state="average", through="driver").simulated(8)
-    assert driven == modes.SimulatedThroughDriver(0.1, 120e6, 5, slots=True)
+    assert driven == modes.SimulatedDriverAggregation(0.1, 120e6, 5, slots=True)
     assert Gossip(period=3, listen=7).simulated(8) == modes.SimulatedGossip(Gossip().topology, 3, listen=7)
 
 

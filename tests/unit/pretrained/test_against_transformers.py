@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from sparkdl import nn, pretrained
-from sparkdl.api.training.finetune import load_weights
+from sparkdl.api.training.finetune import copy_pretrained_encoder_weights
 from tests.support.pretrained import GOLDEN, TEXTS, make_images, run_transformers, write_model
 
 pytestmark = pytest.mark.long
@@ -21,7 +21,7 @@ def assert_gradients_agree(encoder, values, reference, output, folder):
     """Compare all gradients. Those of `reference` are saved in place of its weights, to map their names."""
     model = nn.Model(encoder.net, nn.MSE(), encoder.in_shape)
     params, grad = np.zeros((2, model.layout.size), np.float32)
-    load_weights(model, params, [encoder])
+    copy_pretrained_encoder_weights(model, params, [encoder])
     y, cache = model.forward(params, encoder.processor(values), nn.Ctx())
     dy = np.random.default_rng(0).standard_normal(y.shape, np.float32)
     model.backward(params, cache, dy, grad, nn.Ctx(dx=False))
@@ -52,12 +52,12 @@ def test_exported_lora_adapters_are_merged(hf, tmp_path):
     encoder, rng = pretrained.load(GOLDEN / "bert"), np.random.default_rng(0)
     model = nn.Model(encoder.to_finetuning_layer("lora"), nn.MSE(), encoder.in_shape)
     params = 0.2 * rng.standard_normal(model.layout.size, np.float32)
-    load_weights(model, params, [encoder])
+    copy_pretrained_encoder_weights(model, params, [encoder])
     encoder.with_weights(model.layout.view_by_name(params)).export(folder := tmp_path / "export")
     reference, report = hf.AutoModel.from_pretrained(folder, output_loading_info=True)
     assert not any(report.values())
     expected = run_transformers(reference, hf.AutoTokenizer.from_pretrained(folder), TEXTS).tolist()
-    np.testing.assert_allclose(model.outputs(params, encoder.processor(TEXTS)), expected, atol=1e-5)
+    np.testing.assert_allclose(model.predict_raw(params, encoder.processor(TEXTS)), expected, atol=1e-5)
     assert np.abs(encoder.encode(TEXTS) - expected).max() > 0.1
 
 
@@ -97,5 +97,5 @@ def test_published_timm_resnet_agrees(hf, tmp_path):
     nn.copy_matching_weights(model.layout, params := np.zeros(model.layout.size, np.float32), tensors)
     x = (encoder.processor(images) / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]
     np.testing.assert_allclose(
-        expected @ tensors["fc.weight"].T + tensors["fc.bias"], model.outputs(params, x), atol=1e-3
+        expected @ tensors["fc.weight"].T + tensors["fc.bias"], model.predict_raw(params, x), atol=1e-3
     )

@@ -39,14 +39,14 @@ def test_spark_version_is_checked_without_importing_spark(tmp_path: Path, versio
 
 def test_spark_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "find_spec", lambda name: None)
-    versions.check()
+    versions.check_supported_versions()
     assert versions.spark_version() is None
 
 
 def test_old_python_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "version_info", (3, 9, 4, "final", 0))
     with pytest.raises(ImportError, match=r"requires Python 3\.10 or newer, but .*python.* is Python 3\.9\."):
-        versions.check()
+        versions.check_supported_versions()
 
 
 def test_oldest_environment_pins_the_declared_lower_bounds() -> None:

@@ -17,23 +17,23 @@ EVENLY = (np.arange(6000) + 0.5) / 6000
     ("distribution", "middle"), [(Uniform(-1, 3), 1.0), (LogUniform(1e-4, 1e-2), 1e-3), (Integers(0, 10), 5)], ids=str
 )
 def test_half_of_the_values_lie_below_the_middle(distribution: Distribution, middle: float) -> None:
-    values = [distribution.at(u) for u in EVENLY]
+    values = [distribution.value_at_quantile(u) for u in EVENLY]
     assert np.median(values) == pytest.approx(middle, rel=2e-3)
     ends = (distribution.low, distribution.high)  # type: ignore[attr-defined]
     assert (min(values), max(values)) == pytest.approx(ends, rel=2e-3)
 
 
 def test_integers_and_choices_are_equally_frequent() -> None:
-    assert Counter(Integers(2, 4).at(u) for u in EVENLY) == {2: 2000, 3: 2000, 4: 2000}
-    assert Counter(OneOf(("a", "b", "c")).at(u) for u in EVENLY) == {"a": 2000, "b": 2000, "c": 2000}
-    octaves = Counter(LogIntegers(1, 7).at(u).bit_length() for u in EVENLY)  # 1, 2 and 3, 4 to 7
+    assert Counter(Integers(2, 4).value_at_quantile(u) for u in EVENLY) == {2: 2000, 3: 2000, 4: 2000}
+    assert Counter(OneOf(("a", "b", "c")).value_at_quantile(u) for u in EVENLY) == {"a": 2000, "b": 2000, "c": 2000}
+    octaves = Counter(LogIntegers(1, 7).value_at_quantile(u).bit_length() for u in EVENLY)  # 1, 2 and 3, 4 to 7
     assert octaves == {1: 2000, 2: 2000, 3: 2000}
 
 
 def test_floats_are_rounded_and_within_bounds() -> None:
     narrow = LogUniform(0.123456, 0.123458)
-    assert {narrow.at(u) for u in EVENLY} == {0.123458}  # 0.1235 lies outside: the nearer end
-    assert all((x := Uniform(0, 1).at(u)) == float(f"{x:.4g}") for u in EVENLY)
+    assert {narrow.value_at_quantile(u) for u in EVENLY} == {0.123458}  # 0.1235 lies outside: the nearer end
+    assert all((x := Uniform(0, 1).value_at_quantile(u)) == float(f"{x:.4g}") for u in EVENLY)
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_floats_are_rounded_and_within_bounds() -> None:
     ids=str,
 )
 def test_grid_includes_bounds_without_duplicates(distribution: Distribution, values: Any) -> None:
-    assert distribution.spread(3) == pytest.approx(values)
+    assert distribution.get_grid_values(3) == pytest.approx(values)
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def work(values: Any) -> float | None:
     """Operations of a network for images of 8 x 8 pixels, or None where there is no such network."""
     layers = SCHEMA.convert(tuple[Layer, ...], values.get(LAYERS_KEY, LAYERS), ConfigLocation("test", "layers"))
     try:
-        return float(Model(Sequential(layers), SoftmaxCrossEntropy(), (8, 8, 1)).net.cost((8, 8, 1)).work)
+        return float(Model(Sequential(layers), SoftmaxCrossEntropy(), (8, 8, 1)).net.estimate_cost((8, 8, 1)).work)
     except ValueError:
         return None
 

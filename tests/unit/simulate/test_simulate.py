@@ -33,21 +33,21 @@ from sparkdl.comm.cost import (
 from sparkdl.comm.cost import simulate_schedule_seconds as simulate_schedule
 from sparkdl.comm.schedules import ALLREDUCE
 from sparkdl.comm.schedules.base import list_schedule_steps
-from sparkdl.comm.topology import Hosts
+from sparkdl.comm.topology import RankPlacement
 from sparkdl.simulate import (
     ETHERNET,
+    AllreduceSimulator,
     Cluster,
-    Collective,
-    Compute,
+    ComputeTimeModel,
     SimulatedAllReduce,
     SimulatedAsyncGossip,
     SimulatedAveraging,
+    SimulatedDriverAggregation,
     SimulatedGossip,
-    SimulatedMode,
+    SimulatedHogwild,
     SimulatedPipeline,
     SimulatedServers,
-    SimulatedSharedMemory,
-    SimulatedThroughDriver,
+    SimulatedStrategy,
     simulate,
 )
 from sparkdl.simulate.choice import resolve_algorithm
@@ -56,7 +56,7 @@ from sparkdl.simulate.lockstep import ROTATIONAL, compute_finish_times, vectoriz
 from sparkdl.simulate.ports import simulate_collective_finish_times
 
 N = 25e6
-STEP = Compute(0.1)
+STEP = ComputeTimeModel(0.1)
 MESSAGE_S = ETHERNET.alpha + N * ETHERNET.beta
 
 
@@ -95,7 +95,9 @@ def test_hierarchical_allreduce_shares_the_port_of_a_host(hosts, per_host, leade
     within = LinkCost(5e-6, 1e-10, 1e-10)
     cluster = Cluster(hosts * per_host, per_host=per_host, within=within)
     count = 1 if leaders == "one" else per_host
-    expected = 0.1 + hierarchical_allreduce_cost(Hosts.from_host_names(cluster.hosts), N, within, ETHERNET, count)
+    expected = 0.1 + hierarchical_allreduce_cost(
+        RankPlacement.from_host_names(cluster.host_index_by_rank), N, within, ETHERNET, count
+    )
     name = "hierarchical" if leaders == "one" else "hierarchical_sliced"
     assert step_s(SimulatedAllReduce(name), cluster, steps=3) == pytest.approx(expected, rel=0.01)
 
@@ -143,7 +145,7 @@ def test_lockstep_schedules_are_vectorized(name):
 
 
 def test_a_late_rank_delays_a_ring_by_as_much_as_it_is_late():
-    collective, starts = Collective("ring", Cluster(16), N), np.zeros(16)
+    collective, starts = AllreduceSimulator("ring", Cluster(16), N), np.zeros(16)
     together = collective.simulate_finish_times(starts).max()
     starts[5] = 10 * together
     np.testing.assert_allclose(collective.simulate_finish_times(starts), 11 * together, rtol=1e-9)
@@ -163,7 +165,9 @@ def test_sent_bytes_match_the_formulas():
 @pytest.mark.parametrize("name", ["ring", "rabenseifner", "recursive_doubling", "tree", "star"])
 def test_allreduce_of_up_to_4096_ranks_takes_as_long_as_the_formula(name, size):
     expected = COSTS[name](size, N, ETHERNET, 1)
-    assert step_s(SimulatedAllReduce(name), Cluster(size), Compute(1e-9), steps=1) == pytest.approx(expected, rel=0.01)
+    assert step_s(SimulatedAllReduce(name), Cluster(size), ComputeTimeModel(1e-9), steps=1) == pytest.approx(
+        expected, rel=0.01
+    )
 
 
 @pytest.mark.parametrize("size", [2, 8, 64, 4096])
@@ -182,7 +186,9 @@ def test_auto_takes_the_cheapest_butterfly_and_fastest_the_cheapest_of_all(size)
 def test_shared_memory_time_matches_the_formula():
     within = LinkCost(5e-6, 1e-10, 1e-10)
     cluster = Cluster(8, per_host=4, within=within)
-    expected = 0.1 + shared_memory_allreduce_cost(Hosts.from_host_names(cluster.hosts), N, within, ETHERNET)
+    expected = 0.1 + shared_memory_allreduce_cost(
+        RankPlacement.from_host_names(cluster.host_index_by_rank), N, within, ETHERNET
+    )
     report = simulate(SimulatedAllReduce("shared"), cluster, STEP, N)
     assert report.throughput.step_s == pytest.approx(expected)
     assert report.throughput.sent_bytes == pytest.approx(N / 4)  # a quarter of a host's vector to the other and back
@@ -193,7 +199,7 @@ def test_shared_memory_time_matches_the_formula():
 
 def test_buckets_overlap_the_backward_pass():
     """Fast buckets expose only the last transfer. Slow buckets queue up behind the first."""
-    compute = Compute(0.3)
+    compute = ComputeTimeModel(0.3)
     few = COSTS["ring"](8, N / 4, ETHERNET, 1)
     assert few < 0.2 / 4  # a quarter of the backward pass
     assert step_s(SimulatedAllReduce("ring", N / 4), Cluster(8), compute) == pytest.approx(0.3 + few, rel=0.01)
@@ -229,7 +235,7 @@ def test_compressed_traffic_matches_break_even(compressor, size):
 
 def test_compressed_gossip_and_servers_send_less():
     topk = TopK(0.01)
-    nbytes = topk.nbytes(int(N / 4), 4)
+    nbytes = topk.compressed_nbytes(int(N / 4), 4)
     gossiped = simulate(SimulatedGossip(gossip.Ring(), compressor=topk), Cluster(8), STEP, N).throughput
     assert gossiped.sent_bytes == pytest.approx(2 * nbytes)
     served = simulate(SimulatedServers("bsp", compressor=topk), Cluster(8), STEP, N).throughput
@@ -251,7 +257,7 @@ def test_averaging_pays_for_communication_once_a_period(period):
 def test_everyone_waits_for_the_slowest():
     """The expected maximum of P exponential times is (1 + 1/2 + ... + 1/P) times their mean."""
     harmonic = sum(1 / k for k in range(1, 65))
-    compute = Compute(1.0, "exponential")
+    compute = ComputeTimeModel(1.0, "exponential")
     report = simulate(
         SimulatedAllReduce("recursive_doubling"), Cluster(64, LinkCost(1e-9, 0, 0)), compute, 4, steps=4000
     )
@@ -264,7 +270,7 @@ def test_everyone_waits_for_the_slowest():
 
 
 def test_stragglers_slow_only_synchronous_strategies():
-    compute, cluster = Compute(0.1, stragglers=1, slowdown=3), Cluster(8, LinkCost(1e-6, 1e-12, 0))
+    compute, cluster = ComputeTimeModel(0.1, stragglers=1, slowdown=3), Cluster(8, LinkCost(1e-6, 1e-12, 0))
     assert step_s(SimulatedAllReduce(), cluster, compute) == pytest.approx(0.3, rel=0.01)
     assert step_s(SimulatedAveraging(4), cluster, compute) == pytest.approx(0.3, rel=0.01)
     assert step_s(SimulatedServers("bsp"), cluster, compute) == pytest.approx(0.3, rel=0.01)
@@ -283,7 +289,9 @@ def test_step_time_is_the_expected_maximum_of_lognormal_times(size):
     )
     largest = np.sum(1 - cdf**size) * (x[1] - x[0])
     fast = Cluster(size, LinkCost(1e-9, 0, 0))
-    report = simulate(SimulatedAllReduce("recursive_doubling"), fast, Compute(1.0, "lognormal", cv=cv), 4, steps=3000)
+    report = simulate(
+        SimulatedAllReduce("recursive_doubling"), fast, ComputeTimeModel(1.0, "lognormal", cv=cv), 4, steps=3000
+    )
     assert report.throughput.step_s == pytest.approx(largest, rel=0.01)
     assert report.throughput.waiting == pytest.approx(1 - 1 / largest, abs=0.01)
 
@@ -293,20 +301,20 @@ def test_step_time_is_the_expected_maximum_of_lognormal_times(size):
 
 @pytest.mark.parametrize(("size", "depth", "fan_in"), [(8, 1, 8), (8, 2, 3), (64, 2, 8), (4096, 3, 16), (4096, 12, 2)])
 def test_driver_jobs_cost_a_broadcast_and_a_tree_reduction(size, depth, fan_in):
-    mode = SimulatedThroughDriver(0.1, 120e6, depth=depth)
+    mode = SimulatedDriverAggregation(0.1, 120e6, depth=depth)
     block, levels = 4 << 20, size.bit_length()
     out = levels * (50e-6 + block * 8e-10) + (N - block) * 8e-10
     up = depth * (0.1 + fan_in * (50e-6 + N * (8e-10 + 1 / 120e6)))
     assert step_s(mode, Cluster(size)) == pytest.approx(0.1 + out + up, rel=0.01)
-    free = step_s(SimulatedThroughDriver(0.1, 120e6), Cluster(size))
+    free = step_s(SimulatedDriverAggregation(0.1, 120e6), Cluster(size))
     assert free <= step_s(mode, Cluster(size))
-    rounds = simulate(SimulatedThroughDriver(0.1, 120e6, period=5, depth=depth), Cluster(size), STEP, N)
+    rounds = simulate(SimulatedDriverAggregation(0.1, 120e6, period=5, depth=depth), Cluster(size), STEP, N)
     assert rounds.throughput.step_s == pytest.approx(0.1 + (out + up) / 5, rel=0.01)
     assert rounds.staleness == (2, 4)
 
 
 def test_averaging_optimizer_state_multiplies_traffic():
-    for mode in (SimulatedThroughDriver(0.1, 120e6, depth=1, slots=True), SimulatedAveraging(1, slots=True)):
+    for mode in (SimulatedDriverAggregation(0.1, 120e6, depth=1, slots=True), SimulatedAveraging(1, slots=True)):
         plain = dataclasses.replace(mode, slots=False)
         three = simulate(mode, Cluster(8), STEP, N, slots=2).throughput
         one = simulate(plain, Cluster(8), STEP, N, slots=2).throughput
@@ -348,7 +356,12 @@ def test_activation_transfers_add_to_pipeline_time():
 
 
 def test_few_rows_make_few_microbatches():
-    assert [SimulatedPipeline(4).for_batch_size(4, rows).microbatches for rows in (1, 4, 8, 1000)] == [1, 2, 4, 16]
+    assert [SimulatedPipeline(4).resolve_microbatch_count(4, rows).microbatches for rows in (1, 4, 8, 1000)] == [
+        1,
+        2,
+        4,
+        16,
+    ]
 
 
 def test_replica_allreduce_overlaps_the_last_microbatch():
@@ -406,14 +419,14 @@ def test_asynchronous_gossip_delays_only_active_workers():
     assert (alone.efficiency, alone.sent_bytes) == (pytest.approx(1), 0)
     # One passive worker for two active ones, and swaps that outlast all else: its ports are busy all the time, each way
     # with one message a swap, the way in with folding it in as well.
-    busy = simulate(SimulatedAsyncGossip(), Cluster(3), Compute(1e-6), N, steps=200).throughput
+    busy = simulate(SimulatedAsyncGossip(), Cluster(3), ComputeTimeModel(1e-6), N, steps=200).throughput
     fold_in = N * ETHERNET.gamma
     asked = 1 / (MESSAGE_S + fold_in)
     assert busy.samples_per_s - 1e6 == pytest.approx(asked, rel=0.01)
 
 
 def test_asynchronous_gossip_does_not_wait_for_stragglers():
-    compute, cluster = Compute(0.1, stragglers=1, slowdown=5), Cluster(8, LinkCost(1e-6, 0, 0))
+    compute, cluster = ComputeTimeModel(0.1, stragglers=1, slowdown=5), Cluster(8, LinkCost(1e-6, 0, 0))
     assert step_s(SimulatedAsyncGossip(), cluster, compute) == pytest.approx(0.1 * 8 / 7.2, rel=0.01)
     assert step_s(SimulatedGossip(gossip.Full()), cluster, compute) == pytest.approx(0.5, rel=0.01)
 
@@ -469,7 +482,7 @@ def test_a_window_pushes_less_often():
 @pytest.mark.parametrize("backup", [0, 1, 3])
 def test_backup_workers_hide_stragglers(backup):
     """Of 8 workers, 2 take three times as long: from two backups on they no longer count."""
-    compute = Compute(0.1, stragglers=2, slowdown=3)
+    compute = ComputeTimeModel(0.1, stragglers=2, slowdown=3)
     mode = SimulatedServers("bsp", backup=backup)
     through = simulate(mode, Cluster(8, LinkCost(1e-9, 0, 0)), compute, 4, steps=50).throughput
     seconds = 0.1 if backup > 2 else 0.3
@@ -480,7 +493,7 @@ def test_backup_workers_hide_stragglers(backup):
 def test_backup_step_time_is_bounded_by_order_statistics(needed):
     """A step takes at least H(N + b) - H(b) mean times, the expected N-th of N + b exponential times."""
     size, harmonic = 16, lambda n: sum(1 / k for k in range(1, n + 1))
-    compute = Compute(1.0, "exponential")
+    compute = ComputeTimeModel(1.0, "exponential")
     mode = SimulatedServers("bsp", backup=size - needed)
     through = simulate(mode, Cluster(size, LinkCost(1e-9, 0, 0)), compute, 4, steps=6000).throughput
     least = harmonic(size) - harmonic(size - needed)
@@ -512,7 +525,7 @@ def test_an_asynchronous_server_is_a_closed_queueing_network(workers, nbytes):
         stays = [demand * (1 + queue) for demand, queue in zip((push, pull), queues, strict=True)]
         rate = population / (0.1 + ETHERNET.alpha + sum(stays))
         queues = [rate * stay for stay in stays]
-    steps, compute = 60_000 // workers, Compute(0.1, "exponential")
+    steps, compute = 60_000 // workers, ComputeTimeModel(0.1, "exponential")
     report = simulate(SimulatedServers(), Cluster(workers), compute, nbytes, batch=10, steps=steps)
     assert report.throughput.samples_per_s == pytest.approx(10 * rate, rel=0.02)
     assert report.staleness.mean == pytest.approx(workers - 1, rel=0.01)
@@ -528,7 +541,7 @@ def test_bsp_waits_for_all_pushes(workers):
 
 
 def test_ssp_ranges_from_bsp_to_async():
-    compute, cluster = Compute(0.1, "lognormal", cv=0.5), Cluster(16)
+    compute, cluster = ComputeTimeModel(0.1, "lognormal", cv=0.5), Cluster(16)
     ssp = simulate(SimulatedServers("ssp", 0), cluster, compute, N / 100, steps=30)
     assert ssp == simulate(SimulatedServers("bsp"), cluster, compute, N / 100, steps=30)
     loose = simulate(SimulatedServers("ssp", 30), cluster, compute, N / 100, steps=30)
@@ -540,7 +553,7 @@ def test_ssp_ranges_from_bsp_to_async():
 @pytest.mark.parametrize("slack", [1, 3])
 def test_ssp_bounds_staleness(slack):
     """Each of the other P - 1 workers can push at most 2 s + 1 times during one step."""
-    compute = Compute(0.01, "exponential")
+    compute = ComputeTimeModel(0.01, "exponential")
     report = simulate(SimulatedServers("ssp", slack), Cluster(8, LinkCost(1e-6, 0, 0)), compute, 4, steps=200)
     assert 0 < report.staleness.most <= 7 * (2 * slack + 1)
     free = simulate(SimulatedServers("async"), Cluster(8, LinkCost(1e-6, 0, 0)), compute, 4, steps=200)
@@ -549,10 +562,10 @@ def test_ssp_bounds_staleness(slack):
 
 def test_hogwild_neither_sends_nor_waits():
     """With exponential step times, the mean staleness is P - 1."""
-    report = simulate(SimulatedSharedMemory(), Cluster(8), Compute(0.1, "exponential"), N, batch=3, steps=3000)
+    report = simulate(SimulatedHogwild(), Cluster(8), ComputeTimeModel(0.1, "exponential"), N, batch=3, steps=3000)
     assert report.throughput == pytest.approx((8 * 3 / 0.1, 0.1, 1.0, 0.0, 0.0), rel=0.02)
     assert report.staleness.mean == pytest.approx(7, rel=0.02)
-    assert simulate(SimulatedSharedMemory(), Cluster(1), STEP, N).staleness == (0, 0)
+    assert simulate(SimulatedHogwild(), Cluster(1), STEP, N).staleness == (0, 0)
 
 
 # ---- compute times
@@ -560,7 +573,7 @@ def test_hogwild_neither_sends_nor_waits():
 
 @pytest.mark.parametrize("distribution", ["constant", "normal", "lognormal", "exponential"])
 def test_compute_times_have_the_stated_moments(distribution):
-    times = Compute(0.2, distribution, cv=0.3).draw(np.random.default_rng(0), 100, 2000)
+    times = ComputeTimeModel(0.2, distribution, cv=0.3).sample_step_times(np.random.default_rng(0), 100, 2000)
     assert times.shape == (2000, 100)
     assert times.min() >= 0
     assert times.mean() == pytest.approx(0.2, rel=0.01)
@@ -569,7 +582,9 @@ def test_compute_times_have_the_stated_moments(distribution):
 
 
 def test_stragglers_and_pauses_raise_mean_compute_time():
-    times = Compute(1.0, stragglers=2, slowdown=4, pause=0.25, pause_s=10).draw(np.random.default_rng(0), 5, 4000)
+    times = ComputeTimeModel(1.0, stragglers=2, slowdown=4, pause=0.25, pause_s=10).sample_step_times(
+        np.random.default_rng(0), 5, 4000
+    )
     np.testing.assert_allclose(times.mean(axis=0), [6.5, 6.5, 3.5, 3.5, 3.5], rtol=0.05)
     assert set(np.unique(times)) == {1, 4, 11, 14}
 
@@ -580,7 +595,7 @@ MODES = [
     SimulatedAllReduce("auto"),
     SimulatedAllReduce("ring", None),
     SimulatedAveraging(4, "auto"),
-    SimulatedThroughDriver(0.1, 120e6),
+    SimulatedDriverAggregation(0.1, 120e6),
     SimulatedGossip(gossip.Ring(), listen=4),
     SimulatedAsyncGossip(),
     SimulatedServers("bsp"),
@@ -593,7 +608,7 @@ MODES = [
 def test_slower_links_and_slower_workers_never_help(mode):
     def rate(link=ETHERNET, nbytes=N, **compute):
         return simulate(
-            mode, Cluster(16, link), Compute(**{"seconds": 0.1} | compute), nbytes, steps=12
+            mode, Cluster(16, link), ComputeTimeModel(**{"seconds": 0.1} | compute), nbytes, steps=12
         ).throughput.step_s
 
     base = rate()
@@ -607,7 +622,7 @@ def test_slower_links_and_slower_workers_never_help(mode):
 
 @pytest.mark.parametrize("mode", MODES, ids=repr)
 def test_efficiency_falls_with_the_workers(mode):
-    compute, sizes = Compute(0.1, "exponential"), (1, 4, 32, 256)
+    compute, sizes = ComputeTimeModel(0.1, "exponential"), (1, 4, 32, 256)
     result = [simulate(mode, Cluster(size), compute, N, steps=max(20, 2000 // size)).throughput for size in sizes]
     for few, many in pairwise(t.efficiency for t in result):
         assert many < few * 1.03
@@ -618,7 +633,7 @@ def test_efficiency_falls_with_the_workers(mode):
 
 
 def test_same_seed_same_report_and_efficiency():
-    compute = Compute(0.1, "lognormal", cv=0.4)
+    compute = ComputeTimeModel(0.1, "lognormal", cv=0.4)
     mode, cluster = SimulatedAllReduce(), Cluster(16)
     first = simulate(mode, cluster, compute, N, batch=32, seed=1)
     assert first == simulate(mode, cluster, compute, N, batch=32, seed=1)
@@ -642,7 +657,7 @@ def test_same_seed_same_report_and_efficiency():
     ids=repr,
 )
 def test_simulation_supports_4096_workers(mode):
-    report = simulate(mode, Cluster(4096, per_host=8), Compute(0.1, "lognormal", stragglers=4), N, steps=3)
+    report = simulate(mode, Cluster(4096, per_host=8), ComputeTimeModel(0.1, "lognormal", stragglers=4), N, steps=3)
     assert 0 < report.throughput.efficiency < 1
 
 
@@ -650,7 +665,7 @@ def test_invalid_arguments_are_rejected():
     with pytest.raises(ValueError, match="workers must be an integer"):
         Cluster(0)
     with pytest.raises(ValueError, match="distribution must be one of"):
-        Compute(0.1, "uniform")
+        ComputeTimeModel(0.1, "uniform")
     with pytest.raises(ValueError, match="consistency must be one of"):
         SimulatedServers("sync")
     with pytest.raises(ValueError, match="Did you mean 'ring'"):
@@ -682,6 +697,6 @@ def test_settings_pickle():
     ids=str,
 )
 def test_passes_describe_the_compute_per_worker(
-    mode: SimulatedMode, workers: int, rows: int, expected: tuple[float, float, float]
+    mode: SimulatedStrategy, workers: int, rows: int, expected: tuple[float, float, float]
 ) -> None:
     assert mode.describe_compute_per_update(workers, rows) == expected

@@ -12,7 +12,7 @@ import pytest
 from sparkdl.errors import ConfigError
 from sparkdl.storage import folders
 from sparkdl.storage.files import LocalFiles
-from sparkdl.storage.folders import find_published_folder, publish_folder, replace_folder
+from sparkdl.storage.folders import find_complete_folder, publish_folder, replace_folder
 
 FILES = LocalFiles()
 OLD, NEW = {"a": b"old", "b": b"old"}, {"a": b"new", "b": b"new"}
@@ -53,7 +53,7 @@ def test_old_or_new_folder_survives_a_kill(tmp_path: Path, operation: str, at: i
     command = [sys.executable, "-c", KILLED, path, operation, str(at), when]
     died = subprocess.run(command, env={**os.environ, "PYTHONPATH": os.getcwd()}, timeout=120, check=False)
     assert died.returncode == -9
-    assert contents(find_published_folder(FILES, path, OLD)) == (
+    assert contents(find_complete_folder(FILES, path, OLD)) == (
         NEW if (operation, at, when) == ("rename", 2, "after") else OLD
     )
     with pytest.raises(FileExistsError):
@@ -66,7 +66,7 @@ def test_old_or_new_folder_survives_a_kill(tmp_path: Path, operation: str, at: i
 def test_unfinished_first_write_is_ignored(tmp_path: Path) -> None:
     path = str(tmp_path / "model")
     FILES.write_bytes(str(tmp_path / ".model.new-0123abcd/a"), b"half")
-    assert find_published_folder(FILES, path, NEW) == path
+    assert find_complete_folder(FILES, path, NEW) == path
     publish_folder(FILES, path, NEW)
     assert os.listdir(tmp_path) == ["model"]
 
@@ -75,7 +75,7 @@ def test_leftovers_from_older_releases_are_cleaned_up(tmp_path: Path) -> None:
     path = str(tmp_path / "model")
     for name in (".model.0123abcd/a", ".model.0123abcd/b", ".model.txt", ".models.0123abcd/a"):
         FILES.write_bytes(str(tmp_path / name), b"old")
-    assert contents(find_published_folder(FILES, path, OLD)) == OLD
+    assert contents(find_complete_folder(FILES, path, OLD)) == OLD
     publish_folder(FILES, path, NEW, overwrite=True)
     assert sorted(os.listdir(tmp_path)) == [".model.txt", ".models.0123abcd", "model"]
 

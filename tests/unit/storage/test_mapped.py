@@ -53,13 +53,13 @@ def test_small_arrays_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mapped, "available_memory", lambda: 8 * 80)
     array = np.arange(10.0)
     assert mapped.spill_to_file(array) is array
-    assert not in_a_file(mapped.mapped_zeros((10,), np.float64))
-    assert in_a_file(mapped.mapped_zeros((11,), np.float64))
+    assert not in_a_file(mapped.allocate_spillable_zeros((10,), np.float64))
+    assert in_a_file(mapped.allocate_spillable_zeros((11,), np.float64))
 
 
 def test_backing_file_is_unlinked(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    result = mapped.mapped_zeros((5, 2), np.int64)
+    result = mapped.allocate_spillable_zeros((5, 2), np.int64)
     assert in_a_file(result)
     assert not list(tmp_path.iterdir())
     assert not result.any()

@@ -12,7 +12,7 @@ import sparkdl
 from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import StorageError
-from sparkdl.storage.filesystems import arrow_filesystem, open_files
+from sparkdl.storage.filesystems import arrow_filesystem, open_filesystem
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.lock import Lock
 from tests.support.lakes import day
@@ -30,7 +30,7 @@ def s3():
 def test_file_operations_keep_keys_literal(s3, scheme):
     name = "a b%20é=#1"
     root = f"{scheme}://{s3.bucket}/{name}"
-    files = open_files(root)
+    files = open_filesystem(root)
     assert [files.create(f"{root}/x/one", data) for data in (b"1", b"2")] == [True, False]
     files.write_bytes(f"{root}/xy", b"")
     files.rename(f"{root}/x", f"{root}/z")
@@ -51,7 +51,7 @@ def test_folder_with_directory_markers_can_be_replaced(s3, caplog):
     publish_folder(ArrowFiles(s3.url, filesystem=arrow_filesystem(s3.url)), path, {"nested/a": b"old"})
     assert "model/" in s3.read_all()
     assert "Conditional writes are not available" in caplog.text
-    publish_folder(open_files(path), path, {"b": b"new"}, overwrite=True)
+    publish_folder(open_filesystem(path), path, {"b": b"new"}, overwrite=True)
     assert {key: data for key, data in s3.read_all().items() if data} == {"model/b": b"new"}
 
 
@@ -74,7 +74,7 @@ def test_listing_and_deletion_cover_more_than_one_page(s3):
     names = [f"{number:04}" for number in range(1100)]
     for name in names:
         s3.put(f"many/{name}", b"x")
-    files, path = open_files(s3.url), f"{s3.url}/many"
+    files, path = open_filesystem(s3.url), f"{s3.url}/many"
     assert files.listdir(path) == [file.name for file in files.walk(path)] == names
     assert len(s3.requests) == 4
     files.delete(path)
@@ -102,7 +102,7 @@ def race_for_lock(files, path, jobs=3):
 @pytest.mark.parametrize(("stale", "races"), [(False, 50), (True, 15)])
 def test_each_lock_race_has_exactly_one_winner(s3, monkeypatch, stale, races):
     monkeypatch.setattr("sparkdl.storage.lock.POLL_S", 0.02)
-    files, path = open_files(s3.url), f"{s3.url}/lock"
+    files, path = open_filesystem(s3.url), f"{s3.url}/lock"
     for _ in range(races):
         if stale:
             s3.put("lock", json.dumps(Lock(files, path, "").owner | {"born": "an exited process"}).encode())
@@ -110,7 +110,7 @@ def test_each_lock_race_has_exactly_one_winner(s3, monkeypatch, stale, races):
 
 
 def test_lock_is_acquired_when_the_response_to_its_write_is_lost(s3):
-    lock, attempts = Lock(open_files(s3.url), f"{s3.url}/lock", "the registry"), itertools.count()
+    lock, attempts = Lock(open_filesystem(s3.url), f"{s3.url}/lock", "the registry"), itertools.count()
 
     def lose_first_response(request):
         if request["REQUEST_METHOD"] != "PUT" or next(attempts):
@@ -128,7 +128,7 @@ def test_lock_is_acquired_when_the_response_to_its_write_is_lost(s3):
 def test_server_without_conditional_writes_causes_a_warning(s3, caplog, monkeypatch, status):
     monkeypatch.setattr("sparkdl.storage.filesystems.RETRIES", {"max_retries": 0})
     s3.intercept = lambda request: request.pop("HTTP_IF_NONE_MATCH", None) and status
-    assert [open_files(s3.url).create(f"{s3.url}/lock", data) for data in (b"1", b"2")] == [True, False]
+    assert [open_filesystem(s3.url).create(f"{s3.url}/lock", data) for data in (b"1", b"2")] == [True, False]
     assert s3.read_all() == {"lock": b"1"}
     assert f"Conditional writes are not available on {s3.url}" in caplog.text
 
@@ -136,4 +136,4 @@ def test_server_without_conditional_writes_causes_a_warning(s3, caplog, monkeypa
 def test_denied_access_is_not_mistaken_for_a_missing_file(s3):
     s3.intercept = lambda request: "403 Forbidden"
     with pytest.raises(StorageError, match=r"403 Forbidden.*model\.json"):
-        open_files(s3.url).exists(f"{s3.url}/model.json")
+        open_filesystem(s3.url).exists(f"{s3.url}/model.json")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from sparkdl.api import fit
-from sparkdl.backends import LaunchedRank, LaunchHandle, LocalBackend, Shards, Slots
+from sparkdl.backends import LaunchedRank, LaunchHandle, LocalBackend, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import RendezvousError
 from sparkdl.comm.compress import Int8
@@ -26,19 +26,25 @@ from tests.support.reference import blobs, mlp
 @pytest.mark.parametrize(
     ("workers", "slots", "kind", "planned", "why"),
     [
-        (4, Slots(4), AllReduce, 4, "allreduce: 4 workers can run at once"),
-        (0, Slots(3), AllReduce, 3, "allreduce: 3 workers can run at once"),
-        (5, Slots(4), TreeAggregate, 5, r"tree aggregation: 5 workers .* this cluster has 4.*add executors or cores"),
-        (0, Slots(0), TreeAggregate, 0, "tree aggregation: 1 worker .* this cluster has 0"),
-        (6, Slots(0, dynamic=True, default=2), AllReduce, 6, "allreduce: 6 workers"),
-        (0, Slots(0, dynamic=True, default=8), AllReduce, 8, "allreduce: 8 workers"),
-        (6, Slots(0, dynamic=True, limit=4), TreeAggregate, 6, "tree aggregation: 6 workers"),
-        (2, Slots(None), AllReduce, 2, "allreduce: 2 workers can run at once"),
-        (2, Slots(None, within="process"), TreeAggregate, 2, "tree aggregation: the workers are threads"),
+        (4, TaskSlots(4), AllReduce, 4, "allreduce: 4 workers can run at once"),
+        (0, TaskSlots(3), AllReduce, 3, "allreduce: 3 workers can run at once"),
+        (
+            5,
+            TaskSlots(4),
+            TreeAggregate,
+            5,
+            r"tree aggregation: 5 workers .* this cluster has 4.*add executors or cores",
+        ),
+        (0, TaskSlots(0), TreeAggregate, 0, "tree aggregation: 1 worker .* this cluster has 0"),
+        (6, TaskSlots(0, dynamic=True, default=2), AllReduce, 6, "allreduce: 6 workers"),
+        (0, TaskSlots(0, dynamic=True, default=8), AllReduce, 8, "allreduce: 8 workers"),
+        (6, TaskSlots(0, dynamic=True, limit=4), TreeAggregate, 6, "tree aggregation: 6 workers"),
+        (2, TaskSlots(None), AllReduce, 2, "allreduce: 2 workers can run at once"),
+        (2, TaskSlots(None, within="process"), TreeAggregate, 2, "tree aggregation: the workers are threads"),
     ],
 )
 def test_auto_chooses_by_task_slots(
-    workers: int, slots: Slots, kind: type[Strategy], planned: int, why: str, caplog: pytest.LogCaptureFixture
+    workers: int, slots: TaskSlots, kind: type[Strategy], planned: int, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO):
         strategy, found = Auto().plan(workers, slots)
@@ -58,8 +64,8 @@ def test_auto_is_the_default_strategy() -> None:
 class FirewalledBackend(LocalBackend):
     """Its ranks cannot reach each other."""
 
-    def slots(self) -> Slots:
-        return Slots(3)
+    def slots(self) -> TaskSlots:
+        return TaskSlots(3)
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         def run(member: LaunchedRank) -> None:
@@ -130,8 +136,8 @@ def test_fallback_names_the_options_it_drops(
 class TwoSlotBackend(LocalBackend):
     """A dynamic cluster that grants two slots although it is configured for four."""
 
-    def slots(self) -> Slots:
-        return Slots(0, dynamic=True, default=4)
+    def slots(self) -> TaskSlots:
+        return TaskSlots(0, dynamic=True, default=4)
 
     def run_peers(self, shards: Shards, fn: Callable[[LaunchedRank], None]) -> LaunchHandle:
         def stall(member: LaunchedRank) -> None:
@@ -150,7 +156,7 @@ def test_auto_keeps_an_explicit_worker_count_by_falling_back() -> None:
 
 
 def test_default_worker_count_covers_one_model_replica() -> None:
-    assert ModelParallel(3).plan(0, Slots(0, dynamic=True, default=2))[1] == 3
+    assert ModelParallel(3).plan(0, TaskSlots(0, dynamic=True, default=2))[1] == 3
 
 
 @pytest.mark.parametrize(

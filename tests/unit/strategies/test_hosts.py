@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from sparkdl.api import fit
-from sparkdl.backends import Slots
+from sparkdl.backends import TaskSlots
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import AllReduce, ModelAveraging
@@ -20,12 +20,12 @@ def test_single_host_is_rejected_before_the_launch(mode: Any, algorithm: str) ->
     strategy = mode(algorithm=algorithm)
     with pytest.raises(ConfigError, match=rf'"{algorithm}" .* several hosts.* but all workers run on one host'):
         fit(blobs(20), mlp(), DataSpec(features=("features",), label="label"), strategy=strategy, workers=2)
-    assert strategy.plan(4, Slots(8))[0] == strategy
+    assert strategy.plan(4, TaskSlots(8))[0] == strategy
 
 
 def test_workers_reject_a_single_host_if_planning_could_not() -> None:
     class Unplanned(AllReduce):
-        def plan(self, workers: int, slots: Slots) -> Any:
+        def plan(self, workers: int, slots: TaskSlots) -> Any:
             return self, workers
 
     with pytest.raises(ConfigError, match="but 2 workers run on 1 of them"):

@@ -9,7 +9,7 @@ from scipy.special import log_softmax, softmax
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.backends.base import Slots
+from sparkdl.backends.base import TaskSlots
 from sparkdl.errors import ConfigError
 from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, search_strong_wolfe
 from sparkdl.strategies import LBFGS
@@ -68,7 +68,7 @@ def test_converged_fit_does_not_continue(tmp_path):
 
 
 def test_too_few_slots_fall_back_to_lbfgs_on_the_driver():
-    assert LBFGS(l2=1).plan(4, Slots(2)) == (LBFGS(l2=1, through="driver"), 4)
+    assert LBFGS(l2=1).plan(4, TaskSlots(2)) == (LBFGS(l2=1, through="driver"), 4)
 
 
 @pytest.mark.parametrize("layer", [nn.Dropout(0.1), nn.Sequential((nn.BatchNorm(),))], ids=["dropout", "nested"])

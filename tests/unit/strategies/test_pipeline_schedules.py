@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from sparkdl.strategies.model_parallel.cuts import find_balanced_stage_boundaries
-from sparkdl.strategies.model_parallel.grid import Grid
+from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.strategies.model_parallel.schedule import (
     PIPELINE_SCHEDULES,
     PipelinePass,
@@ -108,13 +108,13 @@ def test_balanced_cuts_are_optimal(seed: int) -> None:
 
 @pytest.mark.parametrize("sizes", [(1, 1, 1), (3, 2, 1), (2, 3, 4)])
 def test_grid_coordinates_round_trip(sizes: tuple[int, int, int]) -> None:
-    grid = Grid(*sizes)
+    grid = ProcessGrid(*sizes)
     places = [grid.get_coordinates(rank) for rank in range(grid.size)]
     assert [tuple(place) for place in places] == list(
         itertools.product(*map(range, sizes))
     )  # the tensor index varies fastest
     assert [grid.rank(*place) for place in places] == list(range(grid.size))
-    assert grid.assign_data_shards().partition_ranks.tolist() == [
+    assert grid.assign_data_shards().rank_by_partition.tolist() == [
         rank for rank, place in enumerate(places) if place.stage == 0
     ]
     for rank, (d, s, t) in enumerate(places):

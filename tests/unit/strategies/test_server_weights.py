@@ -11,7 +11,7 @@ import pytest
 
 from sparkdl.optim import Clip
 from sparkdl.strategies.parameter_server.clocks import REMEMBERED, SynchronousShard
-from sparkdl.strategies.parameter_server.weights import AsynchronousShard, WeightSlice, WorkerPush
+from sparkdl.strategies.parameter_server.weights import AsynchronousShard, ShardState, WorkerPush
 
 
 def pushed(
@@ -36,16 +36,16 @@ def _shard(kind: Any, workers: int, **settings: Any) -> Any:
     def update(mean: np.ndarray, factor: float, step: int) -> None:
         params[...] += factor * mean
 
-    return kind(WeightSlice(params, np.zeros(1), {}, update), workers, [], **settings)
+    return kind(ShardState(params, np.zeros(1), {}, update), workers, [], **settings)
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
 def test_clock_is_the_weighted_mean_in_any_arrival_order(order: tuple[int, ...]) -> None:
     shard, values, weights = whole(3), (1e16, 1.0, -1e16), (1.0, 2.0, 1.0)
     for n, worker in enumerate(order):
-        assert shard.progress == 0
+        assert shard.completed_steps == 0
         shard.push(pushed(worker, 0, values[worker], weights[worker]))
-        assert shard.progress == (n == 2)
+        assert shard.completed_steps == (n == 2)
     assert shard.part.params[0] == (1e16 + 2.0 - 1e16) / 4  # summing in worker order is deterministic
     assert shard.part.buffers[0] == shard.part.params[0]
 
@@ -55,23 +55,23 @@ def test_early_push_waits_for_its_clock() -> None:
     shard.push(pushed(0, 0, 1.0))
     shard.push(pushed(0, 1, 10.0))
     shard.push(pushed(1, 0, 3.0))
-    assert (shard.progress, shard.part.params[0]) == (1, 2.0)
+    assert (shard.completed_steps, shard.part.params[0]) == (1, 2.0)
     shard.push(pushed(1, 1, 30.0))
-    assert (shard.progress, shard.part.params[0]) == (2, 22.0)
+    assert (shard.completed_steps, shard.part.params[0]) == (2, 22.0)
 
 
 def test_the_first_n_close_a_clock_and_the_others_are_dropped() -> None:
     shard = whole(4, quorum=3)
     for worker in (3, 0, 2):
         assert shard.push(pushed(worker, 0, float(worker)))
-    assert (shard.progress, shard.part.params[0]) == (1, 5 / 3)
+    assert (shard.completed_steps, shard.part.params[0]) == (1, 5 / 3)
     assert not shard.push(pushed(1, 0, 100.0))
     assert shard.part.params[0] == 5 / 3
     assert (shard.figures.counted, shard.figures.dropped) == (3, 1)
     # A worker that never pushes does not block the others.
     for clock, worker in itertools.product(range(1, 6), (0, 2, 3)):
         shard.push(pushed(worker, clock, 1.0))
-    assert shard.progress == 6
+    assert shard.completed_steps == 6
     assert shard.part.params[0] == pytest.approx(5 / 3 + 5)
 
 
@@ -85,7 +85,7 @@ def test_clock_weight_is_known_once_the_quorum_reports() -> None:
     assert not shard.push(pushed(1, 0, 100.0))  # first to come, but too late to be expected
     shard.push(pushed(0, 0, 1.0, weight=2.0))
     shard.push(pushed(2, 0, 8.0, weight=5.0))
-    assert (shard.progress, shard.part.params[0]) == (1, 6.0)
+    assert (shard.completed_steps, shard.part.params[0]) == (1, 6.0)
     shard.register_upcoming_push(1, 0, 1.0)
     assert shard.get_total_sample_weight(1, 0) == 0.0
     assert shard.get_total_sample_weight(1, 1) is None
@@ -100,7 +100,7 @@ def test_shards_are_clipped_by_the_global_norm(first: int) -> None:
         assert servers[k].squares == (0, (9.0, 16.0)[k])
         servers[1 - k].record_squared_norm(k, *servers[k].squares)
         assert not servers[k].push(pushed(0, 0, 100.0, sequence=2))  # the clock is closed
-    assert [shard.progress for shard in servers] == [1, 1]
+    assert [shard.completed_steps for shard in servers] == [1, 1]
     np.testing.assert_allclose([shard.part.params[0] for shard in servers], [0.6, 0.8], rtol=1e-15)
 
 
@@ -140,7 +140,7 @@ def test_zero_weight_push_only_advances_the_clock() -> None:
     shard = whole(2)
     for worker in (0, 1):
         shard.push(pushed(worker, 0, 5.0, weight=0.0))
-    assert (shard.progress, shard.part.params[0]) == (1, 0.0)
+    assert (shard.completed_steps, shard.part.params[0]) == (1, 0.0)
 
 
 @pytest.mark.parametrize(
@@ -162,10 +162,10 @@ def test_a_bounded_read_waits_for_the_slowest() -> None:
     shard = arriving(2, bounded=True)
     for clock in range(3):
         shard.push(pushed(0, clock, 1.0))
-    assert shard.progress == 0
+    assert shard.completed_steps == 0
     shard.push(pushed(1, 0, 1.0))
-    assert shard.progress == 1
-    assert arriving(2).progress == 0
+    assert shard.completed_steps == 1
+    assert arriving(2).completed_steps == 0
 
 
 @pytest.mark.parametrize("tau", [0, 1, 2, 4, 8])

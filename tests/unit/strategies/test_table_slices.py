@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.comm import CommError
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.nn import Dense, Embedding, Flatten, Model, Sequential, SoftmaxCrossEntropy
-from sparkdl.nn.layout import Segment
+from sparkdl.nn.layout import ParameterSegment
 from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
 from sparkdl.strategies.parameter_server.tables import EmbeddingServer, EmbeddingServerShard
@@ -22,7 +22,7 @@ from tests.support.ranks import group
 ROWS = 10
 
 
-def adding(params: Array, slots: dict[str, Array], segments: Sequence[Segment]) -> Update:
+def adding(params: Array, slots: dict[str, Array], segments: Sequence[ParameterSegment]) -> Update:
     def update(mean: Array, factor: float, step: int) -> None:
         params[...] += factor * mean
 

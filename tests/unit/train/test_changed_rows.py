@@ -25,7 +25,7 @@ from sparkdl.optim import Adam
 from sparkdl.optim.outer import SlowMo
 from sparkdl.storage.files import LocalFiles
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer, Strategy, TreeAggregate
-from sparkdl.train import Callback, Checkpoints, TrainState
+from sparkdl.train import Callback, CheckpointManager, TrainState
 from sparkdl.train.checkpoint import reader as checkpoint_files
 from sparkdl.train.checkpoint.reader import newest_checkpoint
 from sparkdl.train.sparse import dirty_rows as changed_rows
@@ -70,11 +70,11 @@ def advance(run: TrainState, steps: int, rng: np.random.Generator, count: int = 
 
 
 def contents(run: TrainState) -> dict[str, bytes]:
-    return {name: a.tobytes() for name, a in run.state().arrays.items()}
+    return {name: a.tobytes() for name, a in run.snapshot().arrays.items()}
 
 
-def kept(folder: Path, files: LocalFiles | None = None, **options: Any) -> Checkpoints:
-    return Checkpoints(files or LocalFiles(), str(folder), LAYOUT, **options)
+def kept(folder: Path, files: LocalFiles | None = None, **options: Any) -> CheckpointManager:
+    return CheckpointManager(files or LocalFiles(), str(folder), LAYOUT, **options)
 
 
 def state_of(path: Path) -> Any:

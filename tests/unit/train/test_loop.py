@@ -69,11 +69,11 @@ def test_nonfinite_gradient_error_names_the_step() -> None:
         )
 
 
-def test_failure_calls_failed_instead_of_end() -> None:
+def test_failure_calls_on_failure_instead_of_end() -> None:
     events: list[str] = []
 
     class Listener(Callback):
-        def failed(self, run: TrainState, error: BaseException) -> None:
+        def on_failure(self, run: TrainState, error: BaseException) -> None:
             events.append(f"{type(error).__name__} after step {run.step}")
             raise RuntimeError("the tracker is gone")  # which must not hide the error
 
@@ -267,7 +267,7 @@ def test_fit_outside_main_thread_installs_no_signal_handler() -> None:
 def test_profile_reports_phases_and_layers() -> None:
     model = train(blobs(40), training={"profile": True})
     assert model.profile is not None
-    table = model.profile.table()
+    table = model.profile.format_report()
     assert all(name in table for name in ("data", "compute", "update", "dense_0", "dense_2"))
 
 

@@ -23,7 +23,7 @@ from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer, Strat
 from sparkdl.train import Callback, FitSpec, TrainState
 from sparkdl.train.sparse import embedding_tables as tables
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
-from sparkdl.train.sparse.working_set import WorkingSet
+from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 from tests.support.callbacks import Does
 
 SPEC = DataSpec(("shop", "day", "x"), "y")
@@ -289,7 +289,7 @@ def test_sparse_partial_results_add_up() -> None:
     known = SparseEmbeddings.find_in_model(model, rows=100)
     assert known is not None
     samples = [np.array([[3, 5], [5, 9]]), np.array([[9, 2]])]
-    sets = [WorkingSet.from_samples(model, known, [x]) for x in samples]
+    sets = [EmbeddingWorkingSet.from_samples(model, known, [x]) for x in samples]
     assert [s.rows.tolist() for s in sets] == [[0, 3, 5, 9], [0, 2, 9]]
     both = sets[0].union_with_rows([s.rows for s in sets])
     assert both.rows.tolist() == [0, 2, 3, 5, 9]
@@ -297,8 +297,8 @@ def test_sparse_partial_results_add_up() -> None:
     params = model.init(np.random.default_rng(0), np.float64)
     x = np.concatenate(samples)
     assert np.array_equal(
-        both.reduced_model.outputs(both.gather_from_full_vector(params), both.remap_sample_indices(x)),
-        model.outputs(params, x),
+        both.reduced_model.predict_raw(both.gather_from_full_vector(params), both.remap_sample_indices(x)),
+        model.predict_raw(params, x),
     )
     changed = params.copy()
     both.scatter_into_full_vector(both.gather_from_full_vector(params) + 1, changed)

@@ -11,7 +11,7 @@ from test_search import people
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.errors import ConfigError
 from sparkdl.optim import Adam
 from sparkdl.train import Training
@@ -21,7 +21,7 @@ from tests.support.reference import blobs
 
 SPEC = sparkdl.DataSpec(("features",), "label", valid_fraction=0.25)
 TABLE = sparkdl.DataSpec(("age", "job"), "y")
-TABULAR = TabularRecipe({"members": 2, "hidden": 8, "dim": 4})
+TABULAR = TabularModelPreset({"members": 2, "hidden": 8, "dim": 4})
 
 
 def fits(rows: Any, spec: sparkdl.DataSpec, nets: list[Any], **settings: Any) -> list[sparkdl.TrainedModel]:
@@ -126,7 +126,7 @@ def test_student_learns_teacher_predictions() -> None:
 def test_ensemble_distills_into_small_network() -> None:
     rows = people(400)
     teacher = fit_ensemble(rows, TABULAR, TABLE, 2, training=Training(epochs=12, batch_size=32))
-    net = TabularRecipe({"members": 1, "hidden": 8, "dim": 3})
+    net = TabularModelPreset({"members": 1, "hidden": 8, "dim": 3})
     small = distill(teacher, rows, net, training=Training(epochs=40, batch_size=32), workers=1)
     assert small.model.params.size < teacher.params.size / 2
     p, q = teacher.predict(rows)[:, 0], small.model.predict(rows)[:, 0]

@@ -35,7 +35,7 @@ from sparkdl.tuning import (
     run_search,
     search,
 )
-from sparkdl.tuning.journal import Journal, TrialRecord
+from sparkdl.tuning.journal import TrialJournal, TrialRecord
 from sparkdl.tuning.scheduler import TrialScheduler
 from sparkdl.tuning.settings import TrialSettings
 from sparkdl.versions import tomllib
@@ -225,16 +225,16 @@ def test_invalid_search_is_rejected_before_any_trial(space: Any, settings: dict[
 def test_journal_from_newer_release_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "search.json").write_bytes(encode_checksummed_json({"format_version": 2, "about": {}, "records": []}))
     with pytest.raises(ModelFormatError, match="version 2"):
-        Journal(LocalFiles(), str(tmp_path), {})
+        TrialJournal(LocalFiles(), str(tmp_path), {})
 
 
 def test_journal_masks_storage_password_and_resumes_after_rotation(tmp_path: Path) -> None:
     old, new = ({"tune.sampler.storage": f"postgresql://me:made-up-{i}@localhost/db"} for i in (1, 2))
     path = tmp_path / "search.json"
     path.write_bytes(encode_checksummed_json({"format_version": 1, "about": old, "records": []}))
-    Journal(LocalFiles(), str(tmp_path), new).add_trial_record(TrialRecord(Trial(0, {})))
+    TrialJournal(LocalFiles(), str(tmp_path), new).add_trial_record(TrialRecord(Trial(0, {})))
     assert "made-up" not in path.read_text()
-    assert len(Journal(LocalFiles(), str(tmp_path), new).records) == 1
+    assert len(TrialJournal(LocalFiles(), str(tmp_path), new).records) == 1
 
 
 def test_search_accepts_dicts_and_paths(tmp_path: Path) -> None:

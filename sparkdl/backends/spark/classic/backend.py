@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 from pyspark import RDD
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.base import LaunchedRank, Shards, Slots
-from sparkdl.backends.spark.allocation import estimate_task_capacity, is_dynamic
+from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
+from sparkdl.backends.spark.allocation import estimate_task_capacity, uses_dynamic_allocation
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.broadcast import SharedValue, share_with_tasks
 from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.classic.peers import ClassicTrainingJob
-from sparkdl.backends.spark.classic.task_input import request_input_now
+from sparkdl.backends.spark.classic.task_input import avoid_task_input_delay
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
@@ -58,7 +58,7 @@ class SparkBackend(BaseSparkBackend):
         self, shards: SparkShards, fn: Callable[[ShardHandle], T], plus: Callable[[T, T], T], depth: int
     ) -> T:
         assert isinstance(shards.kept, ShardLocationRdd)
-        return tree_sum(shards.kept.rdd.mapPartitions(request_input_now).map(fn), plus, depth)
+        return tree_sum(shards.kept.rdd.mapPartitions(avoid_task_input_delay).map(fn), plus, depth)
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         self._context.setJobDescription(description)
@@ -77,7 +77,7 @@ class SparkBackend(BaseSparkBackend):
         """`spark.driver.host`, without the brackets of an IPv6 address."""
         return (self._conf.get("spark.driver.host") or "127.0.0.1").strip("[]")
 
-    def slots(self) -> Slots:
+    def slots(self) -> TaskSlots:
         """Return how many Spark tasks can run concurrently under the default resource profile."""
         return estimate_task_capacity(count_task_slots(self._context), self._conf.get)
 
@@ -96,7 +96,7 @@ class SparkBackend(BaseSparkBackend):
         writes_shards = not local and (self._needs_shard_rewrite(shards, rdd) or self._missed_shard)
         if writes_shards:
             shards.kept.invalidate_cache()
-        barrier = not is_dynamic(self._conf.get)
+        barrier = not uses_dynamic_allocation(self._conf.get)
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         return ClassicTrainingJob(rdd, task, writes_shards)
 

@@ -70,7 +70,7 @@ class CallbackDeadlockWatcher:
             return False
         tracker = self._context.statusTracker()
         waiting = (fit for fit in tuple(_watching) if fit._has_active_callback_jobs())
-        workers = {stage for fit in waiting for stage, _ in fit._workers.stages()}
+        workers = {stage for fit in waiting for stage, _ in fit._workers.iter_stage_infos()}
         active = [tracker.getStageInfo(stage) for stage in tracker.getActiveStageIds()]
         return {stage.stageId for stage in active if stage is not None and stage.numActiveTasks} <= workers
 

@@ -58,7 +58,7 @@ class SparkJobTracker:
 
     def count_running_and_finished_tasks(self) -> tuple[int, int]:
         """Return the numbers of running and finished tasks in the tracked Spark jobs."""
-        stages = [stage for _, stage in self.stages()]
+        stages = [stage for _, stage in self.iter_stage_infos()]
         ended = sum(stage.numCompletedTasks() + stage.numFailedTasks() for stage in stages)
         return sum(stage.numActiveTasks() for stage in stages), ended
 
@@ -68,7 +68,7 @@ class SparkJobTracker:
         store: Any = self._context._jsc.sc().statusStore()  # there is no public way to learn where tasks run
         status = jvm.java.util.Collections.singletonList(jvm.org.apache.spark.status.api.v1.TaskStatus.RUNNING)
         running = []
-        for stage, info in self.stages():
+        for stage, info in self.iter_stage_infos():
             attempt, count = store.lastStageAttempt(stage).attemptId(), info.numTasks()
             tasks = store.taskList(stage, attempt, 0, count, jvm.scala.Option.empty(), True, status)
             each = (tasks.apply(i) for i in range(tasks.length()))
@@ -88,7 +88,7 @@ class SparkJobTracker:
             scheduler: Any = self._context._jsc.sc()
             scheduler.killAndReplaceExecutor(executor)
 
-    def stages(self) -> Iterator[tuple[int, Any]]:
+    def iter_stage_infos(self) -> Iterator[tuple[int, Any]]:
         """Yield the id and the JVM's SparkStageInfo of each stage of the tracked Spark jobs."""
         tracker: Any = self._context._jsc.sc().statusTracker()
         for job in tracker.getJobIdsForTag(self._tag):

@@ -28,11 +28,11 @@ class ClassicTrainingJob(SparkTrainingJob):
         CallbackDeadlockWatcher(self._context, self._jobs, self._finished, dynamic=not task.barrier)
 
     def running(self) -> bool:
-        return self.count_tasks()[0] >= self._size
+        return self.count_started_and_finished_tasks()[0] >= self._size
 
-    def count_tasks(self) -> tuple[int, int]:
+    def count_started_and_finished_tasks(self) -> tuple[int, int]:
         with suppress(*SPARK_ENDED):
-            if stages := dict(self._jobs.stages()):
+            if stages := dict(self._jobs.iter_stage_infos()):
                 ranks = stages[max(stages)]
                 active, finished = (
                     self._jobs.count_running_and_finished_tasks()

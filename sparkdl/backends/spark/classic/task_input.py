@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TypeVar
 
-__all__ = ["request_input_now"]
+__all__ = ["avoid_task_input_delay"]
 
 T = TypeVar("T")
 
 
-def request_input_now(items: Iterable[T]) -> Iterable[T]:
+def avoid_task_input_delay(items: Iterable[T]) -> Iterable[T]:
     """Make the executor send a task's small input without delay, and return `items` unchanged.
 
     By Nagle's algorithm, the JVM's socket holds the input back until the task's header is acknowledged. Linux delays

@@ -19,8 +19,8 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 from pyspark.sql.types import BooleanType, StructField, StructType
 
-from sparkdl.backends.base import LaunchedRank, Shards, Slots
-from sparkdl.backends.spark.allocation import estimate_task_capacity, is_dynamic
+from sparkdl.backends.base import LaunchedRank, Shards, TaskSlots
+from sparkdl.backends.spark.allocation import estimate_task_capacity, uses_dynamic_allocation
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.connect.jobs import ConnectJobTracker, ConnectTrainingJob
 from sparkdl.backends.spark.connect.values import (
@@ -75,9 +75,9 @@ class ConnectBackend(BaseSparkBackend):
 
     def broadcast_value(self, value: T) -> ConnectBroadcastValue[T]:
         self._enclosed = [
-            shared for shared in self._enclosed if shared.embedded_bytes
+            shared for shared in self._enclosed if shared.inline_payload_size
         ]  # a job may refer to all of them
-        room = ENCLOSED_BYTES - sum(shared.embedded_bytes for shared in self._enclosed)
+        room = ENCLOSED_BYTES - sum(shared.inline_payload_size for shared in self._enclosed)
         reference = broadcast_via_connect(self._spark, value, room)
         self._enclosed.append(reference)
         if self._uploaded_bytes < LEFT_BYTES <= self._uploaded_bytes + reference.left:
@@ -129,7 +129,7 @@ class ConnectBackend(BaseSparkBackend):
         except OSError:  # a name that only the cluster knows, behind a forwarded port
             return local_address(TransportOptions())
 
-    def slots(self) -> Slots:
+    def slots(self) -> TaskSlots:
         """Run a small Spark job to find how many tasks can run concurrently and whether they can reach this client."""
         conf = self._spark.conf
         host = self.driver_host
@@ -158,7 +158,7 @@ class ConnectBackend(BaseSparkBackend):
             if not is_missing_shard(e):
                 raise translate_spark_error(e) from e
             self.rebuild_shards(shards, missing=True)
-        barrier = not is_dynamic(self._spark.conf.get)
+        barrier = not uses_dynamic_allocation(self._spark.conf.get)
         task = RankTask(fn, self.driver_host, tuple(map(get_shard_fingerprint, shards.handles)), barrier)
         writes_shards = self._missed_shard and not barrier
         frame = shards.kept.written if writes_shards else shards.kept.frame

@@ -119,7 +119,7 @@ class ConnectTrainingJob(SparkTrainingJob):
         self.start()
         threading.Thread(target=self._watch_for_stalled_jobs, name="sparkdl-blocked-jobs", daemon=True).start()
 
-    def count_tasks(self) -> tuple[int, int]:
+    def count_started_and_finished_tasks(self) -> tuple[int, int]:
         return self._jobs.count_running_and_finished_tasks()
 
     def cancel_job(self) -> None:

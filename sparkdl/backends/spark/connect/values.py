@@ -53,7 +53,7 @@ class ConnectBroadcastValue(Generic[T]):
         self._kept, self._data, self._name, self.left = kept, data, name, left
 
     @property
-    def embedded_bytes(self) -> int:
+    def inline_payload_size(self) -> int:
         """The size of the pickled value inside this object, or 0 if the value was uploaded as a file instead."""
         return len(self._data or b"")
 

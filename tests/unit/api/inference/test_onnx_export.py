@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.data import Categories, Category, DataSpec, Number, Sequence
 from sparkdl.nn import MSE, BinaryCrossEntropy, Dense
 from sparkdl.train import Training
@@ -39,7 +39,7 @@ def test_tabular_model_matches_predict(tmp_path: Path) -> None:
     kinds = {"a": Number(), "b": Number(scale="quantile", bins=8), "c": Number(scale="none", missing="zero")}
     more = {"d": Number(scale="bins", bins=8), "basket": Categories(length=2), "past": Sequence(length=3)}
     spec = DataSpec(("a", "job", "b", "c", "d", "basket", "past", "day"), "y", columns=kinds | more)
-    recipe = TabularRecipe({"hidden": 8, "members": 2, "dim": 4})
+    recipe = TabularModelPreset({"hidden": 8, "members": 2, "dim": 4})
     model = sparkdl.fit(train, recipe, spec, training=Training(epochs=2), workers=1)
     model.save_onnx(str(tmp_path / "model.onnx"))
     sidecar = json.loads((tmp_path / "model.onnx.json").read_text())
@@ -64,7 +64,7 @@ def test_numeric_model_matches_predict(loss: Any, tmp_path: Path) -> None:
 
 def test_hashed_categories_are_rejected(tmp_path: Path) -> None:
     table = pa.table({"a": ["x", "y"] * 10, "y": [0, 1] * 10})
-    recipe = TabularRecipe({"hidden": 4, "members": 2, "dim": 2})
+    recipe = TabularModelPreset({"hidden": 4, "members": 2, "dim": 2})
     spec = DataSpec(("a",), "y", columns={"a": Category(hash=5)})
     model = sparkdl.fit(table, recipe, spec, training=Training(epochs=1), workers=1)
     with pytest.raises(ValueError, match="its categories are hashed"):

@@ -191,7 +191,7 @@ def test_array_layout_is_checked() -> None:
 
 def test_unseen_categories_are_reported(cities: TrainedModel, caplog: pytest.LogCaptureFixture) -> None:
     rows = pa.table({"x": [0.0] * 4, "city": ["Ulm", "Bonn", None, "Kiel"], "y": ["a"] * 4})
-    assert cities.measure_unseen(rows) == {"city": 0.25}
+    assert cities.measure_unseen_categories(rows) == {"city": 0.25}
     for call in (cities.predict, cities.evaluate):
         caplog.clear()
         call(rows.slice(2))
@@ -210,7 +210,7 @@ def test_evaluate_excludes_and_counts_unseen_labels(cities: TrainedModel, caplog
 
 
 def test_tabular_model_accepts_a_batch_of_only_invalid_rows(cities: TrainedModel) -> None:
-    assert cities.tolerant().predict_labels({"x": math.inf, "city": "Ulm"}).tolist() == [None]
+    assert cities.with_invalid_rows_allowed().predict_labels({"x": math.inf, "city": "Ulm"}).tolist() == [None]
 
 
 def test_nan_in_a_text_column_is_a_missing_value(cities: TrainedModel) -> None:

@@ -55,7 +55,7 @@ def test_text_columns_are_explained_as_one_feature():
 
 
 def test_skipped_rows_are_nan_and_no_rows_are_allowed(model):
-    values = model.tolerant().explain(ROWS[:2].assign(x=[np.inf, 1.0])).values
+    values = model.with_invalid_rows_allowed().explain(ROWS[:2].assign(x=[np.inf, 1.0])).values
     assert np.isnan(values).tolist() == [[True] * 3, [False] * 3]
     assert model.explain(ROWS[:0]).values.shape == (0, 3)
 

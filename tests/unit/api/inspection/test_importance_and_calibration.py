@@ -50,14 +50,16 @@ def test_importance_equals_the_expected_error_increase(linear_rows: pa.Table) ->
     output = model.importance(linear_rows, repeats=4, workers=2)
     assert (output.metric, list(output.columns)) == ("mse", ["a", "b", "c"])
     assert output.score == pytest.approx(0, abs=1e-9)
-    means = {name: mean for name, mean, _ in output.rows()}
+    means = {name: mean for name, mean, _ in output.list_feature_importances()}
     assert means["a"] == pytest.approx(18, rel=0.08)
     assert means["b"] == pytest.approx(2, rel=0.08)
     assert means["c"] == 0
-    assert all(0 < spread < 0.1 * mean for _, mean, spread in output.rows()[:2])
+    assert all(0 < spread < 0.1 * mean for _, mean, spread in output.list_feature_importances()[:2])
     assert output.columns == model.importance(linear_rows, repeats=4, workers=2).columns
     some = model.importance(linear_rows, metric="mae", repeats=1, rows=500, workers=2)
-    assert some.rows()[0][1] == pytest.approx(3 * 2 / np.pi**0.5, rel=0.2)  # a - a' is normal with variance 2
+    assert some.list_feature_importances()[0][1] == pytest.approx(
+        3 * 2 / np.pi**0.5, rel=0.2
+    )  # a - a' is normal with variance 2
 
 
 def test_importance_ranks_categorical_and_numeric_columns() -> None:
@@ -69,7 +71,7 @@ def test_importance_ranks_categorical_and_numeric_columns() -> None:
     output = model.importance(data, repeats=2, workers=1)
     assert output.metric == "log_loss"
     assert list(output.columns) == ["town", "price"]
-    assert output.rows()[0][1] > 0.3
+    assert output.list_feature_importances()[0][1] > 0.3
 
 
 def test_calibration_and_threshold_metrics_match_numpy(logistic_rows: tuple[pa.Table, Array]) -> None:
@@ -84,14 +86,16 @@ def test_calibration_and_threshold_metrics_match_numpy(logistic_rows: tuple[pa.T
         assert level.predicted == pytest.approx(p[inside].mean(), abs=1e-3)
         assert level.observed == pytest.approx(yes[inside].mean(), abs=1e-2)
         assert level.observed == pytest.approx(level.predicted, abs=0.08)
-    (row,) = output.thresholds([0.7])
+    (row,) = output.compute_threshold_metrics([0.7])
     flagged = p >= 0.7
     right = (flagged & yes).sum()
     expected = right / flagged.sum(), right / yes.sum(), 2 * right / (flagged.sum() + yes.sum()), flagged.mean()
     assert row == pytest.approx((0.7, *expected), abs=1e-3)
-    assert output.thresholds([0.0])[0][2:] == pytest.approx((1.0, 2 * yes.sum() / (ROWS + yes.sum()), 1.0))
+    assert output.compute_threshold_metrics([0.0])[0][2:] == pytest.approx(
+        (1.0, 2 * yes.sum() / (ROWS + yes.sum()), 1.0)
+    )
     with pytest.raises(ValueError, match="in \\[0, 1\\]"):
-        output.thresholds([70])
+        output.compute_threshold_metrics([70])
 
 
 def test_precision_is_none_without_predicted_positives(logistic_rows: tuple[pa.Table, Array]) -> None:
@@ -100,7 +104,7 @@ def test_precision_is_none_without_predicted_positives(logistic_rows: tuple[pa.T
     output = create_linear_model(logistic_rows[0], nn.SoftmaxCrossEntropy(), 2, [0, 0, 0, 1]).calibration(
         logistic_rows[0], workers=1
     )
-    some, none = output.thresholds([0.7, 0.8])
+    some, none = output.compute_threshold_metrics([0.7, 0.8])
     assert some.precision is not None
     assert none == (0.8, None, 0.0, 0.0, 0.0)
     assert "     0.80              0.000  0.000    0.00%" in str(output).splitlines()

@@ -12,12 +12,12 @@ import pytest
 
 import sparkdl
 from sparkdl import DataSpec, Training, nn
-from sparkdl.api.training.presets import TabularRecipe
+from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.tuning import distill, ensemble
 
 X = np.random.default_rng(0).normal(size=(300, 3))
 ARRAY = DataSpec(("x",), "y", key=("id",))  # which gives the rows the same order, whatever the values
-SMALL = TabularRecipe({"members": 2, "hidden": 16, "dim": 4})
+SMALL = TabularModelPreset({"members": 2, "hidden": 16, "dim": 4})
 TRAINING = Training(epochs=12, batch_size=20)
 
 

@@ -166,7 +166,7 @@ def test_fine_tuning_keeps_scaling_and_classes(tmp_path: Path) -> None:
     new = fit(blobs("bc", shift=0.03), **still)
     assert new.classes == ("a", "b", "c")
     x = np.stack(blobs()["x"].to_numpy())
-    before, after = (m.model.outputs(m.params, m.data.preprocess(x)) for m in (old, new))
+    before, after = (m.model.predict_raw(m.params, m.data.preprocess(x)) for m in (old, new))
     np.testing.assert_allclose(after[:, :2], before, atol=1e-5)
     assert new.model.layout.view_by_name(new.params)["dense_2/W"][:, 2].any()  # randomly initialized
     new.save(str(tmp_path / "new"))

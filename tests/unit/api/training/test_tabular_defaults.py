@@ -82,10 +82,10 @@ class UpperQuantile(nn.Loss):
         slope = np.where(error > 0, 0.1, -0.9)
         return float((slope * error).sum()), float(len(z)), slope.astype(z.dtype)
 
-    def link(self, z):
+    def to_predictions(self, z):
         return z
 
-    def check(self, out_shape, classes=None, target_shape=None):
+    def check_shapes(self, out_shape, classes=None, target_shape=None):
         assert out_shape == (1,)
 
 

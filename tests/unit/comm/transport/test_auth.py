@@ -13,7 +13,7 @@ from sparkdl.comm.transport.auth import (
     PROOF_BYTES,
     ConnectionId,
     HandshakeRejected,
-    Identity,
+    RankCredentials,
     client_handshake,
     server_handshake,
 )
@@ -21,8 +21,10 @@ from sparkdl.comm.transport.auth import (
 SECRET = b"a secret of this job, 32 bytes.."
 
 
-def identity(rank: int, *, size: int = 3, job: str = "job", attempt: int = 2, secret: bytes = SECRET) -> Identity:
-    return Identity.from_job_credentials(rank, size, job, attempt, secret)
+def identity(
+    rank: int, *, size: int = 3, job: str = "job", attempt: int = 2, secret: bytes = SECRET
+) -> RankCredentials:
+    return RankCredentials.from_job_credentials(rank, size, job, attempt, secret)
 
 
 def client(rank: int, stream: int):

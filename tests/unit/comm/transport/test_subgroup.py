@@ -83,7 +83,7 @@ def test_groups_on_one_host_reduce_in_shared_memory() -> None:
     for rank, (own, sent, whole) in enumerate(found):
         assert own == expected[2 if rank in groups[1] else 3]
         assert whole == expected[5]
-        assert sent < 1000  # to agree on the common memory of `zeros`
+        assert sent < 1000  # to agree on the common memory of `allocate_shared_zeros`
 
 
 def test_mismatch_errors_use_the_parent_rank_numbers() -> None:

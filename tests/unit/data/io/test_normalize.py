@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 import pytest
 
 from sparkdl.api.sources import materialize_shards, read_rows
-from sparkdl.data import Categories, Category, DataSpec, Number, Time, pack_features, resolve_column_storage
+from sparkdl.data import Categories, Category, DataSpec, Number, Time, features_to_array, resolve_column_storage
 from sparkdl.data.tabular.vocabulary import hash_categories
 from sparkdl.errors import ConfigError, DataError
 
@@ -61,9 +61,9 @@ def fit_info(values, kind):
 def encode(info, values):
     (batch,) = read_rows(values if isinstance(values, pd.DataFrame) else pa.table({"c": values}), info)
     return info.preprocess(
-        pack_features(batch, info.match_training_column_types(resolve_column_storage(info.scoring_spec, batch.schema)))[
-            0
-        ]
+        features_to_array(
+            batch, info.match_training_column_types(resolve_column_storage(info.scoring_spec, batch.schema))
+        )[0]
     ).tolist()
 
 

@@ -105,7 +105,9 @@ def test_partition_label_in_data_text_stays_a_string(tmp_path):
         (tmp_path / "lake" / f"part={value}").mkdir(parents=True)
         write(tmp_path / "lake" / f"part={value}", {"x": [0.5]})
     spec = DataSpec(("x",), "part", text=("part",))
-    with write_local_shards(read_path(tmp_path / "lake", spec.read_columns, spec.text), spec, 1, tmp_path) as shards:
+    with write_local_shards(
+        read_path(tmp_path / "lake", spec.required_columns, spec.text), spec, 1, tmp_path
+    ) as shards:
         assert shards.info.labels.classes == ("04", "4")
         assert shards.info.evaluation_spec.text == ("part",)
     with pytest.raises(DataError, match=r"column 'part' has type int32, but data\.text requires strings"):

@@ -58,13 +58,15 @@ def test_ids_and_batches_do_not_depend_on_the_number_of_shards(tmp_path, parts):
         assert abs(one.info.valid_rows / 600 - 0.2) < 0.1
         x = rows_of(one)[0]
         plan = BatchPlan(many.info.train_rows, 64, 5)
-        whole = plan.batches(0, plan.rows, 2)
+        whole = plan.select_batch_rows(0, plan.rows, 2)
         readers = [ShardReader(h, many.info) for h in many.handles]
         for step in range(plan.steps):
             seen = []
             for part, reader in enumerate(readers):
                 start = many.info.get_shard_start_row(part)
-                seen.append(reader.train_batch(plan.batches(start, start + reader.train_rows, 2)[step])[0])
+                seen.append(
+                    reader.read_training_batch(plan.select_batch_rows(start, start + reader.train_rows, 2)[step])[0]
+                )
             got = np.concatenate(seen)
             np.testing.assert_array_equal(np.sort(got, axis=0), np.sort(x[whole[step]], axis=0))
 
@@ -76,7 +78,7 @@ def test_cached_batches_equal_uncached_batches(tmp_path, monkeypatch):
         for most in (reader_module.KEPT_BYTES, 0):
             monkeypatch.setattr(reader_module, "KEPT_BYTES", most)
             reader = ShardReader(shards.handles[0], shards.info)
-            actual.append([reader.train_batch(index), *reader.iter_validation_batches(50)])
+            actual.append([reader.read_training_batch(index), *reader.iter_validation_batches(50)])
             assert (reader._cached_train_rows is None) is (most == 0)
             reader.close()
     for kept, read in zip(*actual, strict=True):
@@ -95,7 +97,7 @@ def test_shards_may_outnumber_rows(tmp_path):
         assert sorted(y.tolist()) == [0, 0, 1]
         for handle in shards.handles:
             with_none = ShardReader(handle, shards.info)
-            x, y, w = with_none.train_batch(np.arange(0))
+            x, y, w = with_none.read_training_batch(np.arange(0))
             assert (x.shape, x.dtype, y.shape, y.dtype, w) == ((0, 3), np.float32, (0,), np.int64, None)
             with_none.close()
 

@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sparkdl.data import DataSpec, Placement, pack_features, resolve_column_storage
+from sparkdl.data import DataSpec, Placement, features_to_array, resolve_column_storage
 from sparkdl.data.shards.hashing import (
     assign_shards,
     combine_hashes,
@@ -69,7 +69,7 @@ def arrays(blocks):
     dtype = meta["x"][b"dtype"].decode()
     packed = parse_record_layout(dtype)
     raw = b"".join(v for p in parts for v in p.column("x").to_pylist())
-    x = np.frombuffer(raw, dtype) if packed is None else packed.unpack_matrix(np.frombuffer(raw, packed.dtype))
+    x = np.frombuffer(raw, dtype) if packed is None else packed.records_to_matrix(np.frombuffer(raw, packed.dtype))
     y = [v for p in parts for v in p.column("y").to_pylist()]
     if isinstance(y[0], bytes):
         y = [np.frombuffer(v, meta["y"][b"dtype"].decode()).tolist() for v in y]
@@ -174,7 +174,7 @@ def test_mixed_columns_keep_their_dtypes():
     x, _, h = arrays(blocks)
     np.testing.assert_array_equal(x, np.stack([table.column(c).cast(pa.float64()) for c in "ifbj"], axis=1))
     assert len(set(h)) == 3
-    scored, _ = pack_features(table, resolve_column_storage(spec.for_scoring(), table.schema))
+    scored, _ = features_to_array(table, resolve_column_storage(spec.for_scoring(), table.schema))
     np.testing.assert_array_equal(scored, x)
     gaps = table.set_column(0, "i", pa.array([5, None, 7], pa.int32()))
     kept, _, _ = arrays(pack(gaps, replace(spec, handle_invalid="keep"))[0])
@@ -451,9 +451,9 @@ def test_handle_invalid_decides_which_problems_raise(policy, shape, values, comp
     scoring = resolve_column_storage(spec.for_scoring(), data.schema)
     if complains:
         with pytest.raises(DataError, match="column 'x'"):
-            pack_features(data, scoring)
+            features_to_array(data, scoring)
     else:
-        pack_features(data, scoring)
+        features_to_array(data, scoring)
 
 
 def test_error_blames_the_column_if_all_rows_are_invalid():
@@ -489,8 +489,8 @@ def test_error_has_counts_and_the_first_example():
 def test_scoring_reads_features_only():
     data = batch([[1.0, 2.0], None, [3.0, 4.0]])
     spec = replace(SPEC, handle_invalid="skip", shape=(2, 1)).for_scoring()
-    assert spec.read_columns == ("x",)
-    x, usable = pack_features(data.select(["x"]), resolve_column_storage(spec, data.schema))
+    assert spec.required_columns == ("x",)
+    x, usable = features_to_array(data.select(["x"]), resolve_column_storage(spec, data.schema))
     assert x.tolist() == [[[1.0], [2.0]], [[3.0], [4.0]]]
     assert usable.tolist() == [True, False, True]
 

@@ -26,7 +26,7 @@ def edges(rows, parts, empty=None):
 
 def collect_batches(plan, cuts, epoch):
     """Return the row indices of each global batch, combined over all shards."""
-    mine = [plan.batches(a, b, epoch) for a, b in pairwise(cuts)]
+    mine = [plan.select_batch_rows(a, b, epoch) for a, b in pairwise(cuts)]
     return [np.concatenate([m[s] + a for m, a in zip(mine, cuts, strict=False)]) for s in range(plan.steps)]
 
 
@@ -34,7 +34,7 @@ def collect_batches(plan, cuts, epoch):
 @pytest.mark.parametrize(("rows", "batch"), [(1, 1), (7, 3), (100, 100), (1000, 32), (1001, 300), (50, 64)])
 def test_each_row_once_and_the_same_batches_for_any_number_of_workers(rows, batch, parts):
     plan = BatchPlan(rows, batch, seed=3)
-    whole = plan.batches(0, rows, 1)
+    whole = plan.select_batch_rows(0, rows, 1)
     assert [len(b) for b in whole] == [batch] * (rows // batch) + ([rows % batch] if rows % batch else [])
     assert sorted(np.concatenate(whole).tolist()) == list(range(rows))
     for empty in (None, parts - 1):
@@ -43,7 +43,7 @@ def test_each_row_once_and_the_same_batches_for_any_number_of_workers(rows, batc
 
 
 def test_an_empty_shard_takes_part_with_empty_batches():
-    batches = BatchPlan(10, 4, 0).batches(5, 5, 0)
+    batches = BatchPlan(10, 4, 0).select_batch_rows(5, 5, 0)
     assert [b.tolist() for b in batches] == [[], [], []]
     assert all(b.dtype == np.int64 for b in batches)
 
@@ -62,7 +62,7 @@ def test_two_shards_together_cover_each_batch(rows, batch, epoch, cut, seed):
 def test_each_worker_has_its_share_of_each_batch(rows, batch, parts):
     cuts = np.arange(parts + 1) * rows // parts
     for a, b in pairwise(cuts):
-        sizes = np.array([len(i) for i in BatchPlan(rows, batch, 1).batches(a, b, 0)[:-1]])
+        sizes = np.array([len(i) for i in BatchPlan(rows, batch, 1).select_batch_rows(a, b, 0)[:-1]])
         # Two strata at the edges may fall either way in each of at most two rounds that a batch touches.
         assert np.abs(sizes - batch * (b - a) / rows).max() <= 4
         assert np.abs(sizes - batch * (b - a) / rows).mean() <= 2
@@ -70,8 +70,12 @@ def test_each_worker_has_its_share_of_each_batch(rows, batch, parts):
 
 def test_shuffling_is_determined_by_epoch_and_seed():
     plan = BatchPlan(1000, 50, 0)
-    first, again, later = plan.batches(0, 1000, 0), BatchPlan(1000, 50, 0).batches(0, 1000, 0), plan.batches(0, 1000, 1)
-    other = BatchPlan(1000, 50, 1).batches(0, 1000, 0)
+    first, again, later = (
+        plan.select_batch_rows(0, 1000, 0),
+        BatchPlan(1000, 50, 0).select_batch_rows(0, 1000, 0),
+        plan.select_batch_rows(0, 1000, 1),
+    )
+    other = BatchPlan(1000, 50, 1).select_batch_rows(0, 1000, 0)
     assert all((a == b).all() for a, b in zip(first, again, strict=True))
     for shuffled in (later, other):
         # A random batch of 50 in 1000 shares 2.5 rows with another on average.
@@ -83,7 +87,7 @@ def test_adjacent_rows_are_shuffled_apart():
     plan = BatchPlan(64, 8, 0)
     together = np.zeros((64, 64))
     for epoch in range(400):
-        for batch in plan.batches(0, 64, epoch):
+        for batch in plan.select_batch_rows(0, 64, epoch):
             together[np.ix_(batch, batch)] += 1 / 400
     strata = np.arange(64) // 8
     apart = strata[:, None] != strata[None, :]
@@ -95,13 +99,13 @@ def test_adjacent_rows_are_shuffled_apart():
 def test_steps_per_epoch_ends_an_epoch_early():
     full, short = BatchPlan(100, 10, 2), BatchPlan(100, 10, 2, 4)
     assert (full.steps, short.steps) == (10, 4)
-    for a, b in zip(full.batches(0, 100, 3), short.batches(0, 100, 3), strict=False):
+    for a, b in zip(full.select_batch_rows(0, 100, 3), short.select_batch_rows(0, 100, 3), strict=False):
         assert (a == b).all()
-    assert len(short.batches(30, 60, 3)) == 4
+    assert len(short.select_batch_rows(30, 60, 3)) == 4
 
 
 def test_a_plan_needs_memory_for_its_own_rows_only():
-    batches = BatchPlan(10**7, 1024, 0).batches(5 * 10**6, 5 * 10**6 + 1000, 0)
+    batches = BatchPlan(10**7, 1024, 0).select_batch_rows(5 * 10**6, 5 * 10**6 + 1000, 0)
     assert sorted(np.concatenate([b for b in batches if len(b)]).tolist()) == list(range(1000))
 
 

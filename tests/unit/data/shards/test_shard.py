@@ -76,7 +76,7 @@ def test_rows_round_trip_through_a_shard(tmp_path, label, batch_bytes):
     assert piece.bytes == os.path.getsize(piece.path)
     with Shard.open(piece) as shard:
         assert shard.rows == ROWS
-        h = shard.hashes
+        h = shard.row_hashes
         assert (np.diff(h.astype(object)) > 0).all()
         index = np.random.default_rng(1).permutation(ROWS)[:333]
         for asked in (index, np.arange(ROWS), index[:1], np.array([5, 5, 7, 5]), index[:0]):
@@ -96,7 +96,7 @@ def test_rows_are_read_in_hash_order(tmp_path):
     expected = number[np.argsort(hashes)].tolist()
     for name, arrived in (("a", parts), ("b", parts[::-1]), ("c", parts[5:] + parts[:5])):
         with Shard.open(write(tmp_path / name, arrived)) as shard:
-            assert shard.hashes.tolist() == sorted(hashes.tolist())
+            assert shard.row_hashes.tolist() == sorted(hashes.tolist())
             assert shard.gather(np.arange(ROWS)).x[:, 0, 0].tolist() == expected
 
 
@@ -104,7 +104,7 @@ def test_rows_are_read_in_hash_order(tmp_path):
 def test_chunks_go_through_all_rows_once_in_order(made, rows):
     _, piece = made
     with Shard.open(piece) as shard:
-        chunks = list(shard.chunks(rows))
+        chunks = list(shard.iter_row_batches(rows))
         whole = shard.gather(np.arange(ROWS))
     assert {len(c.x) for c in chunks[:-1]} <= {rows}
     for name in ("x", "y", "w"):
@@ -149,8 +149,8 @@ def test_empty_shard_creates_no_file(tmp_path):
     assert list(tmp_path.iterdir()) == []
     with Shard.open(piece) as shard:
         assert shard.rows == 0
-        assert shard.hashes.tolist() == []
-        assert list(shard.chunks(10)) == []
+        assert shard.row_hashes.tolist() == []
+        assert list(shard.iter_row_batches(10)) == []
         assert len(shard.gather(np.arange(0)).x) == 0
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import Category, DataInfo, DataSpec, Number, pack_features, resolve_column_storage
+from sparkdl.data import Category, DataInfo, DataSpec, Number, features_to_array, resolve_column_storage
 from sparkdl.data.shards.local import write_local_shards
 from sparkdl.errors import DataError
 from tests.support.arrow_vectors import VECTOR, dense, sparse
@@ -44,9 +44,9 @@ def test_vector_elements_encode_like_columns(column: pa.Array, tmp_path: Path) -
     info, expected = fit_info(table, ENTRIES, tmp_path / "a"), fit_info(plain, PLAIN, tmp_path / "b")
     assert info.preprocess.to_json() == expected.preprocess.to_json()
     assert info.checksum == expected.checksum
-    assert info.scoring_spec.read_columns == ("x",)
+    assert info.scoring_spec.required_columns == ("x",)
     actual = [
-        pack_features(
+        features_to_array(
             data.to_batches()[0],
             known.match_training_column_types(resolve_column_storage(known.scoring_spec, data.schema)),
         )[0]

@@ -24,7 +24,7 @@ from sparkdl.data import (
     Placement,
     Sequence,
     Time,
-    pack_features,
+    features_to_array,
     resolve_column_storage,
 )
 from sparkdl.data.shards.local import write_local_shards
@@ -52,7 +52,7 @@ def encode(info: DataInfo, column: Any) -> Any:
     """Encode new values as network inputs, one row each."""
     table = pa.table({"c": column}).combine_chunks()
     packing = info.match_training_column_types(resolve_column_storage(info.scoring_spec, table.schema))
-    x, usable = pack_features(table.to_batches()[0], packing)
+    x, usable = features_to_array(table.to_batches()[0], packing)
     assert usable.all()
     return info.preprocess(x)
 

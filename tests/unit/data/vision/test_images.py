@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sparkdl.data import ColorJitter, Cutout, Flip, RandomCrop, augment
-from sparkdl.data.vision.augment import AUGMENTATIONS, draw_row_uniforms
+from sparkdl.data.vision.augment import AUGMENTATIONS, sample_uniform_per_row
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.errors import DataError
 
@@ -221,7 +221,7 @@ def test_augmentation_varies_with_epoch_seed_and_row() -> None:
 
 
 def test_random_numbers_are_uniform_and_independent() -> None:
-    u = draw_row_uniforms(7, 3, np.arange(20_000), 3)
+    u = sample_uniform_per_row(7, 3, np.arange(20_000), 3)
     assert u.min() >= 0
     assert u.max() < 1
     np.testing.assert_allclose(u.mean(axis=0), 0.5, atol=0.01)  # five standard deviations of the mean

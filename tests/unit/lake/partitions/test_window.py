@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from sparkdl.config import EvaluationConfig, WindowConfig
+from sparkdl.config import PromotionRulesConfig, TrainingWindowConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition, PartitionChanges
 from sparkdl.lake.partitions.values import normalize_value
-from sparkdl.lake.partitions.window import Window, plan_training_window
+from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
 
 
 def lake(digests: Mapping[str, str] | str, kind: Any = "int", **limits: str) -> Manifest:
@@ -23,8 +23,10 @@ def lake(digests: Mapping[str, str] | str, kind: Any = "int", **limits: str) -> 
     return Manifest("files", kind, tuple(Partition(value, digest) for value, digest in digests.items()), **limits)
 
 
-def plan(seen: Manifest, champion: Manifest | None, holdout: int = 1, **window: Any) -> Window:
-    return plan_training_window(WindowConfig(**{"replay": 0.0, **window}), EvaluationConfig(holdout), seen, champion)
+def plan(seen: Manifest, champion: Manifest | None, holdout: int = 1, **window: Any) -> TrainingWindow:
+    return plan_training_window(
+        TrainingWindowConfig(**{"replay": 0.0, **window}), PromotionRulesConfig(holdout), seen, champion
+    )
 
 
 @pytest.mark.parametrize(
@@ -60,8 +62,8 @@ def test_value_of_the_wrong_type_is_rejected(kind: Any, text: str) -> None:
 
 
 def test_partitions_are_ordered_by_type_and_unique() -> None:
-    assert lake({"10": "a", "9": "b", "08": "c"}).values == ("8", "9", "10")
-    assert lake({"w10": "a", "w9": "b"}, "string").values == ("w10", "w9")
+    assert lake({"10": "a", "9": "b", "08": "c"}).partition_values == ("8", "9", "10")
+    assert lake({"w10": "a", "w9": "b"}, "string").partition_values == ("w10", "w9")
     with pytest.raises(DataError, match="6 appears twice"):
         lake({"6": "a", "06": "b"})
 
@@ -96,7 +98,7 @@ def test_child_manifest_extends_its_parent() -> None:
 
 
 def test_first_version_trains_on_all_but_the_holdout() -> None:
-    assert plan(lake("abcde"), None) == Window(
+    assert plan(lake("abcde"), None) == TrainingWindow(
         ("1", "2", "3", "4"), ("1", "2", "3", "4"), (), ("5",), (), PartitionChanges(("1", "2", "3", "4", "5"))
     )
     assert plan(lake("abcde"), None, holdout=2, first=2).train == ("2", "3")
@@ -115,7 +117,7 @@ def test_each_partition_is_trained_on_once_across_runs() -> None:
             window = plan(seen, champion)
         except DataError:
             continue
-        assert not champion or not set(window.holdout) & set(champion.values)
+        assert not champion or not set(window.holdout) & set(champion.partition_values)
         history.append(window.train)
         champion = (champion or Manifest("files", "int")).with_partitions(seen, window.train)
     assert history == [("1",), ("2",), ("3",), ("4",), ("3",), ("5", "6")]
@@ -148,11 +150,11 @@ def test_holdout_excludes_rows_seen_by_either_version() -> None:
     again = plan(lake("aXcd"), champion)  # nothing but a changed day
     assert (again.train, again.holdout, again.known) == (("2",), ("2",), ("2",))
     assert plan(lake("abcdef"), champion).known == ()
-    window = WindowConfig(replay=0.0)
-    forced = plan_training_window(window, EvaluationConfig(2), lake("abcdef"), lake("ab"), rival=lake("abcde"))
+    window = TrainingWindowConfig(replay=0.0)
+    forced = plan_training_window(window, PromotionRulesConfig(2), lake("abcdef"), lake("ab"), rival=lake("abcde"))
     assert (forced.train, forced.holdout, forced.known) == (("3", "4"), ("5", "6"), ("5",))
     with pytest.raises(DataError, match=r"No unseen rows to evaluate on: partition 2"):
-        plan_training_window(window, EvaluationConfig(1, holdout_fraction=0.0), lake("aXcd"), champion)
+        plan_training_window(window, PromotionRulesConfig(1, holdout_fraction=0.0), lake("aXcd"), champion)
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,14 @@ import pytest
 
 import sparkdl
 from sparkdl import nn
-from sparkdl.config.retraining import EvaluationConfig
+from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.promotion.gate import MetricComparison, PromotionVerdict, apply_promotion_rules, evaluate_candidate
-from sparkdl.lake.promotion.scores import BUCKETS, accumulate_scores
+from sparkdl.lake.promotion.scores import BUCKETS, compute_metric_sums_for_models
 from sparkdl.train import METRICS, Training
 
 ROWS = 4000
-CONFIG = EvaluationConfig()
+CONFIG = PromotionRulesConfig()
 
 
 def linear(data: pa.Table, weights: Any, **spec: Any) -> sparkdl.TrainedModel:
@@ -55,7 +55,7 @@ def classes() -> pa.Table:
 def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: str | None) -> None:
     metric = METRICS[name]()
     models = [replace(linear(values, w, target=1, weight=weight), metrics=(metric,)) for w in ([2, 0], [1, 0.5])]
-    (result,), compute_metric = accumulate_scores(models, metric, [values], ["group"])
+    (result,), compute_metric = compute_metric_sums_for_models(models, metric, [values], ["group"])
     for i, model in enumerate(models):
         expected = model.evaluate(values, workers=1)[name]
         assert compute_metric(i, result.buckets[i].sum(axis=0)) == pytest.approx(expected, rel=1e-5)
@@ -69,7 +69,7 @@ def test_regression_metrics_match_evaluate(values: pa.Table, name: str, weight: 
 def test_classification_metrics_match_evaluate(classes: pa.Table, name: str) -> None:
     rows, metric = classes.filter(pa.array(classes["y"].to_numpy() < 2)), METRICS[name]()
     models = [replace(linear(rows, w), metrics=(metric,)) for w in ([-1, 1, 0, 0], [0, -0.5, 0, 0.3])]
-    (result,), compute_metric = accumulate_scores(models, metric, [rows])
+    (result,), compute_metric = compute_metric_sums_for_models(models, metric, [rows])
     for i, model in enumerate(models):
         expected = model.evaluate(rows, workers=1)[name]
         assert compute_metric(i, result.buckets[i].sum(axis=0)) == pytest.approx(expected, rel=1e-5)
@@ -80,20 +80,22 @@ def test_a_class_that_one_model_does_not_know_counts_against_it(classes: pa.Tabl
     two = linear(classes.filter(pa.array(y < 2)), [-1, 1, 0, 0])
     three = linear(classes.take(np.argsort(-y, kind="stable")[:: ROWS // 40]), [-1, 1, 3, 0, 0, -4.5])
     assert (two.classes, three.classes) == ((0, 1), (0, 1, 2))
-    (result,), compute_metric = accumulate_scores([three, two], METRICS["accuracy"](), [classes])
+    (result,), compute_metric = compute_metric_sums_for_models([three, two], METRICS["accuracy"](), [classes])
     assert compute_metric(1, result.buckets[1].sum(axis=0)) == pytest.approx(np.mean((x > 0) == y))
     assert compute_metric(0, result.buckets[0].sum(axis=0)) == pytest.approx(np.mean(np.where(x > 2.25, 2, x > 0) == y))
-    (result,), _ = accumulate_scores([two], METRICS["accuracy"](), [classes])
+    (result,), _ = compute_metric_sums_for_models([two], METRICS["accuracy"](), [classes])
     assert (result.unknown, result.buckets[0, :, 2].sum()) == (np.sum(y == 2), np.sum(y < 2))
 
 
 def test_rows_of_one_key_share_a_bucket(values: pa.Table) -> None:
     customer = pa.array(np.arange(ROWS) % 7)
     model = linear(values.append_column("customer", customer), [2, 0], target=1, key=("customer",))
-    (result,), _ = accumulate_scores([model], METRICS["mse"](), [values.append_column("customer", customer)])
+    (result,), _ = compute_metric_sums_for_models(
+        [model], METRICS["mse"](), [values.append_column("customer", customer)]
+    )
     assert sorted(result.buckets[0, :, 2][result.buckets[0, :, 2] > 0])[0] >= ROWS // 7
     model = linear(values, [2, 0], target=1)
-    counts = accumulate_scores([model], METRICS["mse"](), [values])[0][0].buckets[0, :, 2]
+    counts = compute_metric_sums_for_models([model], METRICS["mse"](), [values])[0][0].buckets[0, :, 2]
     assert abs(counts - ROWS / BUCKETS).max() < 6 * np.sqrt(ROWS / BUCKETS)
 
 
@@ -155,7 +157,7 @@ def test_promotion_rules_give_their_reasons(
     given = {"confidence": 0.01, **config}
     assert (
         apply_promotion_rules(
-            result, None if result.score.champion is None else gains, EvaluationConfig(**given)
+            result, None if result.score.champion is None else gains, PromotionRulesConfig(**given)
         ).reasons
         == reasons
     )
@@ -167,7 +169,7 @@ def test_floor_is_an_upper_bound_for_error_metrics() -> None:
         MetricComparison(1000, 2.0),
         slices={"a = 1": MetricComparison(200, 2.5), "a = 2": MetricComparison(200, 1.5)},
     )
-    assert apply_promotion_rules(result, None, EvaluationConfig(floor=2.0)).reasons == (
+    assert apply_promotion_rules(result, None, PromotionRulesConfig(floor=2.0)).reasons == (
         "its mse misses the floor 2 for a = 1 (2.5 on 200 rows)",
     )
 

@@ -25,7 +25,7 @@ def add_version(registry: Registry, serves: bool = True, **about: Any) -> Versio
         for name in ("weights", "model"):
             registry.files.write_bytes(f"{folder}/model/{name}", name.encode())
 
-    current = registry.current()
+    current = registry.get_production_version()
     before = None if current is None else current.name
     version = registry.publish(write, {"parent": before, **about})
     if serves:
@@ -34,12 +34,12 @@ def add_version(registry: Registry, serves: bool = True, **about: Any) -> Versio
 
 
 def is_complete(version: Version, files: Files) -> bool:
-    return files.listdir(version.model) == ["model", "weights"]
+    return files.listdir(version.model_path) == ["model", "weights"]
 
 
 def state(registry: Registry) -> tuple[str | None, list[str]]:
     """Return the name of the production version and the names of all versions."""
-    current = registry.current()
+    current = registry.get_production_version()
     versions = registry.versions()
     assert all(is_complete(version, registry.files) for version in versions)
     assert current is None or current in versions
@@ -173,7 +173,7 @@ def test_registry_is_consistent_after_a_crash_at_any_write(
 
 def promote_concurrently(registry: Registry, writers: int) -> list[bool]:
     """Promote several versions concurrently, and return each writer's result."""
-    current = registry.current()
+    current = registry.get_production_version()
     before = None if current is None else current.name
     versions = [add_version(registry, serves=False).name for _ in range(writers)]
     results: dict[str, bool] = {}
@@ -189,7 +189,7 @@ def promote_concurrently(registry: Registry, writers: int) -> list[bool]:
     for thread in threads:
         thread.join(120)
     winners = [version for version in versions if results[version]]
-    current = registry.current()
+    current = registry.get_production_version()
     assert current is not None
     assert winners == [current.name]
     return [results[version] for version in versions]

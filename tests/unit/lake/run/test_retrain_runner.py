@@ -18,7 +18,7 @@ from sparkdl import nn
 from sparkdl.config import Config, from_dict
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.registry.run_records import all_records
+from sparkdl.lake.registry.run_records import read_all_run_records
 from sparkdl.lake.registry.store import Registry, Version
 from sparkdl.lake.run.optimizer_state import OptimizerState, read_optimizer_state
 from sparkdl.lake.run.runner import RetrainResult
@@ -61,7 +61,7 @@ def retrain(tmp_path: Path, registry: Registry, lake: Tables) -> Callable[..., R
 
 def current(registry: Registry) -> Version:
     """The production version."""
-    result = registry.current()
+    result = registry.get_production_version()
     assert result is not None
     return result
 
@@ -86,9 +86,9 @@ def test_each_run_trains_on_new_partitions(
     assert trained_on(registry) == {"1": 60, "2": 60, "3": 60, "4": 60}
     version = current(registry)
     assert (version.name, version.parent, version.about["replaces"]) == ("000002", "000001", "000001")
-    models = [sparkdl.load(registry.version(name).model) for name in ("1", "2")]
+    models = [sparkdl.load(registry.version(name).model_path) for name in ("1", "2")]
     assert models[0].data.preprocess.to_json() == models[1].data.preprocess.to_json()  # scaling stays
-    assert [record["decision"] for record in all_records(registry)] == ["promoted", "promoted"]
+    assert [record["decision"] for record in read_all_run_records(registry)] == ["promoted", "promoted"]
     assert not Path(registry.root, "work").exists()
     assert [*second.record["seconds"]] == ["plan", "check", "read", "train", "evaluate", "publish"]
 
@@ -97,21 +97,21 @@ def test_completed_run_is_repeated_only_with_force(retrain: Callable[..., Retrai
     retrain(3)
     retrain(4)
     again = retrain(4)
-    assert (again.repeated, len(registry.versions()), len(all_records(registry))) == (True, 2, 2)
+    assert (again.repeated, len(registry.versions()), len(read_all_run_records(registry))) == (True, 2, 2)
     assert str(again).endswith("Use --force (force=True in Python) to repeat it.")
     forced = retrain(4, force=True)
     version = registry.version(forced.record["version"])
     assert (version.name, version.parent, version.about["replaces"]) == ("000003", "000001", "000002")
     with pytest.raises(DataError, match=r"000003 is as of 4, later than 3, .* rollback .*blobs --to"):
         retrain(3, force=True)
-    assert "stopped" in [record["decision"] for record in all_records(registry)]
+    assert "stopped" in [record["decision"] for record in read_all_run_records(registry)]
 
 
 def test_run_without_new_data_raises_and_is_recorded(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
     retrain(8)
     with pytest.raises(DataError, match="No new data to train on up to 9"):
         retrain(9)
-    assert [record["decision"] for record in all_records(registry)] == ["promoted", "stopped"]
+    assert [record["decision"] for record in read_all_run_records(registry)] == ["promoted", "stopped"]
     assert len(registry.versions()) == 1
 
 
@@ -172,7 +172,7 @@ def test_failed_check_stops_the_run(retrain: Callable[..., RetrainResult], regis
     lake.stops = ("x has no values.",)
     with pytest.raises(DataError, match="Data checks stopped the run for 4: x has no values"):
         retrain(4)
-    assert all_records(registry)[-1]["checks"]["stops"] == ["x has no values."]
+    assert read_all_run_records(registry)[-1]["checks"]["stops"] == ["x has no values."]
     lake.stops = ()
     assert retrain(4).decision == "promoted"
 
@@ -251,7 +251,9 @@ def test_run_killed_at_any_write_is_finished_by_the_next(
     retrain(3)
     rest = Path(registry.root).parent
     shutil.copytree(registry.root, rest / "before")
-    expected = sparkdl.load(registry.version(str(retrain(5, training={"epochs": 1}).record["version"])).model).params
+    expected = sparkdl.load(
+        registry.version(str(retrain(5, training={"epochs": 1}).record["version"])).model_path
+    ).params
     died = 0
     while True:
         name, calls = f"killed-{died + 1}", Calls(died + 1)
@@ -268,9 +270,9 @@ def test_run_killed_at_any_write_is_finished_by_the_next(
             path.write_text(json.dumps({**json.loads(path.read_text()), "born": "of a process that has ended"}))
         assert len(again.versions()) - 1 == ("000002" in [version.name for version in again.versions()])
         run_night(config, again, lake, 5)
-        assert sparkdl.load(current(again).model).params.tobytes() == expected.tobytes()
+        assert sparkdl.load(current(again).model_path).params.tobytes() == expected.tobytes()
         assert trained_on(again) == {str(number): ROWS for number in range(1, 5)}
-        assert [record["decision"] for record in all_records(again) if record["as_of"] == "5"] == ["promoted"]
+        assert [record["decision"] for record in read_all_run_records(again) if record["as_of"] == "5"] == ["promoted"]
         left = {path.name for path in Path(again.root).iterdir() if not path.name.endswith("lock")}
         assert left == {"index.html", "nights", "nights.json", "serving", "versions"}
     assert died > 20

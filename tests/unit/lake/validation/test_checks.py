@@ -10,8 +10,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.config import Limits
-from sparkdl.config.retraining import ChecksConfig
+from sparkdl.config import DataCheckThresholds
+from sparkdl.config.retraining import DataQualityChecksConfig
 from sparkdl.lake.report.charts import draw_drift
 from sparkdl.lake.validation.checks import CheckReport, run_data_quality_checks
 from sparkdl.lake.validation.distribution import (
@@ -20,10 +20,10 @@ from sparkdl.lake.validation.distribution import (
     choose_bucket_edges,
     population_stability,
 )
-from sparkdl.lake.validation.statistics import ColumnGroups, DataProfile, merge_profiles
+from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, merge_profiles
 from sparkdl.storage.files import LocalFiles
 
-KINDS = ColumnGroups(("x",), ("c",), ("list",))
+KINDS = ColumnNamesByType(("x",), ("c",), ("list",))
 
 
 def make_profile(x: Any, c: Any = None, place: Any = "1", hashes: Any = None, tasks: int = 1) -> DataProfile:
@@ -51,7 +51,7 @@ def run_checks(
     now: DataProfile, before: CheckReport | None = None, fresh: tuple[str, ...] = ("1",), **limits: Any
 ) -> CheckReport:
     old = None if before is None else json.loads(json.dumps(before.statistics))
-    return run_data_quality_checks(now, fresh, "c", ChecksConfig(**limits), old)
+    return run_data_quality_checks(now, fresh, "c", DataQualityChecksConfig(**limits), old)
 
 
 def test_population_stability_matches_its_formula() -> None:
@@ -86,7 +86,7 @@ def test_distributions_add_up() -> None:
     assert c == CategoryCounts({"b": 5, "a": 3, "c": 1}, 3)
     assert c.count_unseen_categories(CategoryCounts({"a": 1, "d": 2}, 0)) == {"d": 2}
     many = CategoryCounts({str(i): 1 for i in range(20_000)}, 0).plus(CategoryCounts({"0": 1}, 0))
-    assert (len(many.counts), many.others, many.rows) == (10_000, 10_000, 20_001)
+    assert (len(many.counts), many.others, many.total_row_count) == (10_000, 10_000, 20_001)
     assert many.count_unseen_categories(CategoryCounts({"new": 1}, 0)) == {}  # it may have been forgotten
 
 
@@ -122,7 +122,9 @@ def test_each_check_reports_its_measurement() -> None:
     before = run_checks(make_profile(np.linspace(0, 1, 1000), ["a", "b"] * 500))
     x = [*np.linspace(0, 1, 150), *[None] * 50, *[7.0] * 50]
     bad = make_profile(x, ["a"] * 200 + ["new"] * 50, "2", [*range(200), *[200] * 50])
-    report = run_checks(bad, before, ("2", "3"), nulls=Limits(warn=0.1, stop=0.15), drift=Limits(warn=0.2))
+    report = run_checks(
+        bad, before, ("2", "3"), nulls=DataCheckThresholds(warn=0.1, stop=0.15), drift=DataCheckThresholds(warn=0.2)
+    )
     assert report.rows == {"2": 250, "3": 0}
     assert report.stops == ("x is missing in 20.0% of the rows, up from 0.0%.",)
     assert list(report.warnings[:5]) == [
@@ -154,7 +156,7 @@ def test_explicit_ranges_apply_and_checks_can_be_disabled() -> None:
     assert run_checks(bad, ranges={"x": (0, 200)}).warnings == (
         "x is outside 0 to 200 in 33.33% of the rows: it ranges from 1 to 1048.",
     )
-    assert run_checks(bad, ranges={"x": (0, 200)}, outside=Limits()).warnings == ()
+    assert run_checks(bad, ranges={"x": (0, 200)}, outside=DataCheckThresholds()).warnings == ()
 
 
 def test_too_few_rows_stop_the_run() -> None:

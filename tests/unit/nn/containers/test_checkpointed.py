@@ -23,7 +23,7 @@ from sparkdl.nn import (
     ReLU,
     Sequential,
     TransformerBlock,
-    for_inference,
+    fuse_for_inference,
 )
 
 RNG = np.random.default_rng(81)
@@ -52,7 +52,7 @@ def accumulate(net: Layer, in_shape: tuple[int, ...], values: Array, x: Array) -
     model = Model(net, MSE(), in_shape)
     assert model.layout.size == len(values)
     grad, ctx = np.zeros(len(values)), Ctx(train=True, rng=np.random.default_rng(4))
-    sums, z = model.accumulate(values, grad, x, np.zeros((len(x), *model.out_shape)), None, ctx)
+    sums, z = model.accumulate_gradients(values, grad, x, np.zeros((len(x), *model.out_shape)), None, ctx)
     assert ctx.rng is not None
     return sums.loss, grad, np.append(z, ctx.rng.random(3))
 
@@ -90,17 +90,17 @@ def test_only_the_input_is_kept() -> None:
 
 def test_names_and_cost_match_the_block() -> None:
     layer = Checkpointed(Dense(3))
-    assert list(layer.specs((4,))) == ["block/W", "block/b"]
-    assert layer.madds((4,)) == 12
+    assert list(layer.declare_params((4,))) == ["block/W", "block/b"]
+    assert layer.count_multiply_adds((4,)) == 12
 
 
 def test_folding_recurses_into_block() -> None:
     net = Sequential([Checkpointed(Sequential([Dense(3), BatchNorm()])), ReLU()])
     model = Model(net, MSE(), (4,))
     values, x = 0.5 + RNG.random(model.layout.size), RNG.standard_normal((5, 4))
-    folded, new = for_inference(model, values)
+    folded, new = fuse_for_inference(model, values)
     assert "BatchNorm" not in repr(folded.net)
-    np.testing.assert_allclose(folded.outputs(new, x), model.outputs(values, x), rtol=1e-12)
+    np.testing.assert_allclose(folded.predict_raw(new, x), model.predict_raw(values, x), rtol=1e-12)
 
 
 @pytest.mark.parametrize("block", [[Dense(3)], Dense, None])

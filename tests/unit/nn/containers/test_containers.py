@@ -38,7 +38,7 @@ NESTED = Sequential([Dense(3), Residual(Sequential([Tanh(), Dense(3)]), Dense(3)
 
 
 def test_names_join_by_slash_and_count_all_layers() -> None:
-    assert list(NESTED.specs((2,))) == [
+    assert list(NESTED.declare_params((2,))) == [
         "dense_0/W",
         "dense_0/b",
         "residual_1/body/dense_1/W",
@@ -49,7 +49,7 @@ def test_names_join_by_slash_and_count_all_layers() -> None:
         "concat_2/dense_0/b",
     ]
     assert NESTED.out_shape((2,)) == (4,)
-    assert NESTED.madds((2,)) == 2 * 3 + 3 * 3 + 3 * 3 + 3 * 1
+    assert NESTED.count_multiply_adds((2,)) == 2 * 3 + 3 * 3 + 3 * 3 + 3 * 1
 
 
 def test_parameters_reach_the_layer_that_names_them() -> None:
@@ -175,7 +175,9 @@ LEAVES = [
 def test_profile_sees_every_leaf_once_by_its_path() -> None:
     model, clock = Model(NESTED, MSE(), (2,)), Recorder()
     params = model.init(np.random.default_rng(0))
-    model.accumulate(params, np.zeros_like(params), np.ones((2, 2)), np.ones((2, 4)), None, Ctx(True, clock=clock))
+    model.accumulate_gradients(
+        params, np.zeros_like(params), np.ones((2, 2)), np.ones((2, 4)), None, Ctx(True, clock=clock)
+    )
     at = clock.names.index("loss")
     assert clock.names[:at] == [f"forward/{leaf}" for leaf in LEAVES]
     assert sorted(clock.names[at + 1 :]) == sorted(f"backward/{leaf}" for leaf in LEAVES)
@@ -190,7 +192,7 @@ def test_net_of_one_leaf_is_profiled_too() -> None:
 
 def test_without_a_clock_no_path_is_kept() -> None:
     ctx = Ctx(train=True)
-    assert ctx.child("dense_0") is ctx
+    assert ctx.for_sublayer("dense_0") is ctx
 
 
 def test_deep_nesting_equals_its_unrolled_form() -> None:
@@ -198,7 +200,7 @@ def test_deep_nesting_equals_its_unrolled_form() -> None:
     net: Layer = Dense(3)
     for _ in range(20):
         net = Sequential([Residual(Sequential([net]))])
-    layout = Layout(net.specs((3,)))
+    layout = Layout(net.declare_params((3,)))
     vec = rng.standard_normal(layout.size)
     W, b = vec[:9].reshape(3, 3), vec[9:]
     x = rng.standard_normal((2, 3))
@@ -215,7 +217,7 @@ class Seen(Layer):
     def out_shape(self, in_shape: tuple[int, ...]) -> tuple[int, ...]:
         return in_shape
 
-    def specs(self, in_shape: tuple[int, ...]) -> dict[str, ParamSpec]:
+    def declare_params(self, in_shape: tuple[int, ...]) -> dict[str, ParamSpec]:
         return {"b": ParamSpec((1,), Zeros())} if self.with_parameter else {}
 
     def forward(self, p: Params, x: np.ndarray, ctx: Ctx) -> tuple[np.ndarray, None]:
@@ -231,7 +233,7 @@ def wanted(make: Callable[[list[bool]], Layer]) -> list[bool]:
     notes: list[bool] = []
     model = Model(make(notes), MSE(), (3,))
     vec = np.zeros(model.layout.size)
-    model.accumulate(vec, vec.copy(), np.ones((2, 3)), np.zeros((2, *model.out_shape)), None, Ctx(train=True))
+    model.accumulate_gradients(vec, vec.copy(), np.ones((2, 3)), np.zeros((2, *model.out_shape)), None, Ctx(train=True))
     return notes
 
 
@@ -278,7 +280,7 @@ def test_first_convolution_makes_no_input_gradient(monkeypatch: pytest.MonkeyPat
     net = Sequential([Conv2D(2, 3, algorithm="im2row"), ReLU(), Conv2D(4, 3, algorithm="im2row")])
     model = Model(net, MSE(), (5, 5, 1))
     vec = model.init(np.random.default_rng(0))
-    model.accumulate(vec, vec.copy(), np.ones((3, 5, 5, 1)), np.ones((3, 5, 5, 4)), None, Ctx(train=True))
+    model.accumulate_gradients(vec, vec.copy(), np.ones((3, 5, 5, 1)), np.ones((3, 5, 5, 4)), None, Ctx(train=True))
     assert made == [(3, 5, 5, 4)]
 
 
@@ -288,7 +290,7 @@ def test_moving_relu_after_max_pool_preserves_results(before: Layer | None) -> N
     rng = np.random.default_rng(0)
     layers = [*([] if before is None else [before]), ReLU(), MaxPool2D(2), Flatten(), Dense(2)]
     net, x = Sequential(layers), rng.standard_normal((4, 6, 6, 3)) - 1
-    layout = Layout(net.specs(x.shape[1:]))
+    layout = Layout(net.declare_params(x.shape[1:]))
     vec = layout.init(rng, np.float64)
     p, g, expected = layout.view_by_layer(vec), np.zeros_like(vec), np.zeros_like(vec)
     y, caches, ctx = x, [], Ctx(train=True)

@@ -31,7 +31,7 @@ from sparkdl.nn import (
     Tanh,
     decode_layer,
     encode,
-    for_inference,
+    fuse_for_inference,
     summary,
 )
 from sparkdl.versions import tomllib
@@ -41,7 +41,7 @@ RNG = np.random.default_rng(91)
 
 def run(layer: Layer, vec: Array, x: Array, dy: Array | None = None) -> tuple[Array, Array, dict[str, Array]]:
     """Run a layer and return its output with any requested gradients."""
-    layout = Layout(layer.specs(x.shape[1:]))
+    layout = Layout(layer.declare_params(x.shape[1:]))
     g = np.zeros(layout.size)
     y, cache = layer.forward(layout.view_by_layer(vec), x, Ctx(train=True))
     assert y.shape[1:] == layer.out_shape(x.shape[1:])
@@ -55,16 +55,16 @@ def run(layer: Layer, vec: Array, x: Array, dy: Array | None = None) -> tuple[Ar
 
 def same(net: Layer, graph: Layer, in_shape: tuple[int, ...]) -> None:
     """Assert that two networks give equal results for the same parameter vector."""
-    shapes = [list(Layout(layer.specs(in_shape)).shapes().values()) for layer in (net, graph)]
+    shapes = [list(Layout(layer.declare_params(in_shape)).shapes().values()) for layer in (net, graph)]
     assert shapes[0] == shapes[1]
-    vec = RNG.standard_normal(Layout(net.specs(in_shape)).size)
+    vec = RNG.standard_normal(Layout(net.declare_params(in_shape)).size)
     x, dy = RNG.standard_normal((3, *in_shape)), RNG.standard_normal((3, *net.out_shape(in_shape)))
     (y, dx, g), (y2, dx2, g2) = run(net, vec, x, dy), run(graph, vec, x, dy)
     np.testing.assert_allclose(y, y2, rtol=1e-12)
     np.testing.assert_allclose(dx, dx2, rtol=1e-12, atol=1e-13)
     for a, b in zip(g.values(), g2.values(), strict=True):
         np.testing.assert_allclose(a, b, rtol=1e-12, atol=1e-13)
-    assert net.madds(in_shape) == graph.madds(in_shape)
+    assert net.count_multiply_adds(in_shape) == graph.count_multiply_adds(in_shape)
 
 
 def test_linear_graph_equals_sequential() -> None:
@@ -122,12 +122,12 @@ PAIR = [Input("left", (1,)), Input("right", (1,))]
 
 def test_shared_layer_has_one_set_of_parameters() -> None:
     graph = Graph(SHARED, "y", PAIR)
-    assert list(graph.specs((2,))) == ["a/W"]
+    assert list(graph.declare_params((2,))) == ["a/W"]
     y, dx, g = run(graph, np.array([3.0]), np.array([[5.0, 7.0]]))  # y = (3 * 5)(3 * 7)
     assert y.tolist() == [[315]]
     assert dx.tolist() == [[3 * 21, 3 * 15]]
     assert g["a/W"].tolist() == [[5 * 21 + 7 * 15]]
-    assert graph.madds((2,)) == 2
+    assert graph.count_multiply_adds((2,)) == 2
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_shared_layer_has_one_set_of_parameters() -> None:
 def test_shared_buffer_becomes_the_mean_of_its_uses(wrap: Any) -> None:
     nodes = [Node("a", "left", wrap(BatchNorm(0.5))), Node("b", "right", shares="a"), Node("y", ("a", "b"))]
     graph = Graph(nodes, "y", [Input("left", (2,)), Input("right", (2,))])
-    layout, x = Layout(graph.specs((4,))), RNG.standard_normal((5, 4))
+    layout, x = Layout(graph.declare_params((4,))), RNG.standard_normal((5, 4))
     vec = 0.5 + RNG.random(layout.size)
     _, _, g = run(graph, vec, x)
     old = layout.view_by_name(vec)
@@ -167,7 +167,7 @@ def test_siamese_network_learns_similarity() -> None:
     losses = []
     for _ in range(200):
         grad = np.zeros_like(vec)
-        sums, _ = model.accumulate(vec, grad, x, y, None, Ctx(train=True))
+        sums, _ = model.accumulate_gradients(vec, grad, x, y, None, Ctx(train=True))
         vec -= np.float32(0.02 / sums.weight) * grad
         losses.append(sums.loss / sums.weight)
     assert losses[-1] < 0.3 * losses[0]
@@ -215,9 +215,9 @@ def test_folding_recurses_into_nodes() -> None:
     nodes = [Node("a", "input", Sequential([Dense(3), BatchNorm()])), Node("y", ("a", "input"))]
     model = Model(Graph(nodes, "y"), MSE(), (4,))
     vec, x = 0.5 + RNG.random(model.layout.size), RNG.standard_normal((5, 4))
-    folded, new = for_inference(model, vec)
+    folded, new = fuse_for_inference(model, vec)
     assert "BatchNorm" not in repr(folded.net)
-    np.testing.assert_allclose(folded.outputs(new, x), model.outputs(vec, x), rtol=1e-12)
+    np.testing.assert_allclose(folded.predict_raw(new, x), model.predict_raw(vec, x), rtol=1e-12)
 
 
 D3 = Node("a", "input", Dense(3))

@@ -29,7 +29,7 @@ def test_sigmoid_keeps_small_values() -> None:
 @dtypes
 def test_log1pexp_matches_logaddexp(dtype: type) -> None:
     x = np.array(EXTREMES, dtype)
-    y = act.log1pexp(x)
+    y = act.softplus(x)
     assert y.dtype == dtype
     np.testing.assert_allclose(y, np.logaddexp(0.0, x.astype(np.float64)), rtol=8 * np.finfo(dtype).eps, atol=1e-37)
 

@@ -37,7 +37,7 @@ def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def subject(layer: Layer) -> dict[str, Any]:
-    layout = Layout(layer.specs((T, D)))
+    layout = Layout(layer.declare_params((T, D)))
     return layout.view_by_layer(RNG.standard_normal(layout.size) / 2)
 
 
@@ -236,7 +236,7 @@ def test_padding_steps_are_ignored(layer: Layer) -> None:
         dx_n = layer.backward(p, cache, dy[n : n + 1, :end], total, Ctx())
         np.testing.assert_allclose(y[n, :end], y_n[0], rtol=1e-10, atol=1e-11)
         np.testing.assert_allclose(dx[n, :end], dx_n[0], rtol=1e-9, atol=1e-11)
-    layout = Layout(layer.specs((T, D)))
+    layout = Layout(layer.declare_params((T, D)))
     for s in layout.segments:
         a, b = g, total
         for name in s.name.split("/"):
@@ -277,7 +277,7 @@ def test_positional_encoding_matches_formula() -> None:
     for t, i in np.ndindex(50, 5):
         angle = t / 10_000 ** (2 * (i // 2) / 5)
         assert y[0, t, i] == pytest.approx(np.cos(angle) if i % 2 else np.sin(angle), abs=1e-12)
-    assert PositionalEncoding().specs((50, 5)) == {}
+    assert PositionalEncoding().declare_params((50, 5)) == {}
 
 
 def test_learned_positions_are_added_and_learn() -> None:
@@ -315,5 +315,5 @@ def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:
 
 
 def test_multiply_adds_are_counted() -> None:
-    assert MultiHeadAttention(2).madds((T, D)) == T * D * 4 * D + 2 * T * T * D
-    assert TransformerBlock(2).madds((T, D)) == T * D * 12 * D + 2 * T * T * D
+    assert MultiHeadAttention(2).count_multiply_adds((T, D)) == T * D * 4 * D + 2 * T * T * D
+    assert TransformerBlock(2).count_multiply_adds((T, D)) == T * D * 12 * D + 2 * T * T * D

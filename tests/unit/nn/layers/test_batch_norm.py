@@ -202,7 +202,7 @@ def test_channel_sum(shape: tuple[int, ...], dtype: Any) -> None:
 
 
 def test_parameter_specs_are_declared() -> None:
-    specs = BatchNorm().specs((4, 4, 3))
+    specs = BatchNorm().declare_params((4, 4, 3))
     assert {name: (spec.shape, spec.trainable) for name, spec in specs.items()} == {
         "gamma": ((3,), True),
         "beta": ((3,), True),
@@ -215,7 +215,7 @@ def test_parameter_specs_are_declared() -> None:
         "mean": [0, 0],
         "var": [1, 1],
     }
-    assert set(BatchNorm(affine=False).specs((3,))) == {"mean", "var"}
+    assert set(BatchNorm(affine=False).declare_params((3,))) == {"mean", "var"}
 
 
 @pytest.mark.parametrize(

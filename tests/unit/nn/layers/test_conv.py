@@ -147,7 +147,7 @@ def test_grouped_convolution_equals_separate_convolutions() -> None:
 
 def layer_and_params(bias: bool, dtype: type = np.float64) -> tuple[Conv2D, dict[str, np.ndarray]]:
     layer = Conv2D(4, 3, stride=(2, 1), padding=((1, 0), (2, 1)), groups=2, bias=bias)
-    specs = layer.specs((7, 6, 6))
+    specs = layer.declare_params((7, 6, 6))
     return layer, {name: RNG.standard_normal(spec.shape).astype(dtype) for name, spec in specs.items()}
 
 
@@ -203,9 +203,12 @@ def test_padded_batch_is_never_materialized(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_multiply_adds_and_parameters() -> None:
     layer = Conv2D(8, (3, 5), stride=2, padding="same", groups=2)
-    assert {name: spec.shape for name, spec in layer.specs((9, 8, 4)).items()} == {"W": (3, 5, 2, 8), "b": (8,)}
+    assert {name: spec.shape for name, spec in layer.declare_params((9, 8, 4)).items()} == {
+        "W": (3, 5, 2, 8),
+        "b": (8,),
+    }
     assert layer.out_shape((9, 8, 4)) == (5, 4, 8)
-    assert layer.madds((9, 8, 4)) == 5 * 4 * 8 * 3 * 5 * 2
+    assert layer.count_multiply_adds((9, 8, 4)) == 5 * 4 * 8 * 3 * 5 * 2
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ NUMPY_MODES = {"zeros": "constant", "reflect": "reflect", "replicate": "edge", "
 
 
 def params(layer: Layer, in_shape: tuple[int, ...], dtype: type = np.float64) -> dict[str, np.ndarray]:
-    return {name: RNG.standard_normal(s.shape).astype(dtype) for name, s in layer.specs(in_shape).items()}
+    return {name: RNG.standard_normal(s.shape).astype(dtype) for name, s in layer.declare_params(in_shape).items()}
 
 
 def run(layer: Layer, p: dict[str, np.ndarray], x: np.ndarray, dy: np.ndarray | None = None) -> Any:
@@ -127,7 +127,7 @@ def test_transposed_matches_definition() -> None:
     for h, w in np.ndindex(2, 3):
         expected[0, 2 * h : 2 * h + 3, 2 * w : 2 * w + 3] += np.einsum("c,ijcf->ijf", x[0, h, w], p["W"])
     np.testing.assert_allclose(run(layer, p, x), expected, rtol=1e-12, atol=1e-12)
-    assert layer.madds((2, 3, 3)) == 2 * 3 * 3 * 9 * 2
+    assert layer.count_multiply_adds((2, 3, 3)) == 2 * 3 * 3 * 9 * 2
 
 
 @pytest.mark.parametrize(
@@ -201,7 +201,7 @@ def test_transposed_shapes_are_checked() -> None:
     with pytest.raises(ValueError, match="crops all of the output"):
         Conv2DTranspose(4, 3, padding=2).out_shape((1, 1, 4))
     with pytest.raises(ValueError, match="channels must be a multiple of groups"):
-        Conv2DTranspose(4, 3, groups=2).specs((4, 4, 3))
+        Conv2DTranspose(4, 3, groups=2).declare_params((4, 4, 3))
     layer = Conv2DTranspose(4, 3, groups=2)
     with pytest.raises(ValueError, match=r"expects x of shape \(N, H, W, 6\).*got \(1, 4, 4, 4\)"):
         layer.forward(params(layer, (4, 4, 6)), np.ones((1, 4, 4, 4)), Ctx())
@@ -306,16 +306,16 @@ def test_locally_connected_by_loops(options: dict[str, Any]) -> None:
     for h, w in np.ndindex(y.shape[1:3]):  # at each place, the convolution with that place's filters
         here = run(conv, {"W": p["W"][h, w], "b": p["b"][h, w]}, x)
         np.testing.assert_allclose(y[:, h, w], here[:, h, w], rtol=1e-12, atol=1e-12)
-    assert layer.madds(x.shape[1:]) == conv.madds(x.shape[1:])
+    assert layer.count_multiply_adds(x.shape[1:]) == conv.count_multiply_adds(x.shape[1:])
 
 
 def test_locally_connected_init_matches_convolution() -> None:
     layer = LocallyConnected2D(50, 3)
-    W = layer.specs((12, 12, 8))["W"]
+    W = layer.declare_params((12, 12, 8))["W"]
     drawn = W.init(np.random.default_rng(0), W.shape)
     assert drawn.shape == (10, 10, 3, 3, 8, 50)
     assert drawn.var() == pytest.approx(2 / (3 * 3 * 8), rel=0.02)  # He: the places are no inputs of one another
-    fixed = LocallyConnected2D(2, 1, init=RandomNormal(0.0), bias=False).specs((2, 2, 1))
+    fixed = LocallyConnected2D(2, 1, init=RandomNormal(0.0), bias=False).declare_params((2, 2, 1))
     assert list(fixed) == ["W"]
 
 

@@ -30,11 +30,11 @@ def test_dense_takes_each_step_of_a_sequence() -> None:
     np.testing.assert_allclose(dx, np.einsum("ntu,du->ntd", dy, p["W"]), rtol=1e-12)
     np.testing.assert_allclose(g["W"], np.einsum("ntd,ntu->du", x, dy), rtol=1e-12)
     np.testing.assert_allclose(g["b"], dy.sum((0, 1)), rtol=1e-12)
-    assert (Dense(2).out_shape((5, 4)), Dense(2).madds((5, 4))) == ((5, 2), 5 * 4 * 2)
+    assert (Dense(2).out_shape((5, 4)), Dense(2).count_multiply_adds((5, 4))) == ((5, 2), 5 * 4 * 2)
 
 
 def test_dense_without_bias_has_no_bias() -> None:
-    assert list(Dense(2, bias=False).specs((3,))) == ["W"]
+    assert list(Dense(2, bias=False).declare_params((3,))) == ["W"]
     y, _ = Dense(2, bias=False).forward({"W": np.eye(2)}, np.array([[3.0, 4.0]]), Ctx())
     assert y.tolist() == [[3, 4]]
 

@@ -96,7 +96,7 @@ def test_model_of_words_trains() -> None:
     vec = model.init(np.random.default_rng(0))
     grad = np.zeros_like(vec)
     x = np.random.default_rng(1).integers(0, 9, (3, 5))
-    model.accumulate(vec, grad, x, np.ones((3, 1)), None, Ctx(train=True))
+    model.accumulate_gradients(vec, grad, x, np.ones((3, 1)), None, Ctx(train=True))
     rows = model.layout.view_by_name(grad)["embedding_0/E"].any(axis=1)
     assert rows.tolist() == [v in x for v in range(9)]
 

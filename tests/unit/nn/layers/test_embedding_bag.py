@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from sparkdl import nn
-from sparkdl.inputs import Bags
+from sparkdl.inputs import SparseVectorBatch
 from sparkdl.ops import embedding_bag
 from sparkdl.ops.fast import embedding_bag as compiled
 
-BAGS = Bags(np.array([0, 3, 3, 4]), np.array([4, 0, 4, 2]), np.array([0.5, -2.0, 1.0, 3.0]))
+BAGS = SparseVectorBatch(np.array([0, 3, 3, 4]), np.array([4, 0, 4, 2]), np.array([0.5, -2.0, 1.0, 3.0]))
 DENSE = np.array([[-2.0, 0, 0, 0, 1.5], [0, 0, 0, 0, 0], [0, 0, 3, 0, 0]])
 TABLE, DY = np.split(np.random.default_rng(0).normal(size=(8, 2)), [5])
 

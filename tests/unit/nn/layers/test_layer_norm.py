@@ -29,7 +29,7 @@ from sparkdl.nn import (
     RMSNorm,
     Sequential,
     SoftmaxCrossEntropy,
-    for_inference,
+    fuse_for_inference,
 )
 from sparkdl.ops import layer_norm as kernels
 from tests.support.onnx_node import channels_first, run_node
@@ -45,7 +45,7 @@ def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def params(layer: Layer, in_shape: tuple[int, ...], dtype: type = np.float64) -> dict[str, np.ndarray]:
-    return {name: RNG.standard_normal(s.shape).astype(dtype) for name, s in layer.specs(in_shape).items()}
+    return {name: RNG.standard_normal(s.shape).astype(dtype) for name, s in layer.declare_params(in_shape).items()}
 
 
 @pytest.mark.parametrize("shape", [(5, 7), (2, 3, 7), (2, 3, 4, 7)], ids=str)
@@ -152,7 +152,7 @@ def test_integers_are_normalized_too() -> None:
         (lambda: GroupNorm(eps=np.inf), r"GroupNorm\(eps=inf\)"),
         (lambda: GroupNorm(0), "groups must be an integer of at least 1"),
         (lambda: GroupNorm(4).out_shape((5, 5, 6)), "channels must be a multiple of groups"),
-        (lambda: LayerNorm().specs(()), r"expects samples of shape \(..., C\)"),
+        (lambda: LayerNorm().declare_params(()), r"expects samples of shape \(..., C\)"),
         (
             lambda: LayerNorm().forward(params(LayerNorm(), (4,)), np.ones((2, 5)), Ctx()),
             r"\(N, ..., 4\); got \(2, 5\)",
@@ -199,23 +199,23 @@ def count(net: Layer) -> int:
 def test_folding_changes_no_output(net: Layer, in_shape: tuple[int, ...], left: int) -> None:
     model, vec = trained(net, in_shape)
     before, x = vec.copy(), RNG.standard_normal((4, *in_shape))
-    folded, new = for_inference(model, vec)
+    folded, new = fuse_for_inference(model, vec)
     assert count(model.net) > count(folded.net) or left
     assert count(folded.net) == left
     assert new.size == folded.layout.size <= vec.size
-    np.testing.assert_allclose(folded.outputs(new, x), model.outputs(vec, x), rtol=1e-10, atol=1e-10)
+    np.testing.assert_allclose(folded.predict_raw(new, x), model.predict_raw(vec, x), rtol=1e-10, atol=1e-10)
     assert np.array_equal(vec, before)
 
 
 def test_folding_keeps_the_dtype() -> None:
     model, vec = trained(NETS["conv"][0], IMAGES)
-    assert for_inference(model, vec.astype(np.float32))[1].dtype == np.float32
+    assert fuse_for_inference(model, vec.astype(np.float32))[1].dtype == np.float32
 
 
 def test_ensemble_members_fold_into_wide_dense_layer() -> None:
     net = Sequential([Members(3), Dense(4), ReLU(), MemberDense(2)])
     model = Model(net, MemberMean(SoftmaxCrossEntropy()), (5,))
     vec, x = model.init(np.random.default_rng(0), np.float64), RNG.standard_normal((6, 5))
-    folded, new = for_inference(model, vec)
+    folded, new = fuse_for_inference(model, vec)
     assert [type(layer).__name__ for layer in folded.net.layers] == ["Dense", "Reshape", "ReLU", "MemberDense"]  # type: ignore[attr-defined]
     np.testing.assert_allclose(folded.predict(new, x), model.predict(vec, x), rtol=1e-12)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from sparkdl._typing import Array
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.conv1d import MaxPool1D
 from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
@@ -62,7 +62,7 @@ def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
         compile_short_rows(monkeypatch)
     if request.param == "many-blocks":
         monkeypatch.setattr(pool, "BLOCK_ELEMENTS", 8)
-    with compiling(request.param == "compiled"):
+    with use_compiled_kernels(request.param == "compiled"):
         yield
 
 
@@ -225,7 +225,7 @@ def test_compiled_pooling_selects_same_positions(
     x[RNG.random(x.shape) < 0.1] = -np.inf
     layer, results = MaxPool2D(**options), []
     for on in (False, True):
-        with compiling(on):
+        with use_compiled_kernels(on):
             y, (at, _) = layer.forward({}, x, Ctx())
             results.append((y, at, layer.backward({}, (at, (7, 6)), np.ones_like(y), {}, Ctx())))
     for plain, compiled in zip(*results, strict=True):

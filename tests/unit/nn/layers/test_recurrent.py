@@ -24,7 +24,7 @@ PARTS = {SimpleRNN: "h", GRU: "rzn", LSTM: "oifg"}  # our order of the gates
 def subject(cls: type, width: int = D, dtype: type = np.float64, **options: Any) -> tuple[Any, dict[str, Any]]:
     """A layer and random parameters for it, nested."""
     layer = cls(H, **options)
-    layout = Layout(layer.specs((T, width)))
+    layout = Layout(layer.declare_params((T, width)))
     return layer, layout.view_by_layer(RNG.standard_normal(layout.size).astype(dtype) / 2)
 
 
@@ -199,7 +199,9 @@ def test_embedding_padding_is_masked() -> None:
     model = Model(net, MSE(), (T,))
     vec = model.init(np.random.default_rng(0), np.float64)
     words = np.array([[3, 5, 1, 0, 0, 0, 0]])
-    assert np.allclose(model.outputs(vec, words), net.forward(model.layout.view_by_layer(vec), words[:, :3], Ctx())[0])
+    assert np.allclose(
+        model.predict_raw(vec, words), net.forward(model.layout.view_by_layer(vec), words[:, :3], Ctx())[0]
+    )
 
 
 @each_layer
@@ -280,7 +282,7 @@ def test_recomputation_needs_less_memory() -> None:
     held = {}
     for recompute in (False, True):
         layer = LSTM(32, layers=3, recompute=recompute)
-        layout = Layout(layer.specs((144, 4)))
+        layout = Layout(layer.declare_params((144, 4)))
         p = layout.view_by_layer(layout.init(np.random.default_rng(0)))
         x = np.ones((8, 144, 4), np.float32)
         tracemalloc.start()
@@ -300,7 +302,7 @@ def test_recomputation_needs_less_memory() -> None:
 def test_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: bool, bidirectional: bool) -> None:
     """The gradient of its input is not wanted, and nothing is kept in its place."""
     layer = cls(32, bidirectional=bidirectional, recompute=recompute)
-    layout = Layout(layer.specs((144, 4)))
+    layout = Layout(layer.declare_params((144, 4)))
     p, g = (layout.view_by_layer(layout.init(np.random.default_rng(0))) for _ in range(2))
     y, cache = layer.forward(p, np.ones((8, 144, 4), np.float32), Ctx(train=True))
     peak = {}
@@ -314,7 +316,7 @@ def test_first_layer_of_a_net_needs_no_more_memory(cls: type, recompute: bool, b
 
 @pytest.mark.parametrize("gate", range(4))
 def test_forget_gate_bias_starts_at_one(gate: int) -> None:
-    spec = LSTM(H).specs((T, D))["l0/b"]
+    spec = LSTM(H).declare_params((T, D))["l0/b"]
     drawn = spec.init(np.random.default_rng(0), spec.shape).reshape(4, H)
     assert (drawn[gate] == (1 if PARTS[LSTM][gate] == "f" else 0)).all()
 
@@ -322,8 +324,8 @@ def test_forget_gate_bias_starts_at_one(gate: int) -> None:
 @each_layer
 def test_gates_are_initialized_separately(cls: type) -> None:
     layer = cls(64)
-    vec = Layout(layer.specs((T, 128))).init(np.random.default_rng(0), np.float64)
-    p = Layout(layer.specs((T, 128))).view_by_name(vec)
+    vec = Layout(layer.declare_params((T, 128))).init(np.random.default_rng(0), np.float64)
+    p = Layout(layer.declare_params((T, 128))).view_by_name(vec)
     for name in PARTS[cls]:
         k = PARTS[cls].index(name) * 64
         U, W = p["l0/U"][:, k : k + 64], p["l0/W"][:, k : k + 64]
@@ -348,8 +350,8 @@ def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:
 
 
 def test_multiply_adds_are_counted() -> None:
-    assert LSTM(H).madds((T, D)) == T * 4 * H * (D + H)
-    assert GRU(H, layers=2, bidirectional=True).madds((T, D)) == T * 2 * 3 * H * (D + H + 2 * H + H)
+    assert LSTM(H).count_multiply_adds((T, D)) == T * 4 * H * (D + H)
+    assert GRU(H, layers=2, bidirectional=True).count_multiply_adds((T, D)) == T * 2 * 3 * H * (D + H + 2 * H + H)
 
 
 @pytest.mark.parametrize("cls", [GRU, LSTM], ids=lambda cls: cls.__name__)

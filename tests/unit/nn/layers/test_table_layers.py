@@ -14,7 +14,7 @@ PARTS = (Input("age", (2,), bins=3), Input("job", (1,), size=4), Input("basket",
 
 def test_columns_become_vectors() -> None:
     layer = TableEmbedding(PARTS, 2)
-    layout = Layout(layer.specs(tuple(Inputs(PARTS))))
+    layout = Layout(layer.declare_params(tuple(Inputs(PARTS))))
     vec = RNG.standard_normal(layout.size)
     views = layout.view_by_name(vec)
     w, v, l = (views[f"numbers/{name}"][0] for name in "wvl")  # noqa: E741  # as in the formula
@@ -30,7 +30,7 @@ def test_columns_become_vectors() -> None:
 
 
 def test_unseen_and_missing_embeddings_start_at_zero() -> None:
-    layout = Layout(TableEmbedding(PARTS).specs(tuple(Inputs(PARTS))))
+    layout = Layout(TableEmbedding(PARTS).declare_params(tuple(Inputs(PARTS))))
     table = layout.view_by_name(layout.init(RNG, np.float64))["job/E"]
     assert not table[:2].any()
     assert table[2:].all()
@@ -61,6 +61,8 @@ def test_members_train_separately_and_average_predictions() -> None:
     assert loss == pytest.approx(np.mean([e[0] for e in each]))
     assert weight == pytest.approx(w.sum())
     np.testing.assert_allclose(dz, np.stack([e[2] for e in each], axis=1) / 3, rtol=1e-12)
-    np.testing.assert_allclose(MemberMean(one).link(z), np.mean([one.link(z[:, k]) for k in range(3)], axis=0))
-    balanced = MemberMean(SoftmaxCrossEntropy(class_weights="balanced")).for_classes((0, 1), (1, 3))
+    np.testing.assert_allclose(
+        MemberMean(one).to_predictions(z), np.mean([one.to_predictions(z[:, k]) for k in range(3)], axis=0)
+    )
+    balanced = MemberMean(SoftmaxCrossEntropy(class_weights="balanced")).with_resolved_class_weights((0, 1), (1, 3))
     assert balanced == MemberMean(SoftmaxCrossEntropy(class_weights=(2.0, 2 / 3)))

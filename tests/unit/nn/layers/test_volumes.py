@@ -17,7 +17,7 @@ RNG = np.random.default_rng(31)
 
 def run(layer: Layer, x: Array, dy: Array | None = None) -> tuple[Array, Array, dict[str, Array], dict[str, Array]]:
     """Run a layer and return its output with any requested gradients."""
-    p = {name: RNG.standard_normal(spec.shape) for name, spec in layer.specs(x.shape[1:]).items()}
+    p = {name: RNG.standard_normal(spec.shape) for name, spec in layer.declare_params(x.shape[1:]).items()}
     y, cache = layer.forward(p, x, Ctx(train=True))
     g = {name: np.zeros_like(a) for name, a in p.items()}
     dx = layer.backward(p, cache, RNG.standard_normal(y.shape) if dy is None else dy, g, Ctx(train=True))
@@ -128,16 +128,16 @@ def test_options_are_checked(make: Any, message: str) -> None:
 
 
 def test_batch_norm_folds_into_conv3d() -> None:
-    from sparkdl.nn import MSE, Model, Sequential, for_inference
+    from sparkdl.nn import MSE, Model, Sequential, fuse_for_inference
 
     class AnyLoss(MSE):
-        def check(self, *args: Any, **options: Any) -> None:
+        def check_shapes(self, *args: Any, **options: Any) -> None:
             pass
 
     model = Model(Sequential([Conv3D(3, 2, bias=False), BatchNorm()]), AnyLoss(), (4, 4, 4, 2))
     params = model.init(RNG, np.float64)
     params[model.layout.num_trainable :] = 0.5 + RNG.random(6)
-    folded, vec = for_inference(model, params)
+    folded, vec = fuse_for_inference(model, params)
     x = RNG.standard_normal((2, 4, 4, 4, 2))
     assert folded.net == Sequential([Conv3D(3, 2)])
-    np.testing.assert_allclose(folded.outputs(vec, x), model.outputs(params, x), rtol=1e-10, atol=1e-12)
+    np.testing.assert_allclose(folded.predict_raw(vec, x), model.predict_raw(params, x), rtol=1e-10, atol=1e-12)

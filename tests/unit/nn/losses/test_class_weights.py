@@ -18,7 +18,7 @@ RNG = np.random.default_rng(3)
 
 
 def weights(given: Any, classes: Any, counts: Any = None) -> Any:
-    return SoftmaxCrossEntropy(class_weights=given).for_classes(classes, counts).class_weights
+    return SoftmaxCrossEntropy(class_weights=given).with_resolved_class_weights(classes, counts).class_weights
 
 
 @pytest.mark.parametrize(

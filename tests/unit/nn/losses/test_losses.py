@@ -10,7 +10,7 @@ import pytest
 import scipy.special
 
 from sparkdl._typing import Array
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.nn import MAE, MSE, BinaryCrossEntropy, Huber, Loss, SoftmaxCrossEntropy
 
 LN2 = math.log(2)
@@ -47,7 +47,7 @@ def test_many_classes_with_logits_far_apart(classes: int, smooth: float, compile
     q = w[:, None] * ((1 - smooth) * np.eye(classes)[y] + smooth / classes)
     if compiled:
         pytest.importorskip("numba")
-    with compiling(compiled):
+    with use_compiled_kernels(compiled):
         loss, _, dz = SoftmaxCrossEntropy(label_smoothing=smooth)(z, y, w)
     assert loss == pytest.approx(-(q * log_p).sum(), rel=1e-5)
     np.testing.assert_allclose(dz, np.exp(log_p) * q.sum(axis=1, keepdims=True) - q, rtol=1e-4, atol=2e-6)
@@ -58,7 +58,7 @@ def test_nan_logit_propagates(compiled: bool) -> None:
     if compiled:
         pytest.importorskip("numba")
     z = np.array([[0, np.nan, 1], [1, 2, 3]], np.float32)
-    with compiling(compiled):
+    with use_compiled_kernels(compiled):
         loss, _, dz = SoftmaxCrossEntropy()(z, np.array([0, 0]), None)
     assert math.isnan(loss)
     assert np.isnan(dz).all(axis=1).tolist() == [True, False]
@@ -143,9 +143,9 @@ def test_cross_entropy_matches_torch(
 
 def test_links_give_probabilities() -> None:
     z = np.array([[0.0, math.log(3)]])
-    np.testing.assert_allclose(SoftmaxCrossEntropy().link(z), [[0.25, 0.75]])
-    np.testing.assert_allclose(BinaryCrossEntropy().link(z), [[0.5, 0.75]])
-    assert MSE().link(z) is z
+    np.testing.assert_allclose(SoftmaxCrossEntropy().to_predictions(z), [[0.25, 0.75]])
+    np.testing.assert_allclose(BinaryCrossEntropy().to_predictions(z), [[0.5, 0.75]])
+    assert MSE().to_predictions(z) is z
 
 
 # ---- binary cross-entropy
@@ -268,33 +268,33 @@ def test_arguments_are_checked(make: Any, message: str) -> None:
 @pytest.mark.parametrize("out_shape", [(), (1,), (2, 3), (4, 4, 10)])
 def test_classes_need_one_logit_each(out_shape: tuple[int, ...]) -> None:
     with pytest.raises(ValueError, match=r"needs outputs of shape \(K,\) with K >= 2"):
-        SoftmaxCrossEntropy().check(out_shape)
+        SoftmaxCrossEntropy().check_shapes(out_shape)
 
 
 def test_outputs_must_match_the_number_of_classes() -> None:
-    SoftmaxCrossEntropy().check((10,), classes=10, target_shape=())
+    SoftmaxCrossEntropy().check_shapes((10,), classes=10, target_shape=())
     with pytest.raises(ValueError, match=r"with K = 10, the number of classes; the net gives \(12,\).*Dense\(10\)"):
-        SoftmaxCrossEntropy().check((12,), classes=10)
+        SoftmaxCrossEntropy().check_shapes((12,), classes=10)
 
 
 def test_class_weights_must_match_the_outputs() -> None:
     with pytest.raises(ValueError, match="has 2 class_weights for 3 outputs"):
-        SoftmaxCrossEntropy(class_weights=[1, 2]).check((3,))
+        SoftmaxCrossEntropy(class_weights=[1, 2]).check_shapes((3,))
 
 
 def test_one_hot_targets_get_a_hint() -> None:
     with pytest.raises(ValueError, match=r"shape \(N,\); got \(N, 3\).*argmax of one-hot"):
-        SoftmaxCrossEntropy().check((3,), target_shape=(3,))
+        SoftmaxCrossEntropy().check_shapes((3,), target_shape=(3,))
 
 
 def test_regression_target_shape_must_match() -> None:
-    MSE().check((1,), target_shape=())
-    MSE().check((2, 3), target_shape=(2, 3))
-    MSE().check((5,))
+    MSE().check_shapes((1,), target_shape=())
+    MSE().check_shapes((2, 3), target_shape=(2, 3))
+    MSE().check_shapes((5,))
     with pytest.raises(ValueError, match=r"the net gives \(3,\) per row, the target has \(\).*Dense\(1\)"):
-        MSE().check((3,), target_shape=())
+        MSE().check_shapes((3,), target_shape=())
     with pytest.raises(ValueError, match=r"BinaryCrossEntropy.*the target has \(4,\).*Dense\(4\)"):
-        BinaryCrossEntropy().check((1,), target_shape=(4,))
+        BinaryCrossEntropy().check_shapes((1,), target_shape=(4,))
 
 
 def test_targets_and_links_are_declared() -> None:

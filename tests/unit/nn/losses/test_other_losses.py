@@ -134,7 +134,9 @@ def test_reconstruction_compares_the_halves() -> None:
     loss, weight, dz = Reconstruction(BinaryCrossEntropy())(z, np.zeros(1), None)
     assert loss == pytest.approx(-np.log(expit(0.5)) - np.log(1 - expit(-2.0)), rel=1e-12)
     np.testing.assert_allclose(dz, [[expit(0.5) - 1, expit(-2.0), 0, 0]], rtol=1e-12)
-    np.testing.assert_allclose(Reconstruction(BinaryCrossEntropy()).link(z), [[expit(0.5), expit(-2.0), 1, 0]])
+    np.testing.assert_allclose(
+        Reconstruction(BinaryCrossEntropy()).to_predictions(z), [[expit(0.5), expit(-2.0), 1, 0]]
+    )
 
 
 def fit(model: Model, x: Array, y: Array, steps: int, rate: float) -> tuple[float, float]:
@@ -143,7 +145,7 @@ def fit(model: Model, x: Array, y: Array, steps: int, rate: float) -> tuple[floa
     history = []
     for _ in range(steps):
         grad = np.zeros_like(vec)
-        sums, _ = model.accumulate(vec, grad, x, y, None, Ctx(train=True))
+        sums, _ = model.accumulate_gradients(vec, grad, x, y, None, Ctx(train=True))
         vec -= rate / sums.weight * grad
         history.append(sums.loss / sums.weight)
     return history[0], history[-1]
@@ -181,7 +183,7 @@ def test_joint_is_the_sum_of_the_means() -> None:
         slopes.append(c * d.reshape(5, -1) / divisor)
     assert total / weight == pytest.approx(expected, rel=1e-12)
     np.testing.assert_allclose(dz / weight, np.concatenate(slopes, axis=1), rtol=1e-12)
-    linked = joint.link(z)
+    linked = joint.to_predictions(z)
     np.testing.assert_allclose(linked[:, :3], softmax(z[:, :3], axis=1), rtol=1e-12)
     assert np.array_equal(linked[:, 3:], z[:, 3:])
     assert Joint(parts, shapes)(z, y, w)[0] == Joint(parts, shapes, (1, 1, 1))(z, y, w)[0]
@@ -216,27 +218,30 @@ def test_hinge_losses_support_accuracy(loss: Loss) -> None:
         (lambda: CosineDistance(0), r"CosineDistance\(eps=0\)"),
         (lambda: Hinge()(np.ones((2, 3)), np.array([0, 3]), None), "row 1 has 3"),
         (lambda: Hinge()(np.ones((2, 3)), np.array([0.0, 1.0]), None), "Hinge needs integer labels"),
-        (lambda: Hinge().check((1,)), r"Hinge needs outputs of shape \(K,\) with K >= 2"),
+        (lambda: Hinge().check_shapes((1,)), r"Hinge needs outputs of shape \(K,\) with K >= 2"),
         (lambda: BinaryHinge()(np.ones((2, 1)), np.array([0, -1]), None), "takes targets 0 and 1; got -1"),
         (lambda: KLDivergence()(np.ones((2, 2)), np.array([[0.5, 0.5], [0.5, 0.6]]), None), "row 1 is"),
         (lambda: KLDivergence()(np.ones((1, 2)), np.array([[-0.5, 1.5]]), None), "that sum to 1; row 0"),
         (lambda: KLDivergence()(np.ones((1, 2)), np.array([[np.nan, 1.0]]), None), "row 0"),
-        (lambda: KLDivergence().check((1,)), "K >= 2"),
+        (lambda: KLDivergence().check_shapes((1,)), "K >= 2"),
         (
-            lambda: CosineDistance().check((3,), target_shape=(2,)),
+            lambda: CosineDistance().check_shapes((3,), target_shape=(2,)),
             r"the net gives \(3,\) per row, the target has \(2,\)",
         ),
-        (lambda: Triplet().check((4,)), r"Triplet needs outputs of shape \(3 \* D,\)"),
-        (lambda: Triplet().check((2, 3)), r"Triplet needs outputs of shape \(3 \* D,\)"),
-        (lambda: Triplet().check((6,), target_shape=(6,)), "Triplet ignores its targets"),
-        (lambda: Reconstruction().check((3,)), r"outputs of shape \(2 \* input size,\)"),
+        (lambda: Triplet().check_shapes((4,)), r"Triplet needs outputs of shape \(3 \* D,\)"),
+        (lambda: Triplet().check_shapes((2, 3)), r"Triplet needs outputs of shape \(3 \* D,\)"),
+        (lambda: Triplet().check_shapes((6,), target_shape=(6,)), "Triplet ignores its targets"),
+        (lambda: Reconstruction().check_shapes((3,)), r"outputs of shape \(2 \* input size,\)"),
         (lambda: Reconstruction(SoftmaxCrossEntropy()), "needs an element-wise loss"),  # type: ignore[arg-type]
         (lambda: Joint([], []), "a shape and a weight for each loss"),
         (lambda: Joint([MSE()], [(1,), (2,)]), "got 1 losses, 2 shapes, 1 weights"),
         (lambda: Joint([MSE()], [(1,)], [-1]), "must be finite and at least 0"),
         (lambda: Joint([SoftmaxCrossEntropy()], [(1,)]), "SoftmaxCrossEntropy needs outputs"),
-        (lambda: Joint([MAE()], [(2,)]).check((3,)), r"needs outputs of shape \(2,\).*got \(3,\)"),
-        (lambda: Joint([MAE()], [(2,)]).check((2,), target_shape=(1,)), r"needs targets of shape \(2,\).*got \(1,\)"),
+        (lambda: Joint([MAE()], [(2,)]).check_shapes((3,)), r"needs outputs of shape \(2,\).*got \(3,\)"),
+        (
+            lambda: Joint([MAE()], [(2,)]).check_shapes((2,), target_shape=(1,)),
+            r"needs targets of shape \(2,\).*got \(1,\)",
+        ),
     ],
 )
 def test_invalid_arguments_are_rejected(make: Any, message: str) -> None:

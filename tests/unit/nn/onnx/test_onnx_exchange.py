@@ -34,7 +34,7 @@ from sparkdl.nn import (
     Sequential,
 )
 from sparkdl.nn.onnx import ImportedNetwork, from_onnx, to_onnx
-from sparkdl.nn.onnx.common import import_onnx
+from sparkdl.nn.onnx.common import require_onnx_package
 from sparkdl.nn.onnx.write import WALKERS
 from sparkdl.nn.zoo import ZOO
 from tests.catalogue import LAYERS, LayerCase
@@ -47,12 +47,12 @@ RNG = np.random.default_rng(11)
 class AnyLoss(MSE):
     """A loss that accepts any output shape."""
 
-    def check(self, out_shape: Shape) -> None:
+    def check_shapes(self, out_shape: Shape) -> None:
         pass
 
 
 def random_params(net: Layer, in_shape: Shape) -> Array:
-    layout = Layout(net.specs(in_shape))
+    layout = Layout(net.declare_params(in_shape))
     vec = layout.init(RNG) + 0.1 * RNG.standard_normal(layout.size)
     vec[layout.num_trainable :] = 0.5 + RNG.random(layout.size - layout.num_trainable)
     return vec.astype(np.float32)
@@ -66,7 +66,7 @@ def check_round_trip(net: Layer, in_shape: Shape, x: Array) -> tuple[Any, Import
     model, vec = Model(net, AnyLoss(), in_shape), random_params(net, in_shape)
     written = to_onnx(model, vec)
     y = onnx_outputs(written, x)
-    close(y, model.outputs(vec, x))
+    close(y, model.predict_raw(vec, x))
     read = from_onnx(written)
     assert read.in_shape == in_shape
     close(outputs(read, x), y)
@@ -100,7 +100,7 @@ def test_export_only_layers_match_onnx_runtime(case: LayerCase) -> None:
     if isinstance(case.in_shape, Inputs):
         parts = case.in_shape.iter_column_slices()
         inputs = {p.name: x[:, at].reshape(3, *p.shape).astype(np.int64 if p.size else np.float32) for p, at in parts}
-    close(onnx_outputs(to_onnx(model, vec), inputs), model.outputs(vec, x))
+    close(onnx_outputs(to_onnx(model, vec), inputs), model.predict_raw(vec, x))
 
 
 @pytest.mark.parametrize("case", [c for c in LAYERS if not is_exportable(c)], ids=lambda case: case.id)
@@ -186,13 +186,13 @@ def test_custom_layers_are_rejected() -> None:
 
 
 def test_missing_onnx_package_gives_install_advice(monkeypatch: pytest.MonkeyPatch) -> None:
-    import_onnx.cache_clear()
+    require_onnx_package.cache_clear()
     monkeypatch.setitem(sys.modules, "onnx", None)
     model = Model(Dense(1), MSE(), (1,))
     for act in (lambda: to_onnx(model, model.init(RNG)), lambda: from_onnx(b"")):
         with pytest.raises(ImportError, match=r"pip install 'sparkdl-train\[onnx\]'"):
             act()
-    import_onnx.cache_clear()
+    require_onnx_package.cache_clear()
 
 
 def conv_net(f: Foreign) -> str:

@@ -134,7 +134,7 @@ def test_operators_follow_their_opset_semantics(name: str) -> None:
 @pytest.mark.parametrize("name", ["resize-10", "resize-sizes", "resize-corners"])
 def test_resizing_is_not_learned(name: str) -> None:
     got = check(*VERSIONS[name])
-    assert Layout(got.net.specs(got.in_shape)).num_trainable == 0
+    assert Layout(got.net.declare_params(got.in_shape)).num_trainable == 0
 
 
 def build_broadcast(first: str, second: str) -> Build:
@@ -322,7 +322,7 @@ def test_weights_are_trained_and_masks_are_not() -> None:
     mask = model.layout.view_by_name(got.params)[buffers[0].name]
     grad = np.zeros_like(got.params)
     x = RNG.standard_normal((4, *SEQUENCE)).astype(np.float32)
-    model.accumulate(got.params, grad, x, np.zeros_like(x), None, Ctx(train=True))
+    model.accumulate_gradients(got.params, grad, x, np.zeros_like(x), None, Ctx(train=True))
     assert np.isfinite(grad).all()
     assert np.array_equal(model.layout.view_by_name(grad)[buffers[0].name] / 4, mask)
     assert model.layout.view_by_name(grad)[next(s.name for s in model.layout.trainable_segments)].all()
@@ -471,5 +471,5 @@ def test_exported_attention_round_trips() -> None:
     params = model.init(RNG)
     got = from_onnx(to_onnx(model, params))
     assert got.net == net
-    assert Layout(got.net.specs(got.in_shape)).size == params.size
+    assert Layout(got.net.declare_params(got.in_shape)).size == params.size
     assert np.array_equal(got.params, params)

@@ -28,7 +28,7 @@ FILES = sorted((GOLDEN / "onnx").glob("*.onnx"))
 class AnyLoss(MSE):
     """A loss that accepts any output shape."""
 
-    def check(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
+    def check_shapes(self, out_shape: Shape, classes: int | None = None, target_shape: Shape | None = None) -> None:
         pass
 
 
@@ -62,7 +62,9 @@ def test_exported_nets_are_read_trained_and_written_again(path: Path) -> None:
     target, trained = RNG.standard_normal(expected.shape).astype(np.float32), slice(model.layout.num_trainable)
     for _ in range(5):
         grad = np.zeros_like(params)
-        sums, _ = model.accumulate(params, grad, x, target, None, Ctx(train=True, rng=np.random.default_rng(1)))
+        sums, _ = model.accumulate_gradients(
+            params, grad, x, target, None, Ctx(train=True, rng=np.random.default_rng(1))
+        )
         losses.append(sums.loss / sums.weight)
         params[trained] -= 0.05 * grad[trained] / sums.weight
     assert losses[-1] < losses[0]

@@ -26,14 +26,14 @@ def test_renumbering_embedding_rows_preserves_output(name: str) -> None:
     assert set(table_uses.values()) == {(1,), (4, 5, 6)}
     x = np.stack([rng.normal(size=20), rng.integers(0, 7, 20), rng.integers(0, 4, 20), rng.random(20)], axis=1)
     x = np.concatenate([x, rng.integers(0, 9, (20, 3))], axis=1)
-    expected, other, views = model.outputs(params, x), x.copy(), model.layout.view_by_name(params)
+    expected, other, views = model.predict_raw(params, x), x.copy(), model.layout.view_by_name(params)
     orders = {size: np.concatenate([[0], 1 + rng.permutation(size - 1)]) for size in (7, 9)}
     for name, entries in table_uses.items():
         order = orders[len(views[name])]
         other[:, entries] = np.argsort(order)[x[:, entries].astype(int)]
         views[name][...] = views[name][order]
     assert not np.array_equal(other, x)
-    np.testing.assert_allclose(model.outputs(params, other), expected, rtol=1e-12)
+    np.testing.assert_allclose(model.predict_raw(params, other), expected, rtol=1e-12)
 
 
 def test_positions_also_used_as_values_are_excluded() -> None:

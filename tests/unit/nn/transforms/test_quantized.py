@@ -11,7 +11,7 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.backends.spark.serialization import from_bytes, to_bytes
 from sparkdl.errors import ModelFormatError
-from sparkdl.nn import Model, thaw
+from sparkdl.nn import Model, unfreeze
 from sparkdl.nn.transforms.quantize import quantize_model
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
@@ -42,12 +42,12 @@ def test_predictions_stay_close(name: str) -> None:
     assert small.constants
     assert all(min(matrix.shape) >= 64 for matrix in small.constants.values())
     assert rest.size + sum(matrix.size for matrix in small.constants.values()) == small.layout.num_parameters
-    z, other = model.outputs(params, x), small.outputs(rest, x)
+    z, other = model.predict_raw(params, x), small.predict_raw(rest, x)
     assert 0 < np.abs(z - other).std() < 0.03 * z.std()
-    np.testing.assert_allclose(small.outputs(rest, x[:1]), other[:1], rtol=1e-5, atol=1e-5)
-    whole, floats = thaw(small, rest)
+    np.testing.assert_allclose(small.predict_raw(rest, x[:1]), other[:1], rtol=1e-5, atol=1e-5)
+    whole, floats = unfreeze(small, rest)
     assert whole.constants is None
-    assert np.abs(whole.outputs(floats, x) - z).std() < 0.03 * z.std()
+    assert np.abs(whole.predict_raw(floats, x) - z).std() < 0.03 * z.std()
 
 
 def test_small_layers_are_not_quantized() -> None:

@@ -24,7 +24,7 @@ def test_the_head_maps_the_features_to_the_outputs(net):
         find_linear_head(net),
     )
     np.testing.assert_allclose(
-        extractor.outputs(rest, x) @ views[f"{head}W"] + views[f"{head}b"], model.outputs(params, x)
+        extractor.predict_raw(rest, x) @ views[f"{head}W"] + views[f"{head}b"], model.predict_raw(params, x)
     )
 
 

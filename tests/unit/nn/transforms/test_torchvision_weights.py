@@ -67,7 +67,7 @@ def vgg_shapes(stages: tuple[int, ...], bn: bool, side: int, hidden: tuple[int, 
 
 def layout_of(name: str, side: int = 64, classes: int = 10, **options: Any) -> Layout:
     in_shape = (side, side, 3)
-    return Layout(ZOO[name](in_shape, classes, **options).specs(in_shape))
+    return Layout(ZOO[name](in_shape, classes, **options).declare_params(in_shape))
 
 
 def state_of(shapes: Shapes) -> dict[str, Array]:
@@ -88,7 +88,7 @@ CASES: dict[str, tuple[str, tuple[int, ...], Shapes, dict[str, Any], int]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_every_tensor_is_mapped(case: str) -> None:
     name, in_shape, shapes, options, tensors = CASES[case]
-    layout, state = Layout(ZOO[name](in_shape, 10, **options).specs(in_shape)), state_of(shapes)
+    layout, state = Layout(ZOO[name](in_shape, 10, **options).declare_params(in_shape)), state_of(shapes)
     assert len(state) == tensors
     assert is_torchvision_state_dict(state)
     converted, names = from_torchvision(layout, state), map_torchvision_names(layout)
@@ -113,7 +113,7 @@ def test_weights_are_transposed() -> None:
 
 def test_flattened_images_have_their_channels_last() -> None:
     layout, state = (
-        Layout(ZOO["vgg11"]((64, 64, 3), 10, hidden=(48, 32)).specs((64, 64, 3))),
+        Layout(ZOO["vgg11"]((64, 64, 3), 10, hidden=(48, 32)).declare_params((64, 64, 3))),
         state_of(CASES["vgg11"][2]),
     )
     first = from_torchvision(layout, state)["dense_22/W"]
@@ -122,7 +122,7 @@ def test_flattened_images_have_their_channels_last() -> None:
 
 
 def test_head_can_be_skipped() -> None:
-    layout, state = Layout(ZOO["resnet18"]((64, 64, 3), 3).specs((64, 64, 3))), state_of(CASES["resnet18"][2])
+    layout, state = Layout(ZOO["resnet18"]((64, 64, 3), 3).declare_params((64, 64, 3))), state_of(CASES["resnet18"][2])
     with pytest.raises(ValueError, match=r"fc.weight \(10, 512\) does not fit dense_21/W \(512, 3\). .*head=False"):
         from_torchvision(layout, state)
     converted = from_torchvision(layout, state, head=False)
@@ -229,7 +229,7 @@ def test_converted_network_matches_torch(name: str, build: Any) -> None:
     state = {key: tensor.numpy() for key, tensor in module.state_dict().items()}
     assert {key: a.shape for key, a in state.items()} == CASES[name][2]
     in_shape, net = (64, 64, 3), ZOO[name]((64, 64, 3), 10, **CASES[name][3])
-    layout = Layout(net.specs(in_shape))
+    layout = Layout(net.declare_params(in_shape))
     params = np.zeros(layout.size, np.float32)
     for key, a in from_torchvision(layout, state).items():
         layout.view_by_name(params)[key][...] = a

@@ -23,7 +23,7 @@ NET = nn.Sequential(
         *[nn.Flatten(), nn.Dense(6), nn.Tanh(), nn.Dense(3)],
     ]
 )
-NAMES = list(nn.Layout(NET.specs((4, 4, 2))).shapes())
+NAMES = list(nn.Layout(NET.declare_params((4, 4, 2))).shapes())
 
 
 def model_of(net: nn.Layer = NET, in_shape: nn.Shape = (4, 4, 2)) -> tuple[Model, Array]:
@@ -37,7 +37,7 @@ def gradient(model: Model, params: Array, first: bool = True) -> dict[str, Array
     rng = np.random.default_rng(1)
     grad = np.full(model.layout.size, np.nan if first else 0, params.dtype)
     x, y = rng.standard_normal((5, *model.in_shape)), rng.integers(0, 3, 5)
-    model.accumulate(params, grad, x, y, None, Ctx(train=True, rng=rng), first=first)
+    model.accumulate_gradients(params, grad, x, y, None, Ctx(train=True, rng=rng), first=first)
     return model.layout.view_by_name(grad)
 
 
@@ -102,12 +102,12 @@ def test_frozen_parameters_survive_training_and_thawing() -> None:
         grad = np.concatenate([g.ravel() for g in gradient(frozen, vec).values()])
         optimizer.step(vec[:n], grad[:n], state, 0.1, frozen.layout.trainable_segments)
         vec[n:] = grad[n:] / 5
-    after_model, after = nn.thaw(frozen, vec)
+    after_model, after = nn.unfreeze(frozen, vec)
     assert after_model == model
     was, now = model.layout.view_by_name(params), model.layout.view_by_name(after)
     same = {name for name in NAMES if was[name].tobytes() == now[name].tobytes()}
     assert same == {name for name in NAMES if name.startswith(("conv", "batch_norm_1"))}
-    assert nn.thaw(model, params) == (model, params)
+    assert nn.unfreeze(model, params) == (model, params)
     assert nn.freeze(frozen, vec, ["dense_7"])[0].constants.keys() == {"dense_7/W", "dense_7/b"}
 
 
@@ -121,9 +121,9 @@ def test_frozen_batch_norm_uses_running_statistics_in_training(relu: bool) -> No
     grad, v = np.zeros_like(vec), RNG.standard_normal(vec.size)
 
     def loss(vec: Array) -> float:
-        return frozen.loss(frozen.outputs(vec, x), y, None)[0]
+        return frozen.loss(frozen.predict_raw(vec, x), y, None)[0]
 
-    frozen.accumulate(vec, grad, x, y, None, Ctx(train=True))
+    frozen.accumulate_gradients(vec, grad, x, y, None, Ctx(train=True))
     assert (loss(vec + 1e-6 * v) - loss(vec - 1e-6 * v)) / 2e-6 == pytest.approx(grad @ v, rel=1e-5)
 
 
@@ -148,7 +148,7 @@ def test_custom_layer_can_be_frozen() -> None:
 @pytest.mark.parametrize("case", [c for c in LAYERS if c.id != "cnn-batch_norm-dropout"], ids=lambda case: case.id)
 def test_every_layer_may_be_frozen(case: LayerCase) -> None:
     """Frozen values stay bitwise unchanged. dx matches training mode, or evaluation mode for frozen statistics."""
-    specs = case.layer.specs(case.in_shape)
+    specs = case.layer.declare_params(case.in_shape)
     if not specs:
         return
     vec = nn.Layout(specs).init(RNG, np.float64)
@@ -172,7 +172,7 @@ def test_freezing_everything_is_rejected() -> None:
 def test_inference_formats_take_frozen_models() -> None:
     model, params = model_of()
     frozen, vec = nn.freeze(model, params, ["conv*"])
-    ours, theirs = nn.for_inference(frozen, vec), nn.for_inference(model, params)
+    ours, theirs = nn.fuse_for_inference(frozen, vec), nn.fuse_for_inference(model, params)
     assert ours[0] == theirs[0]
     np.testing.assert_array_equal(ours[1], theirs[1])
 
@@ -270,7 +270,7 @@ def test_torchvision_weights_load_for_other_classes() -> None:
     state = {name: RNG.standard_normal(s) for name, s in resnet_shapes((2, 2, 2, 2), 2, classes=1000).items()}
     net = ZOO["resnet18"]((224, 224, 3), 5)
     for own, left in ((net, 2), (nn.replace_head(net, nn.Sequential([nn.Dense(8), nn.ReLU(), nn.Dense(5)])), 4)):
-        layout = nn.Layout(own.specs((224, 224, 3)))
+        layout = nn.Layout(own.declare_params((224, 224, 3)))
         params = np.zeros(layout.size, np.float32)
         report = nn.copy_matching_weights(layout, params, state)
         assert report.unloaded_names == tuple(s.name for s in layout.trainable_segments[-left:])

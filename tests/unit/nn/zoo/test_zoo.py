@@ -47,7 +47,7 @@ from tests.catalogue import NETWORKS, NetworkCase
 
 
 def size(net: Layer, in_shape: tuple[int, ...]) -> int:
-    return Layout(net.specs(in_shape)).size
+    return Layout(net.declare_params(in_shape)).size
 
 
 def kinds(net: Layer) -> list[type]:
@@ -65,7 +65,7 @@ def leaves(net: Layer, in_shape: tuple[int, ...]) -> list[Layer]:
 @pytest.mark.parametrize("case", NETWORKS, ids=lambda case: case.id)
 def test_networks_have_the_published_numbers_of_parameters(case: NetworkCase) -> None:
     net = ZOO[case.id](case.in_shape, case.classes)
-    assert Layout(net.specs(case.in_shape)).num_trainable == case.parameters
+    assert Layout(net.declare_params(case.in_shape)).num_trainable == case.parameters
     assert net.out_shape(case.in_shape)[-1] == case.classes  # after the members, where there are some
 
 
@@ -78,8 +78,8 @@ def test_cifar_resnet_parameter_counts_match_formula(depth: int, millions: float
     projections = 16 * 32 + 2 * 32 + 32 * 64 + 2 * 64
     expected = 27 * 16 + 2 * 16 + blocks + 65 * 10
     plain, projected = (ZOO[f"resnet{depth}"]((32, 32, 3), 10, projection=on) for on in (False, True))
-    assert Layout(plain.specs((32, 32, 3))).num_trainable == expected
-    assert Layout(projected.specs((32, 32, 3))).num_trainable == expected + projections
+    assert Layout(plain.declare_params((32, 32, 3))).num_trainable == expected
+    assert Layout(projected.declare_params((32, 32, 3))).num_trainable == expected + projections
     assert abs(expected / 1e6 - millions) < 0.03  # table 6 of the paper
 
 
@@ -129,7 +129,7 @@ def test_residual_blocks_start_as_their_shortcuts_if_asked_to(build: Callable[..
         blocks = [child for child in net.children(shape) if isinstance(child.layer, Residual)]
         rng = np.random.default_rng(0)
         for block in (blocks[0], blocks[-1]):
-            layout = Layout(block.layer.specs(block.in_shape))
+            layout = Layout(block.layer.declare_params(block.in_shape))
             x = rng.standard_normal((1, *block.in_shape))
             body, p = block.layer.body, layout.view_by_layer(layout.init(rng, np.float64))
             assert body.forward(p["body"], x, Ctx())[0].any() == (not zero_init)
@@ -137,7 +137,7 @@ def test_residual_blocks_start_as_their_shortcuts_if_asked_to(build: Callable[..
 
 def passes(net: Layer, x: Array) -> dict[str, Array]:
     """The gradient of each parameter after a forward and a backward pass."""
-    rng, layout = np.random.default_rng(0), Layout(net.specs(x.shape[1:]))
+    rng, layout = np.random.default_rng(0), Layout(net.declare_params(x.shape[1:]))
     params, g = layout.init(rng, np.float32), np.zeros(layout.size, np.float32)
     z, cache = net.forward(layout.view_by_layer(params), x, Ctx(train=True, rng=rng))
     assert (z.shape, z.dtype) == ((len(x), 10), np.float32)
@@ -161,7 +161,7 @@ def test_gradients_reach_all_parameters_of_networks_for_images(build: Callable[.
 @pytest.mark.parametrize("padding", [False, True])
 def test_tokens_that_are_padding_change_nothing(build: Callable[..., Layer], padding: bool) -> None:
     net = build((6,), 10, vocabulary=7, dim=8, padding=padding)
-    layout, rng = Layout(net.specs((6,))), np.random.default_rng(2)
+    layout, rng = Layout(net.declare_params((6,))), np.random.default_rng(2)
     p = layout.view_by_layer(layout.init(rng, np.float64))
     x = rng.integers(1, 7, (1, 6)).astype(np.float64)
     x[:, 4:] = 0
@@ -210,7 +210,7 @@ def test_dropout_is_an_option_that_changes_nothing_else(build: Callable[..., Lay
 
 def test_width_of_mobilenet_scales_its_filters() -> None:
     # Keras' summary of MobileNet at alpha = 0.25: 475,544 parameters of which 5,472 are statistics.
-    assert Layout(mobilenet_v1((224, 224, 3), 1000, width=0.25).specs((224, 224, 3))).num_trainable == 470_072
+    assert Layout(mobilenet_v1((224, 224, 3), 1000, width=0.25).declare_params((224, 224, 3))).num_trainable == 470_072
 
 
 def test_vgg_takes_dense_layers_of_other_widths() -> None:
@@ -263,7 +263,7 @@ def test_networks_learn_which_quadrant_is_bright(name: str) -> None:
     params = model.init(rng)
     for _ in range(40):
         grad = np.zeros_like(params)
-        sums, _ = model.accumulate(params, grad, x, y, None, Ctx(train=True, rng=rng))
+        sums, _ = model.accumulate_gradients(params, grad, x, y, None, Ctx(train=True, rng=rng))
         params -= np.float32(0.1 / sums.weight) * grad
     assert np.mean(model.predict(params, x).argmax(axis=1) == y) == 1.0
 

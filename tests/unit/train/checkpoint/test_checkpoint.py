@@ -11,16 +11,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.compiled import compiling
+from sparkdl.compiled import use_compiled_kernels
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.nn import Dense, Layout, Sequential
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
 from sparkdl.train.callbacks.base import Callbacks, EarlyStopping
-from sparkdl.train.checkpoint.writer import Checkpoints
+from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.state import TrainState
 
-LAYOUT = Layout(Sequential([Dense(4), Dense(2)]).specs((3,)))
+LAYOUT = Layout(Sequential([Dense(4), Dense(2)]).declare_params((3,)))
 
 
 def make_run(dtype: Any = np.float32, layout: Layout = LAYOUT) -> TrainState:
@@ -42,8 +42,8 @@ def trained(step: int = 120, **logs: float) -> TrainState:
     return run
 
 
-def checkpoints(folder: Path, **options: Any) -> Checkpoints:
-    return Checkpoints(LocalFiles(), str(folder), options.pop("layout", LAYOUT), **options)
+def checkpoints(folder: Path, **options: Any) -> CheckpointManager:
+    return CheckpointManager(LocalFiles(), str(folder), options.pop("layout", LAYOUT), **options)
 
 
 def names(folder: Path) -> list[str]:
@@ -180,7 +180,7 @@ def test_restore_returns_false_if_all_are_corrupt(tmp_path: Path, caplog: pytest
 )
 def test_different_model_is_rejected(tmp_path: Path, layers: Any, message: str) -> None:
     checkpoints(tmp_path).save(trained())
-    layout = Layout(Sequential(layers).specs((3,)))
+    layout = Layout(Sequential(layers).declare_params((3,)))
     run = make_run(layout=layout)
     with pytest.raises(ModelFormatError, match=message):
         checkpoints(tmp_path, layout=layout).restore(run)
@@ -212,11 +212,11 @@ def test_newer_format_is_rejected(tmp_path: Path) -> None:
 
 def test_different_kernels_log_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pytest.importorskip("numba")
-    with compiling(True):
+    with use_compiled_kernels(True):
         checkpoints(tmp_path).save(trained())
         checkpoints(tmp_path).restore(make_run())
     assert "bitwise identical" not in caplog.text
-    with compiling(False):
+    with use_compiled_kernels(False):
         checkpoints(tmp_path).restore(make_run())
     assert re.search(r"written with kernels compiled \w+; with kernels NumPy the results may", caplog.text)
 
@@ -231,7 +231,7 @@ def test_checkpoint_without_kernel_version_is_restored(tmp_path: Path, caplog: p
     assert not [r for r in caplog.records if r.levelname == "WARNING"]
 
 
-def fit(kept: Checkpoints, epochs: int, steps: int) -> list[tuple[int, int]]:
+def fit(kept: CheckpointManager, epochs: int, steps: int) -> list[tuple[int, int]]:
     """(epoch, step) of every checkpoint that such a fit writes."""
     run, saved = make_run(), []
     save = kept.save
@@ -364,7 +364,7 @@ def large(step: int) -> TrainState:
 def test_full_disk_evicts_oldest_checkpoints(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     for capacity, kept in ((2_500_000, [20, 30]), (1_500_000, [30])):
         folder = tmp_path / str(capacity)
-        saved = Checkpoints(Full(folder, capacity), str(folder), LAYOUT, keep_last=3)
+        saved = CheckpointManager(Full(folder, capacity), str(folder), LAYOUT, keep_last=3)
         for step in (10, 20, 30):
             saved.save(large(step))
         assert names(folder) == [f"step-{step:08d}" for step in kept]
@@ -377,11 +377,11 @@ def test_full_disk_evicts_oldest_checkpoints(tmp_path: Path, caplog: pytest.LogC
 
 
 def test_insufficient_disk_space_fails_before_training(tmp_path: Path) -> None:
-    saved = Checkpoints(Full(tmp_path, 1_200_000), str(tmp_path), LAYOUT)
+    saved = CheckpointManager(Full(tmp_path, 1_200_000), str(tmp_path), LAYOUT)
     saved.prepare_folder(large(1))
     saved.save(large(1))
     saved.prepare_folder(large(2))  # the older checkpoint may be deleted
-    saved = Checkpoints(Full(tmp_path, 500_000), str(tmp_path / "other"), LAYOUT)
+    saved = CheckpointManager(Full(tmp_path, 500_000), str(tmp_path / "other"), LAYOUT)
     with pytest.raises(ConfigError, match=r"a checkpoint takes 1\.1 MB, but .*other has .* MB free"):
         saved.prepare_folder(large(1))
 

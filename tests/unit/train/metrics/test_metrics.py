@@ -32,7 +32,7 @@ from sparkdl.train.metrics import (
 
 def compute_metric(metric: Metric, pred: Any, y: Any, w: Any = None) -> Any:
     pred, y = np.asarray(pred), np.asarray(y)
-    acc = np.zeros(metric.size(pred.shape[1:]))
+    acc = np.zeros(metric.accumulator_size(pred.shape[1:]))
     metric.update(acc, pred, pred, y, np.ones(len(y)) if w is None else np.asarray(w, float))
     return metric.result(acc)
 
@@ -85,7 +85,7 @@ def test_nan_is_never_a_hit() -> None:
 
 def test_top_k_rejects_k_covering_all_classes() -> None:
     with pytest.raises(ValueError, match="always 1"):
-        TopKAccuracy(3).size((3,))
+        TopKAccuracy(3).accumulator_size((3,))
     with pytest.raises(ValueError, match="k >= 1"):
         TopKAccuracy(0)
 
@@ -120,7 +120,7 @@ def test_single_output_scores_like_two_columns() -> None:
 
 def test_binary_average_needs_two_classes() -> None:
     with pytest.raises(ValueError, match="two classes"):
-        F1("binary").size((3,))
+        F1("binary").accumulator_size((3,))
     with pytest.raises(ValueError, match="average="):
         F1("weighted")  # type: ignore[arg-type]
 
@@ -158,7 +158,7 @@ def test_auc_accepts_saturated_and_nan_scores() -> None:
     assert compute_metric(AUC(), [[0.0], [1.0], [0.5], [np.nan]], [0, 1, 1, 0]) == 1.0
     assert compute_metric(AUC(), [[0.3], [0.6]], [1, 1]) == 0.5
     with pytest.raises(ValueError, match="two classes"):
-        AUC().size((3,))
+        AUC().accumulator_size((3,))
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (3,), (2, 3)])
@@ -204,7 +204,7 @@ def test_metric_set_holds_loss_weight_and_rows_first() -> None:
     p = np.exp(z) / np.exp(z).sum(1, keepdims=True)
     total = -(w * np.log(p[np.arange(20), y])).sum()
     assert acc.dtype == np.float64
-    assert acc.shape == (3 + 2 + 9,) == (metrics.size,)
+    assert acc.shape == (3 + 2 + 9,) == (metrics.accumulator_size,)
     np.testing.assert_allclose(acc[:3], [total, w.sum(), 20], rtol=1e-12)
     results = metrics.results(acc)
     assert tuple(results) == metrics.names == ("loss", "accuracy", "confusion_matrix")

@@ -77,7 +77,7 @@ def test_table_lists_phases_and_layers(clock: list[float]) -> None:
     with profile.span("update"):
         clock[0] += 1
     profile.merge(worker(clock))
-    phases, layers = (part.splitlines() for part in profile.table().split("\n\n"))
+    phases, layers = (part.splitlines() for part in profile.format_report().split("\n\n"))
     assert [line.split() for line in phases] == [
         ["phase", "seconds", "share", "calls"],
         ["-" * len(phases[1])],
@@ -98,7 +98,7 @@ def test_table_lists_phases_and_layers(clock: list[float]) -> None:
 
 
 def test_empty_profile_says_nothing_was_timed() -> None:
-    assert Profile().table() == "profile: nothing was timed"
+    assert Profile().format_report() == "profile: nothing was timed"
     assert Profile().to_dict() == {}
 
 
@@ -107,6 +107,6 @@ def test_a_pass_is_timed_layer_by_layer() -> None:
     rng, profile = np.random.default_rng(0), Profile()
     params = model.init(rng)
     x, y = rng.standard_normal((8, 3)), rng.integers(0, 2, 8)
-    model.accumulate(params, np.zeros_like(params), x, y, None, Ctx(train=True, rng=rng, clock=profile))
+    model.accumulate_gradients(params, np.zeros_like(params), x, y, None, Ctx(train=True, rng=rng, clock=profile))
     names = {f"{way}/{layer}" for way in ("forward", "backward") for layer in ("dense_0", "relu_1", "dense_2")}
     assert set(profile.to_dict()) == {f"workers > {name}" for name in names | {"loss"}}

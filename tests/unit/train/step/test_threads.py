@@ -15,7 +15,7 @@ from sparkdl import nn
 from sparkdl._typing import Array
 from sparkdl.nn import CommunicationHooks, Ctx, Model
 from sparkdl.train.step import threads as threads_module
-from sparkdl.train.step.threads import Threads, get_worker_core_count
+from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
 
 RNG = np.random.default_rng(5)
 
@@ -48,9 +48,9 @@ NETS = {
 
 
 @pytest.fixture(params=[2, 3])
-def threads(request: pytest.FixtureRequest) -> Iterator[Threads]:
+def threads(request: pytest.FixtureRequest) -> Iterator[MinibatchThreadPool]:
     """Provide a thread pool of the requested size."""
-    made = Threads(request.param)
+    made = MinibatchThreadPool(request.param)
     yield made
     made.close()
 
@@ -69,7 +69,9 @@ class Batch:
         x = RNG.standard_normal((rows, *in_shape))
         return cls(model, model.init(RNG, np.float64), x, RNG.integers(3, size=rows), RNG.random(rows))
 
-    def run(self, threads: Threads, ctx: Ctx, first: bool = True, start: float = 0.0) -> tuple[Array, Any, Array]:
+    def run(
+        self, threads: MinibatchThreadPool, ctx: Ctx, first: bool = True, start: float = 0.0
+    ) -> tuple[Array, Any, Array]:
         grad = np.full(self.model.layout.size, start)
         sums, z = threads.accumulate_gradients(self.model, self.params, grad, self.x, self.y, self.w, ctx, first=first)
         return grad, sums, z
@@ -77,9 +79,9 @@ class Batch:
 
 @pytest.mark.parametrize("kind", NETS)
 @pytest.mark.parametrize("first", [True, False])
-def test_gradients_match_single_thread(kind: str, first: bool, threads: Threads) -> None:
+def test_gradients_match_single_thread(kind: str, first: bool, threads: MinibatchThreadPool) -> None:
     batch = Batch.of(*NETS[kind])
-    results = [batch.run(t, Ctx(train=True), first, start=0.25) for t in (Threads(1), threads)]
+    results = [batch.run(t, Ctx(train=True), first, start=0.25) for t in (MinibatchThreadPool(1), threads)]
     (grad, sums, z), (shared, shared_sums, shared_z) = results
     np.testing.assert_allclose(shared_z, z, rtol=1e-9, atol=1e-10)
     np.testing.assert_allclose(shared, grad, rtol=1e-8, atol=1e-10)
@@ -87,28 +89,28 @@ def test_gradients_match_single_thread(kind: str, first: bool, threads: Threads)
     np.testing.assert_array_equal(batch.run(threads, Ctx(train=True), first, start=0.25)[0], shared)  # every time
 
 
-def test_outputs_match_single_thread(threads: Threads) -> None:
+def test_outputs_match_single_thread(threads: MinibatchThreadPool) -> None:
     batch = Batch.of(*NETS["images"])
-    expected = batch.model.outputs(batch.params, batch.x)
+    expected = batch.model.predict_raw(batch.params, batch.x)
     np.testing.assert_allclose(
         threads.compute_model_outputs(batch.model, batch.params, batch.x), expected, rtol=1e-12, atol=1e-14
     )
     assert threads.compute_model_outputs(batch.model, batch.params, batch.x[:3]).shape == (3, 3)
 
 
-def test_tiny_batch_is_not_split(threads: Threads) -> None:
+def test_tiny_batch_is_not_split(threads: MinibatchThreadPool) -> None:
     batch = Batch.of(*NETS["images"], rows=1)
     grad, sums, _ = batch.run(threads, Ctx(train=True))
-    expected, expected_sums, _ = batch.run(Threads(1), Ctx(train=True))
+    expected, expected_sums, _ = batch.run(MinibatchThreadPool(1), Ctx(train=True))
     np.testing.assert_array_equal(grad, expected)
     assert sums == expected_sums
 
 
 @pytest.mark.usefixtures("default_thresholds")
-def test_batch_is_split_only_with_enough_work(threads: Threads) -> None:
+def test_batch_is_split_only_with_enough_work(threads: MinibatchThreadPool) -> None:
     small, large = Batch.of(*NETS["images"]), Batch.of(images(64), (12, 12, 8), rows=64)
     wide = Batch.of(nn.Sequential([nn.Dense(2000), nn.Dense(2000), nn.Dense(3)]), (9,), rows=64)
-    alone = [batch.run(Threads(1), Ctx(train=True))[0] for batch in (small, wide, large)]
+    alone = [batch.run(MinibatchThreadPool(1), Ctx(train=True))[0] for batch in (small, wide, large)]
     shared = [batch.run(threads, Ctx(train=True))[0] for batch in (small, wide, large)]
     np.testing.assert_array_equal(shared[0], alone[0])
     np.testing.assert_array_equal(shared[1], alone[1])
@@ -117,7 +119,7 @@ def test_batch_is_split_only_with_enough_work(threads: Threads) -> None:
 
 
 @pytest.mark.parametrize("kind", ["images", "sequence"])
-def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, threads: Threads) -> None:
+def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, threads: MinibatchThreadPool) -> None:
     batch = Batch.of(*NETS[kind])
     events: dict[int, list[tuple[str, Array]]] = {}
 
@@ -128,7 +130,7 @@ def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, thr
         return ready
 
     layout = batch.model.layout
-    for key, t in enumerate((Threads(1), threads)):
+    for key, t in enumerate((MinibatchThreadPool(1), threads)):
         grad = np.zeros(layout.size)
         ctx = Ctx(train=True, exchange=CommunicationHooks(ready=listener(grad, key)))
         t.accumulate_gradients(batch.model, batch.params, grad, batch.x, batch.y, batch.w, ctx, first=True)
@@ -140,7 +142,7 @@ def test_a_layer_is_reported_once_when_its_gradients_are_complete(kind: str, thr
                 np.testing.assert_allclose(shared[s.start : s.stop], grad[s.start : s.stop], rtol=1e-8, atol=1e-10)
 
 
-def test_allreduce_is_called_once_per_sum(threads: Threads) -> None:
+def test_allreduce_is_called_once_per_sum(threads: MinibatchThreadPool) -> None:
     """With another worker that holds the same rows, sums double and means stay."""
     batch = Batch.of(*NETS["images"])
     calls = []
@@ -177,7 +179,7 @@ class FailsOnLargeInput(nn.Layer):
 
 @pytest.mark.parametrize(("value", "where"), [(9.0, "forward"), (-9.0, "backward")])
 @pytest.mark.parametrize("row", [0, 28])
-def test_error_in_one_thread_stops_all(row: int, value: float, where: str, threads: Threads) -> None:
+def test_error_in_one_thread_stops_all(row: int, value: float, where: str, threads: MinibatchThreadPool) -> None:
     after = [nn.Dense(4), nn.BatchNorm(), nn.Dense(3)]
     batch = Batch.of(nn.Sequential([nn.Dense(5), FailsOnLargeInput(), *after]), (5,))
     batch.model.layout.view_by_name(batch.params)["dense_0/W"][...] = np.eye(5)
@@ -187,12 +189,12 @@ def test_error_in_one_thread_stops_all(row: int, value: float, where: str, threa
         with pytest.raises(ValueError, match=where):
             batch.run(threads, Ctx(train=True))
     batch.x[row, 2] = 0.0
-    expected = batch.run(Threads(1), Ctx(train=True))[0]
+    expected = batch.run(MinibatchThreadPool(1), Ctx(train=True))[0]
     np.testing.assert_allclose(batch.run(threads, Ctx(train=True))[0], expected, rtol=1e-8, atol=1e-10)
 
 
 def test_interrupt_during_startup_does_not_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
-    batch, three = Batch.of(*NETS["images"]), Threads(3)
+    batch, three = Batch.of(*NETS["images"]), MinibatchThreadPool(3)
     assert three._pool is not None
     submit, begun = three._pool.submit, []
 
@@ -209,7 +211,7 @@ def test_interrupt_during_startup_does_not_deadlock(monkeypatch: pytest.MonkeyPa
     three.close()
 
 
-def test_errstate_is_inherited_by_threads(threads: Threads) -> None:
+def test_errstate_is_inherited_by_threads(threads: MinibatchThreadPool) -> None:
     batch = Batch.of(*NETS["dense"])
     batch.x[:] = np.inf  # inf - inf in every thread
     with warnings.catch_warnings(), np.errstate(all="ignore"):
@@ -217,7 +219,7 @@ def test_errstate_is_inherited_by_threads(threads: Threads) -> None:
         assert np.isnan(batch.run(threads, Ctx(train=True))[1].loss)
 
 
-def test_dropout_masks_are_reproducible_and_differ_by_thread(threads: Threads) -> None:
+def test_dropout_masks_are_reproducible_and_differ_by_thread(threads: MinibatchThreadPool) -> None:
     batch = Batch.of(nn.Sequential([nn.Dropout(0.5), nn.Dense(3)]), (50,))
     batch.x[:] = 1
     runs = [batch.run(threads, Ctx(train=True, rng=np.random.default_rng(seed)))[2] for seed in (1, 1, 2)]
@@ -228,7 +230,7 @@ def test_dropout_masks_are_reproducible_and_differ_by_thread(threads: Threads) -
 
 def test_without_threadpoolctl_there_is_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads_module, "find_spec", lambda name: None)
-    assert Threads(2).count == 1
+    assert MinibatchThreadPool(2).count == 1
 
 
 @pytest.mark.parametrize(("text", "count"), [(None, 1), ("1", 1), ("3", 3), ("", 1), ("0", 1), ("4,2", 4), ("many", 1)])
