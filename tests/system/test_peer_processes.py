@@ -217,7 +217,9 @@ def hosts() -> Iterator[tuple[str, ...]]:
             pytest.skip(f"no network namespaces here: {e}")
         yield names
     finally:
-        for line in [*(f"netns del {name}" for name in names), f"link del sdl{tag}"]:
+        # A deleted namespace frees its devices asynchronously, and the next test reuses their names.
+        ports = [f"link del v{tag}-{i}" for i in range(WORKERS)]
+        for line in [*ports, *(f"netns del {name}" for name in names), f"link del sdl{tag}"]:
             subprocess.run(["ip", *line.split()], check=False, capture_output=True)
 
 
