@@ -52,9 +52,11 @@ class AnyLoss(MSE):
 
 
 def random_params(net: Layer, in_shape: Shape) -> Array:
+    """Perturb each parameter relative to its initial scale, so that deep networks neither explode nor die."""
     layout = Layout(net.declare_params(in_shape))
-    vec = layout.init(RNG) + 0.1 * RNG.standard_normal(layout.size)
-    vec[layout.num_trainable :] = 0.5 + RNG.random(layout.size - layout.num_trainable)
+    vec = layout.init(RNG)
+    for view in layout.view_by_name(vec).values():
+        view += 0.1 * (view.std() or 1) * RNG.standard_normal(view.shape)
     return vec.astype(np.float32)
 
 
@@ -134,6 +136,7 @@ def test_zoo_networks_round_trip_with_few_transposes(name: str, in_shape: Shape,
     written, read = check_round_trip(net, in_shape, x)
     assert count_operators(written)["Transpose"] == transposes
     assert type(read.net) is kind
+    assert not np.allclose(*outputs(read, x)), "the outputs must depend on the input"
 
 
 @pytest.mark.parametrize("rows", [0, 1, 5])
