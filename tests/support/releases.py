@@ -15,6 +15,7 @@ import os
 import shutil
 import sys
 import tempfile
+import warnings
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -50,19 +51,22 @@ class Affine(nn.Layer):
         return dy * self.scale * (1 - cache**2)
 
 
-@dataclass(frozen=True)
-class HalfSquare(nn.Loss):
-    target = "values"
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore", DeprecationWarning)  # the hooks have the names that every release knows
 
-    def __call__(self, z, y, w):
-        error = z - y.reshape(z.shape)
-        return float((error**2).sum() / 2), float(len(z)), error
+    @dataclass(frozen=True)
+    class HalfSquare(nn.Loss):
+        target = "values"
 
-    def link(self, z):
-        return z
+        def __call__(self, z, y, w):
+            error = z - y.reshape(z.shape)
+            return float((error**2).sum() / 2), float(len(z)), error
 
-    def check(self, out_shape, classes=None, target_shape=None):
-        pass
+        def link(self, z):
+            return z
+
+        def check(self, out_shape, classes=None, target_shape=None):
+            pass
 
 
 class StopMidEpoch(Callback):
