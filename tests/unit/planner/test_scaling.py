@@ -20,7 +20,7 @@ from sparkdl.errors import DataError
 from sparkdl.planner.local_step import StepTime, measure_step
 from sparkdl.planner.scaling import ScalingEstimate, format_scaling_table, simulate_scaling
 from sparkdl.planner.task import build_benchmark_fit_spec
-from sparkdl.simulate import Cluster, ComputeTimeModel, simulate
+from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedDriverAggregation, SimulatedHogwild, simulate
 from sparkdl.strategies import STRATEGIES, AllReduce, Gossip, ModelAveraging
 from tests import catalogue
 
@@ -286,8 +286,9 @@ def test_every_strategy_can_be_simulated(case: Any) -> None:
         report = simulate(mode, Cluster(workers), ComputeTimeModel(0.1), 4e6, steps=8, slots=2)
         assert 0 < report.throughput.efficiency <= 1.0001
         # A single worker still sends to a driver or server. Hogwild workers never send.
-        elsewhere = any(how in repr(mode) for how in ("ThroughDriver", "colocated=False", "SharedMemory"))
-        assert elsewhere or (report.throughput.sent_bytes > 0) is (workers > 1)
+        is_centralized = isinstance(mode, SimulatedDriverAggregation) or "colocated=False" in repr(mode)
+        sends = not isinstance(mode, SimulatedHogwild) and (is_centralized or workers > 1)
+        assert (report.throughput.sent_bytes > 0) is sends
 
 
 def test_strategies_map_to_their_simulated_counterparts() -> None:
