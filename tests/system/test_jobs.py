@@ -141,19 +141,29 @@ def interrupt(command: list[str], folder: Path, when: str) -> None:
             raise
 
 
+def wait_for_final_checkpoint(folder: Path) -> Path:
+    """Wait until the driver, which outlives the JVM, has released the folder. Return the newest checkpoint."""
+    deadline = time.monotonic() + 300
+    while (folder / ".lock").exists():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+    return max(folder.glob("step-*"))
+
+
 def test_interrupted_job_resumes_from_its_checkpoint(tmp_path: Path) -> None:
-    sets = ["training.epochs=4", "training.batch_size=128", f"checkpoint.folder={tmp_path}/checkpoints"]
-    arguments = [part for s in [*sets, f"output.model={tmp_path}/model"] for part in ("--set", s)]
+    sets = ["training.batch_size=128", f"checkpoint.folder={tmp_path}/checkpoints", f"output.model={tmp_path}/model"]
+    arguments = [part for s in sets for part in ("--set", s)]
     command = [*SUBMIT, str(ROOT / "jobs/train.py"), str(ROOT / "conf/digits.toml"), *arguments]
-    interrupt(command, tmp_path, "epoch 1/4")
-    assert list((tmp_path / "checkpoints").glob("step-*"))
-    done = subprocess.run(
-        [*command, "--verbose"], cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=800
-    )
+    interrupt([*command, "--set", "training.epochs=100000"], tmp_path, r"epoch +\d+[ /]")  # cannot finish first
+    stopped = json.loads((wait_for_final_checkpoint(tmp_path / "checkpoints") / "state.json").read_text())
+    epochs = stopped["run"]["epoch"] + 2
+    command += ["--set", f"training.epochs={epochs}", "--verbose"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stderr
     assert "resuming from" in done.stdout
     history = json.loads((tmp_path / "model/history.json").read_text())
-    assert [record["epoch"] for record in history] == [1, 2, 3, 4]
+    assert [record["epoch"] for record in history] == list(range(1, epochs + 1))
+    assert history[0]["seconds"] == stopped["history"][0]["seconds"]  # the first epoch was not trained again
 
 
 def test_ctrl_c_stops_worker_processes_after_the_current_step(tmp_path: Path) -> None:
@@ -177,10 +187,8 @@ def test_ctrl_c_during_allreduce_checkpoints_the_last_epoch(tmp_path: Path) -> N
         tmp_path,
         r"epoch +([2-9]|\d\d+)[ /]",
     )
-    deadline = time.monotonic() + 300
-    while not (checkpoints := list((tmp_path / "checkpoints").glob("step-*"))) and time.monotonic() < deadline:
-        time.sleep(0.05)  # the driver outlives the JVM
-    (checkpoint,) = checkpoints
+    wait_for_final_checkpoint(tmp_path / "checkpoints")
+    (checkpoint,) = (tmp_path / "checkpoints").glob("step-*")
     state = json.loads((checkpoint / "state.json").read_text())
     assert state["stop_reason"] == "interrupted"
     assert state["run"]["epoch"] == len(state["history"]) >= 2
