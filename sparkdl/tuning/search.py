@@ -225,21 +225,12 @@ def run_search(
         files = backend.files(tune.folder) if tune.folder else LocalFiles()
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
-        detect = settings.to_fit_settings().should_detect_text_columns and not {"model", "model.name"} & {
-            *tune.space.distributions
-        }
+        searches_networks = bool({"model", "model.name"} & {*tune.space.distributions})
+        detect_text = settings.to_fit_settings().should_detect_text_columns and not searches_networks
         settings = _pin_default_hyperparameters_version(settings, start.known, read_search_settings(files, folder))
-        shard_cache = stack.enter_context(
-            ShardCache(
-                data,
-                valid,
-                classes,
-                start,
-                tune.workers,
-                master,
-                detect_text=detect and settings.data.defaults_version > 1,
-            )
-        )
+        detect_text = detect_text and settings.data.defaults_version > 1
+        shard_cache = ShardCache(data, valid, classes, start, tune.workers, master, detect_text=detect_text)
+        stack.enter_context(shard_cache)
         trials = TrialFactory(settings, tune, shard_cache, start, backend.slots(), tuple(freeze))
         info = _prepare_data(trials)
         journal = TrialJournal(files, folder, _collect_settings_for_resume_check(trials, info))

@@ -180,14 +180,14 @@ def fit(
         (('high', 'low'), (4, 2))
     """
     check_choice("fit", "on_interrupt", on_interrupt, ("raise", "return"))
-    data_spec, training = convert_argument_to_config(DataSpec, spec, "spec"), resolve_training_options(training)
+    given_spec, training = convert_argument_to_config(DataSpec, spec, "spec"), resolve_training_options(training)
     plan, freeze = _to_checkpoint_config(checkpoints), [freeze] if isinstance(freeze, str) else list(freeze)
     classes = None if classes is None else [c.item() if isinstance(c, np.generic) else c for c in classes]
-    display = FitProgressDisplay(resolve_callbacks(callbacks), training, data_spec.label_name)
+    display = FitProgressDisplay(resolve_callbacks(callbacks), training, given_spec.label_name)
     config = FitSettings(net, loss, optimizer, schedule, training, metrics, display.callbacks, scale_lr)
     strategy = resolve_component("strategy", strategy) or Auto()
     check_compatibility(strategy, training, optimizer=config.resolved_components.optimizer, net=config.net)
-    data_spec = data_spec if weights or plan else load_encoders(data_spec)  # a stored model has its own revisions
+    data_spec = given_spec if weights or plan else load_encoders(given_spec)  # a stored model has its own revisions
     data_spec, config = _adapt_spec_and_loss_to_data(data, data_spec, config, valid is not None)
     has_preset = config.hyperparameter_preset is not None
     settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
@@ -203,9 +203,7 @@ def fit(
         options |= {"valid": valid, "workers": workers, "master": backend, "placement": placement}
         # Hashed n-grams need dropout, which L-BFGS rejects.
         infer = start.is_from_scratch and config.should_detect_text_columns and not isinstance(strategy, LBFGS)
-        options["refine"] = _build_text_column_detector(
-            config, convert_argument_to_config(DataSpec, spec, "spec"), plan, infer
-        )
+        options["refine"] = _build_text_column_detector(config, given_spec, plan, infer)
         with materialize_shards(data, start.apply_saved_scaling(data_spec), **options) as (shard_backend, shards):
             training_workers = len(placement(len(shards.handles)).rank_by_partition)
             task, callbacks = config.build_fit_spec(shards.info, training_workers, start.saved_network_config)
