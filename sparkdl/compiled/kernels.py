@@ -96,9 +96,10 @@ class Kernel:
 
     def __call__(self, *args: Any) -> Any:
         """Run the kernel, first loading or compiling its machine code if necessary."""
-        return self.numba_dispatcher(
-            *[_as_writable(arg) if isinstance(arg, np.ndarray) and not arg.flags.writeable else arg for arg in args]
-        )
+        for arg in args:
+            if isinstance(arg, np.ndarray) and not arg.flags.writeable:
+                return self.numba_dispatcher(*map(_as_writable, args))
+        return self.numba_dispatcher(*args)
 
     @cached_property
     def numba_dispatcher(self) -> Any:
@@ -287,6 +288,8 @@ def _to_numba_type(text: str, dtype: str) -> Any:
 
     if text == "int":
         return numba.int64
+    if text == "float":
+        return numba.float64
     if text == "Real":
         return getattr(numba, dtype)
     if text.startswith(("Pointer", "Operand")):
@@ -298,9 +301,9 @@ def _to_numba_type(text: str, dtype: str) -> Any:
     return numba.types.Array(numba.from_dtype(np.dtype(entry)), axes, "A" if text.startswith("Strided") else "C")
 
 
-def _as_writable(array: Array) -> Array:
-    """Return a writable view of a read-only array, so that numba does not compile a second signature for it."""
-    return np.asarray(_WritableView(array))
+def _as_writable(value: Any) -> Any:
+    """Replace a read-only array by a writable view, so that numba does not compile a second signature for it."""
+    return np.asarray(_WritableView(value)) if isinstance(value, np.ndarray) and not value.flags.writeable else value
 
 
 def flat_view(array: Array) -> Array:

@@ -12,11 +12,12 @@ from typing import Any
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled import Double1, Real, Real1, kernel_without_fastmath, supports_dtypes
+from sparkdl.compiled import Double1, Index1, Real, Real1, kernel_without_fastmath, supports_dtypes
 from sparkdl.compiled.simd import get_pointer, prefer_widest_vectors, prefetch
 from sparkdl.optim.adam import Adam, AdamW
 from sparkdl.optim.base import State
 from sparkdl.optim.blocks import NORM_COLUMNS
+from sparkdl.optim.rule import ParameterGroups
 from sparkdl.optim.sgd import SGD
 
 __all__ = [
@@ -29,20 +30,21 @@ __all__ = [
 
 
 def decay_and_update_weights(
-    optimizer: Any, params: Array, grad: Array, slots: State, lr: float, weight_decay: float, t: int
+    optimizer: Any, params: Array, grad: Array, slots: State, groups: ParameterGroups, lr: float, t: int
 ) -> Any:
     """Run SGD with momentum, Adam or AdamW in one pass over memory. Return NotImplemented for other optimizers."""
     # A subclass may override the update, so the exact type is checked.
     if type(optimizer) not in (SGD, Adam, AdamW) or not slots or not supports_dtypes(params, grad, *slots.values()):
         return NotImplemented
-    cast = params.dtype.type
-    shrink, l2 = map(cast, (1.0 - lr * weight_decay, 0.0) if optimizer.decoupled else (1.0, weight_decay))
+    if any(values.shape != params.shape for values in slots.values()):
+        return NotImplemented
+    cast, schedule = params.dtype.type, (*groups, lr, int(optimizer.decoupled))
     if type(optimizer) is SGD:
         momentum, nesterov = cast(optimizer.momentum), int(optimizer.nesterov)
-        return _run_momentum_step(params, grad, slots["velocity"], shrink, l2, momentum, nesterov, cast(lr))
+        return _run_momentum_step(params, grad, slots["velocity"], *schedule, momentum, nesterov)
     beta1, beta2, c = optimizer.beta1, optimizer.beta2, math.sqrt(1.0 - optimizer.beta2**t)
-    factors = beta1, 1.0 - beta1, beta2, 1.0 - beta2, optimizer.eps * c, lr * c / (1.0 - beta1**t)
-    return _run_adam_step(params, grad, slots["m"], slots["v"], shrink, l2, *map(cast, factors))
+    factors = map(cast, (beta1, 1.0 - beta1, beta2, 1.0 - beta2, optimizer.eps * c))
+    return _run_adam_step(params, grad, slots["m"], slots["v"], *schedule, *factors, c, 1.0 - beta1**t)
 
 
 def divide_and_compute_norm(vec: Array, divisor: float) -> Any:
@@ -57,8 +59,8 @@ def apply_momentum_step(w: Array, g: Array, velocity: Array, s: Array, mu: float
     """Apply one step of SGD with momentum to the weights `w` and their `velocity` in place, using numba."""
     if not supports_dtypes(w, g, velocity):
         return NotImplemented
-    cast = w.dtype.type
-    return _run_momentum_step(w, g, velocity, cast(1), cast(0), cast(mu), int(nesterov), cast(lr))
+    groups = ParameterGroups(np.array([0, w.size], np.int64), np.ones(1), np.zeros(1))
+    return _run_momentum_step(w, g, velocity, *groups, float(lr), 0, w.dtype.type(mu), int(nesterov))
 
 
 def update_moments(m: Array, v: Array, g: Array, s: Array, beta1: float, beta2: float) -> Any:
@@ -81,27 +83,42 @@ def compute_adam_direction(
 
 @kernel_without_fastmath
 def _run_momentum_step(
-    w: Real1, g: Real1, velocity: Real1, shrink: Real, l2: Real, mu: Real, nesterov: int, lr: Real
-) -> None:
-    prefer_widest_vectors(w)
-    for i in range(w.size):
-        grad = g[i] + w[i] * l2 if l2 else g[i]
-        v = velocity[i] * mu + grad
-        velocity[i] = v
-        w[i] = w[i] * shrink - (grad + v * mu if nesterov else v) * lr
+    params: Real1, grads: Real1, velocities: Real1,
+    bounds: Index1, lr_multipliers: Double1, decays: Double1, base_lr: float, decoupled: int,
+    mu: Real, nesterov: int,
+) -> None:  # fmt: skip
+    prefer_widest_vectors(params)
+    cast = params.dtype.type
+    for group in range(len(decays)):
+        at, lr = slice(bounds[group], bounds[group + 1]), base_lr * lr_multipliers[group]
+        w, g, velocity, scale = params[at], grads[at], velocities[at], cast(lr)
+        shrink, l2 = (cast(1.0 - lr * decays[group]), cast(0)) if decoupled else (cast(1), cast(decays[group]))
+        for i in range(w.size):
+            grad = g[i] + w[i] * l2 if l2 else g[i]
+            v = velocity[i] * mu + grad
+            velocity[i] = v
+            w[i] = w[i] * shrink - (grad + v * mu if nesterov else v) * scale
 
 
 @kernel_without_fastmath
 def _run_adam_step(
-    w: Real1, g: Real1, m: Real1, v: Real1, shrink: Real, l2: Real,
-    beta1: Real, rest1: Real, beta2: Real, rest2: Real, eps: Real, scale: Real,
+    params: Real1, grads: Real1, first_moments: Real1, second_moments: Real1,
+    bounds: Index1, lr_multipliers: Double1, decays: Double1, base_lr: float, decoupled: int,
+    beta1: Real, one_minus_beta1: Real, beta2: Real, one_minus_beta2: Real, eps: Real,
+    sqrt_bias_correction2: float, bias_correction1: float,
 ) -> None:  # fmt: skip
-    prefer_widest_vectors(w)
-    for i in range(w.size):
-        grad = g[i] + w[i] * l2 if l2 else g[i]
-        first, second = m[i] * beta1 + grad * rest1, v[i] * beta2 + grad * grad * rest2
-        m[i], v[i] = first, second
-        w[i] = w[i] * shrink - first / (np.sqrt(second) + eps) * scale
+    prefer_widest_vectors(params)
+    cast = params.dtype.type
+    for group in range(len(decays)):
+        at, lr = slice(bounds[group], bounds[group + 1]), base_lr * lr_multipliers[group]
+        w, g, m, v = params[at], grads[at], first_moments[at], second_moments[at]
+        shrink, l2 = (cast(1.0 - lr * decays[group]), cast(0)) if decoupled else (cast(1), cast(decays[group]))
+        scale = cast(lr * sqrt_bias_correction2 / bias_correction1)
+        for i in range(w.size):
+            grad = g[i] + w[i] * l2 if l2 else g[i]
+            first, second = m[i] * beta1 + grad * one_minus_beta1, v[i] * beta2 + grad * grad * one_minus_beta2
+            m[i], v[i] = first, second
+            w[i] = w[i] * shrink - first / (np.sqrt(second) + eps) * scale
 
 
 @kernel_without_fastmath

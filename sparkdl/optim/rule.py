@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import lru_cache
+from itertools import pairwise
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,9 +18,9 @@ from sparkdl.compiled import dispatch_to
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import NON_NEGATIVE, POSITIVE, check_fields
 from sparkdl.optim.base import Optimizer, Segment, State
-from sparkdl.optim.blocks import ParameterSpan, allocate_scratch, iter_block_slices, iter_tensor_spans, merge_spans
+from sparkdl.optim.blocks import allocate_scratch, iter_block_slices, iter_tensor_spans, merge_spans
 
-__all__ = ["ElementwiseRule", "Rule", "decay_and_update_weights", "increment_step"]
+__all__ = ["ElementwiseRule", "ParameterGroups", "Rule", "decay_and_update_weights", "increment_step"]
 
 
 @dataclass(frozen=True)
@@ -118,38 +120,56 @@ class ElementwiseRule(Rule):
 
     def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
         assert params.shape == grad.shape, (params.shape, grad.shape)
-        t = increment_step(state)
-        for span in _group_params_by_decay_and_lr(self, params.size, tuple(segments)):
-            at, decay = slice(span.start, span.stop), 0.0 if span.excluded else self.weight_decay
-            slots = {name: state[name][at] for name in self.state_vector_names}
-            decay_and_update_weights(self, params[at], grad[at], slots, float(lr) * span.rate, decay, t)
+        groups = _group_params_by_decay_and_lr(self, params.size, tuple(segments))
+        slots = {name: state[name] for name in self.state_vector_names}
+        decay_and_update_weights(self, params, grad, slots, groups, float(lr), increment_step(state))
+
+
+class ParameterGroups(NamedTuple):
+    """Consecutive ranges of the flat parameter vector, each with its own learning rate and weight decay.
+
+    Attributes:
+        bounds: Range i is bounds[i]:bounds[i + 1].
+        lr_multipliers: The factor on each range's learning rate.
+        weight_decays: The strength of each range's weight decay.
+    """
+
+    bounds: Array
+    lr_multipliers: Array
+    weight_decays: Array
 
 
 @dispatch_to("sparkdl.optim.fast")
 def decay_and_update_weights(
-    optimizer: ElementwiseRule, params: Array, grad: Array, slots: State, lr: float, weight_decay: float, t: int
+    optimizer: ElementwiseRule, params: Array, grad: Array, slots: State, groups: ParameterGroups, lr: float, t: int
 ) -> None:
-    """Apply weight decay and the optimizer's update number `t` to a range of parameters and its state, in place."""
+    """Apply weight decay and the optimizer's update number `t` to the parameters and their state, in place."""
     scratch = allocate_scratch(params)
-    for at in iter_block_slices(0, params.size):
-        w, g, s = params[at], grad[at], scratch[: at.stop - at.start]
-        if weight_decay and optimizer.decoupled:
-            w *= 1.0 - lr * weight_decay
-        elif weight_decay:
-            g += np.multiply(w, weight_decay, out=s)
-        optimizer.update(w, g, {name: values[at] for name, values in slots.items()}, s, lr, t)
+    bounds, multipliers, decays = (values.tolist() for values in groups)
+    for (start, stop), multiplier, decay in zip(pairwise(bounds), multipliers, decays, strict=True):
+        group_lr = lr * multiplier
+        for at in iter_block_slices(start, stop):
+            w, g, s = params[at], grad[at], scratch[: at.stop - at.start]
+            if decay and optimizer.decoupled:
+                w *= 1.0 - group_lr * decay
+            elif decay:
+                g += np.multiply(w, decay, out=s)
+            optimizer.update(w, g, {name: values[at] for name, values in slots.items()}, s, group_lr, t)
 
 
 @lru_cache(maxsize=32)
-def _group_params_by_decay_and_lr(
-    optimizer: Rule, size: int, segments: tuple[Segment, ...]
-) -> tuple[ParameterSpan, ...]:
+def _group_params_by_decay_and_lr(optimizer: Rule, size: int, segments: tuple[Segment, ...]) -> ParameterGroups:
     """Split the flat parameter vector into ranges that share a weight decay setting and learning rate multiplier.
 
     The ranges are cached, so that parameter names are matched against the optimizer's glob patterns only once.
     """
-    return tuple(
+    spans = list(
         merge_spans(iter_tensor_spans(size, segments, optimizer.is_exempt_from_decay, optimizer.get_lr_multiplier))
+    )
+    return ParameterGroups(
+        np.array([0, *(min(span.stop, size) for span in spans)], np.int64),
+        np.array([span.rate for span in spans], np.float64),
+        np.array([0.0 if span.excluded else optimizer.weight_decay for span in spans], np.float64),
     )
 
 
