@@ -13,7 +13,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -101,10 +101,12 @@ def dispatch_to(module: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """
 
     def decorate(fallback: Callable[P, R]) -> Callable[P, R]:
+        get_compiled = functools.cache(lambda: getattr(importlib.import_module(module), fallback.__name__))
+
         @functools.wraps(fallback)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            if _are_kernels_active():
-                result: R = _import_function(module, fallback.__name__)(*args, **kwargs)
+            if _are_kernels_active_by_default() if _override is None else _override:  # inlined: this runs very often
+                result: R = get_compiled()(*args, **kwargs)
                 if result is not NotImplemented:
                     return result
             return fallback(*args, **kwargs)
@@ -151,9 +153,3 @@ def _are_kernels_active_by_default() -> bool:
     if problem := diagnose_numba():
         log.warning("Using the slower NumPy kernels: %s Set SPARKDL_COMPILED=0 to silence this warning.", problem)
     return not problem
-
-
-@functools.cache
-def _import_function(module: str, name: str) -> Callable[..., Any]:
-    function: Callable[..., Any] = getattr(importlib.import_module(module), name)
-    return function

@@ -87,6 +87,9 @@ class Gradients(MutableMapping[str, Any]):
             else accumulator
         )
 
+    def get(self, name: str, default: Any = None) -> Any:
+        return self[name] if name in self.places else default  # Mapping.get raises and catches for a missing name
+
     def __setitem__(self, name: str, value: Any) -> None:
         """Allow `g[name] += value`. Raise ValueError if a different array is assigned."""
         if not isinstance(self.places[name], FrozenAccumulator) and value is not self[name]:
@@ -115,7 +118,8 @@ def zero_untouched_gradients(g: Grads) -> None:
     if isinstance(g, Gradients):
         for accumulator in g.places.values():
             if isinstance(accumulator, LazyAccumulator):
-                accumulator.get_initialized_array()
+                if accumulator.empty:
+                    accumulator.get_initialized_array()
             elif isinstance(accumulator, Gradients):
                 zero_untouched_gradients(accumulator)
 
@@ -133,11 +137,14 @@ def needs_gradient(g: Grads, *names: str) -> bool:
 
     If no names are given, check every parameter in the layer's gradient dict `g`.
     """
-    accumulators = [get_accumulator(g, name) for name in names or g]
-    return any(
-        needs_gradient(each) if isinstance(each, Gradients) else not isinstance(each, FrozenAccumulator)
-        for each in accumulators
-    )
+    for name in names or g:
+        accumulator = get_accumulator(g, name)
+        if isinstance(accumulator, Gradients):
+            if needs_gradient(accumulator):
+                return True
+        elif not isinstance(accumulator, FrozenAccumulator):
+            return True
+    return False
 
 
 def add_gradient(into: Any, value: Array) -> None:

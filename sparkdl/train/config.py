@@ -155,7 +155,7 @@ class FitSpec:
         """Number of minibatches in a full pass over the training rows."""
         return -(-self.info.train_rows // self.training.batch_size)
 
-    @property
+    @cached_property
     def batch_plan(self) -> BatchPlan:
         """The assignment of rows to minibatches, which is identical on every worker."""
         t = self.training

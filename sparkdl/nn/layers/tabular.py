@@ -45,7 +45,17 @@ class _CategoryEmbeddingInitializer:
 class _EmbeddingCache(NamedTuple):
     position: Array  # (N, J)
     z: Array  # (N, J)
-    indices: dict[str, Array]  # (N, entries)
+    indices: Array  # (category entries of a row, N)
+
+
+class _ColumnLayout(NamedTuple):
+    """Where a feature column's values are in an input row, among the row's category indices, and in an output row."""
+
+    column: Input
+    param_name: str
+    inputs: slice
+    indices: slice
+    outputs: slice
 
 
 @dataclass(frozen=True)
@@ -102,67 +112,68 @@ class TableEmbedding(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _EmbeddingCache]:
         dtype = next(iter(_iter_param_arrays(p)), x).dtype
-        position, z = (x[:, [at.start + i for _, at in self._binned_columns]] for i in (0, 1))
-        z = z.astype(dtype)
-        numeric_vectors = None
-        if self._binned_columns:
-            numeric_params = p[NUMBERS]
-            numeric_vectors = piecewise_linear_embed(
-                position, z, numeric_params["w"], numeric_params["v"], numeric_params["l"]
-            )
-        pieces, indices, number = list[Array](), dict[str, Array](), 0
-        for part, at in self._column_slices:
-            if part.bins and numeric_vectors is not None:
-                pieces.append(numeric_vectors[:, number])
-                number += 1
-            elif part.size:
-                indices[part.name] = index = x[:, at].astype(np.intp)
-                pieces.append(_embed_categories(p[escape_column_name(part)]["E"], index))
-            else:
-                pieces.append(x[:, at].astype(dtype))
-        return np.concatenate(pieces, axis=1), _EmbeddingCache(position, z, indices)
+        position, z = x.take(self._binned_inputs, axis=1), x.take(self._binned_inputs + 1, axis=1).astype(dtype)
+        indices = x.T[self._category_inputs].astype(np.intp, order="C")
+        y = np.empty((len(x), self._columns[-1].outputs.stop), dtype)
+        if len(self._binned_inputs):
+            numbers = p[NUMBERS]
+            vectors = piecewise_linear_embed(position, z, numbers["w"], numbers["v"], numbers["l"])
+            for j, layout in enumerate(self._binned_columns):
+                y[:, layout.outputs] = vectors[:, j]
+        for column, name, inputs, entries, outputs in self._columns:
+            if not column.bins:
+                y[:, outputs] = _embed_categories(p[name]["E"], indices[entries]) if column.size else x[:, inputs]
+        return y, _EmbeddingCache(position, z, indices)
 
     def backward(self, p: Params, cache: _EmbeddingCache, dy: Array, g: Params, ctx: Ctx) -> Array:
-        at, numeric_vectors = 0, list[Array]()
-        for part in self.inputs:
-            piece = dy[:, at : at + self._get_output_width(part)]
-            at += self._get_output_width(part)
-            if part.bins:
-                numeric_vectors.append(piece)
-            elif part.size:
-                index = cache.indices[part.name]
-                rows = np.repeat(piece, index.shape[1], axis=0) if index.shape[1] > 1 else np.ascontiguousarray(piece)
-                flat = index.reshape(-1)
-                kept = np.flatnonzero(flat) if index.shape[1] > 1 else slice(None)
-                embed_grad(g[escape_column_name(part)]["E"][...], flat[kept], rows[kept])
-        if numeric_vectors:
-            grads = piecewise_linear_embed_grad(
-                cache.position, cache.z, np.stack(numeric_vectors, axis=1), self._bin_count
-            )
+        for column, name, _, entries, outputs in self._columns:
+            if column.size and not column.bins:
+                _add_category_gradients(g[name]["E"], cache.indices[entries], dy[:, outputs])
+        if len(self._binned_inputs):
+            vectors = dy.take(self._binned_outputs, axis=1)
+            grads = piecewise_linear_embed_grad(cache.position, cache.z, vectors, self._bin_count)
             for name, grad in zip(("w", "v", "l"), grads, strict=True):
                 add_gradient(get_accumulator(g[NUMBERS], name), grad)
         return np.zeros((len(dy), Inputs(self.inputs)[0]), dy.dtype) if ctx.dx else dy
 
     def declare_embedding_lookups(self, in_shape: Shape) -> Mapping[str, Sequence[int]]:
-        return {
-            f"{escape_column_name(part)}/E": range(at.start, at.stop) for part, at in self._column_slices if part.size
-        }
+        return {f"{name}/E": range(at.start, at.stop) for column, name, at, _, _ in self._columns if column.size}
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
         width = self.out_shape(in_shape)[0]
         return add_memory_cost(self, in_shape, Cost(work=2 * width, depth=1))
 
     @cached_property
-    def _column_slices(self) -> list[tuple[Input, slice]]:
-        return list(Inputs(self.inputs).iter_column_slices())
+    def _columns(self) -> list[_ColumnLayout]:
+        layouts, indices, outputs = list[_ColumnLayout](), slice(0, 0), slice(0, 0)
+        for column, inputs in Inputs(self.inputs).iter_column_slices():
+            indices = slice(indices.stop, indices.stop + (column.width if column.size else 0))
+            outputs = slice(outputs.stop, outputs.stop + self._get_output_width(column))
+            layouts.append(_ColumnLayout(column, escape_column_name(column), inputs, indices, outputs))
+        return layouts
 
     @cached_property
-    def _binned_columns(self) -> list[tuple[Input, slice]]:
-        return [(part, at) for part, at in self._column_slices if part.bins]
+    def _binned_columns(self) -> list[_ColumnLayout]:
+        return [layout for layout in self._columns if layout.column.bins]
 
-    @property
+    @cached_property
+    def _binned_inputs(self) -> Array:
+        """Each binned column's index (J,) in an input row. Its bin position is there, and its value comes next."""
+        return np.array([layout.inputs.start for layout in self._binned_columns], np.intp)
+
+    @cached_property
+    def _binned_outputs(self) -> Array:
+        """The indices (J, dim) of the binned columns' embeddings in an output row."""
+        return np.array([np.r_[layout.outputs] for layout in self._binned_columns], np.intp)
+
+    @cached_property
+    def _category_inputs(self) -> Array:
+        """The positions of all category indices in an input row."""
+        return np.array([i for layout in self._columns if layout.column.size for i in np.r_[layout.inputs]], np.intp)
+
+    @cached_property
     def _bin_count(self) -> int:
-        return max(part.bins for part, _ in self._binned_columns)
+        return max(layout.column.bins for layout in self._binned_columns)
 
     def _get_output_width(self, column: Input) -> int:
         if column.size:
@@ -173,13 +184,22 @@ class TableEmbedding(Layer):
 def _embed_categories(table: Array, index: Array) -> Array:
     """Look up a categorical column's embeddings. For a list of categories per sample, sum their embeddings.
 
-    `index` has the shape (batch, 1) or (batch, list length). In lists, index 0 is padding and is ignored.
+    `index` has the shape (1, batch) or (list length, batch). In lists, index 0 is padding and is ignored.
     """
-    rows = embed(table, index.reshape(-1)).reshape(*index.shape, table.shape[1])
-    if index.shape[1] == 1:
-        return np.asarray(rows[:, 0])
-    rows[index == 0] = 0
+    if len(index) == 1:
+        return embed(table, index[0])
+    rows = embed(table, index.T.reshape(-1)).reshape(*index.T.shape, table.shape[1])
+    rows[index.T == 0] = 0
     return np.asarray(rows.sum(axis=1))
+
+
+def _add_category_gradients(table_grad: Array, index: Array, dy: Array) -> None:
+    """Add the output gradient dy (batch, dim) of `_embed_categories` to the embedding table's gradient, in place."""
+    if len(index) == 1:
+        embed_grad(table_grad, index[0], dy)
+    else:
+        samples, entries = np.nonzero(index.T)
+        embed_grad(table_grad, index[entries, samples], dy[samples])
 
 
 def escape_column_name(part: Input) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 import numpy as np
 
 from sparkdl._typing import Array
@@ -41,7 +43,13 @@ class CategoryDropout:
         """
         if not len(self._columns):
             return
-        keys = np.random.SeedSequence((self._seed, STREAM, epoch)).generate_state(len(self._columns), np.uint64)
+        keys = _draw_column_keys(self._seed, epoch, len(self._columns))
         row, position = np.nonzero(mix64(rows.astype(np.uint64)[:, None] * GOLDEN + keys) < self._thresholds)
         dropped = row, self._columns[position]
         x[dropped] = np.minimum(x[dropped], UNSEEN)  # missing values and padding keep index 0
+
+
+@lru_cache(maxsize=16)
+def _draw_column_keys(seed: int, epoch: int, columns: int) -> Array:
+    """Draw one random 64-bit key per categorical column, which all steps of an epoch share."""
+    return np.random.SeedSequence((seed, STREAM, epoch)).generate_state(columns, np.uint64)

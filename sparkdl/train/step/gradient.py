@@ -152,15 +152,15 @@ class ShardWorker:
         vec = out or StepVector.empty(model.layout, params.dtype)
         grad = vec.gradient_and_buffer_sums
         acc = task.metrics.create_accumulator()
-        ctx = replace(self.create_forward_context(epoch, step, profile), exchange=replace(self.exchange, ready=None))
+        ctx = self.create_forward_context(epoch, step, profile)
         loss, weight, rows, data_s = 0.0, 0.0, 0, 0.0 if working is None else self._prefetch_s
         minibatches = self.rows.get_minibatch_indices(epoch, step)
         if not minibatches:
             grad[:] = 0
         with np.errstate(all="ignore"):  # non-finite values are detected after the reduction
             for i, index in enumerate(minibatches, 1):
-                if i == len(minibatches):
-                    ctx = replace(ctx, exchange=self.exchange)
+                exchange = self.exchange if i == len(minibatches) else replace(self.exchange, ready=None)
+                ctx = replace(ctx, exchange=exchange)
                 started = time.perf_counter()
                 with ctx.profile_span("data"):
                     x, y, w, objective = (
