@@ -206,12 +206,12 @@ def _start_fork_server() -> None:
 
 
 def _run_worker_process(
-    member: LaunchedRank, fn: Callable[[LaunchedRank], None], prepare: Callable[[int], None] | None
+    launched_rank: LaunchedRank, fn: Callable[[LaunchedRank], None], initializer: Callable[[int], None] | None
 ) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the driver stops these
-    if prepare is not None:
-        prepare(member.rank)
+    if initializer is not None:
+        initializer(launched_rank.rank)
     try:
-        fn(member)
+        fn(launched_rank)
     except Exception:  # reported to the driver
         sys.exit(1)

@@ -160,9 +160,9 @@ def _allgather_rows(t: Transport, rows: Array, tag: int) -> None:
     )
 
 
-def _choose_shared_buffer_bytes(members: int) -> int:
+def _choose_shared_buffer_bytes(num_ranks: int) -> int:
     """Choose the size in bytes, a power of two, of each rank's shared-memory staging buffer."""
-    limit = max(MIN_SLOT_BYTES, min(MAX_SLOT_BYTES, ARENA_BYTES // (SLOTS * members)))
+    limit = max(MIN_SLOT_BYTES, min(MAX_SLOT_BYTES, ARENA_BYTES // (SLOTS * num_ranks)))
     return 1 << (limit.bit_length() - 1)
 
 
@@ -231,14 +231,14 @@ class _PipelinedAllreduce:
         for c, d in pairwise(bounds):
             yield slice(c, d), slice(a + c, a + d)
 
-    def _view_rank_chunk_slice(self, index: int, chunk: int, buffer_slice: slice, vector_slice: slice) -> Array:
+    def _view_rank_chunk_slice(self, local_rank: int, chunk: int, buffer_slice: slice, vector_slice: slice) -> Array:
         """Return a view of one rank's elements in a chunk of the vector that is being allreduced.
 
         The view points into that rank's vector if the vector is in shared memory, otherwise into its staging buffer.
         """
-        vec = self.vectors[index]
+        vec = self.vectors[local_rank]
         return (
-            self.arena.get_staging_buffer(index, self.first + chunk, self.vec.dtype)[buffer_slice]
+            self.arena.get_staging_buffer(local_rank, self.first + chunk, self.vec.dtype)[buffer_slice]
             if vec is None
             else vec[vector_slice]
         )
@@ -287,10 +287,12 @@ class _PipelinedAllreduce:
                 self.vec[vector_slice] = self._view_rank_chunk_slice(index, chunk, buffer_slice, vector_slice)
         arena.mark_stage_done(TAKEN, round_index)
 
-    def _reduce_between_hosts(self, part: Array) -> None:
+    def _reduce_between_hosts(self, local_slice: Array) -> None:
         if self.between is not None:
-            program = compile_schedule(self.between, self.t.rank, self.t.size, part.size, max(1, part.size))
-            execute_schedule(self.t, program, part, self.op, self.tag)
+            program = compile_schedule(
+                self.between, self.t.rank, self.t.size, local_slice.size, max(1, local_slice.size)
+            )
+            execute_schedule(self.t, program, local_slice, self.op, self.tag)
 
 
 @dataclass(frozen=True)

@@ -156,12 +156,12 @@ class _SymbolicCollectiveExecutor:
         )
 
 
-def _validate_schedule_step(rank: int, number: int, step: ScheduleStep, size: int, count: int) -> None:
+def _validate_schedule_step(rank: int, step_index: int, step: ScheduleStep, size: int, count: int) -> None:
     """Validate the sends and receives in one step of a collective algorithm.
 
     Raise ScheduleError if a peer or index range is invalid, or if a receive overwrites data that is still in use.
     """
-    where = f"rank {rank}, step {number}"
+    where = f"rank {rank}, step {step_index}"
     for m in step.messages:
         if m.peer == rank or not 0 <= m.peer < size or not 0 <= m.start < m.stop <= count:
             raise ScheduleError(
@@ -247,8 +247,8 @@ def check_allgather(
     _check_chunks_match_source_ranks(values, edges, [(a, b, r) for r, (a, b) in enumerate(pairwise(bounds))])
 
 
-def _check_all_ranks_contributed(terms: Sequence[SymbolicSum], edges: Sequence[int], size: int) -> None:
-    for at, term in zip(pairwise(edges), terms, strict=False):
+def _check_all_ranks_contributed(symbolic_sums: Sequence[SymbolicSum], chunk_edges: Sequence[int], size: int) -> None:
+    for at, term in zip(pairwise(chunk_edges), symbolic_sums, strict=False):
         if term.ranks != (1 << size) - 1:
             raise ScheduleError(
                 f"Incorrect reduction algorithm: elements {at} "
@@ -257,11 +257,11 @@ def _check_all_ranks_contributed(terms: Sequence[SymbolicSum], edges: Sequence[i
 
 
 def _check_chunks_match_source_ranks(
-    values: list[list[SymbolicSum]], edges: Sequence[int], owners: Iterable[tuple[int, int, int]]
+    sums_by_rank: list[list[SymbolicSum]], chunk_edges: Sequence[int], source_ranges: Iterable[tuple[int, int, int]]
 ) -> None:
-    for start, stop, owner in owners:
-        for rank, terms in enumerate(values):
-            for term in terms[edges.index(start) : edges.index(stop)]:
+    for start, stop, owner in source_ranges:
+        for rank, terms in enumerate(sums_by_rank):
+            for term in terms[chunk_edges.index(start) : chunk_edges.index(stop)]:
                 if term != SymbolicSum(1 << owner, owner):
                     raise ScheduleError(
                         "The collective algorithm leaves wrong vector elements on "

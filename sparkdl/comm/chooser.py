@@ -169,20 +169,20 @@ def choose_algorithms_by_size(
 
 
 def _compute_cost_corrections(
-    hosts: RankPlacement, links: NetworkMeasurements, times: Times, uncorrected_bytes: int
+    hosts: RankPlacement, links: NetworkMeasurements, measured_times: Times, uncorrected_from_bytes: int
 ) -> dict[str, tuple[list[float], list[float]]]:
     """Compute factors that correct the predicted time of each allreduce algorithm with benchmark results.
 
     A factor is the ratio of measured to predicted time, divided by the median ratio of all algorithms. It is 1 if the
-    difference is within timing noise, and from `uncorrected_bytes` on, where bandwidth dominates and predictions are
-    accurate. Return {algorithm name: (log vector sizes, log factors)} for interpolation.
+    difference is within timing noise, and from `uncorrected_from_bytes` on, where bandwidth dominates and predictions
+    are accurate. Return {algorithm name: (log vector sizes, log factors)} for interpolation.
     """
     ratios: dict[int, dict[str, float]] = {}
-    for name, timed in times.items():
+    for name, timed in measured_times.items():
         for nbytes, seconds in timed.items():
             predicted = next(e.predicted_s for e in sort_algorithms_by_cost(hosts, links, nbytes) if e.name == name)
             ratios.setdefault(nbytes, {})[name] = math.log(seconds / predicted)
-    curves: dict[str, tuple[list[float], list[float]]] = {name: ([], []) for name in times}
+    curves: dict[str, tuple[list[float], list[float]]] = {name: ([], []) for name in measured_times}
     for nbytes in sorted(ratios):
         usual = median(ratios[nbytes].values())
         for name, ratio in ratios[nbytes].items():
@@ -190,19 +190,19 @@ def _compute_cost_corrections(
             curves[name][0].append(math.log(nbytes))
             curves[name][1].append(behind if abs(behind) > math.log(NOISE) else 0.0)
     for sizes, factors in curves.values():
-        sizes.append(math.log(uncorrected_bytes))
+        sizes.append(math.log(uncorrected_from_bytes))
         factors.append(0.0)
     return curves
 
 
-def _choose_pipeline_message_bytes(name: str, p: int, nbytes: int, link: LinkCost) -> int:
+def _choose_pipeline_message_bytes(algorithm: str, num_ranks: int, nbytes: int, link: LinkCost) -> int:
     """Return the size in bytes of the pieces into which an allreduce algorithm splits a vector.
 
     The result is a power of two, so that vectors of similar length get the same piece size.
     """
-    if name != "chain":
+    if algorithm != "chain":
         return SEGMENT_BYTES
-    return 1 << round(math.log2(choose_best_segment_bytes(p, nbytes, link)))
+    return 1 << round(math.log2(choose_best_segment_bytes(num_ranks, nbytes, link)))
 
 
 class AllReducer:
@@ -326,20 +326,20 @@ class AllReducer:
             _log_algorithm_choices(t.size, links, table)
         return table
 
-    def _broadcast_algorithm_choices(self, table: tuple[AlgorithmChoice, ...]) -> tuple[AlgorithmChoice, ...]:
+    def _broadcast_algorithm_choices(self, choices: tuple[AlgorithmChoice, ...]) -> tuple[AlgorithmChoice, ...]:
         """Broadcast rank 0's choice of allreduce algorithm for each vector size, and return those choices."""
         names = list(self.schedules)
         code = np.zeros((len(LENGTHS), 3), np.int64)
-        code[: len(table)] = [(c.limit, names.index(c.algorithm), c.segment_bytes) for c in table]
+        code[: len(choices)] = [(c.limit, names.index(c.algorithm), c.segment_bytes) for c in choices]
         broadcast(self.transport, code.reshape(-1))
         return tuple(AlgorithmChoice(limit, names[index], segment) for limit, index, segment in code.tolist() if limit)
 
 
-def _log_algorithm_choices(size: int, links: NetworkMeasurements, table: tuple[AlgorithmChoice, ...]) -> None:
+def _log_algorithm_choices(size: int, links: NetworkMeasurements, choices: tuple[AlgorithmChoice, ...]) -> None:
     for name, link in links._asdict().items():
         if isinstance(link, LinkCost):
             numbers = link.alpha * 1e6, 1e-9 / link.beta, 1e-9 / link.gamma
             logger.info("%d ranks, %s: alpha %.0f us, 1/beta %.2f GB/s, 1/gamma %.2f GB/s", size, name, *numbers)
-    for choice in table:
+    for choice in choices:
         limit = f"up to {choice.limit} bytes" if choice.limit < 1 << 62 else "for larger sizes"
         logger.info("allreduce %s: %s, segments of %d bytes", limit, choice.algorithm, choice.segment_bytes)

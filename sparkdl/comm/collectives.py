@@ -328,7 +328,7 @@ def allgatherv(t: Transport, part: Array, tag: int = 0) -> list[Array]:
     Raises:
         CommError: If communication fails.
     """
-    _check_vector(part, written=False)
+    _check_vector(part, writable=False)
     counts = np.zeros(t.size, np.int64)
     counts[t.rank] = part.size
     allgather(t, counts, tag=tag)
@@ -355,7 +355,7 @@ def alltoallv(t: Transport, parts: Sequence[Array], counts: Sequence[int] | None
         CommError: If communication fails.
     """
     for part in parts:
-        _check_vector(part, written=False)
+        _check_vector(part, writable=False)
     if len(parts) != t.size or (counts is not None and len(counts) != t.size):
         raise InvalidValueError(
             f"alltoallv needs one array and one count for each of {t.size} ranks; got {len(parts)} arrays"
@@ -415,9 +415,9 @@ def _resolve_chunk_bounds(t: Transport, vec: Array, bounds: tuple[int, ...] | No
     return bounds
 
 
-def _check_vector(vec: Array, written: bool = True) -> None:
+def _check_vector(vec: Array, writable: bool = True) -> None:
     """Raise ValueError if `vec` is unsuitable for a collective, before any message is sent."""
-    if written and not vec.flags.writeable:
+    if writable and not vec.flags.writeable:
         raise InvalidValueError(
             "The vector must be writable because a collective works in place; got a read-only array. Pass a copy."
         )

@@ -168,8 +168,8 @@ def choose_best_segment_bytes(p: int, n: float, link: LinkCost, least: float = 4
     return max(least, n / max(1.0, s))
 
 
-def _estimate_non_power_of_two_cost(p: int, n: float, link: LinkCost) -> float:
-    return 0.0 if p & (p - 1) == 0 else 2 * (link.alpha + n * link.beta) + n * link.gamma
+def _estimate_non_power_of_two_cost(num_ranks: int, nbytes: float, link: LinkCost) -> float:
+    return 0.0 if num_ranks & (num_ranks - 1) == 0 else 2 * (link.alpha + nbytes * link.beta) + nbytes * link.gamma
 
 
 def simulate_schedule_seconds(

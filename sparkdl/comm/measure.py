@@ -79,6 +79,7 @@ def benchmark_allreduce_algorithms(
 ) -> dict[str, dict[int, float]]:
     """Benchmark allreduce algorithms on increasingly long vectors, within a budget of `budget_s` seconds.
 
+    `known` maps names to algorithms, and `candidates(nbytes)` lists those to time at a vector size.
     Return {algorithm name: {vector bytes: seconds}}.
     """
     start, slowdown = time.perf_counter(), 1.0

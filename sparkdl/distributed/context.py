@@ -65,7 +65,10 @@ class WorkerContext:
     total_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
 
     def record_time_breakdown(self, started: float, data_s: float, exposed_s: float) -> None:
-        """Split the time since `started` into data loading, communication and compute, and accumulate it."""
+        """Split the time since `started` into data loading, communication and compute, and accumulate it.
+
+        `data_s` is the time spent loading data, and `exposed_s` the communication time not overlapped with compute.
+        """
         compute_s = time.perf_counter() - started - data_s - exposed_s
         for name, seconds in (("data", data_s), ("compute", compute_s), ("exposed", exposed_s)):
             self.spent_s[name] += seconds
@@ -204,6 +207,7 @@ class WorkerStepsFactory(Protocol):
 def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
     """Gather every rank's named arrays into one dict on rank 0, for a checkpoint. Other ranks get {}.
 
+    `own` holds the calling rank's arrays.
     Arrays with the same shape on all ranks are stacked to (ranks, ...). The others are stored under one key per rank.
     """
     specs = [(name, str(a.dtype), a.shape) for name, a in own.items()]

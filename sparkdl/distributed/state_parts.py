@@ -74,7 +74,10 @@ class ModelPart:
         return own
 
     def write_into_full_vector(self, own: Array, whole: Array) -> None:
-        """Write this rank's entries into the full model's parameter or optimizer state vector, in place."""
+        """Write this rank's entries into the full model's parameter or optimizer state vector, in place.
+
+        `own` holds this rank's entries, and `whole` is the full model's vector.
+        """
         if own.shape != (self._count_local_values(whole),) or own.dtype != whole.dtype:
             raise TrainingError(
                 f"A worker's model partition must have {self._count_local_values(whole):,} {whole.dtype} values; "

@@ -250,13 +250,13 @@ def list_folder(files: Files, path: str) -> list[str]:
 
 
 @functools.cache
-def warn_unsafe_locks(root: str, fix: str) -> None:
+def warn_unsafe_locks(filesystem_url: str, advice: str) -> None:
     """Warn, once per file system, that lock files are unreliable there because it lacks atomic create-if-absent."""
     log.warning(
         "Conditional writes are not available on %s, so two jobs that start together may both get a lock. %s, or make "
         "sure that only one job runs at a time.",
-        root,
-        fix,
+        filesystem_url,
+        advice,
     )
 
 

@@ -44,11 +44,11 @@ def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
         yield
         return
 
-    def handle_stop_signal(number: int, frame: FrameType | None) -> None:
+    def handle_stop_signal(signum: int, frame: FrameType | None) -> None:
         if run.stop_reason == INTERRUPTED:
             raise KeyboardInterrupt
         log.warning("interrupted: stopping after this step; interrupt again to stop immediately")
-        run.signal = number
+        run.signal = signum
         run.stop(INTERRUPTED)
 
     previous_handlers = {

@@ -15,28 +15,29 @@ DEFAULT_EXECUTORS = 2  # Spark's own default on YARN and Kubernetes
 INITIAL_EXECUTORS = ("dynamicAllocation.initialExecutors", "dynamicAllocation.minExecutors", "executor.instances")
 
 
-def uses_dynamic_allocation(get: GetSetting) -> bool:
+def uses_dynamic_allocation(get_setting: GetSetting) -> bool:
     """Return whether dynamic allocation is in effect. Spark ignores the setting in local mode."""
-    local = str(get("spark.master", "")).partition("[")[0] == "local"
-    return not local and str(get("spark.dynamicAllocation.enabled", "false")).strip().lower() == "true"
+    local = str(get_setting("spark.master", "")).partition("[")[0] == "local"
+    return not local and str(get_setting("spark.dynamicAllocation.enabled", "false")).strip().lower() == "true"
 
 
-def estimate_task_capacity(current: int, get: GetSetting) -> TaskSlots:
+def estimate_task_capacity(current_slots: int, get_setting: GetSetting) -> TaskSlots:
     """Return a cluster's current and maximum number of concurrent tasks, and the default worker count.
 
-    `current` is the number of tasks that can run now, and `get(key, default)` reads a Spark setting. Under dynamic
-    allocation, the default worker count fills the current executors, the configured initial executors or two executors,
-    whichever is most. `maxExecutors` is only a cap, because it is often set far above what a scheduler queue grants.
+    `current_slots` is the number of tasks that can run now, and `get_setting(key, default)` reads a Spark setting.
+    Under dynamic allocation, the default worker count fills the current executors, the configured initial executors or
+    two executors, whichever is most. `maxExecutors` is only a cap, because it is often set far above what a scheduler
+    queue grants.
     """
-    master = str(get("spark.master", ""))
+    master = str(get_setting("spark.master", ""))
     within: Literal["host", "cluster"] = "host" if master.startswith("local") else "cluster"
-    if not uses_dynamic_allocation(get):
-        return TaskSlots(current, within=within)
+    if not uses_dynamic_allocation(get_setting):
+        return TaskSlots(current_slots, within=within)
 
     def read_int_setting(key: str) -> int:
-        return int(get(f"spark.{key}", "0") or 0)
+        return int(get_setting(f"spark.{key}", "0") or 0)
 
-    task_cpus = int(get("spark.task.cpus", "1") or 1)
+    task_cpus = int(get_setting("spark.task.cpus", "1") or 1)
     per_executor = max(1, read_int_setting("executor.cores") // task_cpus)
     standalone = master.startswith(("spark://", "local-cluster"))
     limits = [read_int_setting("cores.max") // task_cpus] if standalone else []
@@ -44,9 +45,9 @@ def estimate_task_capacity(current: int, get: GetSetting) -> TaskSlots:
         read_int_setting("executor.cores") or not standalone
     ):  # by default, a standalone executor takes all cores of its host
         limits.append(read_int_setting("dynamicAllocation.maxExecutors") * per_executor)
-    limit = min((max(count, current) for count in limits if count), default=None)
+    limit = min((max(count, current_slots) for count in limits if count), default=None)
     executors = max(DEFAULT_EXECUTORS, *map(read_int_setting, INITIAL_EXECUTORS))
     default = max(
-        current, min(executors, read_int_setting("dynamicAllocation.maxExecutors") or executors) * per_executor
+        current_slots, min(executors, read_int_setting("dynamicAllocation.maxExecutors") or executors) * per_executor
     )
-    return TaskSlots(current, True, within, default=min(default, limit or default), limit=limit)
+    return TaskSlots(current_slots, True, within, default=min(default, limit or default), limit=limit)

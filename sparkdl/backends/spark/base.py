@@ -146,12 +146,12 @@ class BaseSparkBackend(ABC):
             return shards.reshard(Placement.from_rank_count(placement) if isinstance(placement, int) else placement)
 
 
-def _describe_timeout(watch: JobWatchdog) -> str:
-    return f"{watch.frozen} did not finish its task within {watch.patience_s:.0f} s"
+def _describe_timeout(watchdog: JobWatchdog) -> str:
+    return f"{watchdog.frozen} did not finish its task within {watchdog.patience_s:.0f} s"
 
 
-def _call_then_freeze_gc(fn: Callable[[ShardHandle], T], handle: ShardHandle) -> T:
+def _call_then_freeze_gc(fn: Callable[[ShardHandle], T], shard: ShardHandle) -> T:
     """Call `fn` on a data shard and return the result, excluding imported modules from later GC passes."""
-    value = fn(handle)
+    value = fn(shard)
     exclude_modules_from_gc()
     return value

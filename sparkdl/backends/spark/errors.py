@@ -44,6 +44,6 @@ def is_missing_shard(error: Exception) -> bool:
     return _traceback_mentions_exception(ShardMissing, error) or "Checkpoint block" in str(error)
 
 
-def _traceback_mentions_exception(kind: type[Exception], error: Exception) -> bool:
-    """Return whether a task raised `kind`. Spark passes a Python exception on only as traceback text."""
-    return f"{kind.__module__}.{kind.__name__}" in str(error)
+def _traceback_mentions_exception(exception_type: type[Exception], error: Exception) -> bool:
+    """Return whether a task raised `exception_type`. Spark passes a Python exception on only as traceback text."""
+    return f"{exception_type.__module__}.{exception_type.__name__}" in str(error)

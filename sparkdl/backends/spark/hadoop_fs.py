@@ -244,9 +244,9 @@ class HadoopFiles:
         with _translate_java_errors(source):
             self._rename(self._get_filesystem(source), source, target)
 
-    def _rename(self, system: Any, source: str, target: str) -> None:
-        if not system.rename(self._to_hadoop_path(source), self._to_hadoop_path(target)):
-            error = StorageError if system.exists(self._to_hadoop_path(source)) else PathNotFoundError
+    def _rename(self, filesystem: Any, source: str, target: str) -> None:
+        if not filesystem.rename(self._to_hadoop_path(source), self._to_hadoop_path(target)):
+            error = StorageError if filesystem.exists(self._to_hadoop_path(source)) else PathNotFoundError
             raise error(
                 f"Cannot rename {source} to {target}. Check that the source exists and the target folder is writable."
             )

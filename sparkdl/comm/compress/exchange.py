@@ -101,12 +101,12 @@ def compressed_allreduce(
     """
     meter, dense = MeteredTransport(t), 2 * (t.size - 1) * vec.nbytes // t.size
 
-    def sum_across_ranks(part: Array) -> None:
+    def sum_across_ranks(values: Array) -> None:
         if reducer is None:
-            allreduce(meter, part, tag=tag)
+            allreduce(meter, values, tag=tag)
         else:
-            _, name, segment_bytes = reducer.select_algorithm(part.nbytes)
-            allreduce(meter, part, "sum", reducer.schedules[name], segment_bytes, tag)
+            _, name, segment_bytes = reducer.select_algorithm(values.nbytes)
+            allreduce(meter, values, "sum", reducer.schedules[name], segment_bytes, tag)
 
     if not vec.size:
         return CompressionTraffic(0, 0)

@@ -130,8 +130,8 @@ def _parse_matrix_layouts(header: Array) -> list[_MatrixLayout]:
     return [_MatrixLayout(*row) for row in header.reshape(-1, 4).tolist()]
 
 
-def _pack_low_rank_factors(header: Array, ps: Sequence[Array], q: Array, uncompressed: Array) -> Array:
-    return concat_bytes(np.array([header.size], np.int64), header, *ps, q, uncompressed)
+def _pack_low_rank_factors(header: Array, p_factors: Sequence[Array], q_factors: Array, uncompressed: Array) -> Array:
+    return concat_bytes(np.array([header.size], np.int64), header, *p_factors, q_factors, uncompressed)
 
 
 def _split_into_views(flat: Array, shapes: Sequence[tuple[int, ...]]) -> Iterator[Array]:

@@ -115,19 +115,19 @@ def _count_message_bytes(size: int, itemsize: int, block: int, bits: int) -> int
 
 
 def _quantize_and_pack(
-    rows: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator
+    blocks: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator
 ) -> Array:
     """Quantize each block by stochastic rounding, and serialize the block scales followed by the integer codes.
 
     A code is the signed quantization level plus `levels`, so it is never negative.
     """
     safe = np.where(scales > 0, scales, 1)[:, None]
-    level = np.abs(rows) / safe  # the scale may be subnormal: divide first
+    level = np.abs(blocks) / safe  # the scale may be subnormal: divide first
     level *= levels
-    level += rng.random(rows.shape, np.float32 if rows.dtype == np.float32 else np.float64)
+    level += rng.random(blocks.shape, np.float32 if blocks.dtype == np.float32 else np.float64)
     np.floor(level, out=level)
     np.minimum(level, levels, out=level)  # clipped values, or rounding in the addition
-    np.copysign(level, rows, out=level)
+    np.copysign(level, blocks, out=level)
     level += levels
     return concat_bytes(scales, pack_codes(level.astype(np.uint8).reshape(-1)[:size], bits))
 

@@ -70,10 +70,11 @@ def estimate_compression_traffic(
 
 
 def _format_increased_traffic_warning(
-    compressor: Compressor, route: Route, sent: float, dense: float, ranks: int
+    compressor: Compressor, route: Route, compressed_bytes: float, uncompressed_bytes: float, num_ranks: int
 ) -> str:
     summary = (
-        f"{compressor} sends {sent:,.0f} bytes per rank and step among {ranks} ranks, versus {dense:,.0f} uncompressed"
+        f"{compressor} sends {compressed_bytes:,.0f} bytes per rank and step among {num_ranks} ranks, "
+        f"versus {uncompressed_bytes:,.0f} uncompressed"
     )
     if route == "gather":
         return (

@@ -63,8 +63,8 @@ def _round_to_pages(nbytes: int) -> int:
     return -(-nbytes // _PAGE) * _PAGE
 
 
-def _count_control_block_bytes(members: int) -> int:
-    return _round_to_pages(members * _LINES * _LINE)
+def _count_control_block_bytes(num_ranks: int) -> int:
+    return _round_to_pages(num_ranks * _LINES * _LINE)
 
 
 class SharedMemoryBarrier:
@@ -198,7 +198,10 @@ class SharedMemoryArena:
         self._complete(SharedMemoryBarrier(self, stage, number), tag, vec)
 
     def mark_stage_done(self, stage: int, number: int) -> None:
-        """Record that this rank has finished a stage of an allreduce round, and wake the ranks waiting for that."""
+        """Record that this rank has finished a stage of an allreduce round, and wake the ranks waiting for that.
+
+        `number` identifies the round.
+        """
         words, index = self.words, self.index
         words[(index * _LINES + stage) * _STEP] = number + 1
         awaited = 1 + index * (TAKEN + 1) + stage
@@ -211,8 +214,8 @@ class SharedMemoryArena:
     def publish_header(self, number: int, tag: int, vec: Array) -> bool:
         """Write this rank's message tag, dtype and vector length to shared memory for other ranks to verify.
 
-        Return whether `vec` itself is in shared memory. Call this before marking the allreduce's copy stage as
-        finished.
+        Return whether `vec` itself is in shared memory. Call this before marking the copy stage of allreduce round
+        `number` as finished.
         """
         self.begun = Header.from_array(number, tag, vec)
         location = self.locate_shared_vector(vec)
@@ -225,7 +228,7 @@ class SharedMemoryArena:
         """Check that all ranks sharing this memory called allreduce with the same tag, dtype and length.
 
         Return a list of the ranks' vectors, with None for each vector that is not in shared memory. Raise
-        MessageMismatch if the calls differ. Call this after the copy stage of the first round.
+        MessageMismatch if the calls differ. Call this after the copy stage of the first round, which is round `number`.
         """
         expected, lines = self.begun.pack(), self._get_control_byte_view()
         vectors: list[Array | None] = []
@@ -242,6 +245,7 @@ class SharedMemoryArena:
     def request_wakeup(self, index: int, stage: int) -> None:
         """Ask another rank to wake this rank when it finishes an allreduce stage.
 
+        `index` is that rank's position among those that share the memory.
         To avoid missing the wake-up, the caller must check that rank's counter again before sleeping.
         """
         self.words[(self.index * _LINES + _ASLEEP) * _STEP] = 1 + index * (TAKEN + 1) + stage
@@ -272,5 +276,5 @@ class SharedMemoryArena:
         return self.words.cast("B")
 
     @staticmethod
-    def _get_header_offset(index: int, number: int) -> int:
-        return (index * _LINES + _HEADERS + number % SLOTS) * _LINE
+    def _get_header_offset(local_rank: int, round_number: int) -> int:
+        return (local_rank * _LINES + _HEADERS + round_number % SLOTS) * _LINE

@@ -86,7 +86,7 @@ class RendezvousError(CommError):
 
 
 def _unpickle_error(
-    kind: type[CommError],
+    error_type: type[CommError],
     reason: str,
     rank: int,
     peer: int | None,
@@ -94,4 +94,4 @@ def _unpickle_error(
     elapsed_s: float,
     culprit: int | None,
 ) -> CommError:
-    return kind(reason, rank=rank, peer=peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)
+    return error_type(reason, rank=rank, peer=peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)

@@ -87,7 +87,10 @@ def check_buffer(rank: int, size: int, peer: int, buf: Array, *, write: bool) ->
 
 
 def describe_operation(verb: str, peer: int, tag: int, buf: Array) -> str:
-    """Describe a send or receive for an error message."""
+    """Describe a send or receive for an error message.
+
+    `verb` names the operation, such as "isend", "recv", or "share" for a shared-memory allreduce.
+    """
     direction = {"isend": "to", "share": "with"}.get(verb, "from")
     return f"{verb} {direction} rank {peer} (tag {tag}, {buf.dtype} x {buf.size})"
 

@@ -183,9 +183,9 @@ class HeartbeatMonitor:
         error = PeerLost(f"lost rank {peer.rank}: {reason}", rank=self._rank, peer=peer.rank)
         self._record_first_failure(error, ControlFrame(ControlFrameKind.ABORT, peer.rank, reason))
 
-    def _record_first_failure(self, error: CommError, last: ControlFrame) -> None:
+    def _record_first_failure(self, error: CommError, final_frame: ControlFrame) -> None:
         if self.failure is None and self._last is None:
-            self.failure, self._last = error, last
+            self.failure, self._last = error, final_frame
             self._notify_status_change()
 
     def _notify_status_change(self) -> None:

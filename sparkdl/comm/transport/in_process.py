@@ -150,32 +150,36 @@ class InProcessTransport(Transport):
             self._wait_for_queue_item(pair.receipts, "isend", peer, header.tag, message.buf)
             pair.acknowledged += 1
 
-    def _receive(self, verb: str, peer: int, tag: int, out: Array, consume_payload: Callable[[Array], None]) -> None:
-        self._validate_operation(verb, peer, tag, out)
+    def _receive(
+        self, operation_name: str, peer: int, tag: int, out: Array, consume_payload: Callable[[Array], None]
+    ) -> None:
+        self._validate_operation(operation_name, peer, tag, out)
         pair = self._group.pairs[peer, self.rank]
         expected = Header.from_array(pair.received, tag, out)
         pair.received += 1
-        message = self._wait_for_queue_item(pair.messages, verb, peer, tag, out)
+        message = self._wait_for_queue_item(pair.messages, operation_name, peer, tag, out)
         if message.header != expected:
             reason = f"rank {self.rank} expects {expected}, rank {peer} sent {message.header}"
-            operation = describe_operation(verb, peer, tag, out)
+            operation = describe_operation(operation_name, peer, tag, out)
             raise self._mark_failed_and_notify_peers(
                 MessageMismatch(reason, rank=self.rank, peer=peer, operation=operation)
             )
         consume_payload(message.buf)
         pair.receipts.put(expected.sequence)
 
-    def _validate_operation(self, verb: str, peer: int, tag: int, buf: Array) -> None:
+    def _validate_operation(self, operation_name: str, peer: int, tag: int, buf: Array) -> None:
         if self._broken is not None:
             raise copy.copy(self._broken)
-        check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
+        check_buffer(self.rank, self.size, peer, buf, write=operation_name != "isend")
         if self._group.failure is not None:
             raise self._mark_failed_and_notify_peers(
-                self._build_abort_error(self._group.failure, peer, describe_operation(verb, peer, tag, buf), 0.0)
+                self._build_abort_error(
+                    self._group.failure, peer, describe_operation(operation_name, peer, tag, buf), 0.0
+                )
             )
 
     def _wait_for_queue_item(
-        self, source: queue.SimpleQueue[T | None], verb: str, peer: int, tag: int, buf: Array
+        self, source: queue.SimpleQueue[T | None], operation_name: str, peer: int, tag: int, buf: Array
     ) -> T:
         """Wait for the next message or acknowledgement from a peer thread, and return it.
 
@@ -190,7 +194,7 @@ class InProcessTransport(Transport):
                 return item
         except queue.Empty:
             kind, reason = OperationTimeout, f"timed out without progress, although rank {peer} is alive"
-        operation, elapsed_s = describe_operation(verb, peer, tag, buf), time.monotonic() - start
+        operation, elapsed_s = describe_operation(operation_name, peer, tag, buf), time.monotonic() - start
         if self._group.failure is not None:
             raise self._mark_failed_and_notify_peers(
                 self._build_abort_error(self._group.failure, peer, operation, elapsed_s)

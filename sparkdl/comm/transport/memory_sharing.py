@@ -110,7 +110,8 @@ def map_shared_memory(
 ) -> mmap.mmap | None:
     """Create a memory mapping of `size` bytes that is shared by the ranks listed in `members`.
 
-    These ranks must call this together. If any of them fails, all get None.
+    These ranks must call this together. If any of them fails, all get None. If `on_disk` is true, the mapping is
+    backed by a file instead of anonymous memory.
     """
     first, *others = members
     record = struct.Struct(f"<{4096 if on_disk else 32}s{_TOKEN_BYTES}s")  # path of the file, token
@@ -162,8 +163,8 @@ def _create_memory_mapped_file(
     return "", None
 
 
-def _build_proc_fd_path(process: int, descriptor: int) -> str:
-    return f"/proc/{process}/fd/{descriptor}"
+def _build_proc_fd_path(pid: int, fd: int) -> str:
+    return f"/proc/{pid}/fd/{fd}"
 
 
 def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
@@ -183,13 +184,13 @@ def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | 
 
 
 def _open_shared_memory_channel(
-    process: int, descriptor: int, size: int, token: bytes, peer_event: int
+    peer_pid: int, memory_fd: int, size: int, token: bytes, wake_fd: int
 ) -> SharedMemoryChannel | None:
-    memory = _map_peer_file(_build_proc_fd_path(process, descriptor), token, size)
+    memory = _map_peer_file(_build_proc_fd_path(peer_pid, memory_fd), token, size)
     return (
         None
         if memory is None
-        else SharedMemoryChannel(memory, 1, _open_peer_file(_build_proc_fd_path(process, peer_event), os.O_WRONLY))
+        else SharedMemoryChannel(memory, 1, _open_peer_file(_build_proc_fd_path(peer_pid, wake_fd), os.O_WRONLY))
     )
 
 

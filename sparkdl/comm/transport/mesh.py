@@ -120,8 +120,8 @@ class FullMeshTransport(Transport):
     def close(self) -> None:
         self._disconnect(CommError("the transport is closed", rank=self.rank), ControlFrame(ControlFrameKind.LEAVE))
 
-    def _receive(self, verb: str, peer: int, tag: int, out: Array, op: Op | None) -> None:
-        channel = self._get_checked_channel(verb, peer, tag, out)
+    def _receive(self, operation_name: str, peer: int, tag: int, out: Array, op: Op | None) -> None:
+        channel = self._get_checked_channel(operation_name, peer, tag, out)
         header = Header.from_array(self._received[peer], tag, out)
         self._received[peer] += 1
         wait = None  # not needed for a message that has already arrived
@@ -130,22 +130,24 @@ class FullMeshTransport(Transport):
             if not self._senders:  # otherwise `wait_for_transfer` must run, to advance the pending sends
                 transfer.poll_progress()
             if not transfer.done:
-                self.wait_for_transfer(transfer, wait := _BlockingOperation(verb, peer, tag, out))
+                self.wait_for_transfer(transfer, wait := _BlockingOperation(operation_name, peer, tag, out))
         except ChannelClosed as error:
-            raise self._handle_closed_channel(_BlockingOperation(verb, peer, tag, out), peer, error) from error
+            raise self._handle_closed_channel(
+                _BlockingOperation(operation_name, peer, tag, out), peer, error
+            ) from error
         except UnexpectedMessage as error:
-            wait = wait or _BlockingOperation(verb, peer, tag, out)
+            wait = wait or _BlockingOperation(operation_name, peer, tag, out)
             reason = f"rank {self.rank} expects {header}, rank {peer} sent {error}"
             raise self._abort_and_build_error(MessageMismatch, wait, reason) from error
 
-    def _wait_at_shared_memory_barrier(self, arrival: SharedMemoryBarrier, tag: int, vec: Array) -> None:
+    def _wait_at_shared_memory_barrier(self, barrier: SharedMemoryBarrier, tag: int, vec: Array) -> None:
         """Block until all ranks that share memory have reached the barrier."""
         self._check_open()
-        arrival.poll_progress()
-        if not arrival.done:
-            wait = _BlockingOperation("share", arrival.first_missing_rank, tag, vec, arrival)
+        barrier.poll_progress()
+        if not barrier.done:
+            wait = _BlockingOperation("share", barrier.first_missing_rank, tag, vec, barrier)
             self._raise_if_failure_reported(wait)
-            self.wait_for_transfer(arrival, wait)
+            self.wait_for_transfer(barrier, wait)
 
     def _handle_message_mismatch(
         self, peer: int, expected: Header, received: UnexpectedMessage, tag: int, vec: Array
@@ -153,20 +155,23 @@ class FullMeshTransport(Transport):
         reason = f"rank {self.rank} expects {expected}, rank {peer} sent {received}"
         return self._abort_and_build_error(MessageMismatch, _BlockingOperation("share", peer, tag, vec), reason)
 
-    def _get_checked_channel(self, verb: str, peer: int, tag: int, buf: Array) -> Channel:
+    def _get_checked_channel(self, operation_name: str, peer: int, tag: int, buf: Array) -> Channel:
         """Return the channel for a send or receive. Raise if an argument is invalid or the transport has failed."""
         self._check_open()
-        check_buffer(self.rank, self.size, peer, buf, write=verb != "isend")
+        check_buffer(self.rank, self.size, peer, buf, write=operation_name != "isend")
         if peer not in self._channels:
             raise InvalidValueError(
                 f"rank {self.rank} is not connected with rank {peer}; include that rank in connect(peers=...)"
             )
         if self._heartbeat.failure is not None:
-            self._raise_if_failure_reported(_BlockingOperation(verb, peer, tag, buf))
+            self._raise_if_failure_reported(_BlockingOperation(operation_name, peer, tag, buf))
         return self._channels[peer]
 
     def wait_for_transfer(self, transfer: Transfer, wait: _BlockingOperation) -> None:
-        """Block until a send or receive is complete. Other pending sends keep progressing meanwhile."""
+        """Block until a send or receive is complete. Other pending sends keep progressing meanwhile.
+
+        `wait` describes the blocked operation for timeouts and error messages.
+        """
         self._check_open()
         while not transfer.done:
             try:
@@ -180,34 +185,34 @@ class FullMeshTransport(Transport):
             except ChannelClosed as error:
                 raise self._handle_closed_channel(wait, wait.peer, error) from error
 
-    def _advance_pending_sends(self, wait: _BlockingOperation) -> bool:
+    def _advance_pending_sends(self, blocking_op: _BlockingOperation) -> bool:
         moved = False
         for peer, channel in list(self._senders.items()):
             try:
                 moved |= channel.advance_sends()
             except ChannelClosed as error:
-                raise self._handle_closed_channel(wait, peer, error) from error
+                raise self._handle_closed_channel(blocking_op, peer, error) from error
             if not channel.has_pending_sends:
                 del self._senders[peer]
         return moved
 
-    def _spin_or_sleep(self, transfer: Transfer, wait: _BlockingOperation) -> None:
+    def _spin_or_sleep(self, transfer: Transfer, blocking_op: _BlockingOperation) -> None:
         now = time.monotonic()
-        wait.start = wait.start or now
-        wait.idle_since = wait.idle_since or now
-        if now - wait.idle_since < self._spin_s:
+        blocking_op.start = blocking_op.start or now
+        blocking_op.idle_since = blocking_op.idle_since or now
+        if now - blocking_op.idle_since < self._spin_s:
             os.sched_yield()  # where ranks outnumber processors, the one waited for may need this one
             return
-        self._raise_if_failure_reported(wait)
-        if self._raise_if_peer_gone_or_mismatched(transfer, wait):
+        self._raise_if_failure_reported(blocking_op)
+        if self._raise_if_peer_gone_or_mismatched(transfer, blocking_op):
             return
-        remaining_s = wait.start + self._operation_timeout_s - now
+        remaining_s = blocking_op.start + self._operation_timeout_s - now
         if remaining_s <= 0:
             raise self._abort_and_build_error(
-                OperationTimeout, wait, f"timed out without progress, although rank {wait.peer} is alive"
+                OperationTimeout, blocking_op, f"timed out without progress, although rank {blocking_op.peer} is alive"
             )
-        awaited = wait.arrival or self._channels[wait.peer]
-        self._sleep_until_ready({awaited: wait.verb != "isend"}, remaining_s)
+        awaited = blocking_op.arrival or self._channels[blocking_op.peer]
+        self._sleep_until_ready({awaited: blocking_op.verb != "isend"}, remaining_s)
 
     def _sleep_until_ready(self, awaited: Mapping[SharedMemoryBarrier | Channel, bool], remaining_s: float) -> None:
         """Sleep until a connection or barrier can make progress, for at most `remaining_s` seconds.
@@ -224,55 +229,59 @@ class FullMeshTransport(Transport):
                 if descriptor == self._wake_event.fileno():
                     self._wake_event.clear()
 
-    def _raise_if_peer_gone_or_mismatched(self, transfer: Transfer, wait: _BlockingOperation) -> bool:
+    def _raise_if_peer_gone_or_mismatched(self, transfer: Transfer, blocking_op: _BlockingOperation) -> bool:
         """Raise CommError if the peer has disconnected or is blocked in a different operation.
 
         The peer may have sent data just before, so the transfer is polled once more before raising. Return whether that
         poll made progress.
         """
-        if wait.arrival is None:
-            if wait.verb == "isend" or not any(
-                arena.is_peer_in_later_collective(wait.peer) for arena in self._arenas.values()
+        if blocking_op.arrival is None:
+            if blocking_op.verb == "isend" or not any(
+                arena.is_peer_in_later_collective(blocking_op.peer) for arena in self._arenas.values()
             ):
                 return False
             if transfer.poll_progress():
                 return True
-            reason = f"rank {self.rank} expects a message, rank {wait.peer} is in an operation in shared memory"
-            raise self._abort_and_build_error(MessageMismatch, wait, reason)
+            reason = f"rank {self.rank} expects a message, rank {blocking_op.peer} is in an operation in shared memory"
+            raise self._abort_and_build_error(MessageMismatch, blocking_op, reason)
         if not self._senders:
-            wait.arrival.arena.mark_blocked_in_collective()
-        peer = wait.peer = wait.arrival.first_missing_rank
+            blocking_op.arrival.arena.mark_blocked_in_collective()
+        peer = blocking_op.peer = blocking_op.arrival.first_missing_rank
         unexpected = self._local_channels[peer].peek_unexpected_message()
         if unexpected is None and peer not in self._heartbeat.left:
             return False
         if transfer.poll_progress():
             return True
         if unexpected is None:
-            raise self._handle_closed_channel(wait, peer, ChannelClosed("connection closed by the peer"))
-        raise self._handle_message_mismatch(peer, wait.arrival.arena.begun, unexpected, wait.tag, wait.buf)
+            raise self._handle_closed_channel(blocking_op, peer, ChannelClosed("connection closed by the peer"))
+        raise self._handle_message_mismatch(
+            peer, blocking_op.arrival.arena.begun, unexpected, blocking_op.tag, blocking_op.buf
+        )
 
     def _check_open(self) -> None:
         if self._broken is not None:
             raise copy.copy(self._broken)
 
-    def _raise_if_failure_reported(self, wait: _BlockingOperation) -> None:
+    def _raise_if_failure_reported(self, blocking_op: _BlockingOperation) -> None:
         failure = self._heartbeat.failure
         if failure is not None:
-            raise self._abort_and_build_error(type(failure), wait, failure.reason, failure.culprit) from failure
+            raise self._abort_and_build_error(type(failure), blocking_op, failure.reason, failure.culprit) from failure
 
-    def _handle_closed_channel(self, wait: _BlockingOperation, peer: int, error: ChannelClosed) -> CommError:
+    def _handle_closed_channel(self, blocking_op: _BlockingOperation, peer: int, error: ChannelClosed) -> CommError:
         failure = self._heartbeat.wait_for_failure_report(peer, REASON_S)
         if failure is not None:
-            return self._abort_and_build_error(type(failure), wait, failure.reason, failure.culprit)
+            return self._abort_and_build_error(type(failure), blocking_op, failure.reason, failure.culprit)
         why = "it has closed its transport" if peer in self._heartbeat.left else str(error)
-        return self._abort_and_build_error(PeerLost, wait, f"lost rank {peer}: {why}", peer)
+        return self._abort_and_build_error(PeerLost, blocking_op, f"lost rank {peer}: {why}", peer)
 
     def _abort_and_build_error(
-        self, kind: type[CommError], wait: _BlockingOperation, reason: str, culprit: int | None = None
+        self, error_type: type[CommError], blocking_op: _BlockingOperation, reason: str, culprit: int | None = None
     ) -> CommError:
-        elapsed_s = time.monotonic() - wait.start if wait.start else 0.0
-        operation = describe_operation(wait.verb, wait.peer, wait.tag, wait.buf)
-        error = kind(reason, rank=self.rank, peer=wait.peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit)
+        elapsed_s = time.monotonic() - blocking_op.start if blocking_op.start else 0.0
+        operation = describe_operation(blocking_op.verb, blocking_op.peer, blocking_op.tag, blocking_op.buf)
+        error = error_type(
+            reason, rank=self.rank, peer=blocking_op.peer, operation=operation, elapsed_s=elapsed_s, culprit=culprit
+        )
         self._disconnect(
             error, ControlFrame(ControlFrameKind.ABORT, error.culprit if error.culprit is not None else -1, str(error))
         )

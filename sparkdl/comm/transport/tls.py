@@ -81,9 +81,9 @@ def _generate_certificate() -> str:
         ) from error
 
 
-def _extract_leaf_certificate(text: str) -> str:
+def _extract_leaf_certificate(pem_chain: str) -> str:
     """Return the first certificate of a PEM chain."""
-    return text[text.index(ssl.PEM_HEADER) : text.index(ssl.PEM_FOOTER) + len(ssl.PEM_FOOTER)]
+    return pem_chain[pem_chain.index(ssl.PEM_HEADER) : pem_chain.index(ssl.PEM_FOOTER) + len(ssl.PEM_FOOTER)]
 
 
 @lru_cache(maxsize=8)

@@ -169,10 +169,12 @@ class Coordinator:
             with suppress(OSError):  # the thread that reads reports it
                 wire.send(Message(ALIVE), HANDSHAKE_S)
 
-    def _read_rank_reports(self, rank: int, wire: MessageConnection, aborted: tuple[int | None, str] | None) -> None:
+    def _read_rank_reports(
+        self, rank: int, wire: MessageConnection, pending_abort: tuple[int | None, str] | None
+    ) -> None:
         """Queue a worker's messages until its connection ends, then queue a disconnection notice (`GONE`)."""
-        if aborted is not None:
-            self._send_abort(rank, *aborted)
+        if pending_abort is not None:
+            self._send_abort(rank, *pending_abort)
         try:
             while True:
                 message = wire.receive(self._options.timeout_s)
@@ -191,10 +193,10 @@ class Coordinator:
         if rank != culprit:
             self.send(rank, ABORT, {"culprit": culprit, "reason": reason})
 
-    def _relay_allgather(self, rank: int, text: str) -> None:
+    def _relay_allgather(self, rank: int, contribution: str) -> None:
         """Record a rank's allgather contribution, and send the result to all ranks once it is complete."""
         with self._lock:
-            self._texts[rank] = text
+            self._texts[rank] = contribution
             if len(self._texts) < self.size:
                 return
             texts, self._texts = [self._texts[r] for r in range(self.size)], {}

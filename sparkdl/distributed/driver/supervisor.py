@@ -148,12 +148,12 @@ class Supervisor:
         `now` is the time in seconds on any clock. Pass `stop_reason` to stop training.
         """
         if self._progress is None:
-            self._check_connections(now)
+            self._mark_unconnected_ranks_lost(now)
         elif cancellation := self._check_start_timeout(now, self._progress, stop_reason is not None):
             return cancellation
-        actions = [*self._build_ack_or_stop_messages(stop_reason), *self._on_failure(now)]
+        actions = [*self._build_ack_or_stop_messages(stop_reason), *self._decide_actions_after_failure(now)]
         if self._job_over:
-            return [*actions, *self._on_job_over(now, stop_reason is not None)]
+            return [*actions, *self._decide_actions_after_job_end(now, stop_reason is not None)]
         return [*actions, *self._cancel_job_if_lingering(now)]
 
     def _mark_rank_lost(self, rank: int, reason: str) -> None:
@@ -182,7 +182,7 @@ class Supervisor:
         self._stalled, self._cancelled = InsufficientSlotsError(reason, started), True
         return [AbortRanks(None, reason), CancelJob(reason)]
 
-    def _check_connections(self, now: float) -> None:
+    def _mark_unconnected_ranks_lost(self, now: float) -> None:
         hosts = self._evidence.hosts
         if self._first_failure is not None or self.is_waiting_for_start:
             return
@@ -211,7 +211,7 @@ class Supervisor:
             return [SendMessage(MessageKind.STOP, {"stop": stop_reason})]
         return []
 
-    def _on_failure(self, now: float) -> list[Action]:
+    def _decide_actions_after_failure(self, now: float) -> list[Action]:
         """Notify all ranks of the first failure, and cancel the job if they do not exit in time."""
         if self._first_failure is None or self._cancelled:
             return []
@@ -224,7 +224,7 @@ class Supervisor:
         self._cancelled = True
         return [CancelJob("workers have not ended after a failure")]
 
-    def _on_job_over(self, now: float, stopping: bool) -> list[Action]:
+    def _decide_actions_after_job_end(self, now: float, stopping: bool) -> list[Action]:
         """After the workers' job has ended, return the action that reports its success or failure.
 
         Return no action while open connections may still deliver reports, up to a timeout.

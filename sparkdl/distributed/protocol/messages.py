@@ -123,33 +123,33 @@ def find_schema_violation(message: Message, schemas: Mapping[str, MessageSchema]
     return problem and f"{message.kind}{problem}"
 
 
-def _find_type_errors(path: str, value: Any, kind: Any) -> Iterator[str]:
-    """Yield a description of each place where `value` does not have the schema type `kind`."""
-    if isinstance(kind, tuple):
-        if all(any(_find_type_errors(path, value, each)) for each in kind):
-            yield from _find_type_errors(path, value, kind[-1])
-    elif isinstance(kind, list):
+def _find_type_errors(path: str, value: Any, expected_type: Any) -> Iterator[str]:
+    """Yield a description of each place where `value` does not have the schema type `expected_type`."""
+    if isinstance(expected_type, tuple):
+        if all(any(_find_type_errors(path, value, each)) for each in expected_type):
+            yield from _find_type_errors(path, value, expected_type[-1])
+    elif isinstance(expected_type, list):
         if not isinstance(value, list):
             yield f"{path} must be a list"
             return
         for i, item in enumerate(value):
-            yield from _find_type_errors(f"{path}[{i}]", item, kind[0])
-    elif isinstance(kind, Mapping):
+            yield from _find_type_errors(f"{path}[{i}]", item, expected_type[0])
+    elif isinstance(expected_type, Mapping):
         if not isinstance(value, Mapping):
             yield f"{path} must be a mapping"
             return
-        wanted = dict.fromkeys(value, kind[str]) if str in kind else kind
+        wanted = dict.fromkeys(value, expected_type[str]) if str in expected_type else expected_type
         for key, each in wanted.items():
             if key in value:
                 yield from _find_type_errors(f"{path}.{key}", value[key], each)
             else:
                 yield f"{path} has no {key!r}"
-    elif not isinstance(value, int | float if kind is float else kind or type(None)):
-        yield f"{path} is {value!r:.40}, not {getattr(kind, '__name__', kind)}"
+    elif not isinstance(value, int | float if expected_type is float else expected_type or type(None)):
+        yield f"{path} is {value!r:.40}, not {getattr(expected_type, '__name__', expected_type)}"
 
 
-def _find_array_errors(arrays: Mapping[str, Array], wanted: Mapping[str, Array]) -> Iterator[str]:
-    for name, template in wanted.items():
+def _find_array_errors(arrays: Mapping[str, Array], templates: Mapping[str, Array]) -> Iterator[str]:
+    for name, template in templates.items():
         cut = arrays.get(name + CUT)
         a = arrays.get(name, cut)
         if a is None:

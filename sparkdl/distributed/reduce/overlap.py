@@ -92,7 +92,10 @@ class GradientBucketReducer:
         bucket_bytes: int,
         reductions: ReductionThread,
     ) -> Self | None:
-        """Create buckets of `bucket_bytes` bytes, or return None if there would be only one."""
+        """Create buckets of `bucket_bytes` bytes, or return None if there would be only one.
+
+        `vec` starts with the flat gradient. `tail` is a view of its non-gradient sums, such as BatchNorm statistics.
+        """
         bounds = bucket_bounds(segments, vec.itemsize, bucket_bytes)
         return cls(segments, vec, tail, bounds, reductions) if len(bounds) > 2 else None
 

@@ -80,10 +80,10 @@ def create_reducer(name: str, context: WorkerContext, group: Transport | None = 
     return reducer
 
 
-def _explain_hierarchical_allreduce_requirements(name: str, actual: str) -> str:
+def _explain_hierarchical_allreduce_requirements(algorithm: str, actual_placement: str) -> str:
     return (
-        f'strategy.algorithm = "{name}" sums within hosts and then between them: it needs several hosts, and several '
-        f'workers on one of them, but {actual}. Use "auto".'
+        f'strategy.algorithm = "{algorithm}" sums within hosts and then between them: it needs several hosts, and '
+        f'several workers on one of them, but {actual_placement}. Use "auto".'
     )
 
 

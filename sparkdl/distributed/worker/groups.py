@@ -59,7 +59,7 @@ class _ThreadAllgather:
         self._contributions: list[str] = []
         self._result: list[str] = []
         self._lock = threading.Lock()
-        self._barrier = threading.Barrier(count, action=self._exchange)
+        self._barrier = threading.Barrier(count, action=self._allgather_contributions)
 
     def __call__(self, text: str) -> list[str]:
         with self._lock:
@@ -67,7 +67,7 @@ class _ThreadAllgather:
         self._barrier.wait()
         return self._result  # the next exchange waits for this thread too
 
-    def _exchange(self) -> None:
+    def _allgather_contributions(self) -> None:
         contributions, self._contributions = self._contributions, []
         self._result = [text for texts in self._allgather(json.dumps(contributions)) for text in json.loads(texts)]
 

@@ -93,6 +93,7 @@ def run_rank(
 ) -> None:
     """Run one rank from connection to final report, and report any failure to the driver.
 
+    `member` provides the rank number and the data shard.
     `states` holds the arrays of the initial `StateSnapshot` for each model partition.
     """
     network, group = driver.network, driver.group
@@ -168,7 +169,7 @@ def _restore_train_state(state: StateSnapshot, rank: int) -> TrainState:
 
 
 def _release_strategy_resources(
-    steps: WorkerSteps, kind: type[BaseException] | None, error: BaseException | None, tb: object
+    steps: WorkerSteps, error_type: type[BaseException] | None, error: BaseException | None, tb: object
 ) -> None:
     steps.close(error)
 
@@ -208,7 +209,7 @@ class _DriverProgressReporter(Callback):
             self._link.send(MessageKind.USAGE, self._link.usage())
         self._link.send(MessageKind.END, {"profile": profile})
 
-    def _send_state(self, kind: MessageKind, metrics: Array, data: dict[str, Any]) -> None:
+    def _send_state(self, message_kind: MessageKind, metrics: Array, data: dict[str, Any]) -> None:
         """Send the training state from rank 0 and wait for the driver's reply. All ranks call this together.
 
         Model partitions go directly to the driver. Sparse embedding tables are reduced to their changed rows, if known.
@@ -235,7 +236,7 @@ class _DriverProgressReporter(Callback):
         rest = {name: a for name, a in state.arrays.items() if name not in partition}
         if rows is not None:
             rest = {**rows.extract_selected_rows(rest), ROWS: rows.rows}
-        self._link.send(kind, {**data, **state.values}, rest)
+        self._link.send(message_kind, {**data, **state.values}, rest)
         self._record_driver_stop_request(self._link.receive().data)
 
     def _sum_skipped_updates(self) -> None:

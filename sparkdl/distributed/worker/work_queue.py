@@ -179,8 +179,8 @@ class AsyncSteps(WorkerSteps):
         assignment, assigned = answer.tolist()
         return WorkQueueReply(WorkerCommand(assignment), assigned)
 
-    def _next_sync_step(self, index: int) -> int:
+    def _next_sync_step(self, step_in_epoch: int) -> int:
         """Return the step of the next synchronization: the end of the epoch or an earlier checkpoint."""
         step, every = self.context.run.step, self.context.every_steps
-        end = step - index + self.context.task.steps_per_epoch
+        end = step - step_in_epoch + self.context.task.steps_per_epoch
         return end if every is None else min(end, (step // every + 1) * every)

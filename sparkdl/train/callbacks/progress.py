@@ -264,10 +264,10 @@ class Progress(Callback):
         self._lines.reset_stream_and_timer()
         self._in_main_thread = threading.current_thread() is threading.main_thread()
 
-    def _write_phase_elapsed_time(self, phase: str, began: float) -> None:
+    def _write_phase_elapsed_time(self, phase: str, start_time: float) -> None:
         """Write how long a preparation phase, such as reading the data, has been running. Output is rate-limited."""
         if self._lines.is_line_due:
-            self._lines.write(f"{phase}  {_format_duration(time.monotonic() - began)}")
+            self._lines.write(f"{phase}  {_format_duration(time.monotonic() - start_time)}")
 
     def _close_progress_bars(self) -> None:
         for shown in (self._status, self._bar):

@@ -196,7 +196,9 @@ def _read_model_folder(files: Files, path: str, layers: CustomLayers, losses: Cu
     return ModelState(model, params, record["data"], metrics, epochs, record["created"], encoders=encoders)
 
 
-def _read_checksummed_file(files: Files, path: str, expected: Mapping[str, Any] | None, max_bytes: int) -> bytes:
+def _read_checksummed_file(
+    files: Files, path: str, expected_checksum: Mapping[str, Any] | None, max_bytes: int
+) -> bytes:
     """Read a file after checking its size limit, and verify its checksum if one is expected."""
     if (size := files.size(path)) > max_bytes:
         raise InvalidValueError(
@@ -204,8 +206,8 @@ def _read_checksummed_file(files: Files, path: str, expected: Mapping[str, Any] 
             "belongs to another model."
         )
     data = files.read_bytes(path)
-    if expected is not None:
-        verify_checksum(data, expected, "contents")
+    if expected_checksum is not None:
+        verify_checksum(data, expected_checksum, "contents")
     return data
 
 

@@ -110,21 +110,23 @@ class CheckpointFolder:
             if name.startswith(".step-") or (name in names and name not in keep):
                 self.files.delete(posixpath.join(self.folder, name))
 
-    def _choose_checkpoint_to_evict(self, new: str, base: str | None, missing: int) -> str | None:
+    def _choose_checkpoint_to_evict(self, new_name: str, base_name: str | None, missing_bytes: int) -> str | None:
         """Choose a checkpoint to delete because the disk is full, and return its name.
 
         Corrupt checkpoints and those of other runs go first, then the oldest. A full checkpoint that an incremental one
         depends on is never chosen. Return None if there is no candidate, or if deleting the last resumable checkpoint
-        would free fewer than `missing` bytes.
+        would free less than `missing_bytes`.
         """
-        existing = [name for name in self.list_checkpoints() if name != base]
+        existing = [name for name in self.list_checkpoints() if name != base_name]
         existing.sort(
-            key=lambda name: parse_step(name) > parse_step(new) or not self._read_checkpoint_summary(name).own
+            key=lambda name: parse_step(name) > parse_step(new_name) or not self._read_checkpoint_summary(name).own
         )
         needed = {self._read_checkpoint_summary(name).base for name in existing}
         evictable = [name for name in existing if name not in needed]
         last = {existing[0], self._read_checkpoint_summary(existing[0]).base} if existing else set()
-        if not evictable or (last.issuperset(existing) and missing > sum(map(self._get_checkpoint_bytes, existing))):
+        if not evictable or (
+            last.issuperset(existing) and missing_bytes > sum(map(self._get_checkpoint_bytes, existing))
+        ):
             return None
         return evictable[-1]
 

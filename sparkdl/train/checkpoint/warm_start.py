@@ -126,15 +126,15 @@ def read_weights(files: Files, path: str) -> SavedWeights:
         raise ModelFormatError(f"The weights in {name} cannot be read: {e}") from e
 
 
-def read_pretrained_encoders(files: Files, folder: str, record: Mapping[str, Any]) -> dict[str, Array]:
+def read_pretrained_encoders(files: Files, folder: str, model_json: Mapping[str, Any]) -> dict[str, Array]:
     """Read the pretrained encoders that model.json lists, if any. Raise ValueError if they are missing or damaged."""
-    if "encoders" not in record:
+    if "encoders" not in model_json:
         return {}
     path = posixpath.join(folder, ENCODERS)
-    if not files.exists(path) or files.size(path) != record["encoders"]["size"]:
+    if not files.exists(path) or files.size(path) != model_json["encoders"]["size"]:
         raise InvalidValueError(f"{ENCODERS} is missing or incomplete. Copy the whole model folder.")
     data = files.read_bytes(path)
-    verify_checksum(data, record["encoders"], "encoders")
+    verify_checksum(data, model_json["encoders"], "encoders")
     return from_safetensors(data)
 
 
@@ -156,7 +156,10 @@ def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None
 def copy_tensors_into(
     params: Array, path: str, tensors: Mapping[str, Array], layout: Layout, grown: VocabularyGrowth = NO_GROWTH
 ) -> None:
-    """Check that saved tensors have the model's parameter names and shapes, then copy them into the flat `params`."""
+    """Check that saved tensors have the model's parameter names and shapes, then copy them into the flat `params`.
+
+    `path` names the tensors' source in error messages. `grown` allows larger shapes for new classes and categories.
+    """
     shapes = {name: t.shape for name, t in tensors.items()}
     expected = {name: shape for name, shape in layout.shapes().items() if name in shapes}
     grown_shapes = shapes | {

@@ -240,8 +240,8 @@ class CheckpointManager:
         log.info("resuming from %s: epoch %d, step %d", found.path, run.epoch, run.step)
         return True
 
-    def _is_step_checkpoint_due(self, run: TrainState, updates: int) -> bool:
-        return self.every_steps is not None and run.step % self.every_steps < updates
+    def _is_step_checkpoint_due(self, run: TrainState, updates_in_step: int) -> bool:
+        return self.every_steps is not None and run.step % self.every_steps < updates_in_step
 
     def _build_json_state(self, run: TrainState) -> dict[str, Any]:
         return {

@@ -116,6 +116,7 @@ class BatchedForwardBackward:
     def is_batch_invariant(self, place: int, layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
         """Return whether a layer gives bitwise identical results for rows processed together and separately.
 
+        `place` is the layer's index in the network, and `rows` holds each virtual worker's slice of x.
         Each layer is tested once on random data, and the answer is cached.
         """
         if isinstance(layer, Conv2D) and layer.algorithm not in BATCH_INVARIANT_ALGORITHMS:
@@ -220,10 +221,10 @@ class _ForwardBackwardPass:
         """Backpropagate through a layer separately for each minibatch slice, and sum the parameter gradients."""
         results: list[Array] = []
 
-        def backpropagate_slice(i: int, g: Any) -> None:
-            part, places = self.parts[i], Gradients(g)
+        def backpropagate_slice(slice_index: int, g: Any) -> None:
+            part, places = self.parts[slice_index], Gradients(g)
             ctx = replace(part.ctx.for_sublayer(name), dx=dx)
-            results.append(run_backward(layer, p, caches[i], dy[self.rows[i]], places, ctx))
+            results.append(run_backward(layer, p, caches[slice_index], dy[self.rows[slice_index]], places, ctx))
             zero_untouched_gradients(places)
 
         if p:
@@ -241,8 +242,8 @@ class _ForwardBackwardPass:
         like = next(iter(own.values()))
         if "b" in like:
 
-            def write_bias_gradient(i: int, g: Any) -> None:
-                _sum_rows_into(g["b"], dy[self.rows[i]])
+            def write_bias_gradient(slice_index: int, g: Any) -> None:
+                _sum_rows_into(g["b"], dy[self.rows[slice_index]])
 
             self._sum_gradients_in_tree_order(
                 {first: {"b": each["b"]} for first, each in own.items()}, write_bias_gradient
@@ -252,11 +253,11 @@ class _ForwardBackwardPass:
         for at in range(0, len(like["W"]), BLOCK):
             block = slice(at, at + BLOCK)
 
-            def write_weight_gradient(i: int, g: Any, block: slice = block) -> None:
+            def write_weight_gradient(slice_index: int, g: Any, block: slice = block) -> None:
                 add_product_to_gradient(
                     LazyAccumulator(g["W"]),
-                    _flatten_leading_axes(inputs[i])[:, block].T,
-                    _flatten_leading_axes(dy[self.rows[i]]),
+                    _flatten_leading_axes(inputs[slice_index])[:, block].T,
+                    _flatten_leading_axes(dy[self.rows[slice_index]]),
                 )
 
             self._sum_gradients_in_tree_order(
@@ -288,13 +289,13 @@ def _slice_saved_activations(cache: Any, rows: slice) -> Any:
     return cache[rows] if isinstance(cache, np.ndarray) else (cache[0][rows], *cache[1:])
 
 
-def _probe_batch_invariance(layer: Layer, p: Any, x: Array, rows: Sequence[slice]) -> bool:
+def _probe_batch_invariance(layer: Layer, p: Any, x: Array, row_slices: Sequence[slice]) -> bool:
     rng, ctx, none = np.random.default_rng(0), Ctx(train=True), _make_frozen_gradient_placeholders(p)
     x = np.asarray(rng.standard_normal(x.shape), x.dtype)
     y, cache = layer.forward(p, x, ctx)
     dy = np.asarray(rng.standard_normal(y.shape), x.dtype)
     dx = layer.backward(p, cache, dy, none, ctx)
-    for at in rows:
+    for at in row_slices:
         part, cache = layer.forward(p, x[at], ctx)
         if not np.array_equal(part, y[at]) or not np.array_equal(layer.backward(p, cache, dy[at], none, ctx), dx[at]):
             return False

@@ -141,15 +141,15 @@ class VirtualWorkers:
         return PartialResult(NONE, NONE, data_s, profile, time.perf_counter() - begun, virtual=terms)
 
     def _load_batch_and_loss_function(
-        self, worker: ShardWorker, index: Array, epoch: int, totals: Arrays
+        self, worker: ShardWorker, row_indices: Array, epoch: int, loss_and_metric_sums: Arrays
     ) -> tuple[Array, Callable[[Array], Array]]:
         """Load a minibatch and build its loss gradient function, which also records the metrics."""
-        x, y, w, objective = worker.load_training_batch(index, epoch)
+        x, y, w, objective = worker.load_training_batch(row_indices, epoch)
 
         def loss_gradient(z: Array) -> Array:
             loss, weight, dz = (objective or self._task.model.loss)(z, y, w)
-            self._task.metrics.update(totals[1], z, y, w, known=(loss, weight))
-            totals[0][:3] = loss, weight, len(x)
+            self._task.metrics.update(loss_and_metric_sums[1], z, y, w, known=(loss, weight))
+            loss_and_metric_sums[0][:3] = loss, weight, len(x)
             return dz
 
         return x, loss_gradient

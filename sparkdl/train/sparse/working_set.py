@@ -276,13 +276,13 @@ class EmbeddingWorkingSet:
         """
         return self._zero_pad_sparse_gradient(a).add_in_place(self._zero_pad_sparse_gradient(b))
 
-    def _zero_pad_sparse_gradient(self, part: PartialResult) -> PartialResult:
+    def _zero_pad_sparse_gradient(self, partial_result: PartialResult) -> PartialResult:
         """Pad a sparse gradient with zeros so that it covers all selected embedding rows."""
-        assert part.rows is not None
-        if len(part.rows) == len(self.rows):
-            return part
-        own = EmbeddingWorkingSet(self.whole, self.tables, part.rows)
-        values = np.zeros(StepVector.compute_buffer_length(self.layout), part.vec.dtype)
+        assert partial_result.rows is not None
+        if len(partial_result.rows) == len(self.rows):
+            return partial_result
+        own = EmbeddingWorkingSet(self.whole, self.tables, partial_result.rows)
+        values = np.zeros(StepVector.compute_buffer_length(self.layout), partial_result.vec.dtype)
         for target, source in zip(self.layout.segments, own.layout.segments, strict=True):
             place = _view_parameter_range(values, target)
             if target.name in self._embedding_rows_by_parameter:
@@ -290,11 +290,11 @@ class EmbeddingWorkingSet:
                     np.searchsorted(
                         self._embedding_rows_by_parameter[target.name], own._embedding_rows_by_parameter[target.name]
                     )
-                ] = _view_parameter_range(part.vec, source)
+                ] = _view_parameter_range(partial_result.vec, source)
             else:
-                place[...] = _view_parameter_range(part.vec, source)
-        values[self.layout.size :] = part.vec[own.layout.size :]
-        return part._replace(vec=values, rows=self.rows)
+                place[...] = _view_parameter_range(partial_result.vec, source)
+        values[self.layout.size :] = partial_result.vec[own.layout.size :]
+        return partial_result._replace(vec=values, rows=self.rows)
 
     @cached_property
     def _table_start_offsets(self) -> Array:

@@ -45,7 +45,11 @@ class Teacher:
             return softmax(np.log(p) / self.temperature)
 
     def loss(self, loss: Loss, targets: Array, z: Array, y: Array, w: Array | None) -> tuple[float, float, Array]:
-        """Return the distillation loss sum, the weight sum and the gradient for student outputs z (N, ...)."""
+        """Return the distillation loss sum, the weight sum and the gradient for student outputs z (N, ...).
+
+        `loss` is the student's loss function, `targets` are the teacher's soft targets, y the true targets, and w the
+        sample weights (N,) or None.
+        """
         hard, weight, dz = loss(z, y, w)
         if loss.target == "values":
             soft, _, dsoft = loss(z, targets, w)
@@ -53,18 +57,20 @@ class Teacher:
             soft, dsoft = self._compute_kl_divergence(targets, z, w)
         return (1 - self.soft) * hard + self.soft * soft, weight, (1 - self.soft) * dz + self.soft * dsoft
 
-    def _compute_kl_divergence(self, q: Array, z: Array, w: Array | None) -> tuple[float, Array]:
+    def _compute_kl_divergence(
+        self, teacher_probs: Array, z: Array, sample_weights: Array | None
+    ) -> tuple[float, Array]:
         """Return the distillation loss and its gradient with respect to the student's logits z.
 
-        The loss is the KL divergence between the teacher's probabilities q and the student's softened probabilities. It
-        is summed with sample weights w, averaged over ensemble members and scaled by the squared temperature.
+        The loss is the KL divergence between the teacher's probabilities and the student's softened probabilities. It
+        is summed with the sample weights, averaged over ensemble members and scaled by the squared temperature.
         """
         members = z.reshape(len(z), -1, z.shape[-1])
-        row_weights = np.ones(len(z)) if w is None else w
+        row_weights = np.ones(len(z)) if sample_weights is None else sample_weights
         member_weights = (row_weights / members.shape[1])[:, None, None].astype(z.dtype)
-        p, q = softmax(members / self.temperature), q[:, None].astype(z.dtype)
+        p, teacher_probs = softmax(members / self.temperature), teacher_probs[:, None].astype(z.dtype)
         tiny = np.finfo(z.dtype).tiny
-        terms = q * (np.log(np.maximum(q, tiny)) - np.log(np.maximum(p, tiny)))
+        terms = teacher_probs * (np.log(np.maximum(teacher_probs, tiny)) - np.log(np.maximum(p, tiny)))
         return self.temperature**2 * float((member_weights * terms).sum()), (
-            self.temperature * member_weights * (p - q)
+            self.temperature * member_weights * (p - teacher_probs)
         ).reshape(z.shape)

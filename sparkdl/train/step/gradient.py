@@ -199,19 +199,19 @@ class ShardWorker:
         rng = np.random.default_rng((self.task.training.seed, DROPOUT, epoch, step, self.share.number))
         return Ctx(train=True, rng=rng, clock=profile)
 
-    def gather_used_parameters(self, working: EmbeddingWorkingSet, params: Array) -> Array:
+    def gather_used_parameters(self, working_set: EmbeddingWorkingSet, params: Array) -> Array:
         """Copy the embedding rows that a step uses, and all non-embedding parameters, into a reused buffer.
 
         Args:
-            working: The embedding rows selected by `prefetch_minibatches`.
+            working_set: The embedding rows selected by `prefetch_minibatches`.
             params: Flat parameter vector of the full model.
 
         Returns:
             A view of the buffer, which the next call overwrites. Reusing the buffer avoids page faults.
         """
-        if self._gathered.size < working.layout.size:
-            self._gathered = np.empty(working.layout.size * 5 // 4, params.dtype)  # the size varies between steps
-        return working.gather_from_full_vector(params, out=self._gathered)
+        if self._gathered.size < working_set.layout.size:
+            self._gathered = np.empty(working_set.layout.size * 5 // 4, params.dtype)  # the size varies between steps
+        return working_set.gather_from_full_vector(params, out=self._gathered)
 
     def compute_gradient_sums(self, params: Array, epoch: int, step: int) -> PartialResult:
         """Compute one step's gradient and metric sums, keeping only the embedding rows that the step looks up.
@@ -266,15 +266,15 @@ class ShardWorker:
             return mixed.mix_inputs(x), y, w, partial(mixed.loss, self.task.model.loss)
         return x, y, w, self._build_distillation_loss(x, index)
 
-    def _build_augmenter(self, index: Array, epoch: int) -> Callable[[Array], Array] | None:
+    def _build_augmenter(self, row_indices: Array, epoch: int) -> Callable[[Array], Array] | None:
         """Return the function that augments these rows in this epoch, or None without augmentation."""
         steps, seed = self.task.training.augment, self.task.training.seed
         if not steps:
             return None
-        rows = self.rows.offset + index
+        rows = self.rows.offset + row_indices
         return lambda x: augment(steps, x, rows, seed, epoch)
 
-    def _build_distillation_loss(self, x: Array, index: Array) -> Objective | None:
+    def _build_distillation_loss(self, x: Array, row_indices: Array) -> Objective | None:
         """Return the batch's distillation loss, or None. Teacher predictions for unaugmented rows are cached."""
         teacher = self.task.teacher
         if teacher is None:
@@ -286,7 +286,7 @@ class ShardWorker:
                 shape = teacher.model.loss.infer_prediction_shape(teacher.model.out_shape)
                 dtype = np.float64 if teacher.model.loss.target == "values" else x.dtype
                 self._targets = np.full((self.rows.stop - self.rows.start, *shape), np.nan, dtype)
-            positions = index - self.rows.start
+            positions = row_indices - self.rows.start
             uncached = np.isnan(self._targets[positions]).reshape(len(positions), -1).any(axis=1)
             if uncached.any():
                 self._targets[positions[uncached]] = teacher.compute_soft_targets(x[uncached])

@@ -31,6 +31,7 @@ class MixupCoefficients:
         """Return the mixup loss sum, the sample weight sum and the gradient with respect to the outputs z.
 
         The loss of a row is the weighted average of its losses for its own target and for its paired row's target.
+        `loss` is the model's loss function, y holds the targets, and w the sample weights (N,) or None.
         """
         w = np.ones(len(z)) if w is None else w
         own, own_weight, dz = loss(z, y, w * self.share)

@@ -73,12 +73,13 @@ class MinibatchThreadPool:
     ) -> tuple[BatchTotals, Array]:
         """Run a forward and backward pass with the rows split across threads, and add the gradient to `grad`.
 
+        w holds the sample weights (N,) or None. `objective` replaces the model's loss, as in mixup or distillation.
         If `first` is true, `grad` is overwritten instead. Return the batch's loss totals and the network outputs.
         """
         if (
             self._pool is None
             or ctx.exchange.outer is not None
-            or not self._should_split_batch(model, len(x), passes=3)
+            or not self._should_split_batch(model, len(x), cost_in_forward_passes=3)
         ):
             return model.accumulate_gradients(params, grad, x, y, w, ctx, objective, first)
         size = model.layout.size
@@ -91,7 +92,7 @@ class MinibatchThreadPool:
 
     def compute_model_outputs(self, model: Model, params: Array, x: Array) -> Array:
         """Compute the network's outputs for x in inference mode, with the rows split across threads."""
-        if self._pool is None or not self._should_split_batch(model, len(x), passes=1):
+        if self._pool is None or not self._should_split_batch(model, len(x), cost_in_forward_passes=1):
             return model.predict_raw(params, x)
         parts = [x[rows] for rows in _split_evenly(len(x), self.count)]
         futures = [
@@ -104,16 +105,16 @@ class MinibatchThreadPool:
         """Map `function` over `items` in parallel, preserving their order."""
         return map(function, items) if self._pool is None else self._pool.map(function, items)
 
-    def _should_split_batch(self, model: Model, rows: int, passes: int) -> bool:
+    def _should_split_batch(self, model: Model, num_rows: int, cost_in_forward_passes: int) -> bool:
         """Return whether splitting the batch across threads is faster. If so, limit BLAS to one thread.
 
-        `passes` is the amount of work in forward passes. A backward pass counts as two.
+        In `cost_in_forward_passes`, a backward pass counts as two forward passes.
         """
         if model.net is not self._net:
             self._net, self._work = model.net, model.net.estimate_cost(model.in_shape).work
-        work = passes * rows * self._work
+        work = cost_in_forward_passes * num_rows * self._work
         min_work = max(LEAST_WORK * self.count, LEAST_REUSE * model.layout.num_trainable)
-        if rows < LEAST_ROWS * self.count or work < min_work:
+        if num_rows < LEAST_ROWS * self.count or work < min_work:
             return False
         limit_blas_threads()
         return True
@@ -164,34 +165,34 @@ class _ThreadedForwardBackward:
             raise errors[0]
         return self.sums, self.z
 
-    def _create_thread_context(self, i: int, rng: np.random.Generator | None) -> Ctx:
+    def _create_thread_context(self, thread_index: int, rng: np.random.Generator | None) -> Ctx:
         """Create one thread's forward-pass context: random generator, communication hooks and (thread 0) profiler."""
-        ready = None if self.ctx.exchange.ready is None else functools.partial(self._on_gradients_ready, i)
-        clock = self.ctx.clock if i == 0 else None
+        ready = None if self.ctx.exchange.ready is None else functools.partial(self._on_gradients_ready, thread_index)
+        clock = self.ctx.clock if thread_index == 0 else None
         return replace(
             self.ctx,
             rng=rng,
             clock=clock,
-            exchange=CommunicationHooks(ready, functools.partial(self._allreduce_across_threads, i)),
+            exchange=CommunicationHooks(ready, functools.partial(self._allreduce_across_threads, thread_index)),
         )
 
-    def _run_thread_pass(self, i: int) -> None:
-        model, rows, ctx = self.model, self.rows[i], self.contexts[i]
+    def _run_thread_pass(self, thread_index: int) -> None:
+        model, rows, ctx = self.model, self.rows[thread_index], self.contexts[thread_index]
         try:
             self.z[rows], cache = model.forward(self.params, self.x[rows], ctx)
-            self._wait_at_barrier(i, self._compute_loss)
-            first = self.first or i > 0  # the extra gradient buffers are always overwritten
-            model.backward(self.params, cache, self.dz[rows], self.grads[i], replace(ctx, dx=False), first)
-            self._wait_at_barrier(i, _do_nothing)
-            self._sum_remaining_gradients(i)
-            self._wait_at_barrier(i, _do_nothing)
+            self._wait_at_barrier(thread_index, self._compute_loss)
+            first = self.first or thread_index > 0  # the extra gradient buffers are always overwritten
+            model.backward(self.params, cache, self.dz[rows], self.grads[thread_index], replace(ctx, dx=False), first)
+            self._wait_at_barrier(thread_index, _do_nothing)
+            self._sum_remaining_gradients(thread_index)
+            self._wait_at_barrier(thread_index, _do_nothing)
         except BaseException:
             self.barrier.abort()
             raise
 
-    def _wait_at_barrier(self, i: int, action: Callable[[], None]) -> None:
+    def _wait_at_barrier(self, thread_index: int, action: Callable[[], None]) -> None:
         """Wait for all threads, then run `action` once. Raise BrokenBarrierError if a thread has failed."""
-        if i == 0:
+        if thread_index == 0:
             self.action = action
         self.barrier.wait()
 
@@ -200,9 +201,9 @@ class _ThreadedForwardBackward:
             loss, weight, self.dz = self.loss_fn(self.z)
         self.sums = BatchTotals(loss, weight, len(self.x))
 
-    def _allreduce_across_threads(self, i: int, array: Array) -> None:
-        self.operands[i] = array
-        self._wait_at_barrier(i, self._sum_allreduce_inputs)
+    def _allreduce_across_threads(self, thread_index: int, array: Array) -> None:
+        self.operands[thread_index] = array
+        self._wait_at_barrier(thread_index, self._sum_allreduce_inputs)
         array[...] = self.total
 
     def _sum_allreduce_inputs(self) -> None:
@@ -210,24 +211,24 @@ class _ThreadedForwardBackward:
         if self.ctx.exchange.allreduce is not None:
             self.ctx.exchange.allreduce(self.total)
 
-    def _on_gradients_ready(self, i: int, path: str) -> None:
-        self._wait_at_barrier(i, functools.partial(self._sum_layer_gradients, path))
+    def _on_gradients_ready(self, thread_index: int, layer_path: str) -> None:
+        self._wait_at_barrier(thread_index, functools.partial(self._sum_layer_gradients, layer_path))
 
-    def _sum_layer_gradients(self, path: str) -> None:
+    def _sum_layer_gradients(self, layer_path: str) -> None:
         """Sum a layer's gradients across threads, then signal that they are ready to be sent to other workers."""
         for segment in self.model.layout.trainable_segments:
-            if segment.name not in self.reduced and (not path or segment.name.startswith(f"{path}/")):
+            if segment.name not in self.reduced and (not layer_path or segment.name.startswith(f"{layer_path}/")):
                 self._sum_gradient_range(segment.start, segment.stop)
                 self.reduced.add(segment.name)
         if self.ctx.exchange.ready is not None:
-            self.ctx.exchange.ready(path)
+            self.ctx.exchange.ready(layer_path)
 
-    def _sum_remaining_gradients(self, i: int) -> None:
-        """Sum thread i's portion of the gradients that have not been reduced yet."""
+    def _sum_remaining_gradients(self, thread_index: int) -> None:
+        """Sum one thread's portion of the gradients that have not been reduced yet."""
         if not self.reduced:
-            share = _split_evenly(len(self.grads[0]), len(self.grads))[i]
+            share = _split_evenly(len(self.grads[0]), len(self.grads))[thread_index]
             self._sum_gradient_range(share.start, share.stop)
-        elif i == 0:
+        elif thread_index == 0:
             for segment in self.model.layout.segments:
                 if segment.name not in self.reduced:
                     self._sum_gradient_range(segment.start, segment.stop)
@@ -257,7 +258,7 @@ def _do_nothing() -> None:
     """Serve as the action of a barrier that only synchronizes."""
 
 
-def _call_with_errstate(settings: Any, function: Callable[..., T], *args: Any) -> T:
+def _call_with_errstate(errstate: Any, function: Callable[..., T], *args: Any) -> T:
     """Call a function under the given `np.errstate`, which threads do not inherit."""
-    with np.errstate(**settings):
+    with np.errstate(**errstate):
         return function(*args)

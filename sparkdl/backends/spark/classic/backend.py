@@ -158,6 +158,8 @@ def _key_by_parent_node(fan_in: int, item: tuple[int, T]) -> tuple[int, tuple[in
     return item[0] // fan_in, item
 
 
-def _sum_tree_node(plus: Callable[[T, T], T], node: int, items: Iterable[tuple[int, tuple[int, T]]]) -> Iterator[Any]:
+def _sum_tree_node(
+    combine: Callable[[T, T], T], node: int, items: Iterable[tuple[int, tuple[int, T]]]
+) -> Iterator[Any]:
     ordered = sorted((item for _, item in items), key=_get_partition_index)
-    yield node, functools.reduce(plus, (value for _, value in ordered))
+    yield node, functools.reduce(combine, (value for _, value in ordered))

@@ -212,10 +212,12 @@ def _compute_shard_results(
 
 
 def _sum_tree_node(
-    plus: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]
+    combine: Callable[[T, T], T], fan_in: int, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    """Combine the inputs of one tree-aggregation node with `plus`, and yield the sum keyed by the parent node."""
+    """Combine the inputs of one tree-aggregation node with `combine`, and yield the sum keyed by the parent node."""
     items = list(unpickle_from_arrow_batches(batches))
     if items:
         node = items[0][0] // fan_in
-        yield from pickle_to_arrow_batches(node // fan_in, node, functools.reduce(plus, (value for _, value in items)))
+        yield from pickle_to_arrow_batches(
+            node // fan_in, node, functools.reduce(combine, (value for _, value in items))
+        )
