@@ -94,7 +94,7 @@ class GradientBucketReducer:
     ) -> Self | None:
         """Create buckets of `bucket_bytes` bytes, or return None if there would be only one.
 
-        `vec` starts with the flat gradient. `tail` is a view of its non-gradient sums, such as BatchNorm statistics.
+        `vec` holds the gradients of `segments`. `tail` views its non-gradient sums, such as BatchNorm statistics.
         """
         bounds = bucket_bounds(segments, vec.itemsize, bucket_bytes)
         return cls(segments, vec, tail, bounds, reductions) if len(bounds) > 2 else None
