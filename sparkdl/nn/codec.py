@@ -265,28 +265,30 @@ def _build_class_registry(
     supplied = dict(custom) if isinstance(custom, Mapping) else {config_name_of(cls): cls for cls in custom or ()}
     classes = {kind: cls for kind, cls in built_in.items() if not legacy or kind in LEGACY_KINDS}
 
-    def find_custom_class(kind: str, where: ConfigLocation) -> type:
-        module, _, qualname = kind.rpartition(":")
+    def find_custom_class(stored_name: str, location: ConfigLocation) -> type:
+        module, _, qualname = stored_name.rpartition(":")
         name = qualname.rpartition(".")[2]
         for key, cls in supplied.items():
-            if key in (kind, name, to_snake_case(name)) or (module and cls.__name__ == name):
+            if key in (stored_name, name, to_snake_case(name)) or (module and cls.__name__ == name):
                 return cls
         argument = "losses" if built_in is LOSSES else "layers"
         if not module and not legacy:
             raise ConfigError(
-                f"{where.key}: unknown kind {kind!r}. {format_suggestion(kind, sorted(classes), noun='kinds')}"
+                f"{location.key}: unknown kind {stored_name!r}. "
+                f"{format_suggestion(stored_name, sorted(classes), noun='kinds')}"
             )
         candidates = [cls for cls in _list_candidate_classes(module, qualname) if _is_loadable_class(cls, base)]
         if not module and len(modules := {cls.__module__ for cls in candidates}) > 1:
             raise ConfigError(
-                f"{where.key}: the custom class {name!r} is ambiguous; it is defined in {', '.join(sorted(modules))}. "
+                f"{location.key}: the custom class {name!r} is ambiguous; it is defined in "
+                f"{', '.join(sorted(modules))}. "
                 f"Pass the right class explicitly: load(path, {argument}={{{name!r}: YourClass}})."
             )
         if candidates:
             return candidates[0]
         origin = {"": "", "__main__": " from a notebook or main script"}.get(module, f" from the module {module}")
         raise ConfigError(
-            f"{where.key}: the custom class {name!r}{origin} is not defined in this process. Import or define it "
+            f"{location.key}: the custom class {name!r}{origin} is not defined in this process. Import or define it "
             f"before loading, or pass it explicitly: load(path, {argument}={{{to_snake_case(name)!r}: YourClass}})."
         )
 

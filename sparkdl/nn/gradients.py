@@ -125,7 +125,7 @@ def get_accumulator(g: Grads, name: str) -> Any:
 
     The first gradient can then be written directly, instead of being added to zeros.
     """
-    return g.places[name] if isinstance(g, Gradients) else _create_gradient_accumulator(g[name], fresh=False)
+    return g.places[name] if isinstance(g, Gradients) else _create_gradient_accumulator(g[name], uninitialized=False)
 
 
 def needs_gradient(g: Grads, *names: str) -> bool:
@@ -173,9 +173,9 @@ def _get_gradient_array(accumulator: Any) -> Array:
     return array
 
 
-def _create_gradient_accumulator(value: Any, fresh: bool) -> Any:
+def _create_gradient_accumulator(value: Any, uninitialized: bool) -> Any:
     if not isinstance(value, np.ndarray):
-        return Gradients(value, fresh)
+        return Gradients(value, uninitialized)
     if not value.flags.writeable:
         return FrozenAccumulator(value)
-    return LazyAccumulator(value) if fresh else value
+    return LazyAccumulator(value) if uninitialized else value

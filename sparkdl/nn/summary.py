@@ -86,27 +86,27 @@ def format_parameter_table(model: Model) -> UnquotedReprString:
     )
 
 
-def _build_layer_rows(container: Container, in_shape: Shape, indent: str, cost: bool) -> Iterator[Row]:
+def _build_layer_rows(container: Container, in_shape: Shape, indent: str, detailed_cost: bool) -> Iterator[Row]:
     shown: set[str] = set()
     for child in container.children(in_shape):
         shared = child.name in shown  # a shared layer: its parameters are counted once, its work each time
         shown.add(child.name)
-        yield _build_layer_row(child, indent, cost, shared)
+        yield _build_layer_row(child, indent, detailed_cost, shared)
         if isinstance(child.layer, Container) and not shared:
-            yield from _build_layer_rows(child.layer, child.in_shape, indent + INDENT, cost)
+            yield from _build_layer_rows(child.layer, child.in_shape, indent + INDENT, detailed_cost)
 
 
-def _build_layer_row(child: NamedSublayer, indent: str, cost: bool, shared: bool = False) -> Row:
+def _build_layer_row(child: NamedSublayer, indent: str, detailed_cost: bool, shared: bool = False) -> Row:
     name, layer, in_shape = child
     if shared:
-        name, own = f"{name} (shared)", replace(layer.estimate_cost(in_shape), parameters=0)
+        name, cost = f"{name} (shared)", replace(layer.estimate_cost(in_shape), parameters=0)
     else:
-        own = (
+        cost = (
             layer.estimate_cost_excluding_children(in_shape)
             if isinstance(layer, Container)
             else layer.estimate_cost(in_shape)
         )
-    counts = (f"{n:,}" if n else "" for n in _list_cost_columns(own, cost))
+    counts = (f"{n:,}" if n else "" for n in _list_cost_columns(cost, detailed_cost))
     return (indent + name, _format_shape(layer.out_shape(in_shape)), *counts)
 
 
@@ -122,8 +122,8 @@ def _format_shape(shape: Shape) -> str:
     return " x ".join(map(str, shape)) or "scalar"
 
 
-def _format_table_with_totals(head: Row, rows: Sequence[Row], total: Row, align: str) -> str:
+def _format_table_with_totals(header: Row, rows: Sequence[Row], total: Row, align: str) -> str:
     """Format a text table with horizontal lines below the header row and above the row of totals."""
-    lines = format_table([head, *rows, total], align=align).split("\n")
+    lines = format_table([header, *rows, total], align=align).split("\n")
     rule = "-" * max(map(len, lines))
     return "\n".join([lines[0], rule, *lines[1:-1], rule, lines[-1]])

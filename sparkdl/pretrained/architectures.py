@@ -99,16 +99,22 @@ def _map_weight_and_bias_names(path: str, *modules: str) -> Iterator[TensorMappi
         yield from (TensorMapping(f"{path}/W", weights, (1, 0)), TensorMapping(f"{path}/b", biases))
 
 
-def _map_transformer_block_weight_names(depth: int, stack: str, block: Mapping[str, str]) -> Iterator[TensorMapping]:
+def _map_transformer_block_weight_names(
+    depth: int, stack_prefix: str, module_names: Mapping[str, str]
+) -> Iterator[TensorMapping]:
+    """Map the parameters of `depth` transformer blocks to the Hugging Face tensors under `stack_prefix`.
+
+    `module_names` maps each sublayer of a block to its Hugging Face modules, separated by spaces.
+    """
     for i in range(depth):
-        for name, modules in block.items():
+        for name, modules in module_names.items():
             yield from _map_weight_and_bias_names(
-                f"block_{i}/{name}", *(f"{stack}.layer.{i}.{module}" for module in modules.split())
+                f"block_{i}/{name}", *(f"{stack_prefix}.layer.{i}.{module}" for module in modules.split())
             )
 
 
 def _build_bert(
-    config: Config, stack: str = "encoder", block: Mapping[str, str] = BERT_BLOCK, first_position: int = 0
+    config: Config, stack_prefix: str = "encoder", module_names: Mapping[str, str] = BERT_BLOCK, first_position: int = 0
 ) -> tuple[nn.Layer, list[TensorMapping]]:
     net = TextEncoder(
         vocabulary=config["vocab_size"],
@@ -122,7 +128,7 @@ def _build_bert(
     return net, [
         *mappings,
         *_map_weight_and_bias_names("norm", "embeddings.LayerNorm"),
-        *_map_transformer_block_weight_names(net.depth, stack, block),
+        *_map_transformer_block_weight_names(net.depth, stack_prefix, module_names),
     ]
 
 

@@ -68,13 +68,15 @@ class Tokenizer:
         return int(_build_tokenizer(self.definition, self.max_length).get_vocab_size())
 
     def tokenize(self, texts: Iterable[str | None]) -> Tokens:
-        """Split texts into tokens, ignoring surrounding whitespace.
+        """Convert texts to token IDs, ignoring surrounding whitespace.
 
         Args:
             texts: Strings, with None for missing values.
 
         Returns:
-            The tokens of all texts.
+            The IDs of all texts concatenated into one array, each text's token count, and a mask of the truncated
+            texts. Every ID is shifted up by one, so that 0 is free for padding. Each text is truncated to
+            `max_length` tokens, including special tokens; missing or blank text has none.
 
         Raises:
             DataError: If a value is not a string.

@@ -17,14 +17,14 @@ __all__ = ["from_transformers", "merge_adapters", "to_transformers"]
 
 
 def from_transformers(
-    tensors: dict[str, Array], links: Iterable[TensorMapping], specs: Mapping[str, ParamSpec]
+    tensors: dict[str, Array], mappings: Iterable[TensorMapping], specs: Mapping[str, ParamSpec]
 ) -> dict[str, Array]:
     """Convert Hugging Face tensors to sparkdl parameters, removing each used tensor from `tensors`.
 
     Raise ValueError if a tensor is missing or has the wrong shape.
     """
     weights = {}
-    for name, sources, axes, shape in links:
+    for name, sources, axes, shape in mappings:
         if missing := [source for source in sources if source not in tensors]:
             raise InvalidValueError(
                 f"the weights have no floating-point tensor {missing[0]}, which the architecture in config.json "
@@ -40,10 +40,10 @@ def from_transformers(
     return weights
 
 
-def to_transformers(weights: Mapping[str, Array], links: Iterable[TensorMapping]) -> dict[str, Array]:
+def to_transformers(weights: Mapping[str, Array], mappings: Iterable[TensorMapping]) -> dict[str, Array]:
     """Convert sparkdl parameters to tensors with Hugging Face's names and layouts."""
     tensors = dict[str, Array]()
-    for name, sources, axes, shape in links:
+    for name, sources, axes, shape in mappings:
         value = weights[name][1:] if name == TOKEN_TABLE else weights[name]
         value = value.reshape(shape or value.shape)
         value = value.transpose(np.argsort(axes).tolist()) if axes else value

@@ -51,22 +51,22 @@ class _NetworkMessageSimulator:
         self.events: list[tuple[float, int, int, int]] = []
 
     def run(self) -> list[float]:
-        for number, (position, message) in enumerate(self.messages):
+        for message_index, (send_position, message) in enumerate(self.messages):
             ready = max(self.free[port] for port in self._list_message_ports(message))
-            self.events.append((ready, position, number, -1))
+            self.events.append((ready, send_position, message_index, -1))
         heapq.heapify(self.events)
         while self.events:
-            when, position, number, port = heapq.heappop(self.events)
-            message = self.messages[number][1]
+            when, send_position, message_index, port = heapq.heappop(self.events)
+            message = self.messages[message_index][1]
             ports = self._list_message_ports(message)
             busy = max(ports, key=self.free.__getitem__)
             if self.free[busy] <= when:
                 self._transmit_message(message, ports, when)
             elif busy == port:
-                heapq.heappush(self.events, (self.free[port], position, number, port))
+                heapq.heappush(self.events, (self.free[port], send_position, message_index, port))
                 continue
             else:
-                self._enqueue_message(busy, position, number)
+                self._enqueue_message(busy, send_position, message_index)
             if port >= 0:
                 self._schedule_next_queued_message(port, when)
         return [max(out, into) for out, into in zip(self.free[: self.size], self.free[self.size :], strict=False)]
@@ -86,18 +86,18 @@ class _NetworkMessageSimulator:
             self.free[port] = end
         self.free[self.size + b] = end + nbytes * gamma
 
-    def _enqueue_message(self, port: int, position: int, number: int) -> None:
+    def _enqueue_message(self, port: int, send_position: int, message_index: int) -> None:
         queue = self.queues.get(port)
         if queue is None:
             self.queues[port] = []
-            heapq.heappush(self.events, (self.free[port], position, number, port))
+            heapq.heappush(self.events, (self.free[port], send_position, message_index, port))
         else:
-            heapq.heappush(queue, (position, number))
+            heapq.heappush(queue, (send_position, message_index))
 
     def _schedule_next_queued_message(self, port: int, now: float) -> None:
         """Schedule a simulation event for the next message that waits at a network port."""
         if queue := self.queues[port]:
-            position, number = heapq.heappop(queue)
-            heapq.heappush(self.events, (max(now, self.free[port]), position, number, port))
+            send_position, message_index = heapq.heappop(queue)
+            heapq.heappush(self.events, (max(now, self.free[port]), send_position, message_index, port))
         else:
             del self.queues[port]

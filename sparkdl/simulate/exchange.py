@@ -19,7 +19,10 @@ SCALARS_BYTES = 16  # size of the scalars exchanged with a reduction, such as co
 
 
 def direct_reduce_scatter(rank: int, size: int, count: int, segment: int) -> Iterator[ScheduleStep]:
-    """Yield a rank's sends and receives for a reduce-scatter in which chunk r goes directly to rank r."""
+    """Yield a rank's sends and receives for a reduce-scatter in which chunk r goes directly to rank r.
+
+    `count` is the number of elements in the vector. `segment` is unused, because chunks are sent whole.
+    """
     bounds = chunk_bounds(count, size)
     for shift in range(1, size):
         to, source = (rank + shift) % size, (rank - shift) % size
@@ -70,7 +73,7 @@ def _build_allgather(setting: SimulationInputs, nbytes: float) -> CollectiveSche
 def simulate_synchronous_training(
     setting: SimulationInputs, parts: Sequence[CollectiveSimulator], period: int
 ) -> SimulatedOutcome:
-    """Simulate synchronous training, in which all workers run the given collectives every `period` steps."""
+    """Simulate synchronous training, in which all workers run the collectives `parts` every `period` steps."""
     size, count = setting.cluster.workers, -(-setting.steps // period)
     clocks, waited = np.zeros(size), 0.0
     for _ in range(count):

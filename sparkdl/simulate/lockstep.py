@@ -43,7 +43,10 @@ class VectorizedScheduleStep(NamedTuple):
 
 
 def compute_finish_times(rows: Sequence[VectorizedScheduleStep], starts: Array) -> Array:
-    """Return the time at which each rank finishes a sequence of communication rounds, given its start time."""
+    """Return the time at which each rank finishes a sequence of communication rounds, given its start time.
+
+    `rows` holds the rounds in order.
+    """
     free = starts
     for row in rows:
         sent = np.maximum(free, free[row.to]) + row.seconds
@@ -90,8 +93,8 @@ def vectorize_schedule(
 ) -> list[VectorizedScheduleStep] | None:
     """Convert each round of a collective to arrays over all ranks, for fast simulation.
 
-    Return None unless every rank sends and receives exactly one message per round, without competing for its host's
-    network link.
+    `plans` holds each rank's steps. Return None unless every rank sends and receives exactly one message per round,
+    without competing for its host's network link.
     """
     if len({len(steps) for steps in plans}) != 1:
         return None
@@ -110,14 +113,14 @@ def vectorize_schedule(
 
 
 def _build_communication_round(
-    to: Array, source: Array, nbytes: Array, reduced: Array, cluster: Cluster
+    destinations: Array, sources: Array, nbytes: Array, is_reduced: Array, cluster: Cluster
 ) -> VectorizedScheduleStep:
-    ranks = np.arange(to.size)
-    same = (ranks // cluster.per_host == to // cluster.per_host) & (cluster.within is not None)
+    ranks = np.arange(destinations.size)
+    same = (ranks // cluster.per_host == destinations // cluster.per_host) & (cluster.within is not None)
     within, link = cluster.within or cluster.link, cluster.link
     seconds = np.where(same, within.alpha + nbytes * within.beta, link.alpha + nbytes * link.beta)
-    gamma = np.where(same[source], within.gamma, link.gamma)
-    return VectorizedScheduleStep(to, source, seconds, reduced * nbytes[source] * gamma)
+    gamma = np.where(same[sources], within.gamma, link.gamma)
+    return VectorizedScheduleStep(destinations, sources, seconds, is_reduced * nbytes[sources] * gamma)
 
 
 def _has_host_contention(destinations: Array, cluster: Cluster) -> bool:

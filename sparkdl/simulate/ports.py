@@ -35,7 +35,10 @@ class PortAvailability:
         return start
 
     def reserve_for_message(self, a: int, b: int, start: float, nbytes: float, reduced: bool) -> None:
-        """Mark the sender `a` and the receiver `b` as busy for the duration of a message that begins at `start`."""
+        """Mark the sender `a` and the receiver `b` as busy for the duration of a message that begins at `start`.
+
+        If `reduced` is true, the receiver stays busy while it adds the message to its own values.
+        """
         alpha, beta, gamma = self.cluster.get_link_cost(a, b)
         end = start + alpha + nbytes * beta
         self.out[a] = end
@@ -47,7 +50,10 @@ class PortAvailability:
 def simulate_collective_finish_times(
     plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
 ) -> list[float]:
-    """Simulate each rank's sends and receives in a collective, and return the time at which each rank finishes."""
+    """Simulate each rank's sends and receives in a collective, and return the time at which each rank finishes.
+
+    `plans` holds each rank's steps, and `starts` the time at which each rank begins.
+    """
     return _CollectiveTimingSimulator(plans, itemsize, cluster, starts).run()
 
 

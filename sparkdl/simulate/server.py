@@ -198,10 +198,10 @@ class _ParameterServerSimulator:
         self.waited, self.sent = 0.0, 0
 
     def _build_server_bandwidth_model(
-        self, mode: SimulatedServers, nbytes: float, reduce_s_per_byte: float
+        self, strategy: SimulatedServers, nbytes: float, reduce_s_per_byte: float
     ) -> _SharedServerBandwidth:
         alpha, beta, _ = self.setting.cluster.link
-        servers = min(mode.servers, self.size) if mode.colocated else mode.servers
+        servers = min(strategy.servers, self.size) if strategy.colocated else strategy.servers
         busy_s, least_s = alpha + nbytes * (beta + reduce_s_per_byte) / servers, servers * alpha + nbytes * beta
         return _SharedServerBandwidth(busy_s, least_s, servers)
 
@@ -260,10 +260,10 @@ class _ParameterServerSimulator:
         bandwidth.start_transfer(now, rank, remote)
         reverse_bandwidth.add_background_traffic(now, remote * bandwidth.least_s / bandwidth.servers)
 
-    def _release_waiting_workers(self, now: float, ready: list[int], version: int) -> None:
-        for rank in ready:
+    def _release_waiting_workers(self, now: float, ready_ranks: list[int], params_version: int) -> None:
+        for rank in ready_ranks:
             self.waited += now - self.arrived[rank]
-            self.versions[rank] = version
+            self.versions[rank] = params_version
             heapq.heappush(self.events, (now + self.setting.cluster.link.alpha, rank, REQUESTED))
 
     def _schedule_worker_compute(self, now: float, rank: int) -> None:

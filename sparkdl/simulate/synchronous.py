@@ -26,8 +26,8 @@ class SimulatedAllReduce(SimulatedStrategy):
 
     Args:
         algorithm: The allreduce algorithm's name.
-        bucket_bytes: Size of the buckets that overlap the backward pass, which is two thirds of a step. 0 disables the
-            overlap, and None picks the best size.
+        bucket_bytes: Size of the buckets that overlap the backward pass, which is assumed to take two thirds of a
+            step's compute time. 0 disables the overlap, and None picks the best size.
         compressor: The gradient compressor. Compression disables the overlap.
     """
 
@@ -132,7 +132,7 @@ class SimulatedDriverAggregation(SimulatedStrategy):
 
 
 def _simulate_allreduce_during_backward(
-    setting: SimulationInputs, reduction: SimulatedBucketedAllreduce
+    setting: SimulationInputs, allreduce: SimulatedBucketedAllreduce
 ) -> SimulatedOutcome:
     """Simulate training in which gradient buckets are reduced during the backward pass."""
     size = setting.cluster.workers
@@ -140,9 +140,9 @@ def _simulate_allreduce_during_backward(
     for seconds in setting.sample_compute_times(setting.steps):
         ends = clocks + seconds
         waited += float(ends.max() - ends.mean())
-        clocks = reduction.simulate_finish_times(ends, seconds * BACKWARD_FRACTION)
+        clocks = allreduce.simulate_finish_times(ends, seconds * BACKWARD_FRACTION)
     return SimulatedOutcome(
-        size * setting.steps, float(clocks.max()), reduction.sent_bytes, np.zeros(1), waited / setting.steps
+        size * setting.steps, float(clocks.max()), allreduce.sent_bytes, np.zeros(1), waited / setting.steps
     )
 
 

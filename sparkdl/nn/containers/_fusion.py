@@ -65,7 +65,8 @@ def fuse_layers(
 ) -> list[tuple[str, Layer]]:
     """Replace adjacent layers, such as BatchNorm and ReLU, by faster combined layers.
 
-    A fused layer keeps the name of the first layer that it replaces.
+    `named` holds (name, layer) pairs. A fused layer keeps the name of the first layer that it replaces. `owners` lists
+    the layer types whose outputs and input gradients are new arrays, which a ReLU may overwrite.
 
     A ReLU before max pooling is moved after it, where it has fewer values to process.
     """

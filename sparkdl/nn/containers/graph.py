@@ -39,7 +39,7 @@ MERGES: tuple[str, ...] = get_args(Merge)
 def infer_merged_shape(how: str, shapes: Sequence[Shape]) -> Shape:
     """Return the shape of one sample after a graph node combines its inputs, for example by concatenation.
 
-    Raise ValueError if the input shapes are incompatible.
+    `how` names the operation, as in `Node.merge`. Raise ValueError if the input shapes are incompatible.
     """
     if len(shapes) == 1:
         return shapes[0]
@@ -110,7 +110,10 @@ def merge_node_inputs(how: str, xs: Sequence[Array]) -> tuple[Array, Any]:
 
 
 def merge_inputs_grad(how: str, cache: Any, dy: Array) -> list[Array]:
-    """Backpropagate through the operation that combined a node's inputs. Return one gradient per input."""
+    """Backpropagate through the operation that combined a node's inputs. Return one gradient per input.
+
+    `how` names the operation, and `cache` comes from `merge_node_inputs`.
+    """
     if isinstance(cache, int) and cache == 1:
         return [dy]
     if how in CONCAT_AXES:

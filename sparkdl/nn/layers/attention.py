@@ -153,12 +153,12 @@ class MultiHeadAttention(Layer):
             return dy
         return matmul(dqkv, p["W"].T).reshape(dy.shape)
 
-    def _split_heads(self, rows: Array, shape: Shape) -> Array:
+    def _split_heads(self, projections: Array, shape: Shape) -> Array:
         """Split concatenated projections, such as query, key and value, into attention heads.
 
         Shapes: (batch * time, projections * width) -> (projections, batch, heads, time, width / heads).
         """
-        return split_heads(rows, shape, self.heads)
+        return split_heads(projections, shape, self.heads)
 
 
 def split_heads(rows: Array, shape: Shape, heads: int) -> Array:
@@ -172,7 +172,10 @@ def split_heads(rows: Array, shape: Shape, heads: int) -> Array:
 
 
 def estimate_attention_cost(heads: int, queries: int, keys: int, width: int) -> Cost:
-    """Return the cost of attention without projections: scaled scores, softmax and weighted sums."""
+    """Return the cost of attention without projections: scaled scores, softmax and weighted sums.
+
+    `queries` and `keys` are sequence lengths, and `width` is the total size of all heads.
+    """
     rows = heads * queries
     scores = estimate_dot_product_cost(rows * keys, width // heads, bias=False).in_series_with(
         Cost(work=rows * keys, depth=1)

@@ -154,7 +154,9 @@ class PackedTransformer(Layer):
             budget -= self.depth * int(per_token @ lengths[rows])
             seed = int(ctx.rng.integers(2**63)) if ctx.train and self.dropout and ctx.rng is not None else 0
             run = _TransformerPass(
-                self, lengths[rows], _create_chunk_context(ctx, seed, keep=ctx.keep and (budget >= 0 or not chunks))
+                self,
+                lengths[rows],
+                _create_chunk_context(ctx, seed, keep_cache=ctx.keep and (budget >= 0 or not chunks)),
             )
             y[rows] = run.forward(p, self._embed_tokens(p, x[rows]))
             chunks.append(_SequenceChunk(rows, seed, run.tape or None))
@@ -167,7 +169,7 @@ class PackedTransformer(Layer):
         dy = dy.astype(p["norm"]["gamma"].dtype, copy=False)
         dx = np.zeros(x.shape, dy.dtype) if ctx.dx else dy
         for rows, seed, tape in chunks:
-            run = _TransformerPass(self, lengths[rows], _create_chunk_context(ctx, seed, keep=True))
+            run = _TransformerPass(self, lengths[rows], _create_chunk_context(ctx, seed, keep_cache=True))
             if tape is None:
                 run.forward(p, self._embed_tokens(p, x[rows]))
             else:
@@ -178,12 +180,12 @@ class PackedTransformer(Layer):
         return dx
 
 
-def _create_chunk_context(ctx: Ctx, seed: int, keep: bool) -> Ctx:
+def _create_chunk_context(ctx: Ctx, seed: int, keep_cache: bool) -> Ctx:
     """Create the forward and backward pass options for one chunk of a batch, with its own dropout seed.
 
     Communication between workers is disabled, because workers differ in their number of chunks.
     """
-    return Ctx(ctx.train, np.random.default_rng(seed) if seed else None, keep=keep)
+    return Ctx(ctx.train, np.random.default_rng(seed) if seed else None, keep=keep_cache)
 
 
 def _chunk_sequences_by_length(lengths: Array) -> list[Array]:

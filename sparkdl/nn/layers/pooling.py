@@ -251,7 +251,7 @@ class AdaptiveAvgPool2D(Layer):
         return adaptive_avg_pool_grad(np.ascontiguousarray(dy), cache)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        return _estimate_adaptive_pooling_cost(self, in_shape, division=True)
+        return _estimate_adaptive_pooling_cost(self, in_shape, count_division=True)
 
 
 @dataclass(frozen=True)
@@ -282,7 +282,7 @@ class AdaptiveMaxPool2D(Layer):
         return adaptive_max_pool_grad(dy, *cache)
 
     def estimate_cost(self, in_shape: Shape) -> Cost:
-        return _estimate_adaptive_pooling_cost(self, in_shape, division=False)
+        return _estimate_adaptive_pooling_cost(self, in_shape, count_division=False)
 
 
 @dataclass(frozen=True)
@@ -358,7 +358,7 @@ def _resolve_output_size(layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D) -> Pair:
 
 
 def _estimate_adaptive_pooling_cost(
-    layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D, in_shape: Shape, division: bool
+    layer: AdaptiveAvgPool2D | AdaptiveMaxPool2D, in_shape: Shape, count_division: bool
 ) -> Cost:
     """Return the cost of adaptive pooling: k - 1 operations for a window of k values, plus any division."""
     out = layer.out_shape(in_shape)
@@ -366,9 +366,9 @@ def _estimate_adaptive_pooling_cost(
         stop - start
         for start, stop in (compute_window_bounds(n, m) for n, m in zip(in_shape[:2], out[:2], strict=True))
     ]
-    work = math.prod(int(each.sum()) for each in lengths) * out[2] - (not division) * math.prod(out)
+    work = math.prod(int(each.sum()) for each in lengths) * out[2] - (not count_division) * math.prod(out)
     return add_memory_cost(
         layer,
         in_shape,
-        Cost(work=work, depth=compute_reduction_depth(math.prod(int(n.max()) for n in lengths)) + division),
+        Cost(work=work, depth=compute_reduction_depth(math.prod(int(n.max()) for n in lengths)) + count_division),
     )

@@ -199,17 +199,17 @@ def _project_inputs(x: Array, p: Params) -> Array:
     return G.reshape(*x.shape[:2], G.shape[1])
 
 
-def _backprop_input_projection(x: Array, dG: Array, p: Params, g: Grads, needs_input_grad: bool) -> Array:
+def _backprop_input_projection(x: Array, dgates: Array, p: Params, g: Grads, needs_input_grad: bool) -> Array:
     """Backpropagate through the input projection `x W + b`, accumulating the parameter gradients in `g`.
 
     The input gradient is computed only if `needs_input_grad` is true.
     """
-    rows = _merge_time_and_batch(dG)
+    rows = _merge_time_and_batch(dgates)
     add_product_to_gradient(get_accumulator(g, "W"), _merge_time_and_batch(x).T, rows)
     if "b" in p:
         g["b"] += channel_sum(rows)
     if not needs_input_grad:
-        return dG
+        return dgates
     return matmul(rows, p["W"].T).reshape(x.shape)
 
 
@@ -362,8 +362,8 @@ class _Recurrent(Layer):
     def _output_width(self) -> int:
         return (2 if self.bidirectional else 1) * self.units
 
-    def _list_names_per_direction(self, layer: int) -> list[str]:
-        return [f"l{layer}", f"l{layer}_reverse"] if self.bidirectional else [f"l{layer}"]
+    def _list_names_per_direction(self, layer_index: int) -> list[str]:
+        return [f"l{layer_index}", f"l{layer_index}_reverse"] if self.bidirectional else [f"l{layer_index}"]
 
     def _group_layers_into_stacks(self) -> list[list[list[str]]]:
         """Group RNN layers into stacks that run together. Return their names as `names[stack][direction][layer]`.
@@ -376,7 +376,7 @@ class _Recurrent(Layer):
         return [[[name] for name in self._list_names_per_direction(i)] for i in range(self.layers)]
 
     def _forward_stacked_layers(
-        self, p: Params, names: Sequence[str], inputs: _SequenceInput, keep_outputs: bool
+        self, p: Params, cell_names: Sequence[str], inputs: _SequenceInput, keep_outputs: bool
     ) -> tuple[Array, Array, _StackedRNNCache]:
         """Run stacked RNN cells in one direction. Return the outputs, the final hidden state and the cache.
 
@@ -384,14 +384,14 @@ class _Recurrent(Layer):
 
         If `keep_outputs` is False, only the outputs of the last range of time steps are returned.
         """
-        if names[0].endswith("_reverse"):
+        if cell_names[0].endswith("_reverse"):
             inputs = inputs.slice_time(slice(None, None, -1))
             inputs = inputs._replace(x=inputs.x.copy())
-        states = [self._cell.zero_state(inputs.x.shape[1], inputs.x.dtype) for _ in names]
+        states = [self._cell.zero_state(inputs.x.shape[1], inputs.x.dtype) for _ in cell_names]
         ys, segments = list[Array](), []
         for start, stop in self._split_time_segments(len(inputs.x)):
             initial_states = states
-            y, states, caches = self._forward_time_segment(p, names, inputs.slice_time(slice(start, stop)), states)
+            y, states, caches = self._forward_time_segment(p, cell_names, inputs.slice_time(slice(start, stop)), states)
             ys = [*ys, y] if keep_outputs else [y]
             segments.append(_TimeSegmentCache(start, stop, initial_states, None if self.recompute else caches))
         return ys[0] if len(ys) == 1 else np.concatenate(ys), states[-1][0], _StackedRNNCache(inputs, segments)
@@ -399,50 +399,50 @@ class _Recurrent(Layer):
     def _backprop_stacked_layers(
         self,
         p: Params,
-        names: Sequence[str],
+        cell_names: Sequence[str],
         cache: _StackedRNNCache,
         dy: Array | None,
-        dlast: Array | None,
+        dfinal_hidden: Array | None,
         g: Grads,
-        dx: bool,
+        needs_input_grad: bool,
     ) -> Array:
         """Backpropagate through time for stacked RNN layers in one direction, adding parameter gradients to `g`.
 
-        `dy` is the gradient of the outputs, in the order in which the time steps were processed. `dlast` is the
-        gradient of the final hidden state. None means zero. If `dx` is true, return the input gradient in the original
-        time order.
+        `dy` is the gradient of the outputs, in the order in which the time steps were processed. `dfinal_hidden` is the
+        gradient of the final hidden state. None means zero. If `needs_input_grad` is true, return the input gradient in
+        the original time order.
         """
         x, (dxs, cell) = cache.steps.x, (list[Array](), self._cell)
-        dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in names]
-        if dlast is not None:
-            dstates[-1] = (dlast, *dstates[-1][1:])
+        dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in cell_names]
+        if dfinal_hidden is not None:
+            dstates[-1] = (dfinal_hidden, *dstates[-1][1:])
         if dy is None:
             dy = np.broadcast_to(np.zeros((), x.dtype), (*x.shape[:2], self.units))
         for start, stop, states, caches in reversed(cache.segments):
             inputs, d = cache.steps.slice_time(slice(start, stop)), dy[start:stop]
             if caches is None:
-                caches = self._forward_time_segment(p, names, inputs, states)[2]
-            for i in reversed(range(len(names))):
-                masked_grad, name = d if inputs.keep is None else d * inputs.keep, names[i]
+                caches = self._forward_time_segment(p, cell_names, inputs, states)[2]
+            for i in reversed(range(len(cell_names))):
+                masked_grad, name = d if inputs.keep is None else d * inputs.keep, cell_names[i]
                 d, dstates[i] = cell.backward(
-                    p[name], caches[i], masked_grad, dstates[i], inputs.keep, g[name], dx or i > 0
+                    p[name], caches[i], masked_grad, dstates[i], inputs.keep, g[name], needs_input_grad or i > 0
                 )
                 d = _apply_dropout(d, inputs.kept[i], self.dropout)
-            if dx:
+            if needs_input_grad:
                 dxs.append(d)
             if self.truncate and start % self.truncate == 0:
-                dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in names]
-        if not dx:
+                dstates = [cell.zero_state(x.shape[1], x.dtype) for _ in cell_names]
+        if not needs_input_grad:
             return x
         input_grad = dxs[0] if len(dxs) == 1 else np.concatenate(dxs[::-1])
-        return input_grad[::-1] if names[0].endswith("_reverse") else input_grad
+        return input_grad[::-1] if cell_names[0].endswith("_reverse") else input_grad
 
     def _forward_time_segment(
-        self, p: Params, names: Sequence[str], inputs: _SequenceInput, states: list[CellState]
+        self, p: Params, cell_names: Sequence[str], inputs: _SequenceInput, states: list[CellState]
     ) -> tuple[Array, list[CellState], list[Any]]:
         """Run stacked RNN layers over a range of time steps. Return the outputs, final states and backward caches."""
         (x, keep, masks), caches, final_states = inputs, list[Any](), list[CellState]()
-        for name, state, kept in zip(names, states, masks, strict=True):
+        for name, state, kept in zip(cell_names, states, masks, strict=True):
             h, end, cache = self._cell.forward(p[name], _apply_dropout(x, kept, self.dropout), state, keep)
             x = h if keep is None else h * keep
             final_states.append(end)

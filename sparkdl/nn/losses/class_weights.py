@@ -79,14 +79,14 @@ def resolve_class_weights(
     return tuple(by_label[label] for label in classes)
 
 
-def _parse_label(example: Any, label: Any) -> Any:
+def _parse_label(reference_label: Any, label: Any) -> Any:
     """Convert a class label from a string to a number or boolean, if the data's labels have that type.
 
-    `example` is a label from the data. The conversion is needed because TOML keys are always strings.
+    `reference_label` is a label from the data. The conversion is needed because TOML keys are always strings.
     """
-    if not isinstance(label, str) or isinstance(example, str):
+    if not isinstance(label, str) or isinstance(reference_label, str):
         return label
-    if isinstance(example, bool):
+    if isinstance(reference_label, bool):
         return {"true": True, "false": False}.get(label.lower(), label)
     for number in (int, float):
         try:

@@ -74,7 +74,7 @@ class Joint(Loss):
     A regression loss takes one target column per output element; any other loss takes one column.
 
     Args:
-        losses: One loss per output.
+        losses: One loss per output, and at least one.
         shapes: The shape of each output.
         weights: The weight of each loss. Defaults to 1.
     """
@@ -89,7 +89,9 @@ class Joint(Loss):
     def __post_init__(self) -> None:
         losses, shapes = tuple(self.losses), tuple(tuple(s) for s in self.shapes)
         weights = (1.0,) * len(losses) if self.weights is None else tuple(float(c) for c in self.weights)
-        if not losses or not len(losses) == len(shapes) == len(weights):
+        if not losses:
+            raise InvalidValueError("Joint needs at least one loss, with a shape and a weight for each loss; got none.")
+        if not len(losses) == len(shapes) == len(weights):
             raise InvalidValueError(
                 f"Joint needs a shape and a weight for each loss; got {len(losses)} losses, {len(shapes)} shapes, "
                 f"{len(weights)} weights."

@@ -164,13 +164,13 @@ class Triplet(PerSampleLoss):
             )
         check_placeholder_target("Triplet", target_shape)
 
-    def _compute_distance_and_grad(self, d: Array) -> tuple[Array, Array]:
-        """Return the norms, or squared norms, of the differences d (N, D), and their gradients."""
-        square = np.einsum("nd,nd->n", d, d)
+    def _compute_distance_and_grad(self, differences: Array) -> tuple[Array, Array]:
+        """Return the norms, or squared norms, of `differences` (N, D), and their gradients."""
+        square = np.einsum("nd,nd->n", differences, differences)
         if self.squared:
-            return square, 2 * d
+            return square, 2 * differences
         length = np.sqrt(square)
-        return length, d / np.where(length == 0, 1, length)[:, None]
+        return length, differences / np.where(length == 0, 1, length)[:, None]
 
 
 def check_placeholder_target(loss: str, target_shape: Shape | None) -> None:

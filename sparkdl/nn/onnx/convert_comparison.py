@@ -16,30 +16,30 @@ from sparkdl.nn.onnx.tensors import SymbolicTensor
 __all__ = ["COMPARISON_CONVERTERS"]
 
 
-def _add_greater_than(r: GraphReader, a: Operand, b: Operand) -> SymbolicTensor:
+def _add_greater_than(reader: GraphReader, a: Operand, b: Operand) -> SymbolicTensor:
     """Add layers to the imported network that output 1 where a > b and 0 elsewhere."""
-    sign = r.tensors.apply_layer(Elementwise("sign"), add_arithmetic(r, "subtract", a, b))
-    return r.tensors.apply_layer(Clip(0.0, 1.0), sign)
+    sign = reader.tensors.apply_layer(Elementwise("sign"), add_arithmetic(reader, "subtract", a, b))
+    return reader.tensors.apply_layer(Clip(0.0, 1.0), sign)
 
 
-def _add_logical_not(r: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
-    return r.tensors.apply_layer(Affine(-1.0, 1.0), x)
+def _add_logical_not(reader: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
+    return reader.tensors.apply_layer(Affine(-1.0, 1.0), x)
 
 
-def _add_where(r: GraphReader, condition: Operand, a: Operand, b: Operand) -> SymbolicTensor:
+def _add_where(reader: GraphReader, condition: Operand, a: Operand, b: Operand) -> SymbolicTensor:
     """Add layers to the imported network that compute `where(condition, a, b)` with broadcasting."""
     lead = next(x for x in (condition, a, b) if isinstance(x, SymbolicTensor))
     condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
-    return r.tensors.add_merge_node(
-        "select", r.tensors.broadcast([r.tensors.as_tensor(x, lead) for x in (condition, a, b)])
+    return reader.tensors.add_merge_node(
+        "select", reader.tensors.broadcast([reader.tensors.as_tensor(x, lead) for x in (condition, a, b)])
     )
 
 
 def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Converter:
-    def convert_node(r: GraphReader, op: OnnxNode) -> None:
-        a, b = r.get_operand(op, 0), r.get_operand(op, 1)
-        y = _add_greater_than(r, b, a) if swap_operands else _add_greater_than(r, a, b)
-        r.set_output(op, _add_logical_not(r, y) if negate_result else y)
+    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+        a, b = reader.get_operand(op, 0), reader.get_operand(op, 1)
+        y = _add_greater_than(reader, b, a) if swap_operands else _add_greater_than(reader, a, b)
+        reader.set_output(op, _add_logical_not(reader, y) if negate_result else y)
 
     return convert_node
 
@@ -47,27 +47,30 @@ def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Conv
 def _make_min_max_converter(largest: bool) -> Converter:
     """Create a function that imports ONNX's elementwise Max operator if `largest` is true, or else Min."""
 
-    def add_pairwise_min_or_max(r: GraphReader, a: Operand, b: Operand) -> Operand:
+    def add_pairwise_min_or_max(reader: GraphReader, a: Operand, b: Operand) -> Operand:
         if isinstance(a, np.ndarray) and isinstance(b, np.ndarray):
             return np.asarray(np.maximum(a, b) if largest else np.minimum(a, b))
         for x, c in ((a, b), (b, a)):
             if isinstance(x, SymbolicTensor) and isinstance(c, np.ndarray) and c.size == 1 and c.ndim <= len(x.axes):
                 limit = to_shortest_decimal(c.item())
-                return r.tensors.apply_layer(Clip(low=limit) if largest else Clip(high=limit), x)
-        return _add_where(r, _add_greater_than(r, a, b) if largest else _add_greater_than(r, b, a), a, b)
+                return reader.tensors.apply_layer(Clip(low=limit) if largest else Clip(high=limit), x)
+        return _add_where(reader, _add_greater_than(reader, a, b) if largest else _add_greater_than(reader, b, a), a, b)
 
-    def convert_node(r: GraphReader, op: OnnxNode) -> None:
+    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
         y = functools.reduce(
-            functools.partial(add_pairwise_min_or_max, r), [r.get_operand(op, i) for i in range(len(op.inputs))]
+            functools.partial(add_pairwise_min_or_max, reader),
+            [reader.get_operand(op, i) for i in range(len(op.inputs))],
         )
         assert isinstance(y, SymbolicTensor)
-        r.set_output(op, y)
+        reader.set_output(op, y)
 
     return convert_node
 
 
-def _convert_where(r: GraphReader, op: OnnxNode) -> None:
-    r.set_output(op, _add_where(r, r.get_operand(op, 0), r.get_operand(op, 1), r.get_operand(op, 2)))
+def _convert_where(reader: GraphReader, op: OnnxNode) -> None:
+    reader.set_output(
+        op, _add_where(reader, reader.get_operand(op, 0), reader.get_operand(op, 1), reader.get_operand(op, 2))
+    )
 
 
 COMPARISON_CONVERTERS: dict[str, Converter] = {
@@ -77,6 +80,6 @@ COMPARISON_CONVERTERS: dict[str, Converter] = {
     "LessOrEqual": _make_comparison_converter(swap_operands=False, negate_result=True),
     "Max": _make_min_max_converter(largest=True),
     "Min": _make_min_max_converter(largest=False),
-    "Not": lambda r, op: r.set_output(op, _add_logical_not(r, r.get_tensor_input(op))),
+    "Not": lambda reader, op: reader.set_output(op, _add_logical_not(reader, reader.get_tensor_input(op))),
     "Where": _convert_where,
 }

@@ -15,7 +15,7 @@ from sparkdl.nn.onnx.tensors import SymbolicTensor
 __all__ = ["EINSUM"]
 
 
-def _convert_einsum(r: GraphReader, op: OnnxNode) -> None:
+def _convert_einsum(reader: GraphReader, op: OnnxNode) -> None:
     """Import a two-operand ONNX Einsum node, such as "bhqd,bhkd->bhqk", as a batched matrix multiplication."""
     text = op.get_attribute("equation").replace(" ", "")
     inputs, _, out = text.partition("->")
@@ -28,21 +28,21 @@ def _convert_einsum(r: GraphReader, op: OnnxNode) -> None:
         )
     if (letters[0] ^ letters[1]) != (letters[0] ^ letters[1]) & letters[2]:
         raise InvalidValueError(f"each summed index must occur in both operands of the Einsum equation; got {text!r}")
-    a, b = r.get_operand(op, 0), r.get_operand(op, 1)
-    sizes = dict(zip("".join(names), (*_get_operand_shape(r, a), *_get_operand_shape(r, b)), strict=True))
+    a, b = reader.get_operand(op, 0), reader.get_operand(op, 1)
+    sizes = dict(zip("".join(names), (*_get_operand_shape(reader, a), *_get_operand_shape(reader, b)), strict=True))
     rows = {name for x, part in ((a, names[0]), (b, names[1])) for name in part if _is_batch_axis(x, part.index(name))}
     both = letters[0] & letters[1]
     batch = "".join(name for name in out if name in both or name in rows)
     summed = "".join(name for name in names[0] if name in both and name not in out)
     left, right = ("".join(name for name in part if name not in batch + summed) for part in names)
-    a = _reshape_for_batched_matmul(r, a, names[0], [batch, left, summed], sizes)
-    b = _reshape_for_batched_matmul(r, b, names[1], [batch, summed, right], sizes)
-    y = r.tensors.reshape(add_matmul(r, a, b), [sizes[name] for name in batch + left + right])
-    r.set_output(op, y._replace(axes=tuple(y.axes[(batch + left + right).index(name)] for name in out)))
+    a = _reshape_for_batched_matmul(reader, a, names[0], [batch, left, summed], sizes)
+    b = _reshape_for_batched_matmul(reader, b, names[1], [batch, summed, right], sizes)
+    y = reader.tensors.reshape(add_matmul(reader, a, b), [sizes[name] for name in batch + left + right])
+    reader.set_output(op, y._replace(axes=tuple(y.axes[(batch + left + right).index(name)] for name in out)))
 
 
 def _reshape_for_batched_matmul(
-    r: GraphReader, x: Operand, subscripts: str, subscript_groups: list[str], sizes: dict[str, int]
+    reader: GraphReader, x: Operand, subscripts: str, subscript_groups: list[str], sizes: dict[str, int]
 ) -> Operand:
     """Transpose and reshape an operand to (*batch, rows, columns). Missing batch axes get length 1."""
     batch, *matrix = subscript_groups
@@ -51,11 +51,11 @@ def _reshape_for_batched_matmul(
     shape += [math.prod(sizes[name] for name in part) for part in matrix]
     if isinstance(x, np.ndarray):
         return x.transpose(order).reshape(shape)
-    return r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape)
+    return reader.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape)
 
 
-def _get_operand_shape(r: GraphReader, x: Operand) -> tuple[int, ...]:
-    return r.tensors.get_shape(x) if isinstance(x, SymbolicTensor) else x.shape
+def _get_operand_shape(reader: GraphReader, x: Operand) -> tuple[int, ...]:
+    return reader.tensors.get_shape(x) if isinstance(x, SymbolicTensor) else x.shape
 
 
 def _is_batch_axis(x: Operand, axis: int) -> bool:

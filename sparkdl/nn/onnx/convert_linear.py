@@ -82,13 +82,13 @@ def read_padding(op: OnnxNode, size: Shape, win: WindowGeometry) -> Any:
     return tuple((pads[i], pads[len(size) + i]) for i in range(len(size)))
 
 
-def _convert_conv(r: GraphReader, op: OnnxNode) -> None:
-    W, pad_node, mode = r.get_constant_input(op, 1), r.paddings.get(op.inputs[0]), "zeros"
-    x = to_channels_last(r, r.get_tensor_input(op))
+def _convert_conv(reader: GraphReader, op: OnnxNode) -> None:
+    W, pad_node, mode = reader.get_constant_input(op, 1), reader.paddings.get(op.inputs[0]), "zeros"
+    x = to_channels_last(reader, reader.get_tensor_input(op))
     kernel, strides, dilations = win = read_kernel_geometry(op, x.shape[:-1], W.shape[2:])
     sides = read_padding(op, x.shape[:-1], win)
     if pad_node and sides != "same" and not np.any(sides):  # absorb the preceding Pad node
-        source = to_channels_last(r, pad_node.of)
+        source = to_channels_last(reader, pad_node.of)
         if source.shape[-1] == x.shape[-1]:
             sides = tuple(pad_node.sides.get(axis, (0, 0)) for axis in range(2, len(x.axes)))
             x, mode = source, pad_node.mode
@@ -104,13 +104,17 @@ def _convert_conv(r: GraphReader, op: OnnxNode) -> None:
     else:
         layer = Conv2D(len(W), to_pair(kernel), to_pair(strides), sides, to_pair(dilations), **options)
     params = {"W": W.transpose(*range(2, W.ndim), 1, 0)} | (
-        {"b": r.get_constant_input(op, 2)} if op.has_input(2) else {}
+        {"b": reader.get_constant_input(op, 2)} if op.has_input(2) else {}
     )
-    r.set_output(op, r.tensors.apply_layer(layer, x, params))
+    reader.set_output(op, reader.tensors.apply_layer(layer, x, params))
 
 
-def _convert_conv_transpose(r: GraphReader, op: OnnxNode) -> None:
-    x, W, groups = to_channels_last(r, r.get_tensor_input(op)), r.get_constant_input(op, 1), op.get_attribute("group")
+def _convert_conv_transpose(reader: GraphReader, op: OnnxNode) -> None:
+    x, W, groups = (
+        to_channels_last(reader, reader.get_tensor_input(op)),
+        reader.get_constant_input(op, 1),
+        op.get_attribute("group"),
+    )
     if W.ndim > 4:
         raise InvalidValueError(
             f"the input of a transposed convolution must have 1 or 2 spatial axes; got {W.ndim - 2}"
@@ -118,14 +122,15 @@ def _convert_conv_transpose(r: GraphReader, op: OnnxNode) -> None:
     win = read_kernel_geometry(op, x.shape[:-1], W.shape[2:])
     sides, extra = _read_conv_transpose_padding(op, x.shape[:-1], win)
     if W.ndim == 3:  # a sequence is an image of one row
-        x, W = r.tensors.permute_and_merge_axes(x, [(), (1,), (2,)]), W[:, :, None]
+        x, W = reader.tensors.permute_and_merge_axes(x, [(), (1,), (2,)]), W[:, :, None]
         win, sides, extra = WindowGeometry(*((1, *n) for n in win)), ((0, 0), *sides), (0, *extra)
     c, f, kh, kw = W.shape
     W = W.reshape(groups, c // groups, f, kh, kw).transpose(3, 4, 1, 0, 2).reshape(kh, kw, c // groups, groups * f)
     shapes = to_pair(win.strides), sides, to_pair(extra), to_pair(win.dilations)
-    params = {"W": W} | ({"b": r.get_constant_input(op, 2)} if op.has_input(2) else {})
-    r.set_output(
-        op, r.tensors.apply_layer(Conv2DTranspose(groups * f, (kh, kw), *shapes, groups, op.has_input(2)), x, params)
+    params = {"W": W} | ({"b": reader.get_constant_input(op, 2)} if op.has_input(2) else {})
+    reader.set_output(
+        op,
+        reader.tensors.apply_layer(Conv2DTranspose(groups * f, (kh, kw), *shapes, groups, op.has_input(2)), x, params),
     )
 
 
@@ -166,36 +171,36 @@ def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> 
     return y._replace(axes=tuple(y.axes[i] for i in kept))
 
 
-def _add_dense(r: GraphReader, x: SymbolicTensor, W: Array, b: Array | None = None) -> SymbolicTensor:
+def _add_dense(reader: GraphReader, x: SymbolicTensor, W: Array, b: Array | None = None) -> SymbolicTensor:
     """Add a Dense layer that computes `x @ W + b` to the imported network.
 
     An input with more than three axes is reshaped to three and back, because Dense accepts no more.
     """
-    x = r.tensors.move_axes_last(x, [-1])
+    x = reader.tensors.move_axes_last(x, [-1])
     last = len(x.shape)
     if last > 2:
-        x = r.tensors.permute_and_merge_axes(
+        x = reader.tensors.permute_and_merge_axes(
             x, [(axis,) for axis in range(1, last + 1) if x.shape[axis - 1] != 1 or axis == last]
         )
     outer, (d, units) = x.shape[:-1], W.shape
     wide = len(outer) > 1
-    rows = r.net.reshape(x.node_output, (math.prod(outer), d)) if wide else x.node_output
-    y = r.net.add_layer(Dense(units, bias=b is not None), rows, {"W": W} | ({} if b is None else {"b": b}))
-    return SymbolicTensor(*(r.net.reshape(y, (*outer, units)) if wide else y), x.axes)
+    rows = reader.net.reshape(x.node_output, (math.prod(outer), d)) if wide else x.node_output
+    y = reader.net.add_layer(Dense(units, bias=b is not None), rows, {"W": W} | ({} if b is None else {"b": b}))
+    return SymbolicTensor(*(reader.net.reshape(y, (*outer, units)) if wide else y), x.axes)
 
 
-def _convert_matmul(r: GraphReader, op: OnnxNode) -> None:
-    r.set_output(op, add_matmul(r, r.get_operand(op, 0), r.get_operand(op, 1)))
+def _convert_matmul(reader: GraphReader, op: OnnxNode) -> None:
+    reader.set_output(op, add_matmul(reader, reader.get_operand(op, 0), reader.get_operand(op, 1)))
 
 
-def _convert_gemm(r: GraphReader, op: OnnxNode) -> None:
+def _convert_gemm(reader: GraphReader, op: OnnxNode) -> None:
     """Convert an ONNX Gemm node, `alpha * A @ B + beta * C` with optional transposes, to layers.
 
     Constant operands are multiplied by alpha or beta in advance.
     """
     op.seen.add("broadcast")  # early opsets need this flag to broadcast C
     alpha, beta = op.get_attribute("alpha"), op.get_attribute("beta")
-    a, b = r.get_operand(op, 0), r.get_operand(op, 1)
+    a, b = reader.get_operand(op, 0), reader.get_operand(op, 1)
     a, b = (_transpose_matrix(m) if op.get_attribute(name) else m for m, name in ((a, "transA"), (b, "transB")))
     if isinstance(b, np.ndarray):
         b = alpha * b
@@ -203,81 +208,87 @@ def _convert_gemm(r: GraphReader, op: OnnxNode) -> None:
         a = alpha * a
     c: Operand | None = None
     if op.has_input(2):
-        c = r.get_tensor_input(op, 2) if r.is_input_dynamic(op, 2) else np.asarray(r.get_constant_input(op, 2) * beta)
+        c = (
+            reader.get_tensor_input(op, 2)
+            if reader.is_input_dynamic(op, 2)
+            else np.asarray(reader.get_constant_input(op, 2) * beta)
+        )
     bias = c.ravel() if isinstance(c, np.ndarray) and c.size == math.prod(c.shape[-1:]) else None
     if bias is not None and isinstance(a, SymbolicTensor) and isinstance(b, np.ndarray):
         if bias.size not in (1, b.shape[1]):
             raise InvalidValueError(f"the bias must have 1 or {b.shape[1]} elements; got {bias.size}")
-        r.set_output(op, _add_dense(r, a, b, np.broadcast_to(bias, b.shape[1:])))
+        reader.set_output(op, _add_dense(reader, a, b, np.broadcast_to(bias, b.shape[1:])))
         return
-    y = add_matmul(r, a, b)
+    y = add_matmul(reader, a, b)
     if isinstance(a, SymbolicTensor) and isinstance(b, SymbolicTensor) and alpha != 1:
-        y = r.tensors.apply_layer(Affine(alpha), y)
+        y = reader.tensors.apply_layer(Affine(alpha), y)
     if isinstance(c, SymbolicTensor) and beta != 1:
-        c = r.tensors.apply_layer(Affine(beta), c)
-    r.set_output(op, y if c is None else add_arithmetic(r, "add", y, c, learned=True))
+        c = reader.tensors.apply_layer(Affine(beta), c)
+    reader.set_output(op, y if c is None else add_arithmetic(reader, "add", y, c, learned=True))
 
 
 def _transpose_matrix(m: Operand) -> Operand:
     return m._replace(axes=m.axes[::-1]) if isinstance(m, SymbolicTensor) else m.T
 
 
-def _convert_batch_norm(r: GraphReader, op: OnnxNode) -> None:
-    x = r.tensors.move_axes_last(r.get_tensor_input(op), [1])
-    params = {name: r.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
+def _convert_batch_norm(reader: GraphReader, op: OnnxNode) -> None:
+    x = reader.tensors.move_axes_last(reader.get_tensor_input(op), [1])
+    params = {name: reader.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
     if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
         raise InvalidValueError("batch normalization in training mode is not supported. Export the model for inference")
-    r.set_output(
-        op, r.tensors.apply_layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params)
+    reader.set_output(
+        op, reader.tensors.apply_layer(BatchNorm(op.get_attribute("momentum"), op.get_attribute("epsilon")), x, params)
     )
 
 
-def _convert_layer_norm(r: GraphReader, op: OnnxNode) -> None:
+def _convert_layer_norm(reader: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX LayerNormalization node as a LayerNorm layer, flattening the normalized axes into one."""
-    x, eps = r.get_tensor_input(op), op.get_attribute("epsilon")
+    x, eps = reader.get_tensor_input(op), op.get_attribute("epsilon")
     op.seen.add("stash_type")  # statistics use the parameters' dtype
-    sizes, axis = r.tensors.get_shape(x), op.get_attribute("axis") % len(x.axes)
+    sizes, axis = reader.tensors.get_shape(x), op.get_attribute("axis") % len(x.axes)
     outer, inner = sizes[:axis], sizes[axis:]
-    x = r.tensors.move_axes_last(r.tensors.reshape(x, (*outer, math.prod(inner))), [-1])
-    scale = [r.get_constant_input(op, i) if op.has_input(i) else np.zeros(1, np.float32) for i in (1, 2)]
+    x = reader.tensors.move_axes_last(reader.tensors.reshape(x, (*outer, math.prod(inner))), [-1])
+    scale = [reader.get_constant_input(op, i) if op.has_input(i) else np.zeros(1, np.float32) for i in (1, 2)]
     params = {name: np.broadcast_to(a, inner).ravel() for name, a in zip(("gamma", "beta"), scale, strict=True)}
-    r.set_output(op, r.tensors.reshape(r.tensors.apply_layer(LayerNorm(eps), x, params), sizes))
-    if not r.is_output_used(op, 1) and not r.is_output_used(op, 2):
+    reader.set_output(op, reader.tensors.reshape(reader.tensors.apply_layer(LayerNorm(eps), x, params), sizes))
+    if not reader.is_output_used(op, 1) and not reader.is_output_used(op, 2):
         return
-    mean = _add_mean_over_last_axis(r, x)
-    centred = add_arithmetic(r, "subtract", x, mean)
-    variance = _add_mean_over_last_axis(r, r.tensors.apply_layer(Power(2), centred))
-    inverse_std = r.tensors.apply_layer(Power(-0.5), r.tensors.apply_layer(Affine(1.0, eps), variance))
+    mean = _add_mean_over_last_axis(reader, x)
+    centred = add_arithmetic(reader, "subtract", x, mean)
+    variance = _add_mean_over_last_axis(reader, reader.tensors.apply_layer(Power(2), centred))
+    inverse_std = reader.tensors.apply_layer(Power(-0.5), reader.tensors.apply_layer(Affine(1.0, eps), variance))
     for i, y in ((1, mean), (2, inverse_std)):
-        if r.is_output_used(op, i):
-            r.set_output(op, r.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
+        if reader.is_output_used(op, i):
+            reader.set_output(op, reader.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
 
 
-def _add_mean_over_last_axis(r: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
+def _add_mean_over_last_axis(reader: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
     """Compute the mean over the last axis, keeping that axis with length 1."""
-    y = r.net.add_layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
+    y = reader.net.add_layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
     return SymbolicTensor(*y, (*x.axes[:-1], ()))
 
 
-def _convert_rms_norm(r: GraphReader, op: OnnxNode) -> None:
+def _convert_rms_norm(reader: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX RMSNormalization node as an RMSNorm layer, flattening the normalized axes into one."""
-    x, sizes = r.get_tensor_input(op), r.tensors.get_shape(r.get_tensor_input(op))
+    x, sizes = reader.get_tensor_input(op), reader.tensors.get_shape(reader.get_tensor_input(op))
     op.seen.add("stash_type")
     axis = op.get_attribute("axis") % len(sizes)
-    x = r.tensors.move_axes_last(r.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:]))), [-1])
-    params = {"gamma": np.broadcast_to(r.get_constant_input(op, 1), sizes[axis:]).ravel()}
-    r.set_output(op, r.tensors.reshape(r.tensors.apply_layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes))
+    x = reader.tensors.move_axes_last(reader.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:]))), [-1])
+    params = {"gamma": np.broadcast_to(reader.get_constant_input(op, 1), sizes[axis:]).ravel()}
+    reader.set_output(
+        op, reader.tensors.reshape(reader.tensors.apply_layer(RMSNorm(op.get_attribute("epsilon")), x, params), sizes)
+    )
 
 
-def _convert_group_norm(r: GraphReader, op: OnnxNode) -> None:
-    x, groups = to_channels_last(r, r.get_tensor_input(op)), op.get_attribute("num_groups")
+def _convert_group_norm(reader: GraphReader, op: OnnxNode) -> None:
+    x, groups = to_channels_last(reader, reader.get_tensor_input(op)), op.get_attribute("num_groups")
     op.seen.add("stash_type")
     if op.kind == "InstanceNormalization":
         groups = x.shape[-1]
-    params: dict[str, Array] = {name: r.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta"), 1)}
+    params: dict[str, Array] = {name: reader.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta"), 1)}
     if op.version < 21 and op.kind == "GroupNormalization":  # scale and bias were per group
         params = {name: np.repeat(a, x.shape[-1] // groups) for name, a in params.items()}
-    r.set_output(op, r.tensors.apply_layer(GroupNorm(groups, op.get_attribute("epsilon")), x, params))
+    reader.set_output(op, reader.tensors.apply_layer(GroupNorm(groups, op.get_attribute("epsilon")), x, params))
 
 
 LINEAR: dict[str, Converter] = {

@@ -68,20 +68,22 @@ def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_firs
 
 
 def _make_arithmetic_converter(operation: Merge) -> Converter:
-    def convert_node(r: GraphReader, op: OnnxNode) -> None:
-        if operation == "divide" and r.is_input_integer(op, 0 if r.is_input_dynamic(op, 0) else 1):
+    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+        if operation == "divide" and reader.is_input_integer(op, 0 if reader.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
-        y, *others = _align_inputs_for_old_opset_broadcast(op, [r.get_operand(op, i) for i in range(len(op.inputs))])
+        y, *others = _align_inputs_for_old_opset_broadcast(
+            op, [reader.get_operand(op, i) for i in range(len(op.inputs))]
+        )
         for i, x in enumerate(others, 1):
-            learned = any(op.inputs[k] in r.learned for k in range(i + 1) if not r.is_input_dynamic(op, k))
-            if operation == "add" and i == 1 and (biased := _fold_add_into_bias(r, op)) is not None:
+            learned = any(op.inputs[k] in reader.learned for k in range(i + 1) if not reader.is_input_dynamic(op, k))
+            if operation == "add" and i == 1 and (biased := _fold_add_into_bias(reader, op)) is not None:
                 y = biased
             elif isinstance(y, SymbolicTensor) or isinstance(x, SymbolicTensor):
-                y = add_arithmetic(r, operation, y, x, learned)
+                y = add_arithmetic(reader, operation, y, x, learned)
             else:
                 y = np.asarray(y + x)  # only Sum has more than two
         assert isinstance(y, SymbolicTensor)
-        r.set_output(op, y)
+        reader.set_output(op, y)
 
     return convert_node
 
@@ -103,114 +105,132 @@ def _align_inputs_for_old_opset_broadcast(op: OnnxNode, inputs: list[Operand]) -
     ]
 
 
-def _fold_add_into_bias(r: GraphReader, op: OnnxNode) -> SymbolicTensor | None:
+def _fold_add_into_bias(reader: GraphReader, op: OnnxNode) -> SymbolicTensor | None:
     """Fold an added constant into the preceding linear layer as its bias. Return None if that is not possible."""
     for i in (0, 1):
-        if not r.is_input_dynamic(op, i) or r.is_input_dynamic(op, 1 - i) or not r.is_sole_consumer(op, i):
+        if (
+            not reader.is_input_dynamic(op, i)
+            or reader.is_input_dynamic(op, 1 - i)
+            or not reader.is_sole_consumer(op, i)
+        ):
             continue
-        x, b = r.get_tensor_input(op, i), r.get_constant_input(op, 1 - i)
-        node = r.net.nodes.get(x.name)
+        x, b = reader.get_tensor_input(op, i), reader.get_constant_input(op, 1 - i)
+        node = reader.net.nodes.get(x.name)
         if node is None or not isinstance(node.layer, LINEAR) or node.layer.bias or b.ndim > len(x.axes) or not x.shape:
             continue
-        if np.broadcast_shapes(b.shape, r.tensors.get_shape(x)) != r.tensors.get_shape(x):
+        if np.broadcast_shapes(b.shape, reader.tensors.get_shape(x)) != reader.tensors.get_shape(x):
             continue
-        aligned = r.tensors.align_constant_axes(b, x)
+        aligned = reader.tensors.align_constant_axes(b, x)
         if aligned.size == x.shape[-1] == aligned.shape[-1]:
-            r.net.update_layer(x.name, lambda layer: replace(layer, bias=True), {"b": aligned.ravel()})  # type: ignore[type-var]
+            reader.net.update_layer(x.name, lambda layer: replace(layer, bias=True), {"b": aligned.ravel()})  # type: ignore[type-var]
             return x
     return None
 
 
-def _make_converter_from_layer_factory(layer: Callable[[GraphReader, OnnxNode], Layer]) -> Converter:
-    def convert_node(r: GraphReader, op: OnnxNode) -> None:
-        r.set_output(op, r.tensors.apply_layer(layer(r, op), r.get_tensor_input(op)))
+def _make_converter_from_layer_factory(build_layer: Callable[[GraphReader, OnnxNode], Layer]) -> Converter:
+    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+        reader.set_output(op, reader.tensors.apply_layer(build_layer(reader, op), reader.get_tensor_input(op)))
 
     return convert_node
 
 
-def _convert_clip(r: GraphReader, op: OnnxNode) -> Layer:
-    low, high = r.get_float_option(op, "min", -math.inf), r.get_float_option(op, "max", math.inf)
+def _convert_clip(reader: GraphReader, op: OnnxNode) -> Layer:
+    low, high = reader.get_float_option(op, "min", -math.inf), reader.get_float_option(op, "max", math.inf)
     return Clip(low if low > LOWEST else None, high if high < -LOWEST else None)
 
 
-def _convert_power(r: GraphReader, op: OnnxNode) -> None:
-    exponent = r.get_constant_input(op, 1)
+def _convert_power(reader: GraphReader, op: OnnxNode) -> None:
+    exponent = reader.get_constant_input(op, 1)
     if exponent.size != 1:
         raise InvalidValueError(f"the exponent must be a scalar; got shape {exponent.shape}")
-    r.set_output(op, r.tensors.apply_layer(Power(to_shortest_decimal(exponent.item())), r.get_tensor_input(op)))
+    reader.set_output(
+        op, reader.tensors.apply_layer(Power(to_shortest_decimal(exponent.item())), reader.get_tensor_input(op))
+    )
 
 
 def _make_layer_sequence_converter(*layers: Callable[[OnnxNode], Layer]) -> Converter:
     """Create a function that imports one ONNX node as a chain of layers, each built by one of the given factories."""
 
-    def convert_node(r: GraphReader, op: OnnxNode) -> None:
-        x = r.get_tensor_input(op)
+    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+        x = reader.get_tensor_input(op)
         for layer in layers:
-            x = r.tensors.apply_layer(layer(op), x)
-        r.set_output(op, x)
+            x = reader.tensors.apply_layer(layer(op), x)
+        reader.set_output(op, x)
 
     return convert_node
 
 
-def _convert_softsign(r: GraphReader, op: OnnxNode) -> None:
+def _convert_softsign(reader: GraphReader, op: OnnxNode) -> None:
     """Convert Softsign to x / (1 + |x|)."""
-    x = r.get_tensor_input(op)
-    r.set_output(
+    x = reader.get_tensor_input(op)
+    reader.set_output(
         op,
         add_arithmetic(
-            r, "divide", x, r.tensors.apply_layer(Affine(1.0, 1.0), r.tensors.apply_layer(Elementwise("abs"), x))
+            reader,
+            "divide",
+            x,
+            reader.tensors.apply_layer(Affine(1.0, 1.0), reader.tensors.apply_layer(Elementwise("abs"), x)),
         ),
     )
 
 
-def _convert_mish(r: GraphReader, op: OnnxNode) -> None:
+def _convert_mish(reader: GraphReader, op: OnnxNode) -> None:
     """Convert Mish to x tanh(softplus(x))."""
-    x = r.get_tensor_input(op)
-    r.set_output(
-        op, add_arithmetic(r, "multiply", x, r.tensors.apply_layer(Tanh(), r.tensors.apply_layer(Softplus(), x)))
+    x = reader.get_tensor_input(op)
+    reader.set_output(
+        op,
+        add_arithmetic(
+            reader, "multiply", x, reader.tensors.apply_layer(Tanh(), reader.tensors.apply_layer(Softplus(), x))
+        ),
     )
 
 
-def _convert_prelu(r: GraphReader, op: OnnxNode) -> None:
-    x, slope = r.get_tensor_input(op), r.get_constant_input(op, 1)
+def _convert_prelu(reader: GraphReader, op: OnnxNode) -> None:
+    x, slope = reader.get_tensor_input(op), reader.get_constant_input(op, 1)
     if op.version < 7 and slope.size > 1:  # slopes were per channel
         slope = slope.reshape(-1, *(1,) * (len(x.axes) - 2))
-    aligned = r.tensors.align_constant_axes(slope, x)
+    aligned = reader.tensors.align_constant_axes(slope, x)
     if aligned.size == 1 or aligned.size == aligned.shape[-1]:
-        r.set_output(op, r.tensors.apply_layer(PReLU(shared=aligned.size == 1), x, {"slope": aligned.ravel()}))
+        reader.set_output(
+            op, reader.tensors.apply_layer(PReLU(shared=aligned.size == 1), x, {"slope": aligned.ravel()})
+        )
         return
-    above = r.tensors.apply_layer(ReLU(), x)
-    below = add_arithmetic(r, "multiply", add_arithmetic(r, "subtract", x, above), slope, learned=True)
-    r.set_output(op, add_arithmetic(r, "add", above, below))
+    above = reader.tensors.apply_layer(ReLU(), x)
+    below = add_arithmetic(reader, "multiply", add_arithmetic(reader, "subtract", x, above), slope, learned=True)
+    reader.set_output(op, add_arithmetic(reader, "add", above, below))
 
 
-def _convert_softmax(r: GraphReader, op: OnnxNode) -> None:
+def _convert_softmax(reader: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX Softmax or LogSoftmax node.
 
     Before opset 13, these operators normalize jointly over their `axis` attribute and all later axes.
     """
-    x, axis = r.get_tensor_input(op), op.get_attribute("axis")
-    sizes, axis = r.tensors.get_shape(x), axis % len(x.axes)
+    x, axis = reader.get_tensor_input(op), op.get_attribute("axis")
+    sizes, axis = reader.tensors.get_shape(x), axis % len(x.axes)
     if op.version < 13:
-        x = r.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:])))
-    y = r.tensors.apply_layer(Softmax() if op.kind == "Softmax" else LogSoftmax(), r.tensors.move_axes_last(x, [axis]))
-    r.set_output(op, r.tensors.reshape(y, sizes))
+        x = reader.tensors.reshape(x, (*sizes[:axis], math.prod(sizes[axis:])))
+    y = reader.tensors.apply_layer(
+        Softmax() if op.kind == "Softmax" else LogSoftmax(), reader.tensors.move_axes_last(x, [axis])
+    )
+    reader.set_output(op, reader.tensors.reshape(y, sizes))
 
 
-def _convert_cast(r: GraphReader, op: OnnxNode) -> None:
+def _convert_cast(reader: GraphReader, op: OnnxNode) -> None:
     """Import an ONNX Cast node. sparkdl computes in floats, so only a cast that changes values adds a layer."""
-    x, names = r.get_tensor_input(op), require_onnx_package().TensorProto.DataType
-    to, source = names.Name(op.get_attribute("to")), names.Name(r.types[op.inputs[0]].tensor_type.elem_type)
+    x, names = reader.get_tensor_input(op), require_onnx_package().TensorProto.DataType
+    to, source = names.Name(op.get_attribute("to")), names.Name(reader.types[op.inputs[0]].tensor_type.elem_type)
     if to in ("FLOAT", "DOUBLE") or _is_widening_cast(to, source):
-        r.set_output(op, x)
+        reader.set_output(op, x)
     elif to in ("INT32", "INT64"):
-        y = x if r.is_input_integer(op) else r.tensors.apply_layer(Elementwise("trunc"), x)
-        r.set_output(op, y)
-        r.before_rounding[y.name] = x.name
+        y = x if reader.is_input_integer(op) else reader.tensors.apply_layer(Elementwise("trunc"), x)
+        reader.set_output(op, y)
+        reader.before_rounding[y.name] = x.name
     elif to == "BOOL":  # 1 for all but 0
-        r.set_output(op, r.tensors.apply_layer(Elementwise("abs"), r.tensors.apply_layer(Elementwise("sign"), x)))
+        reader.set_output(
+            op, reader.tensors.apply_layer(Elementwise("abs"), reader.tensors.apply_layer(Elementwise("sign"), x))
+        )
     elif to in ("FLOAT16", "BFLOAT16"):
-        r.set_output(op, r.tensors.apply_layer(Elementwise(to.lower()), x))
+        reader.set_output(op, reader.tensors.apply_layer(Elementwise(to.lower()), x))
     else:
         raise InvalidValueError(
             f"cannot cast {source} to {to}; supported targets: FLOAT, DOUBLE, FLOAT16, BFLOAT16, INT32, INT64, BOOL"
@@ -218,34 +238,34 @@ def _convert_cast(r: GraphReader, op: OnnxNode) -> None:
     op.seen |= {"saturate", "round_mode"}  # these only affect unsupported types
 
 
-def _is_widening_cast(to: str, source: str) -> bool:
+def _is_widening_cast(target_type: str, source_type: str) -> bool:
     """Return whether a cast between two integer types preserves every possible value."""
-    new, old = (re.fullmatch(r"(U?INT)(\d+)", name) for name in (to, source))
+    new, old = (re.fullmatch(r"(U?INT)(\d+)", name) for name in (target_type, source_type))
     if new is None or old is None:
         return False
     more = int(new[2]) - int(old[2])
     return more >= 0 if new[1] == old[1] else new[1] == "INT" and more > 0
 
 
-def _convert_dropout(r: GraphReader, op: OnnxNode) -> None:
-    ratio = r.get_float_option(op, "ratio", 0.5)
+def _convert_dropout(reader: GraphReader, op: OnnxNode) -> None:
+    ratio = reader.get_float_option(op, "ratio", 0.5)
     training = (
         not op.get_attribute("is_test")
         if "is_test" in op.defaults
-        else bool(r.get_float_option(op, "training_mode", 0))
+        else bool(reader.get_float_option(op, "training_mode", 0))
     )
     op.seen.add("seed")
     if training and ratio:
         raise InvalidValueError("dropout in training mode is not supported. Export the model for inference")
-    r.set_output(op, r.get_tensor_input(op))
+    reader.set_output(op, reader.get_tensor_input(op))
 
 
-def _convert_identity(r: GraphReader, op: OnnxNode) -> None:
-    r.set_output(op, r.get_tensor_input(op))
+def _convert_identity(reader: GraphReader, op: OnnxNode) -> None:
+    reader.set_output(op, reader.get_tensor_input(op))
 
 
 def _make_converter_from_layer(layer: Any) -> Converter:
-    return _make_converter_from_layer_factory(lambda r, op: layer)
+    return _make_converter_from_layer_factory(lambda reader, op: layer)
 
 
 MATH: dict[str, Converter] = {
@@ -259,14 +279,14 @@ MATH: dict[str, Converter] = {
     "Clip": _make_converter_from_layer_factory(_convert_clip),
     "Div": _make_arithmetic_converter("divide"),
     "Dropout": _convert_dropout,
-    "Elu": _make_converter_from_layer_factory(lambda r, op: ELU(op.get_attribute("alpha"))),
-    "Gelu": _make_converter_from_layer_factory(lambda r, op: GELU(op.get_attribute("approximate") == "tanh")),
+    "Elu": _make_converter_from_layer_factory(lambda reader, op: ELU(op.get_attribute("alpha"))),
+    "Gelu": _make_converter_from_layer_factory(lambda reader, op: GELU(op.get_attribute("approximate") == "tanh")),
     "HardSigmoid": _make_layer_sequence_converter(
         lambda op: Affine(op.get_attribute("alpha"), op.get_attribute("beta")), lambda op: Clip(0.0, 1.0)
     ),
     "HardSwish": _make_converter_from_layer(HardSwish()),
     "Identity": _convert_identity,
-    "LeakyRelu": _make_converter_from_layer_factory(lambda r, op: LeakyReLU(op.get_attribute("alpha"))),
+    "LeakyRelu": _make_converter_from_layer_factory(lambda reader, op: LeakyReLU(op.get_attribute("alpha"))),
     "LogSoftmax": _convert_softmax,
     "Mish": _convert_mish,
     "Mul": _make_arithmetic_converter("multiply"),

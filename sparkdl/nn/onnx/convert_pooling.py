@@ -30,8 +30,8 @@ POOLS: dict[tuple[str, int], type[Layer]] = {
 }
 
 
-def _convert_pool(r: GraphReader, op: OnnxNode) -> None:
-    x = to_channels_last(r, r.get_tensor_input(op))
+def _convert_pool(reader: GraphReader, op: OnnxNode) -> None:
+    x = to_channels_last(reader, reader.get_tensor_input(op))
     size, stride, dilations = win = read_kernel_geometry(op, x.shape[:-1])
     extent = [(k - 1) * d + 1 for k, d in zip(size, dilations, strict=True)]
     op.seen.add("storage_order")  # only affects the unsupported Indices output
@@ -43,7 +43,7 @@ def _convert_pool(r: GraphReader, op: OnnxNode) -> None:
             raise InvalidValueError(f"average pooling requires dilations of 1; got {dilations}")
         options["dilation"] = dilations if len(size) > 1 else dilations[0]
     if sides != "same" and any(2 * lo > k for (lo, _), k in zip(sides, extent, strict=True)):
-        x, sides = _add_padding_before_pooling(r, op, x, sides, include_pad), ((0, 0),) * len(size)
+        x, sides = _add_padding_before_pooling(reader, op, x, sides, include_pad), ((0, 0),) * len(size)
     elif sides != "same" and not include_pad:
         # Exporters may express ceil_mode as trailing padding of more than half the window.
         inside = tuple((lo, min(hi, k // 2)) for (lo, hi), k in zip(sides, extent, strict=True))
@@ -55,11 +55,11 @@ def _convert_pool(r: GraphReader, op: OnnxNode) -> None:
         layer = layer(size[0], stride[0], sides if sides == "same" else sides[0], **options)
     else:
         layer = layer(size, stride, sides, **options)
-    r.set_output(op, r.tensors.apply_layer(layer, x))
+    reader.set_output(op, reader.tensors.apply_layer(layer, x))
 
 
 def _add_padding_before_pooling(
-    r: GraphReader, op: OnnxNode, x: SymbolicTensor, sides: Any, include_pad: bool
+    reader: GraphReader, op: OnnxNode, x: SymbolicTensor, sides: Any, include_pad: bool
 ) -> SymbolicTensor:
     """Add explicit Pad layers, because pooling layers only pad up to half the window size."""
     if any(max(side) >= k for side, k in zip(sides, op.get_attribute("kernel_shape"), strict=True)):
@@ -69,12 +69,14 @@ def _add_padding_before_pooling(
             f"padding of more than half the pooling window requires count_include_pad=1; got {sides}"
         )
     for place, (before, after) in enumerate(sides):
-        x = r.tensors.apply_layer(Pad(place, before, after, 0.0 if include_pad else -math.inf), x)
+        x = reader.tensors.apply_layer(Pad(place, before, after, 0.0 if include_pad else -math.inf), x)
     return x
 
 
-def _reduce_axes(r: GraphReader, x: SymbolicTensor, reduction: str, axes: list[int], keep: bool) -> SymbolicTensor:
-    """Reduce a tensor over `axes`, keeping them with length 1 if `keep` is true."""
+def _reduce_axes(
+    reader: GraphReader, x: SymbolicTensor, reduction: str, axes: list[int], keepdims: bool
+) -> SymbolicTensor:
+    """Reduce a tensor over `axes`, keeping them with length 1 if `keepdims` is true."""
     sample_axes = sorted(axis for i in axes for axis in x.axes[i])
     if 0 in sample_axes:
         raise InvalidValueError(
@@ -83,31 +85,40 @@ def _reduce_axes(r: GraphReader, x: SymbolicTensor, reduction: str, axes: list[i
     y = x.node_output
     if sample_axes:
         images = reduction == "mean" and len(x.shape) in (2, 3) and sample_axes == list(range(1, len(x.shape)))
-        y = r.net.add_layer(GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes]), y)
+        y = reader.net.add_layer(
+            GlobalAvgPool() if images else Reduce(reduction, [axis - 1 for axis in sample_axes]), y
+        )
     left = [axis for axis in range(len(x.shape) + 1) if axis not in sample_axes]
     groups = [tuple(left.index(axis) for axis in group if axis in left) for group in x.axes]
-    return SymbolicTensor(*y, tuple(group for i, group in enumerate(groups) if keep or i not in axes))
+    return SymbolicTensor(*y, tuple(group for i, group in enumerate(groups) if keepdims or i not in axes))
 
 
 def _make_reduce_converter(
     reduction: str, layer_before: Layer | None = None, layer_after: Layer | None = None
 ) -> Converter:
-    def convert_node(r: GraphReader, op: OnnxNode) -> None:
-        x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes")
-        x = x if layer_before is None else r.tensors.apply_layer(layer_before, x)
+    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+        x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes")
+        x = x if layer_before is None else reader.tensors.apply_layer(layer_before, x)
         if not axes and op.get_attribute("noop_with_empty_axes"):
             chosen: list[int] = []
         else:
             chosen = sorted({axis % len(x.axes) for axis in axes or range(len(x.axes))})
-        y = _reduce_axes(r, x, reduction, chosen, bool(op.get_attribute("keepdims")))
-        r.set_output(op, y if layer_after is None else r.tensors.apply_layer(layer_after, y))
+        y = _reduce_axes(reader, x, reduction, chosen, bool(op.get_attribute("keepdims")))
+        reader.set_output(op, y if layer_after is None else reader.tensors.apply_layer(layer_after, y))
 
     return convert_node
 
 
 def _make_global_pool_converter(reduction: str) -> Converter:
-    return lambda r, op: r.set_output(
-        op, _reduce_axes(r, r.get_tensor_input(op), reduction, [*range(2, len(r.get_tensor_input(op).axes))], keep=True)
+    return lambda reader, op: reader.set_output(
+        op,
+        _reduce_axes(
+            reader,
+            reader.get_tensor_input(op),
+            reduction,
+            [*range(2, len(reader.get_tensor_input(op).axes))],
+            keepdims=True,
+        ),
     )
 
 

@@ -22,47 +22,47 @@ ACTIVATIONS = {"RNN": ["Tanh"], "GRU": ["Sigmoid", "Tanh"], "LSTM": ["Sigmoid", 
 LENGTHS, STATES = 4, (5, 6)  # input positions of sequence_lens and of the initial states
 
 
-def _convert_recurrent(r: GraphReader, op: OnnxNode) -> None:
+def _convert_recurrent(reader: GraphReader, op: OnnxNode) -> None:
     cls: Any = {layout.op: cls for cls, layout in LAYOUTS.items()}[op.kind]
     layout, direction = LAYOUTS[cls], op.get_attribute("direction")
     x, batch_first, directions = (
-        r.get_tensor_input(op),
+        reader.get_tensor_input(op),
         bool(op.get_attribute("layout")),
         2 if direction == "bidirectional" else 1,
     )
-    x = r.tensors.move_axes_last(x, [1 if batch_first else 0, 2], alone=True)
-    _check_recurrent_options(r, op, layout, x.shape[0], directions)
-    W, U = r.get_constant_input(op, 1), r.get_constant_input(op, 2)
+    x = reader.tensors.move_axes_last(x, [1 if batch_first else 0, 2], alone=True)
+    _check_recurrent_options(reader, op, layout, x.shape[0], directions)
+    W, U = reader.get_constant_input(op, 1), reader.get_constant_input(op, 2)
     hidden_size = U.shape[-1]
     if op.get_attribute("hidden_size") not in (None, hidden_size):
         raise InvalidValueError(
             f"hidden_size must match the weights ({hidden_size}); got {op.get_attribute('hidden_size')}"
         )
-    B = r.get_constant_input(op, 3) if op.has_input(3) else None
+    B = reader.get_constant_input(op, 3) if op.has_input(3) else None
     params: dict[str, Array] = {}
     for k in range(directions):
         weights = _convert_rnn_weights(W[k], U[k], None if B is None else B[k], layout, hidden_size)
         params |= {f"{'l0_reverse' if k else 'l0'}/{key}": a for key, a in weights.items()}
     time_steps = range(x.shape[0])
     if direction == "reverse":
-        x = select_indices(r, x, 1 if batch_first else 0, time_steps[::-1])
+        x = select_indices(reader, x, 1 if batch_first else 0, time_steps[::-1])
     rows = x.axes[0 if batch_first else 1]
     options: dict[str, Any] = {"bidirectional": directions == 2, "bias": B is not None}
-    if r.is_output_used(op, 0):
-        y = r.net.add_layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
-        sequence = r.tensors.reshape(
+    if reader.is_output_used(op, 0):
+        y = reader.net.add_layer(cls(hidden_size, return_sequences=True, **options), x.node_output, params)
+        sequence = reader.tensors.reshape(
             SymbolicTensor(*y, ((1,), rows, (2,))),
-            (len(time_steps), r.tensors.rows if rows else 1, directions, hidden_size),
+            (len(time_steps), reader.tensors.rows if rows else 1, directions, hidden_size),
         )
         if direction == "reverse":
-            sequence = select_indices(r, sequence, 0, time_steps[::-1])
-        r.set_output(op, _reorder_axes(sequence, (1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
-    if r.is_output_used(op, 1):
-        y = r.net.add_layer(cls(hidden_size, **options), x.node_output, params)
-        last = r.tensors.reshape(
-            SymbolicTensor(*y, (rows, (1,))), (r.tensors.rows if rows else 1, directions, hidden_size)
+            sequence = select_indices(reader, sequence, 0, time_steps[::-1])
+        reader.set_output(op, _reorder_axes(sequence, (1, 0, 2, 3) if batch_first else (0, 2, 1, 3)))
+    if reader.is_output_used(op, 1):
+        y = reader.net.add_layer(cls(hidden_size, **options), x.node_output, params)
+        last = reader.tensors.reshape(
+            SymbolicTensor(*y, (rows, (1,))), (reader.tensors.rows if rows else 1, directions, hidden_size)
         )
-        r.set_output(op, _reorder_axes(last, (0, 1, 2) if batch_first else (1, 0, 2)), 1)
+        reader.set_output(op, _reorder_axes(last, (0, 1, 2) if batch_first else (1, 0, 2)), 1)
 
 
 def _reorder_axes(x: SymbolicTensor, order: tuple[int, ...]) -> SymbolicTensor:
@@ -70,13 +70,13 @@ def _reorder_axes(x: SymbolicTensor, order: tuple[int, ...]) -> SymbolicTensor:
 
 
 def _check_recurrent_options(
-    r: GraphReader, op: OnnxNode, layout: RecurrentGateLayout, time_steps: int, directions: int
+    reader: GraphReader, op: OnnxNode, layout: RecurrentGateLayout, time_steps: int, directions: int
 ) -> None:
     """Raise ValueError for variable sequence lengths, nonzero initial states or non-default activations."""
-    if op.has_input(LENGTHS) and (r.get_constant_input(op, LENGTHS) != time_steps).any():
+    if op.has_input(LENGTHS) and (reader.get_constant_input(op, LENGTHS) != time_steps).any():
         raise InvalidValueError(f"variable sequence lengths are not supported; all must be {time_steps}")
     for i in STATES:
-        if op.has_input(i) and np.any(r.get_constant_input(op, i)):
+        if op.has_input(i) and np.any(reader.get_constant_input(op, i)):
             raise InvalidValueError(
                 "a recurrent operator is supported only without a starting state: "
                 f"the initial state (input {i}) must be zero"
@@ -112,14 +112,16 @@ def _convert_rnn_weights(
     return params | {"b": b + recurrent_bias}
 
 
-def _convert_attention(r: GraphReader, op: OnnxNode) -> None:
+def _convert_attention(reader: GraphReader, op: OnnxNode) -> None:
     layer = MultiHeadAttention(
         op.get_attribute("heads"), bool(op.get_attribute("causal")), bias=bool(op.get_attribute("bias"))
     )
-    params = {name: r.get_constant_input(op, i) for i, name in enumerate(("W", "b", "Wo", "bo"), 1)}
+    params = {name: reader.get_constant_input(op, i) for i, name in enumerate(("W", "b", "Wo", "bo"), 1)}
     op.seen.add(5)  # the mask of causal attention, which follows from the option
     used = {name: a for name, a in params.items() if layer.bias or not name.startswith("b")}
-    r.set_output(op, r.tensors.apply_layer(layer, r.tensors.to_onnx_order(r.get_tensor_input(op)), used))
+    reader.set_output(
+        op, reader.tensors.apply_layer(layer, reader.tensors.to_onnx_order(reader.get_tensor_input(op)), used)
+    )
 
 
 def find_function_converter(name: str) -> Converter | None:
@@ -128,7 +130,9 @@ def find_function_converter(name: str) -> Converter | None:
         return _convert_attention
     layer = {"SiLU": SiLU(), "LogSigmoid": LogSigmoid()}.get(name)
     return (
-        None if layer is None else lambda r, op: r.set_output(op, r.tensors.apply_layer(layer, r.get_tensor_input(op)))
+        None
+        if layer is None
+        else lambda reader, op: reader.set_output(op, reader.tensors.apply_layer(layer, reader.get_tensor_input(op)))
     )
 
 

@@ -48,37 +48,37 @@ class _AxisResize(NamedTuple):
     part: tuple[float, float]
 
 
-def _convert_resize(r: GraphReader, op: OnnxNode) -> None:
-    x, mode = r.get_tensor_input(op), op.get_attribute("mode")
+def _convert_resize(reader: GraphReader, op: OnnxNode) -> None:
+    x, mode = reader.get_tensor_input(op), op.get_attribute("mode")
     attributes = {name: op.get_attribute(name) for name in (*RESIZE_ATTRIBUTES, "nearest_mode")}
     if op.version < 11:
         attributes = {"coordinate_transformation_mode": "asymmetric", "nearest_mode": "floor"}
-    changes = _read_axis_resizes(r, op, r.tensors.get_shape(x))
+    changes = _read_axis_resizes(reader, op, reader.tensors.get_shape(x))
     if layer := _find_equivalent_upsample_layer(
         mode, str(attributes["coordinate_transformation_mode"]), changes, len(x.axes)
     ):
-        x = to_channels_last(r, x)
+        x = to_channels_last(reader, x)
         if mode != "nearest" or _is_uniform_pixel_repetition(mode, attributes, changes):
-            r.set_output(op, r.tensors.apply_layer(layer, x))
+            reader.set_output(op, reader.tensors.apply_layer(layer, x))
             return
     for axis, change in changes.items():
         M, shift = _compute_resize_matrix(mode, attributes, change)
         if mode == "nearest" and not shift.any():
-            x = select_indices(r, x, axis, M.argmax(axis=0).tolist())
+            x = select_indices(reader, x, axis, M.argmax(axis=0).tolist())
             continue
         order = [*(i for i in range(len(x.axes)) if i != axis), axis]
-        y = add_matmul(r, x._replace(axes=tuple(x.axes[i] for i in order)), M, learned=False)
-        y = add_arithmetic(r, "add", y, shift) if shift.any() else y
+        y = add_matmul(reader, x._replace(axes=tuple(x.axes[i] for i in order)), M, learned=False)
+        y = add_arithmetic(reader, "add", y, shift) if shift.any() else y
         x = y._replace(axes=tuple(y.axes[order.index(i)] for i in range(len(order))))
-    r.set_output(op, x)
+    reader.set_output(op, x)
 
 
-def _read_axis_resizes(r: GraphReader, op: OnnxNode, sizes: Sequence[int]) -> dict[int, _AxisResize]:
+def _read_axis_resizes(reader: GraphReader, op: OnnxNode, sizes: Sequence[int]) -> dict[int, _AxisResize]:
     """Read an ONNX Resize node's input and output lengths for each axis that it changes."""
     chosen: list[int] | None = op.get_attribute("axes")
     axes = [axis % len(sizes) for axis in chosen or range(len(sizes))]
-    old, scales = [sizes[axis] for axis in axes], r.get_attribute_or_input(op, "scales")
-    wanted, roi = (r.get_attribute_or_input(op, name) for name in ("sizes", "roi"))
+    old, scales = [sizes[axis] for axis in axes], reader.get_attribute_or_input(op, "scales")
+    wanted, roi = (reader.get_attribute_or_input(op, name) for name in ("sizes", "roi"))
     if scales is not None and np.size(scales):
         factors = [to_shortest_decimal(s) for s in scales]
         new = [math.floor(n * s) for n, s in zip(old, factors, strict=True)]
@@ -99,29 +99,32 @@ def _read_axis_resizes(r: GraphReader, op: OnnxNode, sizes: Sequence[int]) -> di
 
 
 def _find_equivalent_upsample_layer(
-    mode: str, coordinates: str, changes: dict[int, _AxisResize], rank: int
+    mode: str, coordinate_mode: str, axis_resizes: dict[int, _AxisResize], ndim: int
 ) -> UpSample2D | None:
     """Return an UpSample2D layer if height and width grow by integer factors in a supported mode, else None."""
-    integral = all(c.m == c.n * c.factor and c.factor >= 1 and c.m % c.n == 0 for c in changes.values())
-    if rank != 4 or not changes or min(changes) < 2 or not integral:
+    integral = all(c.m == c.n * c.factor and c.factor >= 1 and c.m % c.n == 0 for c in axis_resizes.values())
+    if ndim != 4 or not axis_resizes or min(axis_resizes) < 2 or not integral:
         return None
-    scale = changes[2].m // changes[2].n if 2 in changes else 1, changes[3].m // changes[3].n if 3 in changes else 1
+    scale = (
+        axis_resizes[2].m // axis_resizes[2].n if 2 in axis_resizes else 1,
+        axis_resizes[3].m // axis_resizes[3].n if 3 in axis_resizes else 1,
+    )
     if mode == "nearest":
         return UpSample2D(scale)
-    return UpSample2D(scale, "bilinear") if mode == "linear" and coordinates in CENTRES else None
+    return UpSample2D(scale, "bilinear") if mode == "linear" and coordinate_mode in CENTRES else None
 
 
-def _is_uniform_pixel_repetition(mode: str, attributes: dict[str, Any], changes: dict[int, _AxisResize]) -> bool:
+def _is_uniform_pixel_repetition(mode: str, attributes: dict[str, Any], axis_resizes: dict[int, _AxisResize]) -> bool:
     """Return whether nearest-neighbor resizing repeats every pixel equally often."""
     return all(
         np.array_equal(_compute_resize_matrix(mode, attributes, c)[0].argmax(axis=0), np.arange(c.m) // (c.m // c.n))
-        for c in changes.values()
+        for c in axis_resizes.values()
     )
 
 
-def _compute_resize_matrix(mode: str, attributes: dict[str, Any], change: _AxisResize) -> tuple[Array, Array]:
+def _compute_resize_matrix(mode: str, attributes: dict[str, Any], axis_resize: _AxisResize) -> tuple[Array, Array]:
     """Compute the matrix and offset with which `pixels @ matrix + offset` resizes one image axis as ONNX does."""
-    n, m, factor, part = change
+    n, m, factor, part = axis_resize
     if attributes["coordinate_transformation_mode"] in CORNERS and m != n * factor:
         raise InvalidValueError(
             f"corner alignment requires an integer output size; got {n} x {factor}. Export with sizes, not scales"

@@ -23,19 +23,19 @@ __all__ = ["SHAPE_CONVERTERS", "select_indices"]
 PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
 
 
-def _map_onnx_axis_to_array_axis(r: GraphReader, x: SymbolicTensor, axis: int) -> tuple[SymbolicTensor, int]:
+def _map_onnx_axis_to_array_axis(reader: GraphReader, x: SymbolicTensor, axis: int) -> tuple[SymbolicTensor, int]:
     """Reshape the array behind an ONNX tensor, if needed, so that one array axis corresponds to the ONNX `axis`.
 
     Return the tensor and the index of that array axis, not counting the batch axis.
     """
     group = x.axes[axis]
     if len(group) != 1 or 0 in group:
-        x = r.tensors.move_axes_last(x, [axis])
+        x = reader.tensors.move_axes_last(x, [axis])
     return x, x.axes[axis][0] - 1
 
 
 def select_indices(r: GraphReader, x: SymbolicTensor, axis: int, which: Sequence[int]) -> SymbolicTensor:
-    """Add a layer that selects the given indices along an axis. Evenly spaced indices use a Slice layer."""
+    """Add a layer that selects the indices `which` along an axis. Evenly spaced indices use a Slice layer."""
     n = r.tensors.get_shape(x)[axis]
     if list(which) == list(range(n)):
         return x
@@ -52,157 +52,174 @@ def select_indices(r: GraphReader, x: SymbolicTensor, axis: int, which: Sequence
     return r.tensors.apply_layer(Take(place, which), x)
 
 
-def _convert_concat(r: GraphReader, op: OnnxNode) -> None:
-    traced = [r.get_tensor_input(op, i) for i in range(len(op.inputs)) if r.is_input_dynamic(op, i)]
+def _convert_concat(reader: GraphReader, op: OnnxNode) -> None:
+    traced = [reader.get_tensor_input(op, i) for i in range(len(op.inputs)) if reader.is_input_dynamic(op, i)]
     parts = [
-        r.get_tensor_input(op, i)
-        if r.is_input_dynamic(op, i)
-        else r.tensors.add_constant(r.get_constant_input(op, i), traced[0], op.inputs[i] in r.learned)
+        reader.get_tensor_input(op, i)
+        if reader.is_input_dynamic(op, i)
+        else reader.tensors.add_constant(reader.get_constant_input(op, i), traced[0], op.inputs[i] in reader.learned)
         for i in range(len(op.inputs))
     ]
     axis = op.get_attribute("axis")
-    r.set_output(
-        op, r.tensors.add_merge_node("concat", r.tensors.broadcast(parts, own=[axis])) if len(parts) > 1 else parts[0]
+    reader.set_output(
+        op,
+        reader.tensors.add_merge_node("concat", reader.tensors.broadcast(parts, own=[axis]))
+        if len(parts) > 1
+        else parts[0],
     )
 
 
-def _convert_split(r: GraphReader, op: OnnxNode) -> None:
-    x, widths = r.get_tensor_input(op), r.get_int_list_option(op, "split")
+def _convert_split(reader: GraphReader, op: OnnxNode) -> None:
+    x, widths = reader.get_tensor_input(op), reader.get_int_list_option(op, "split")
     axis = op.get_attribute("axis") % len(x.axes)
     if widths is None:
-        n = r.tensors.get_shape(x)[axis]
+        n = reader.tensors.get_shape(x)[axis]
         each = math.ceil(n / (op.get_attribute("num_outputs") or len(op.outputs)))
         widths = [min(each, n - i * each) for i in range(len(op.outputs))]
-    if x.name == DEFAULT_INPUT and x.axes == ((0,), (1,)) and axis == 1 and r.uses[op.inputs[0]] == 1 and not r.inputs:
+    if (
+        x.name == DEFAULT_INPUT
+        and x.axes == ((0,), (1,))
+        and axis == 1
+        and reader.uses[op.inputs[0]] == 1
+        and not reader.inputs
+    ):
         for i, width in enumerate(widths):  # the pieces become the Graph's named inputs
-            r.inputs.append(Input(f"part_{i}", (width,)))
-            r.set_output(op, SymbolicTensor(f"part_{i}", (width,), x.axes), i)
+            reader.inputs.append(Input(f"part_{i}", (width,)))
+            reader.set_output(op, SymbolicTensor(f"part_{i}", (width,), x.axes), i)
         return
     at = 0
     for i, width in enumerate(widths):
-        if r.is_output_used(op, i):
-            r.set_output(op, select_indices(r, x, axis, range(at, at + width)), i)
+        if reader.is_output_used(op, i):
+            reader.set_output(op, select_indices(reader, x, axis, range(at, at + width)), i)
         at += width
 
 
-def _convert_transpose(r: GraphReader, op: OnnxNode) -> None:
-    x, perm = r.get_tensor_input(op), op.get_attribute("perm")
-    r.set_output(op, x._replace(axes=tuple(x.axes[i] for i in perm) if perm else x.axes[::-1]))
+def _convert_transpose(reader: GraphReader, op: OnnxNode) -> None:
+    x, perm = reader.get_tensor_input(op), op.get_attribute("perm")
+    reader.set_output(op, x._replace(axes=tuple(x.axes[i] for i in perm) if perm else x.axes[::-1]))
 
 
-def _convert_flatten(r: GraphReader, op: OnnxNode) -> None:
-    x, axis = r.get_tensor_input(op), op.get_attribute("axis")
-    sizes = r.tensors.get_shape(x)
-    r.set_output(op, r.tensors.reshape(x, (math.prod(sizes[:axis]), math.prod(sizes[axis:]))))
+def _convert_flatten(reader: GraphReader, op: OnnxNode) -> None:
+    x, axis = reader.get_tensor_input(op), op.get_attribute("axis")
+    sizes = reader.tensors.get_shape(x)
+    reader.set_output(op, reader.tensors.reshape(x, (math.prod(sizes[:axis]), math.prod(sizes[axis:]))))
 
 
-def _convert_reshape(r: GraphReader, op: OnnxNode) -> None:
-    x, sizes = r.get_tensor_input(op), r.get_int_list_option(op, "shape")
+def _convert_reshape(reader: GraphReader, op: OnnxNode) -> None:
+    x, sizes = reader.get_tensor_input(op), reader.get_int_list_option(op, "shape")
     assert sizes is not None
-    old = r.tensors.get_shape(x)
+    old = reader.tensors.get_shape(x)
     if not op.get_attribute("allowzero"):
         sizes = [old[i] if n == 0 else n for i, n in enumerate(sizes)]
     known = math.prod(n for n in sizes if n != -1)
     if known == 0:
         raise InvalidValueError(f"the target shape must not contain 0; got {sizes}")
-    r.set_output(op, r.tensors.reshape(x, [math.prod(old) // known if n == -1 else n for n in sizes]))
+    reader.set_output(op, reader.tensors.reshape(x, [math.prod(old) // known if n == -1 else n for n in sizes]))
 
 
-def _convert_squeeze(r: GraphReader, op: OnnxNode) -> None:
-    x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes")
+def _convert_squeeze(reader: GraphReader, op: OnnxNode) -> None:
+    x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes")
     squeezed = (
-        {i for i, n in enumerate(r.tensors.get_shape(x)) if n == 1} if not axes else {a % len(x.axes) for a in axes}
+        {i for i, n in enumerate(reader.tensors.get_shape(x)) if n == 1}
+        if not axes
+        else {a % len(x.axes) for a in axes}
     )
-    r.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
+    reader.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
 
 
-def _convert_unsqueeze(r: GraphReader, op: OnnxNode) -> None:
-    x, axes = r.get_tensor_input(op), r.get_int_list_option(op, "axes") or []
+def _convert_unsqueeze(reader: GraphReader, op: OnnxNode) -> None:
+    x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes") or []
     groups = list(x.axes)
     for axis in sorted(axis % (len(x.axes) + len(axes)) for axis in axes):
         groups.insert(axis, ())
-    r.set_output(op, x._replace(axes=tuple(groups)))
+    reader.set_output(op, x._replace(axes=tuple(groups)))
 
 
-def _convert_expand(r: GraphReader, op: OnnxNode) -> None:
-    x, shape = r.get_tensor_input(op), r.get_int_list_option(op, "shape")
-    wide = np.broadcast_shapes(r.tensors.get_shape(x), tuple(shape or ()))
-    r.set_output(op, r.tensors.expand(x, wide) if wide != r.tensors.get_shape(x) else x)
+def _convert_expand(reader: GraphReader, op: OnnxNode) -> None:
+    x, shape = reader.get_tensor_input(op), reader.get_int_list_option(op, "shape")
+    wide = np.broadcast_shapes(reader.tensors.get_shape(x), tuple(shape or ()))
+    reader.set_output(op, reader.tensors.expand(x, wide) if wide != reader.tensors.get_shape(x) else x)
 
 
-def _convert_pixel_shuffle(r: GraphReader, op: OnnxNode) -> None:
+def _convert_pixel_shuffle(reader: GraphReader, op: OnnxNode) -> None:
     """Convert DepthToSpace (pixel shuffle) or SpaceToDepth."""
-    x, n, sizes = r.get_tensor_input(op), op.get_attribute("blocksize"), r.tensors.get_shape(r.get_tensor_input(op))
+    x, n, sizes = (
+        reader.get_tensor_input(op),
+        op.get_attribute("blocksize"),
+        reader.tensors.get_shape(reader.get_tensor_input(op)),
+    )
     rows, c, h, w = sizes
     if op.kind == "SpaceToDepth":
-        x = r.tensors.reshape(x, (rows, c, h // n, n, w // n, n))
+        x = reader.tensors.reshape(x, (rows, c, h // n, n, w // n, n))
         order, shape = (0, 3, 5, 1, 2, 4), (rows, c * n * n, h // n, w // n)
     else:
         first = op.get_attribute("mode") in (None, "DCR")
-        x = r.tensors.reshape(x, (rows, *((n, n, c // n**2) if first else (c // n**2, n, n)), h, w))
+        x = reader.tensors.reshape(x, (rows, *((n, n, c // n**2) if first else (c // n**2, n, n)), h, w))
         order, shape = (0, 3, 4, 1, 5, 2) if first else (0, 1, 4, 2, 5, 3), (rows, c // n**2, h * n, w * n)
-    r.set_output(op, r.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape))
+    reader.set_output(op, reader.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape))
 
 
-def _convert_tile(r: GraphReader, op: OnnxNode) -> None:
-    x, repeats = r.get_tensor_input(op), r.get_int_list_option(op, "repeats") or []
-    for axis, (n, times) in enumerate(zip(r.tensors.get_shape(x), repeats, strict=True)):
-        x = select_indices(r, x, axis, [*range(n)] * times)
-    r.set_output(op, x)
+def _convert_tile(reader: GraphReader, op: OnnxNode) -> None:
+    x, repeats = reader.get_tensor_input(op), reader.get_int_list_option(op, "repeats") or []
+    for axis, (n, times) in enumerate(zip(reader.tensors.get_shape(x), repeats, strict=True)):
+        x = select_indices(reader, x, axis, [*range(n)] * times)
+    reader.set_output(op, x)
 
 
-def _convert_gather(r: GraphReader, op: OnnxNode) -> None:
-    if not r.is_input_dynamic(op, 0):
-        _convert_embedding(r, op)
+def _convert_gather(reader: GraphReader, op: OnnxNode) -> None:
+    if not reader.is_input_dynamic(op, 0):
+        _convert_embedding(reader, op)
         return
-    x, which = r.get_tensor_input(op), r.get_constant_input(op, 1)
-    axis, sizes = op.get_attribute("axis") % len(x.axes), r.tensors.get_shape(x)
+    x, which = reader.get_tensor_input(op), reader.get_constant_input(op, 1)
+    axis, sizes = op.get_attribute("axis") % len(x.axes), reader.tensors.get_shape(x)
     if which.size and not -sizes[axis] <= which.min() <= which.max() < sizes[axis]:
         raise InvalidValueError(
             f"indices {which.min()} to {which.max()} are out of range for axis {axis} of length {sizes[axis]}"
         )
     which = np.where(which < 0, which + sizes[axis], which)
-    y = select_indices(r, x, axis, [int(i) for i in which.ravel()])
+    y = select_indices(reader, x, axis, [int(i) for i in which.ravel()])
     if which.ndim == 0 and 0 not in y.axes[axis]:  # a scalar index removes the axis
-        y = r.tensors.permute_and_merge_axes(y, [(k,) for k in range(1, len(y.shape) + 1) if k not in y.axes[axis]])
-    r.set_output(op, r.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
+        y = reader.tensors.permute_and_merge_axes(
+            y, [(k,) for k in range(1, len(y.shape) + 1) if k not in y.axes[axis]]
+        )
+    reader.set_output(op, reader.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
 
 
-def _convert_embedding(r: GraphReader, op: OnnxNode) -> None:
+def _convert_embedding(reader: GraphReader, op: OnnxNode) -> None:
     """Convert an ONNX Gather from a constant table to an Embedding layer.
 
     Embedding validates its own indices, so they need no cast to integers.
     """
-    E, x = r.get_constant_input(op, 0), r.get_tensor_input(op, 1)
-    x = x._replace(name=r.before_rounding.get(x.name, x.name))
+    E, x = reader.get_constant_input(op, 0), reader.get_tensor_input(op, 1)
+    x = x._replace(name=reader.before_rounding.get(x.name, x.name))
     if op.get_attribute("axis") % E.ndim:
         raise InvalidValueError(f"gathering from a constant requires axis 0; got {op.get_attribute('axis')}")
     width = math.prod(E.shape[1:])
-    y = r.net.add_layer(Embedding(len(E), width), x.node_output, {"E": E.reshape(len(E), width)})
+    y = reader.net.add_layer(Embedding(len(E), width), x.node_output, {"E": E.reshape(len(E), width)})
     wide = SymbolicTensor(*y, (*x.axes, (len(y.shape),)))
-    r.set_output(op, r.tensors.reshape(wide, (*r.tensors.get_shape(x), *E.shape[1:])))
+    reader.set_output(op, reader.tensors.reshape(wide, (*reader.tensors.get_shape(x), *E.shape[1:])))
 
 
-def _convert_slice(r: GraphReader, op: OnnxNode) -> None:
+def _convert_slice(reader: GraphReader, op: OnnxNode) -> None:
     x, starts, ends = (
-        r.get_tensor_input(op),
-        r.get_int_list_option(op, "starts") or [],
-        r.get_int_list_option(op, "ends") or [],
+        reader.get_tensor_input(op),
+        reader.get_int_list_option(op, "starts") or [],
+        reader.get_int_list_option(op, "ends") or [],
     )
-    axes = [axis % len(x.axes) for axis in r.get_int_list_option(op, "axes") or range(len(starts))]
-    steps = (r.get_int_list_option(op, "steps") if "steps" in op.places else None) or [1] * len(starts)
-    sizes = r.tensors.get_shape(x)
+    axes = [axis % len(x.axes) for axis in reader.get_int_list_option(op, "axes") or range(len(starts))]
+    steps = (reader.get_int_list_option(op, "steps") if "steps" in op.places else None) or [1] * len(starts)
+    sizes = reader.tensors.get_shape(x)
     which = {
         axis: _compute_slice_indices(sizes[axis], *ends) for axis, *ends in zip(axes, starts, ends, steps, strict=True)
     }
     sides = {x.axes[a]: (i.start, sizes[a] - i.stop) for a, i in which.items() if i.step == 1 and len(i) < sizes[a]}
     parts = [i for a, i in which.items() if len(i) < sizes[a] or i.step != 1]
     if len(x.shape) == 3 and len(sides) == len(parts) > 0 and set(sides) <= {(1,), (2,)}:
-        r.set_output(op, r.tensors.apply_layer(Crop2D((sides.get((1,), (0, 0)), sides.get((2,), (0, 0)))), x))
+        reader.set_output(op, reader.tensors.apply_layer(Crop2D((sides.get((1,), (0, 0)), sides.get((2,), (0, 0)))), x))
         return
     for axis, entries in which.items():
-        x = select_indices(r, x, axis, entries)
-    r.set_output(op, x)
+        x = select_indices(reader, x, axis, entries)
+    reader.set_output(op, x)
 
 
 def _compute_slice_indices(n: int, start: int, end: int, step: int) -> range:
@@ -210,11 +227,11 @@ def _compute_slice_indices(n: int, start: int, end: int, step: int) -> range:
     return range(n)[slice(start, None if step < 0 and end < -n else end, step)]
 
 
-def _convert_pad(r: GraphReader, op: OnnxNode) -> None:
-    x, mode, early = r.get_tensor_input(op), op.get_attribute("mode"), op.version < 2
-    pads = r.get_int_list_option(op, "paddings" if early else "pads") or []
-    value = r.get_float_option(op, "value" if op.version < 11 else "constant_value", 0.0)
-    chosen = r.get_int_list_option(op, "axes") if "axes" in op.places else None
+def _convert_pad(reader: GraphReader, op: OnnxNode) -> None:
+    x, mode, early = reader.get_tensor_input(op), op.get_attribute("mode"), op.version < 2
+    pads = reader.get_int_list_option(op, "paddings" if early else "pads") or []
+    value = reader.get_float_option(op, "value" if op.version < 11 else "constant_value", 0.0)
+    chosen = reader.get_int_list_option(op, "axes") if "axes" in op.places else None
     axes = [axis % len(x.axes) for axis in chosen or range(len(x.axes))]
     sides = {axis: (pads[i], pads[len(axes) + i]) for i, axis in enumerate(axes) if pads[i] or pads[len(axes) + i]}
     if any(0 in x.axes[axis] for axis in sides):
@@ -222,44 +239,47 @@ def _convert_pad(r: GraphReader, op: OnnxNode) -> None:
     if mode != "constant":
         y = x
         for axis, (before, after) in sides.items():
-            entries: Array = np.pad(np.arange(r.tensors.get_shape(x)[axis]), (before, after), mode=mode)
-            y = select_indices(r, y, axis, entries.tolist())
-        r.set_output(op, y)
-        r.paddings[op.outputs[0]] = FusablePadNode(x, sides, PAD_MODES[mode])
+            entries: Array = np.pad(np.arange(reader.tensors.get_shape(x)[axis]), (before, after), mode=mode)
+            y = select_indices(reader, y, axis, entries.tolist())
+        reader.set_output(op, y)
+        reader.paddings[op.outputs[0]] = FusablePadNode(x, sides, PAD_MODES[mode])
         return
     for axis, (before, after) in sides.items():  # negative padding crops
-        n = r.tensors.get_shape(x)[axis]
-        x = select_indices(r, x, axis, range(max(-before, 0), n - max(-after, 0)))
-    r.set_output(
-        op, _add_constant_padding(r, x, {axis: (max(lo, 0), max(hi, 0)) for axis, (lo, hi) in sides.items()}, value)
+        n = reader.tensors.get_shape(x)[axis]
+        x = select_indices(reader, x, axis, range(max(-before, 0), n - max(-after, 0)))
+    reader.set_output(
+        op,
+        _add_constant_padding(reader, x, {axis: (max(lo, 0), max(hi, 0)) for axis, (lo, hi) in sides.items()}, value),
     )
 
 
 def _add_constant_padding(
-    r: GraphReader, x: SymbolicTensor, sides: dict[int, tuple[int, int]], value: float
+    reader: GraphReader, x: SymbolicTensor, sides: dict[int, tuple[int, int]], value: float
 ) -> SymbolicTensor:
     for axis in sides:
-        x, _ = _map_onnx_axis_to_array_axis(r, x, axis)
+        x, _ = _map_onnx_axis_to_array_axis(reader, x, axis)
     by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
     last = len(x.shape) - 1
     if value == 0 and last in by_sample_axis:
-        x = r.tensors.apply_layer(PadChannels(*by_sample_axis.pop(last)), x)
+        x = reader.tensors.apply_layer(PadChannels(*by_sample_axis.pop(last)), x)
     if value == 0 and last == 2 and by_sample_axis:
-        return r.tensors.apply_layer(ZeroPad2D((by_sample_axis.get(0, (0, 0)), by_sample_axis.get(1, (0, 0)))), x)
+        return reader.tensors.apply_layer(ZeroPad2D((by_sample_axis.get(0, (0, 0)), by_sample_axis.get(1, (0, 0)))), x)
     for place, (before, after) in by_sample_axis.items():
-        x = r.tensors.apply_layer(Pad(place, before, after, value), x)
+        x = reader.tensors.apply_layer(Pad(place, before, after, value), x)
     return x
 
 
-def _convert_shape_operator(r: GraphReader, op: OnnxNode) -> None:
-    x, start, end = r.get_tensor_input(op), op.get_attribute("start") or 0, op.get_attribute("end")
-    r.row_count_used |= any(0 in group for group in x.axes[start:end])
-    r.constants[op.outputs[0]] = np.array(r.tensors.get_shape(x)[start:end], np.int64)
+def _convert_shape_operator(reader: GraphReader, op: OnnxNode) -> None:
+    x, start, end = reader.get_tensor_input(op), op.get_attribute("start") or 0, op.get_attribute("end")
+    reader.row_count_used |= any(0 in group for group in x.axes[start:end])
+    reader.constants[op.outputs[0]] = np.array(reader.tensors.get_shape(x)[start:end], np.int64)
 
 
-def _convert_size_operator(r: GraphReader, op: OnnxNode) -> None:
-    r.row_count_used = True
-    r.constants[op.outputs[0]] = np.array(math.prod(r.tensors.get_shape(r.get_tensor_input(op))), np.int64)
+def _convert_size_operator(reader: GraphReader, op: OnnxNode) -> None:
+    reader.row_count_used = True
+    reader.constants[op.outputs[0]] = np.array(
+        math.prod(reader.tensors.get_shape(reader.get_tensor_input(op))), np.int64
+    )
 
 
 SHAPE_CONVERTERS: dict[str, Converter] = {

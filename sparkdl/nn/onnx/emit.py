@@ -47,46 +47,46 @@ def _to_onnx_pads(pads: Pads) -> list[int]:
     return [side[end] for end in (0, 1) for side in pads]
 
 
-def _emit_dense(w: GraphWriter, layer: Dense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    x, shape = w.restore_axis_order(x), layer.out_shape(x.shape)
-    W = w.add_weight(f"{path}/W", p["W"])
-    bias = [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
+def _emit_dense(writer: GraphWriter, layer: Dense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    x, shape = writer.restore_axis_order(x), layer.out_shape(x.shape)
+    W = writer.add_weight(f"{path}/W", p["W"])
+    bias = [writer.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     if len(x.shape) == 1:
-        return w.add_node("Gemm", [x.name, W, *bias], shape)
-    y = w.add_node("MatMul", [x.name, W], shape)
-    return w.add_node("Add", [y.name, *bias], shape) if bias else y
+        return writer.add_node("Gemm", [x.name, W, *bias], shape)
+    y = writer.add_node("MatMul", [x.name, W], shape)
+    return writer.add_node("Add", [y.name, *bias], shape) if bias else y
 
 
-def _emit_conv(w: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_conv(writer: GraphWriter, layer: Conv2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     win = build_sliding_window("Conv2D", x.shape, layer.kernel, layer.stride, layer.padding, layer.dilation)
     y_shape, pads = layer.out_shape(x.shape), _to_onnx_pads(win.pads)
-    x = w.transpose(x, channels_first_order(x.shape))
+    x = writer.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(pads):
-        x, pads = emit_padding(w, x, {1: win.pads[0], 2: win.pads[1]}, PAD_MODES[layer.padding_mode]), [0] * 4
-    inputs = [x.name, w.add_weight(f"{path}/W", p["W"].transpose(3, 2, 0, 1))]
-    inputs += [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
+        x, pads = emit_padding(writer, x, {1: win.pads[0], 2: win.pads[1]}, PAD_MODES[layer.padding_mode]), [0] * 4
+    inputs = [x.name, writer.add_weight(f"{path}/W", p["W"].transpose(3, 2, 0, 1))]
+    inputs += [writer.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     options = {"strides": win.stride, "dilations": win.dilation, "pads": pads, "group": layer.groups}
-    return w.add_node("Conv", inputs, y_shape, x.order, kernel_shape=win.kernel, **options)
+    return writer.add_node("Conv", inputs, y_shape, x.order, kernel_shape=win.kernel, **options)
 
 
-def _emit_conv1d(w: GraphWriter, layer: Conv1D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_conv1d(writer: GraphWriter, layer: Conv1D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     padding: Padding = (0, 0), (layer.dilation * (layer.kernel - 1), 0)
     if layer.padding != "causal":
         padding = to_2d_padding(layer.padding)
     image = (1, *x.shape)
     win = build_sliding_window("Conv1D", image, (1, layer.kernel), (1, layer.stride), padding, (1, layer.dilation))
     sides, y_shape = win.pads[1], layer.out_shape(x.shape)
-    x = w.transpose(x, channels_first_order(x.shape))
+    x = writer.transpose(x, channels_first_order(x.shape))
     if layer.padding_mode != "zeros" and any(sides):
-        x, sides = emit_padding(w, x, {1: sides}, PAD_MODES[layer.padding_mode]), (0, 0)
-    inputs = [x.name, w.add_weight(f"{path}/W", p["W"].transpose(2, 1, 0))]
-    inputs += [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
+        x, sides = emit_padding(writer, x, {1: sides}, PAD_MODES[layer.padding_mode]), (0, 0)
+    inputs = [x.name, writer.add_weight(f"{path}/W", p["W"].transpose(2, 1, 0))]
+    inputs += [writer.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     options = {"strides": [layer.stride], "dilations": [layer.dilation], "pads": sides, "group": layer.groups}
-    return w.add_node("Conv", inputs, y_shape, x.order, kernel_shape=[layer.kernel], **options)
+    return writer.add_node("Conv", inputs, y_shape, x.order, kernel_shape=[layer.kernel], **options)
 
 
 def _emit_conv_transpose(
-    w: GraphWriter, layer: Conv2DTranspose, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: Conv2DTranspose, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     y_shape = layer.out_shape(x.shape)
     win = build_sliding_window(
@@ -96,117 +96,123 @@ def _emit_conv_transpose(
     extra = [out - ((n - 1) * s + e - sum(side)) for n, out, s, e, side in axes]
     kh, kw, c, f = p["W"].shape
     W = p["W"].reshape(kh, kw, c, layer.groups, f // layer.groups).transpose(3, 2, 4, 0, 1)
-    x = w.transpose(x, channels_first_order(x.shape))
-    inputs = [x.name, w.add_weight(f"{path}/W", W.reshape(c * layer.groups, f // layer.groups, kh, kw))]
-    inputs += [w.add_weight(f"{path}/b", p["b"])] if layer.bias else []
+    x = writer.transpose(x, channels_first_order(x.shape))
+    inputs = [x.name, writer.add_weight(f"{path}/W", W.reshape(c * layer.groups, f // layer.groups, kh, kw))]
+    inputs += [writer.add_weight(f"{path}/b", p["b"])] if layer.bias else []
     options = {"strides": win.stride, "dilations": win.dilation, "pads": _to_onnx_pads(win.pads), "group": layer.groups}
-    return w.add_node(
+    return writer.add_node(
         "ConvTranspose", inputs, y_shape, x.order, kernel_shape=win.kernel, output_padding=extra, **options
     )
 
 
-def _emit_batch_norm(w: GraphWriter, layer: BatchNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    x = w.transpose(x, channels_first_order(x.shape))
+def _emit_batch_norm(writer: GraphWriter, layer: BatchNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    x = writer.transpose(x, channels_first_order(x.shape))
     gamma = p["gamma"] if layer.affine else np.ones_like(p["mean"])
     beta = p["beta"] if layer.affine else np.zeros_like(p["mean"])
     values = {"gamma": gamma, "beta": beta, "mean": p["mean"], "var": p["var"]}
-    names = [w.add_weight(f"{path}/{name}", value) for name, value in values.items()]
+    names = [writer.add_weight(f"{path}/{name}", value) for name, value in values.items()]
     options = {"epsilon": layer.eps, "momentum": layer.momentum}
-    return w.add_node("BatchNormalization", [x.name, *names], x.shape, x.order, **options)
+    return writer.add_node("BatchNormalization", [x.name, *names], x.shape, x.order, **options)
 
 
 def _add_norm_scale_and_bias(
-    w: GraphWriter, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str
+    writer: GraphWriter, layer: LayerNorm | GroupNorm, p: Params, width: int, path: str
 ) -> list[str]:
     values = (p["gamma"], p["beta"]) if layer.affine else (np.ones(width), np.zeros(width))
-    return [w.add_weight(f"{path}/{name}", value) for name, value in zip(("gamma", "beta"), values, strict=True)]
+    return [writer.add_weight(f"{path}/{name}", value) for name, value in zip(("gamma", "beta"), values, strict=True)]
 
 
-def _emit_layer_norm(w: GraphWriter, layer: LayerNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    x = w.restore_axis_order(x)
-    inputs = [x.name, *_add_norm_scale_and_bias(w, layer, p, x.shape[-1], path)]
-    return w.add_node("LayerNormalization", inputs, x.shape, axis=-1, epsilon=layer.eps)
+def _emit_layer_norm(writer: GraphWriter, layer: LayerNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    x = writer.restore_axis_order(x)
+    inputs = [x.name, *_add_norm_scale_and_bias(writer, layer, p, x.shape[-1], path)]
+    return writer.add_node("LayerNormalization", inputs, x.shape, axis=-1, epsilon=layer.eps)
 
 
-def _emit_group_norm(w: GraphWriter, layer: GroupNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_group_norm(writer: GraphWriter, layer: GroupNorm, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     shape = x.shape
     if len(shape) == 1:
-        x = w.reshape(x, (1, *shape))  # GroupNormalization requires a spatial axis
-    x = w.transpose(x, channels_first_order(x.shape))
-    inputs = [x.name, *_add_norm_scale_and_bias(w, layer, p, shape[-1], path)]
-    y = w.add_node("GroupNormalization", inputs, x.shape, x.order, num_groups=layer.groups, epsilon=layer.eps)
-    return w.reshape(y, shape) if len(shape) == 1 else y
+        x = writer.reshape(x, (1, *shape))  # GroupNormalization requires a spatial axis
+    x = writer.transpose(x, channels_first_order(x.shape))
+    inputs = [x.name, *_add_norm_scale_and_bias(writer, layer, p, shape[-1], path)]
+    y = writer.add_node("GroupNormalization", inputs, x.shape, x.order, num_groups=layer.groups, epsilon=layer.eps)
+    return writer.reshape(y, shape) if len(shape) == 1 else y
 
 
-def _emit_elementwise(w: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.add_node(ELEMENTWISE[type(layer)], [x.name], x.shape, x.order)
+def _emit_elementwise(writer: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    return writer.add_node(ELEMENTWISE[type(layer)], [x.name], x.shape, x.order)
 
 
-def _emit_leaky_relu(w: GraphWriter, layer: LeakyReLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.add_node("LeakyRelu", [x.name], x.shape, x.order, alpha=float(layer.slope))
+def _emit_leaky_relu(writer: GraphWriter, layer: LeakyReLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    return writer.add_node("LeakyRelu", [x.name], x.shape, x.order, alpha=float(layer.slope))
 
 
-def _emit_elu(w: GraphWriter, layer: ELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.add_node("Elu", [x.name], x.shape, x.order, alpha=float(layer.alpha))
+def _emit_elu(writer: GraphWriter, layer: ELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    return writer.add_node("Elu", [x.name], x.shape, x.order, alpha=float(layer.alpha))
 
 
-def _emit_gelu(w: GraphWriter, layer: GELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.add_node("Gelu", [x.name], x.shape, x.order, approximate="tanh" if layer.tanh else "none")
+def _emit_gelu(writer: GraphWriter, layer: GELU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    return writer.add_node("Gelu", [x.name], x.shape, x.order, approximate="tanh" if layer.tanh else "none")
 
 
-def _emit_silu(w: GraphWriter, layer: SiLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.add_function_call("SiLU", [x.name], x, build_silu_function())
+def _emit_silu(writer: GraphWriter, layer: SiLU, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    return writer.add_function_call("SiLU", [x.name], x, build_silu_function())
 
 
-def _emit_log_sigmoid(w: GraphWriter, layer: LogSigmoid, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.add_function_call("LogSigmoid", [x.name], x, build_log_sigmoid_function())
+def _emit_log_sigmoid(
+    writer: GraphWriter, layer: LogSigmoid, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
+    return writer.add_function_call("LogSigmoid", [x.name], x, build_log_sigmoid_function())
 
 
 def _emit_softmax(
-    w: GraphWriter, layer: Softmax | LogSoftmax, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: Softmax | LogSoftmax, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
-    return w.add_node(type(layer).__name__, [x.name], x.shape, x.order, axis=x.to_onnx_axis(-1))
+    return writer.add_node(type(layer).__name__, [x.name], x.shape, x.order, axis=x.to_onnx_axis(-1))
 
 
-def _emit_reshape(w: GraphWriter, layer: Flatten | Reshape, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return w.reshape(x, layer.out_shape(x.shape))
+def _emit_reshape(
+    writer: GraphWriter, layer: Flatten | Reshape, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
+    return writer.reshape(x, layer.out_shape(x.shape))
 
 
-def _emit_permute(w: GraphWriter, layer: Permute, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_permute(writer: GraphWriter, layer: Permute, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Export a Permute layer by recording the tensor's new axis order. No ONNX node is added."""
     places = [0, *(axis + 1 for axis in layer.order)]
     return ExportedTensor(x.name, layer.out_shape(x.shape), tuple(places.index(axis) for axis in x.order))
 
 
-def _emit_dropout(w: GraphWriter, layer: Dropout, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_dropout(writer: GraphWriter, layer: Dropout, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     return x
 
 
-def _emit_zero_pad(w: GraphWriter, layer: ZeroPad2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_zero_pad(writer: GraphWriter, layer: ZeroPad2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     rows, cols = _resolve_padding_sides(layer.padding)
-    return emit_padding(w, x, {1: rows, 2: cols})
+    return emit_padding(writer, x, {1: rows, 2: cols})
 
 
-def _emit_pad_channels(w: GraphWriter, layer: PadChannels, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    return emit_padding(w, x, {len(x.shape): (layer.before, layer.after)})
+def _emit_pad_channels(
+    writer: GraphWriter, layer: PadChannels, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
+    return emit_padding(writer, x, {len(x.shape): (layer.before, layer.after)})
 
 
-def _emit_crop(w: GraphWriter, layer: Crop2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_crop(writer: GraphWriter, layer: Crop2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     shape: Shape = layer.out_shape(x.shape)
     starts = [lo for lo, _ in _resolve_padding_sides(layer.crop)]
     ends = [lo + n for lo, n in zip(starts, shape, strict=False)]
-    inputs = [x.name, *(w.add_int_constant(*v) for v in (starts, ends, (x.to_onnx_axis(1), x.to_onnx_axis(2))))]
-    return w.add_node("Slice", inputs, shape, x.order)
+    inputs = [x.name, *(writer.add_int_constant(*v) for v in (starts, ends, (x.to_onnx_axis(1), x.to_onnx_axis(2))))]
+    return writer.add_node("Slice", inputs, shape, x.order)
 
 
-def _emit_up_sample(w: GraphWriter, layer: UpSample2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    x, shape = w.transpose(x, channels_first_order(x.shape)), layer.out_shape(x.shape)
+def _emit_up_sample(writer: GraphWriter, layer: UpSample2D, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    x, shape = writer.transpose(x, channels_first_order(x.shape)), layer.out_shape(x.shape)
     factors = to_height_width("UpSample2D: scale", layer.scale)
-    scales = w.add_weight(f"scales_{factors[0]}_{factors[1]}", np.array([1, 1, *factors], np.float32))
+    scales = writer.add_weight(f"scales_{factors[0]}_{factors[1]}", np.array([1, 1, *factors], np.float32))
     options = {"mode": "linear", "coordinate_transformation_mode": "half_pixel"}
     if layer.mode == "nearest":
         options = {"mode": "nearest", "coordinate_transformation_mode": "asymmetric", "nearest_mode": "floor"}
-    return w.add_node("Resize", [x.name, "", scales], shape, x.order, **options)
+    return writer.add_node("Resize", [x.name, "", scales], shape, x.order, **options)
 
 
 def _resolve_padding_sides(padding: Any) -> Pads:

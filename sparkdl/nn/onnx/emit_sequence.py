@@ -26,7 +26,7 @@ Pool = MaxPool2D | AvgPool2D | MaxPool1D | AvgPool1D
 MASKING_UNSUPPORTED = "masked time steps are not supported. Train the model without mask_value."
 
 
-def _emit_pool(w: GraphWriter, layer: Pool, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_pool(writer: GraphWriter, layer: Pool, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Emit pooling. `ceil_mode` becomes explicit padding, because ONNX runtimes implement it inconsistently."""
     is_1d = isinstance(layer, MaxPool1D | AvgPool1D)
     shape = layer.out_shape(x.shape)
@@ -36,20 +36,20 @@ def _emit_pool(w: GraphWriter, layer: Pool, p: Params, x: ExportedTensor, path: 
     axes = zip(image, (1, *shape) if is_1d else shape, win.dilated_kernel_size, win.stride, win.pads, strict=False)
     sides: list[Pair] = [(lo, max(hi, (out - 1) * s + k - n - lo)) for n, out, k, s, (lo, hi) in axes]
     pads, kernel, strides = sides[is_1d:], win.kernel[is_1d:], win.stride[is_1d:]
-    x = w.transpose(x, channels_first_order(x.shape))
+    x = writer.transpose(x, channels_first_order(x.shape))
     options: dict[str, Any] = {}
     if isinstance(layer, AvgPool2D | AvgPool1D):
         options["count_include_pad"] = int(layer.count_include_pad)
         proper = list(win.pads[is_1d:])
         if layer.count_include_pad and pads != proper:  # average over real padding, but not ceil_mode's
-            x = emit_padding(w, x, dict(enumerate(proper, 1)))
+            x = emit_padding(writer, x, dict(enumerate(proper, 1)))
             pads = [(0, wide - side) for (_, wide), (_, side) in zip(pads, proper, strict=True)]
             options["count_include_pad"] = 0
     op = "AveragePool" if options else "MaxPool"
     if op == "MaxPool":
         options["dilations"] = win.dilation[is_1d:]
     options |= {"kernel_shape": kernel, "strides": strides, "pads": [side[end] for end in (0, 1) for side in pads]}
-    return w.add_node(op, [x.name], shape, x.order, **options)
+    return writer.add_node(op, [x.name], shape, x.order, **options)
 
 
 def _to_2d_pool_options(layer: Pool, in_shape: Shape) -> tuple[Any, Any, Any, Shape]:
@@ -61,64 +61,66 @@ def _to_2d_pool_options(layer: Pool, in_shape: Shape) -> tuple[Any, Any, Any, Sh
 
 
 def _emit_global_avg_pool(
-    w: GraphWriter, layer: GlobalAvgPool, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: GlobalAvgPool, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
     axes = [x.to_onnx_axis(axis) for axis in range(1, len(x.shape))]
-    return w.add_node("ReduceMean", [x.name, w.add_int_constant(*sorted(axes))], x.shape[-1:], keepdims=0)
+    return writer.add_node("ReduceMean", [x.name, writer.add_int_constant(*sorted(axes))], x.shape[-1:], keepdims=0)
 
 
-def _emit_embedding(w: GraphWriter, layer: Embedding, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_embedding(writer: GraphWriter, layer: Embedding, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     E = p["E"].copy()
     if layer.padding_idx is not None:
         E[layer.padding_idx] = 0
-    x = w.restore_axis_order(x)
-    at = w.add_node("Cast", [x.name], x.shape, to=7)  # int64
-    return w.add_node("Gather", [w.add_weight(f"{path}/E", E), at.name], layer.out_shape(x.shape), axis=0)
+    x = writer.restore_axis_order(x)
+    at = writer.add_node("Cast", [x.name], x.shape, to=7)  # int64
+    return writer.add_node("Gather", [writer.add_weight(f"{path}/E", E), at.name], layer.out_shape(x.shape), axis=0)
 
 
 def _emit_positional_encoding(
-    w: GraphWriter, layer: PositionalEncoding, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: PositionalEncoding, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
     P = p["P"] if layer.learned else build_sinusoidal_encodings(*x.shape)
-    x = w.restore_axis_order(x)
-    return w.add_node("Add", [x.name, w.add_weight(f"{path}/P", P)], x.shape)
+    x = writer.restore_axis_order(x)
+    return writer.add_node("Add", [x.name, writer.add_weight(f"{path}/P", P)], x.shape)
 
 
 def _emit_attention(
-    w: GraphWriter, layer: MultiHeadAttention, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: MultiHeadAttention, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
-    x = w.restore_axis_order(x)
+    x = writer.restore_axis_order(x)
     t, d = x.shape
     biases = {"b": p["b"], "bo": p["bo"]} if layer.bias else {"b": np.zeros(3 * d), "bo": np.zeros(d)}
     values = {"W": p["W"], "b": biases["b"], "Wo": p["Wo"], "bo": biases["bo"]}
-    inputs = [x.name, *(w.add_weight(f"{path}/{name}", value) for name, value in values.items())]
+    inputs = [x.name, *(writer.add_weight(f"{path}/{name}", value) for name, value in values.items())]
     if layer.causal:
-        inputs.append(w.add_weight(f"later_{t}", np.triu(np.full((t, t), -np.inf, np.float32), 1)))
+        inputs.append(writer.add_weight(f"later_{t}", np.triu(np.full((t, t), -np.inf, np.float32), 1)))
     name = name_attention_function(layer.heads, d, layer.causal)
     options = {"heads": layer.heads, "causal": int(layer.causal), "bias": int(layer.bias)}
-    return w.add_function_call(name, inputs, x, build_attention_function(layer.heads, d, layer.causal), **options)
+    return writer.add_function_call(name, inputs, x, build_attention_function(layer.heads, d, layer.causal), **options)
 
 
 def _emit_recurrent(
-    w: GraphWriter, layer: LSTM | GRU | SimpleRNN, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: LSTM | GRU | SimpleRNN, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     _reject_masking(layer, layer.mask_value)
     layout, directions, h = LAYOUTS[type(layer)], 1 + layer.bidirectional, layer.units
     direction = "bidirectional" if layer.bidirectional else "forward"
     for i in range(layer.layers):
-        x = w.transpose(x, time_major_order(x.shape))
+        x = writer.transpose(x, time_major_order(x.shape))
         direction_params = [p[name] for name in (f"l{i}", f"l{i}_reverse")[:directions]]
         inputs = [x.name]
         inputs += [
-            w.add_weight(f"{path}/l{i}/{k}", np.stack([_reorder_rnn_gates(q[k], layout, h) for q in direction_params]))
+            writer.add_weight(
+                f"{path}/l{i}/{k}", np.stack([_reorder_rnn_gates(q[k], layout, h) for q in direction_params])
+            )
             for k in ("W", "U")
         ]
         if layer.bias:
             inputs.append(
-                w.add_weight(
+                writer.add_weight(
                     f"{path}/l{i}/b", np.stack([_concatenate_rnn_biases(q, layout, h) for q in direction_params])
                 )
             )
@@ -127,15 +129,15 @@ def _emit_recurrent(
         all_steps = ((steps, directions, h), (1, 2, 0, 3))
         layouts = [None, ((directions, h), (1, 0, 2))] if last else [all_steps]
         options = {"hidden_size": h, "direction": direction, **layout.options}
-        (y,) = w.add_multi_output_node(layout.op, inputs, layouts, **options)
+        (y,) = writer.add_multi_output_node(layout.op, inputs, layouts, **options)
         if last:
-            return w.reshape(y, (directions * h,))
+            return writer.reshape(y, (directions * h,))
         if directions == 1:
-            x = w.add_node("Squeeze", [y.name, w.add_int_constant(1)], (steps, h), (1, 0, 2))
+            x = writer.add_node("Squeeze", [y.name, writer.add_int_constant(1)], (steps, h), (1, 0, 2))
         else:
-            y = w.transpose(y, (1, 0, 2, 3))
-            x = w.add_node(
-                "Reshape", [y.name, w.add_int_constant(0, 0, directions * h)], (steps, directions * h), (1, 0, 2)
+            y = writer.transpose(y, (1, 0, 2, 3))
+            x = writer.add_node(
+                "Reshape", [y.name, writer.add_int_constant(0, 0, directions * h)], (steps, directions * h), (1, 0, 2)
             )
     return x
 

@@ -34,44 +34,48 @@ def emit_tabular_input(w: GraphWriter, shape: Inputs) -> ExportedTensor:
     return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
 
 
-def _emit_embedding(w: GraphWriter, layer: TableEmbedding, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    parts, embedded = _split_features(w, layer, x), dict[str, ExportedTensor]()
+def _emit_embedding(
+    writer: GraphWriter, layer: TableEmbedding, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
+    parts, embedded = _split_features(writer, layer, x), dict[str, ExportedTensor]()
     binned = [part.name for part in layer.inputs if part.bins]
     if binned:
-        embedded = _emit_piecewise_embeddings(w, binned, p[NUMBERS], parts, path)
+        embedded = _emit_piecewise_embeddings(writer, binned, p[NUMBERS], parts, path)
     for part in layer.inputs:
         if part.size:
             table = p[escape_column_name(part)]["E"]
             if part.width > 1:  # index 0 is padding
                 table = np.concatenate([np.zeros_like(table[:1]), table[1:]])
-            at = w.add_node("Cast", [w.reshape(parts[part.name], (part.width,)).name], (part.width,), to=INT64)
-            weight = w.add_weight(f"{path}/{escape_column_name(part)}", table)
-            y = w.add_node("Gather", [weight, at.name], (part.width, table.shape[1]), axis=0)
+            at = writer.add_node(
+                "Cast", [writer.reshape(parts[part.name], (part.width,)).name], (part.width,), to=INT64
+            )
+            weight = writer.add_weight(f"{path}/{escape_column_name(part)}", table)
+            y = writer.add_node("Gather", [weight, at.name], (part.width, table.shape[1]), axis=0)
             if part.width > 1:
-                y = w.add_node("ReduceSum", [y.name, w.add_int_constant(1)], (table.shape[1],), keepdims=0)
-            embedded[part.name] = w.reshape(y, (table.shape[1],))
+                y = writer.add_node("ReduceSum", [y.name, writer.add_int_constant(1)], (table.shape[1],), keepdims=0)
+            embedded[part.name] = writer.reshape(y, (table.shape[1],))
         elif not part.bins:
-            embedded[part.name] = w.reshape(parts[part.name], (part.width,))
+            embedded[part.name] = writer.reshape(parts[part.name], (part.width,))
     pieces = [embedded[part.name] for part in layer.inputs]
-    return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
+    return writer.concatenate(pieces) if len(pieces) > 1 else pieces[0]
 
 
-def _split_features(w: GraphWriter, layer: TableEmbedding, x: ExportedTensor) -> dict[str, ExportedTensor]:
+def _split_features(writer: GraphWriter, layer: TableEmbedding, x: ExportedTensor) -> dict[str, ExportedTensor]:
     """Return the ONNX tensor of each tabular feature by name, splitting x by column if necessary."""
-    if x.name == w.whole:
-        return w.parts
+    if x.name == writer.whole:
+        return writer.parts
     widths = [part.width for part in layer.inputs]
     pieces = [x]
     if len(widths) > 1:
         layouts = [((width,), (0, 1)) for width in widths]
-        pieces = w.add_multi_output_node(
-            "Split", [w.restore_axis_order(x).name, w.add_int_constant(*widths)], layouts, axis=1
+        pieces = writer.add_multi_output_node(
+            "Split", [writer.restore_axis_order(x).name, writer.add_int_constant(*widths)], layouts, axis=1
         )
     return {part.name: piece for part, piece in zip(layer.inputs, pieces, strict=True)}
 
 
 def _emit_piecewise_embeddings(
-    w: GraphWriter, names: list[str], p: Params, features: dict[str, ExportedTensor], path: str
+    writer: GraphWriter, feature_names: list[str], p: Params, features: dict[str, ExportedTensor], path: str
 ) -> dict[str, ExportedTensor]:
     """Add ONNX nodes that compute piecewise-linear embeddings of numeric features, and return them by feature name.
 
@@ -79,44 +83,52 @@ def _emit_piecewise_embeddings(
     bin number plus 1, or 0 for a missing value, and `fraction` is the value's position within its bin.
     """
     steps: Array = p["w"]
-    numbers, rows, dim = steps.shape
-    bin_starts = np.zeros((numbers, rows + 1, dim), steps.dtype)
+    n_features, rows, dim = steps.shape
+    bin_starts = np.zeros((n_features, rows + 1, dim), steps.dtype)
     bin_starts[:, 0], bin_starts[:, 2:] = steps[:, -1], steps[:, :-1].cumsum(axis=1)
     slopes = np.concatenate([np.zeros_like(steps[:, :1]), steps], axis=1)
     both = (
-        w.concatenate([w.reshape(features[name], (1, 2)) for name in names]) if len(names) > 1 else features[names[0]]
+        writer.concatenate([writer.reshape(features[name], (1, 2)) for name in feature_names])
+        if len(feature_names) > 1
+        else features[feature_names[0]]
     )
-    both = w.reshape(both, (numbers, 2))
-    column = (numbers, 1), identity_axis_order((numbers, 1))
-    position, z = w.add_multi_output_node("Split", [both.name], [column, column], axis=2, num_outputs=2)
-    low = w.add_node("Floor", [position.name], position.shape)
-    f = w.add_node("Sub", [position.name, low.name], position.shape)
-    first = w.add_weight(f"{path}/first_rows", 1.0 + np.arange(numbers)[:, None] * (rows + 1))
-    at = w.reshape(w.add_node("Add", [low.name, first], position.shape), (numbers,))
-    at = w.add_node("Cast", [at.name], at.shape, to=INT64)
-    shape, flat = (numbers, dim), (numbers * (rows + 1), dim)
+    both = writer.reshape(both, (n_features, 2))
+    column = (n_features, 1), identity_axis_order((n_features, 1))
+    position, z = writer.add_multi_output_node("Split", [both.name], [column, column], axis=2, num_outputs=2)
+    low = writer.add_node("Floor", [position.name], position.shape)
+    f = writer.add_node("Sub", [position.name, low.name], position.shape)
+    first = writer.add_weight(f"{path}/first_rows", 1.0 + np.arange(n_features)[:, None] * (rows + 1))
+    at = writer.reshape(writer.add_node("Add", [low.name, first], position.shape), (n_features,))
+    at = writer.add_node("Cast", [at.name], at.shape, to=INT64)
+    shape, flat = (n_features, dim), (n_features * (rows + 1), dim)
     y, slope = (
-        w.add_node("Gather", [w.add_weight(f"{path}/{name}", table.reshape(flat)), at.name], shape, axis=0)
+        writer.add_node("Gather", [writer.add_weight(f"{path}/{name}", table.reshape(flat)), at.name], shape, axis=0)
         for name, table in (("reached", bin_starts + p["v"][:, None]), ("slopes", slopes))
     )
-    for factor, vector in ((f, slope.name), (z, w.add_weight(f"{path}/l", p["l"]))):
-        y = w.add_node("Add", [y.name, w.add_node("Mul", [factor.name, vector], shape).name], shape)
-    layouts = [((1, dim), identity_axis_order((1, dim)))] * numbers
-    pieces = w.add_multi_output_node("Split", [y.name], layouts, axis=1, num_outputs=numbers) if numbers > 1 else [y]
-    return {name: w.reshape(piece, (dim,)) for name, piece in zip(names, pieces, strict=True)}
+    for factor, vector in ((f, slope.name), (z, writer.add_weight(f"{path}/l", p["l"]))):
+        y = writer.add_node("Add", [y.name, writer.add_node("Mul", [factor.name, vector], shape).name], shape)
+    layouts = [((1, dim), identity_axis_order((1, dim)))] * n_features
+    pieces = (
+        writer.add_multi_output_node("Split", [y.name], layouts, axis=1, num_outputs=n_features)
+        if n_features > 1
+        else [y]
+    )
+    return {name: writer.reshape(piece, (dim,)) for name, piece in zip(feature_names, pieces, strict=True)}
 
 
 def _emit_ensemble_input_scaling(
-    w: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
-    x = w.reshape(x, (1, *x.shape))
-    return w.add_node("Mul", [x.name, w.add_weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
+    x = writer.reshape(x, (1, *x.shape))
+    return writer.add_node("Mul", [x.name, writer.add_weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
 
 
-def _emit_ensemble_dense(w: GraphWriter, layer: MemberDense, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    x = w.transpose(x, (1, 0, 2))
-    y = w.add_node("MatMul", [x.name, w.add_weight(f"{path}/W", p["W"])], layer.out_shape(x.shape), x.order)
-    return w.add_node("Add", [y.name, w.add_weight(f"{path}/b", p["b"][:, None])], y.shape, y.order)
+def _emit_ensemble_dense(
+    writer: GraphWriter, layer: MemberDense, p: Params, x: ExportedTensor, path: str
+) -> ExportedTensor:
+    x = writer.transpose(x, (1, 0, 2))
+    y = writer.add_node("MatMul", [x.name, writer.add_weight(f"{path}/W", p["W"])], layer.out_shape(x.shape), x.order)
+    return writer.add_node("Add", [y.name, writer.add_weight(f"{path}/b", p["b"][:, None])], y.shape, y.order)
 
 
 TABLE_EMITTERS: dict[type[Layer], Emitter] = {

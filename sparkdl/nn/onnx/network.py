@@ -57,7 +57,10 @@ class NetworkBuilder:
         return self.add_layer(Parameter(array.shape, learned), self.input, {"value": array})
 
     def add_merge_node(self, how: Merge, xs: Sequence[NodeOutput]) -> NodeOutput:
-        """Add a node that combines several inputs, for example by addition or concatenation."""
+        """Add a node that combines several inputs, for example by addition or concatenation.
+
+        `how` names the operation, as in `Node.merge`.
+        """
         y = NodeOutput(self._make_node_name(how), infer_merged_shape(how, [x.shape for x in xs]))
         self.nodes[y.name] = Node(y.name, tuple(x.name for x in xs), merge=how)
         return y
@@ -93,9 +96,9 @@ class NetworkBuilder:
         self.nodes[name] = Node(name, node.inputs, change(node.layer))
         self.params[name] |= dict(params)
 
-    def _make_node_name(self, kind: str) -> str:
-        self._kinds[kind] += 1
-        return f"{kind}_{self._kinds[kind]}"
+    def _make_node_name(self, prefix: str) -> str:
+        self._kinds[prefix] += 1
+        return f"{prefix}_{self._kinds[prefix]}"
 
 
 def _build_reshape_layer(shape: Shape) -> Layer:

@@ -137,7 +137,7 @@ def _find_converter(op: OnnxNode) -> Converter:
     return converter or _raise_unsupported_operator
 
 
-def _raise_unsupported_operator(r: GraphReader, op: OnnxNode) -> None:
+def _raise_unsupported_operator(reader: GraphReader, op: OnnxNode) -> None:
     raise InvalidValueError(f"the operator is not supported. Supported operators: {', '.join(sorted(CONVERTERS))}")
 
 

@@ -28,14 +28,16 @@ class _OperatorFusionGraph:
         self.by_name = {node.name: node for node in nodes}
         self.consumers = Counter(name for node in nodes for name in node.inputs) + Counter(outputs)
 
-    def find_producer(self, node: Node | None, kind: type[Layer] | tuple[type[Layer], ...]) -> Node | None:
+    def find_producer(self, node: Node | None, layer_type: type[Layer] | tuple[type[Layer], ...]) -> Node | None:
         """Return the node that computes this node's only input, if the two nodes can be fused.
 
-        The producing node must have a layer of type `kind` and no other consumer.
+        The producing node must have a layer of type `layer_type` and no other consumer.
         """
         producer = self.by_name.get(node.inputs[0]) if node and len(node.inputs) == 1 else None
         return (
-            producer if producer and isinstance(producer.layer, kind) and self.consumers[producer.name] == 1 else None
+            producer
+            if producer and isinstance(producer.layer, layer_type) and self.consumers[producer.name] == 1
+            else None
         )
 
 
@@ -99,12 +101,12 @@ def _fuse_gelu(graph: _OperatorFusionGraph, final_node: Node) -> None:
 
 
 def _replace_nodes_with_fused_layer(
-    graph: _OperatorFusionGraph, last: Node, first: Node, layer: Layer, removed: Sequence[Node]
+    graph: _OperatorFusionGraph, last_node: Node, first_node: Node, layer: Layer, removed_nodes: Sequence[Node]
 ) -> None:
-    """Replace the nodes from `first` to `last` by `layer`, unless an intermediate result has other consumers."""
-    if any(graph.consumers[node.name] != 1 for node in removed):
+    """Replace `first_node` through `last_node` by `layer`, unless an intermediate result has other consumers."""
+    if any(graph.consumers[node.name] != 1 for node in removed_nodes):
         return
-    graph.by_name[last.name] = Node(last.name, first.inputs, layer)
-    graph.params[last.name] = graph.params.get(first.name, {})
-    for node in removed:
+    graph.by_name[last_node.name] = Node(last_node.name, first_node.inputs, layer)
+    graph.params[last_node.name] = graph.params.get(first_node.name, {})
+    for node in removed_nodes:
         del graph.by_name[node.name]

@@ -28,7 +28,10 @@ class LoadedGraph(NamedTuple):
 
 
 def load_graph(source: Any, in_shape: Shape | None, rows: int | None) -> LoadedGraph:
-    """Load a model from a path, bytes or a ModelProto. Raise ValueError if it is corrupt or too large."""
+    """Load a model from a path, bytes or a ModelProto. Raise ValueError if it is corrupt or too large.
+
+    `rows` is the batch axis of the ONNX inputs, or None if they have none.
+    """
     model = _load_model_proto(source)
     if len(model.graph.node) > MAX_NODES:
         raise InvalidValueError(f"from_onnx: the model has {len(model.graph.node)} nodes; the limit is {MAX_NODES}.")

@@ -225,22 +225,24 @@ class TensorOps:
     def _broadcast_to_sample_shape(self, x: NodeOutput, shape: Shape) -> NodeOutput:
         return x if x.shape == shape else self.net.add_layer(Expand(shape), x)
 
-    def _split_axis(self, x: SymbolicTensor, axis: int, n: int, following_axes: Sequence[int]) -> SymbolicTensor:
+    def _split_axis(
+        self, x: SymbolicTensor, axis: int, outer_length: int, following_axes: Sequence[int]
+    ) -> SymbolicTensor:
         """Split an array axis of length L into two axes of lengths n and L / n.
 
         If n does not divide L, merge the axis with the next axis.
         """
         size = self.get_axis_length(x, axis)
-        if axis == 0 or (size % n and (not following_axes or following_axes[0] == 0)):
+        if axis == 0 or (size % outer_length and (not following_axes or following_axes[0] == 0)):
             raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this reshape moves values between samples.")
-        if size % n:
+        if size % outer_length:
             parts = [
                 (k,) if k != axis else (k, following_axes[0])
                 for k in range(1, len(x.shape) + 1)
                 if k != following_axes[0]
             ]
             return self.permute_and_merge_axes(x, parts)
-        shape = (*x.shape[: axis - 1], n, size // n, *x.shape[axis:])
+        shape = (*x.shape[: axis - 1], outer_length, size // outer_length, *x.shape[axis:])
         groups = [[(k, k + 1) if k == axis else (k + (k > axis),) for k in group] for group in x.axes]
         axes = tuple(tuple(k for part in group for k in part) for group in groups)
         return SymbolicTensor(*self.net.reshape(x.node_output, shape), axes)

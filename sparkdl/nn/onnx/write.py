@@ -70,81 +70,85 @@ def emit_network(writer: GraphWriter, model: Model, params: Array, x: ExportedTe
     return _emit_layer(writer, model.net, model.layout.view_by_layer(params), x, "")
 
 
-def _emit_layer(w: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_layer(writer: GraphWriter, layer: Layer, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     """Add the ONNX nodes of a layer and its sublayers to the exported graph. Return the output tensor."""
     walker = WALKERS.get(type(layer))
     if walker is None:
         raise build_export_error(
             layer, f"this layer type is not supported. Supported: {', '.join(sorted(cls.__name__ for cls in WALKERS))}."
         )
-    y: ExportedTensor = walker(w, layer, p, x, path or config_name_of(type(layer)))
+    y: ExportedTensor = walker(writer, layer, p, x, path or config_name_of(type(layer)))
     return y
 
 
-def _emit_sequential(w: GraphWriter, layer: Sequential, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_sequential(writer: GraphWriter, layer: Sequential, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     for name, inner, _ in layer.children(x.shape):
-        x = _emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}")
+        x = _emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}")
     return x
 
 
-def _emit_residual(w: GraphWriter, layer: Residual, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    ys = [_emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
-    return w.combine_elementwise("Add", ys if layer.shortcut is not None else [*ys, x])
+def _emit_residual(writer: GraphWriter, layer: Residual, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    ys = [
+        _emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)
+    ]
+    return writer.combine_elementwise("Add", ys if layer.shortcut is not None else [*ys, x])
 
 
-def _emit_concat(w: GraphWriter, layer: Concat, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
-    ys = [_emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)]
-    return ys[0] if len(ys) == 1 else w.concatenate(ys)
+def _emit_concat(writer: GraphWriter, layer: Concat, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+    ys = [
+        _emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}") for name, inner, _ in layer.children(x.shape)
+    ]
+    return ys[0] if len(ys) == 1 else writer.concatenate(ys)
 
 
 def _emit_gradient_checkpointed_block(
-    w: GraphWriter, layer: Checkpointed, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: Checkpointed, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
-    return _emit_layer(w, layer.block, p.get("block", {}), x, f"{path}/block")
+    return _emit_layer(writer, layer.block, p.get("block", {}), x, f"{path}/block")
 
 
-def _emit_graph(w: GraphWriter, layer: Graph, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
+def _emit_graph(writer: GraphWriter, layer: Graph, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     layers = {node.name: node.layer for node in layer.nodes}
     values = {DEFAULT_INPUT: x}
     if layer.inputs:
-        x, widths = w.restore_axis_order(x), [math.prod(i.shape) for i in layer.inputs]
+        x, widths = writer.restore_axis_order(x), [math.prod(i.shape) for i in layer.inputs]
         layouts = [((width,), (0, 1)) for width in widths]
         parts = (
-            w.add_multi_output_node("Split", [x.name, w.add_int_constant(*widths)], layouts, axis=1)
+            writer.add_multi_output_node("Split", [x.name, writer.add_int_constant(*widths)], layouts, axis=1)
             if len(layouts) > 1
             else [x]
         )
-        values = {i.name: w.reshape(part, i.shape) for i, part in zip(layer.inputs, parts, strict=True)}
+        values = {i.name: writer.reshape(part, i.shape) for i, part in zip(layer.inputs, parts, strict=True)}
     for node in layer.nodes:
         ys = [values[name] for name in node.inputs]
         y = ys[0]
         if len(ys) > 1:
-            y = _emit_branch_merge(w, node.merge, ys)
+            y = _emit_branch_merge(writer, node.merge, ys)
         owner = node.name if node.layer is not None else node.shares
         inner = layers.get(owner or "")
         if owner and inner is not None:
-            y = _emit_layer(w, inner, p.get(owner, {}), y, f"{path}/{owner}")
+            y = _emit_layer(writer, inner, p.get(owner, {}), y, f"{path}/{owner}")
         values[node.name] = y
     outs = [values[name] for name in layer.outputs]
-    return outs[0] if len(outs) == 1 else w.concatenate([w.reshape(y, (math.prod(y.shape),)) for y in outs])
+    return outs[0] if len(outs) == 1 else writer.concatenate([writer.reshape(y, (math.prod(y.shape),)) for y in outs])
 
 
-def _emit_branch_merge(w: GraphWriter, how: Merge, ys: list[ExportedTensor]) -> ExportedTensor:
-    if how == "concat":
-        return w.concatenate(ys)
-    if how == "matmul":
-        a, b = map(w.restore_axis_order, ys)
-        return w.add_node("MatMul", [a.name, b.name], (*a.shape[:-1], b.shape[-1]))
-    if how == "select":
+def _emit_branch_merge(writer: GraphWriter, operation: Merge, ys: list[ExportedTensor]) -> ExportedTensor:
+    if operation == "concat":
+        return writer.concatenate(ys)
+    if operation == "matmul":
+        a, b = map(writer.restore_axis_order, ys)
+        return writer.add_node("MatMul", [a.name, b.name], (*a.shape[:-1], b.shape[-1]))
+    if operation == "select":
         order = ys[1].order
-        condition, a, b = (w.transpose(y, order) for y in ys)
-        condition = w.add_node("Cast", [condition.name], a.shape, order, to=BOOL)
-        return w.add_node("Where", [condition.name, a.name, b.name], a.shape, order)
-    return w.combine_elementwise(MERGES[how], ys)
+        condition, a, b = (writer.transpose(y, order) for y in ys)
+        condition = writer.add_node("Cast", [condition.name], a.shape, order, to=BOOL)
+        return writer.add_node("Where", [condition.name, a.name, b.name], a.shape, order)
+    return writer.combine_elementwise(MERGES[operation], ys)
 
 
 def _emit_transformer(
-    w: GraphWriter, layer: TransformerBlock, p: Params, x: ExportedTensor, path: str
+    writer: GraphWriter, layer: TransformerBlock, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     if layer.mask_value is not None:
         raise build_export_error(layer, MASKING_UNSUPPORTED)
@@ -152,13 +156,13 @@ def _emit_transformer(
 
     def emit_sublayer(name: str, x: ExportedTensor) -> ExportedTensor:
         inner = parts.get(name, Dropout(0))
-        return _emit_layer(w, inner, p.get(name, {}), x, f"{path}/{name}")
+        return _emit_layer(writer, inner, p.get(name, {}), x, f"{path}/{name}")
 
     for norm, body, _ in STAGES:
         if layer.pre_norm:
-            x = w.combine_elementwise("Add", [x, emit_sublayer(body, emit_sublayer(norm, x))])
+            x = writer.combine_elementwise("Add", [x, emit_sublayer(body, emit_sublayer(norm, x))])
         else:
-            x = emit_sublayer(norm, w.combine_elementwise("Add", [x, emit_sublayer(body, x)]))
+            x = emit_sublayer(norm, writer.combine_elementwise("Add", [x, emit_sublayer(body, x)]))
     return x
 
 

@@ -16,7 +16,7 @@ __all__ = ["GraphWriter", "build_export_error"]
 
 
 def build_export_error(what: object, why: str) -> ValueError:
-    """Build the error for a layer, loss or column that cannot be exported."""
+    """Build the error for a layer, loss or column (`what`) that cannot be exported, with the reason `why`."""
     return InvalidValueError(f"to_onnx: {what} cannot be exported: {why}")
 
 

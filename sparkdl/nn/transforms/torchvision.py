@@ -141,10 +141,11 @@ def _count_last_conv_channels(shapes: Mapping[str, Shape]) -> int:
     return [shape[3] for name, shape in shapes.items() if name.endswith("/W") and len(shape) == 4][-1]
 
 
-def _transpose_torch_weight(a: Array, channels: int) -> Array:
-    """Transpose a PyTorch weight. Pass `channels` for a dense layer whose input is a flattened image."""
-    if a.ndim == 4:
-        return a.transpose(2, 3, 1, 0)
-    if a.ndim == 2 and channels and a.shape[1] % channels == 0:  # (units, C H W) -> (H W C, units)
-        return a.reshape(len(a), channels, -1).transpose(2, 1, 0).reshape(a.shape[::-1])
-    return a.T
+def _transpose_torch_weight(weight: Array, flattened_channels: int) -> Array:
+    """Transpose a PyTorch weight. Pass `flattened_channels` for a dense layer whose input is a flattened image."""
+    if weight.ndim == 4:
+        return weight.transpose(2, 3, 1, 0)
+    if weight.ndim == 2 and flattened_channels and weight.shape[1] % flattened_channels == 0:
+        # (units, C H W) -> (H W C, units)
+        return weight.reshape(len(weight), flattened_channels, -1).transpose(2, 1, 0).reshape(weight.shape[::-1])
+    return weight.T

@@ -114,31 +114,31 @@ def list_transformer(
 
 
 def _build_model_with_list_columns(
-    name: str,
+    model_name: str,
     in_shape: Shape,
     classes: int,
-    width: int,
-    body: Sequence[Layer],
+    item_dim: int,
+    sequence_encoder: Sequence[Layer],
     dim: int,
     hidden: Sequence[int],
     dropout: float,
 ) -> Layer:
     """Build a tabular network that embeds and encodes each list column, then feeds all columns to an MLP.
 
-    `width` is the embedding size of list items, and `body` is the sequence encoder.
+    `item_dim` is the embedding size of list items, and `sequence_encoder` reduces each list to one vector.
     """
     parts = in_shape.parts if isinstance(in_shape, Inputs) else ()
     lists = [part for part in parts if len(part.shape) == 2 or (part.size and part.width > 1)]
     others = [part for part in parts if part not in lists]
     if not lists:
         raise InvalidValueError(
-            f"{name} needs at least one list column; got none. Declare one in data.columns with the kind "
+            f"{model_name} needs at least one list column; got none. Declare one in data.columns with the kind "
             "'categories' or 'sequence', or use lstm_classifier for plain sequences."
         )
     nodes = []
     for i, part in enumerate(lists):
-        steps = [select_columns(parts, [part]), ListTokens(part, width)]
-        nodes.append(Node(f"list{i}", "row", Sequential([*steps, *body])))
+        steps = [select_columns(parts, [part]), ListTokens(part, item_dim)]
+        nodes.append(Node(f"list{i}", "row", Sequential([*steps, *sequence_encoder])))
     if others:
         nodes.append(Node("others", "row", Sequential([select_columns(parts, others), TableEmbedding(others, dim)])))
     head = [layer for units in hidden for layer in dense_relu(units, dropout)]

@@ -197,18 +197,18 @@ def resnet110(in_shape: Shape, classes: int, zero_init: bool = False, projection
 
 
 def _build_imagenet_resnet(
-    in_shape: Shape, classes: int, body: Body, expansion: int, blocks: Sequence[int], zero_init: bool
+    in_shape: Shape, classes: int, build_block: Body, expansion: int, blocks_per_stage: Sequence[int], zero_init: bool
 ) -> Layer:
     small = is_small_image(in_shape)
     layers = conv_bn_relu(64, 3, 1, 1) if small else [*conv_bn_relu(64, 7, 2, 3), MaxPool2D(3, 2, 1)]
     channels = 64
-    for stage, count in enumerate(blocks):
+    for stage, count in enumerate(blocks_per_stage):
         width = 64 << stage
         for block in range(count):
             stride = 2 if stage and not block else 1
             out = width * expansion
             shortcut = Sequential(conv_bn(out, 1, stride)) if stride != 1 or channels != out else None
-            layers += [Residual(Sequential(body(width, stride, zero_init)), shortcut), ReLU()]
+            layers += [Residual(Sequential(build_block(width, stride, zero_init)), shortcut), ReLU()]
             channels = out
     return build_sequential([*layers, GlobalAvgPool(), Dense(classes)], in_shape)
 

@@ -87,11 +87,13 @@ def transformer_classifier(
     return build_sequential([*embedding, PositionalEncoding(mask_value=mask_value), *body, *head], in_shape)
 
 
-def _build_token_embedding(name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool) -> list[Layer]:
+def _build_token_embedding(
+    model_name: str, in_shape: Shape, vocabulary: int | None, dim: int, padding: bool
+) -> list[Layer]:
     """Return a list with an Embedding layer if the inputs are token ids, or an empty list if they are vectors."""
     if len(in_shape) != (2 if vocabulary is None else 1):
         raise InvalidValueError(
-            f"{name} takes sequences (T, D), or tokens (T,) with their vocabulary; got samples of shape "
+            f"{model_name} takes sequences (T, D), or tokens (T,) with their vocabulary; got samples of shape "
             f"{tuple(in_shape)} with vocabulary={vocabulary}."
         )
     return [] if vocabulary is None else [Embedding(vocabulary, dim, padding_idx=0 if padding else None)]

@@ -215,12 +215,12 @@ def select_columns(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
     )
 
 
-def _get_feature_columns(name: str, in_shape: Shape) -> tuple[Input, ...]:
+def _get_feature_columns(model_name: str, in_shape: Shape) -> tuple[Input, ...]:
     """Return the input columns, treating each entry of a plain vector as one numeric column."""
     if isinstance(in_shape, Inputs):
         return in_shape.parts
     if len(in_shape) != 1:
-        raise InvalidValueError(f"{name} needs tabular columns or flat vectors; got shape {tuple(in_shape)}.")
+        raise InvalidValueError(f"{model_name} needs tabular columns or flat vectors; got shape {tuple(in_shape)}.")
     return tuple(Input(f"x{i}", (1,)) for i in range(in_shape[0]))
 
 

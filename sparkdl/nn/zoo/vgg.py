@@ -151,12 +151,12 @@ def vgg19_bn(in_shape: Shape, classes: int, hidden: Sequence[int] = (), dropout:
 
 
 def _build_vgg(
-    in_shape: Shape, classes: int, stages: Stages, norm: bool, hidden: Sequence[int], dropout: float
+    in_shape: Shape, classes: int, convs_per_stage: Stages, batch_norm: bool, hidden: Sequence[int], dropout: float
 ) -> Layer:
     layers: list[Layer] = []
-    for filters, convolutions in zip(FILTERS, stages, strict=True):
+    for filters, convolutions in zip(FILTERS, convs_per_stage, strict=True):
         for _ in range(convolutions):
-            layers += [Conv2D(filters, 3, padding=1), *([BatchNorm()] if norm else []), ReLU()]
+            layers += [Conv2D(filters, 3, padding=1), *([BatchNorm()] if batch_norm else []), ReLU()]
         layers.append(MaxPool2D(ceil_mode=True))
     layers.append(Flatten())
     for units in hidden or ((512,) if is_small_image(in_shape) else (4096, 4096)):
