@@ -558,8 +558,8 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
     return info
 
 
-def holds_unrelated_files(path: str, expected: Collection[str] = ()) -> bool:
-    """Return whether `path` is a file, or a folder with no model but with entries other than the `expected` names."""
+def holds_unrelated_files(path: str, allowed_names: Collection[str] = ()) -> bool:
+    """Return whether `path` is a file, or a folder with no model but with entries other than `allowed_names`."""
     files = resolve_filesystem(path)
     try:
         names = set(files.listdir(path))
@@ -567,7 +567,7 @@ def holds_unrelated_files(path: str, expected: Collection[str] = ()) -> bool:
         return files.exists(path)
     if len(names.intersection(FILES)) > 1:  # a damaged model may lack a file, but a single match may be a coincidence
         return False
-    known = {*FILES, *expected, ".DS_Store", ".gitkeep"}
+    known = {*FILES, *allowed_names, ".DS_Store", ".gitkeep"}
     hidden_prefixes = tuple(f".{name}." for name in known)  # checksums and temporary files
     return any(not name.startswith(hidden_prefixes) for name in names - known)
 

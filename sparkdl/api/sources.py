@@ -162,14 +162,16 @@ def _write_temporary_local_shards(
     held_out = None if valid is None else _open_local_data(valid, spec, info, files)
     with tempfile.TemporaryDirectory(prefix="sparkdl-") as folder:
 
-        def write_shard_files(spec: DataSpec, ranks: Placement, **known: Any) -> LocalShards:
+        def write_shard_files(spec: DataSpec, shard_placement: Placement, **known: Any) -> LocalShards:
             valid_batches = None if held_out is None else _iterate_batches(held_out)
-            shards = write_local_shards(_iterate_batches(train), spec, ranks, folder, valid=valid_batches, **known)
+            shards = write_local_shards(
+                _iterate_batches(train), spec, shard_placement, folder, valid=valid_batches, **known
+            )
             if files is not None:
                 shards.info = replace(shards.info, csv=files.choices.options, detected=files.choices.detected)
             return shards
 
-        with write_with_nonempty_splits(partial(write_shard_files, ranks=placement, **fitted), spec) as local:
+        with write_with_nonempty_splits(partial(write_shard_files, shard_placement=placement, **fitted), spec) as local:
             local.reshard = partial(
                 write_shard_files, local.info.spec, labels=local.info.labels, preprocess=local.info.preprocess
             )
@@ -177,7 +179,7 @@ def _write_temporary_local_shards(
 
 
 def _detect_text_and_sparse_columns(
-    table: FileDataset | pa.Table, names: Sequence[str], missing: Sequence[str]
+    table: FileDataset | pa.Table, names: Sequence[str], missing_markers: Sequence[str]
 ) -> dict[str, Kind]:
     """Find free text and wide sparse vectors among the named columns, from the first rows."""
     schema, batches, remaining = table.schema, [], SAMPLE_ROWS
@@ -191,7 +193,7 @@ def _detect_text_and_sparse_columns(
         if not (remaining := remaining - batches[-1].num_rows):
             break
     kinds = {
-        name: detect_text_or_sparse_vector(pa.chunked_array([b[name] for b in batches]), missing)
+        name: detect_text_or_sparse_vector(pa.chunked_array([b[name] for b in batches]), missing_markers)
         for name in names
         if batches
     }

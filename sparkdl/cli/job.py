@@ -207,10 +207,10 @@ def infer_file_format(path: str) -> str:
 
 
 def _check_model_saveable_and_call_hook(
-    path: str | None, on_start: Callable[[FitSpec], None] | None, task: FitSpec
+    model_path: str | None, on_start: Callable[[FitSpec], None] | None, task: FitSpec
 ) -> None:
-    if path is not None:
-        check_model_can_be_saved(task, path)
+    if model_path is not None:
+        check_model_can_be_saved(task, model_path)
     if on_start is not None:
         on_start(task)
 
@@ -245,7 +245,7 @@ def _read_training_data_description(model_path: str) -> DataInfo | None:
     return parse_data_info(saved.data, saved.path) if saved.data else None
 
 
-def _generate_synthetic_rows(rows: int, data: DataConfig) -> pa.Table:
+def _generate_synthetic_rows(num_rows: int, data: DataConfig) -> pa.Table:
     """Generate random rows with the configured feature and label columns."""
     columns = data.spec
     if len(columns.features) != 1:
@@ -255,7 +255,7 @@ def _generate_synthetic_rows(rows: int, data: DataConfig) -> pa.Table:
         )
     shape = columns.shape or SYNTHETIC_SHAPE
     classes = len(data.classes) if data.classes is not None else SYNTHETIC_CLASSES
-    table = pa.Table.from_batches(synthetic(rows, shape, classes, seed=0))
+    table = pa.Table.from_batches(synthetic(num_rows, shape, classes, seed=0))
     return table.rename_columns([columns.features[0], columns.label])
 
 

@@ -58,7 +58,12 @@ class PredictionOutput:
     single_file: bool = field(default=False, kw_only=True)
 
     def check(self) -> None:
-        """Raise ConfigError if the settings conflict, or if the path exists and `overwrite` is not set."""
+        """Check that predictions can be written to `path`, without writing anything.
+
+        Raises:
+            ConfigError: If `single_file` is combined with `partition_by` or a table format such as Delta, or if the
+                path exists and `overwrite` is not set.
+        """
         if self.single_file and (self.partition_by or self.format not in FILES):
             raise ConfigError(f"Partitioned output and table formats need a folder, but {self.path} names a file.")
         if not self.overwrite and resolve_filesystem(self.path).exists(self.path):

@@ -123,27 +123,30 @@ def describe_type(kind: Any, *, python: bool = False) -> str:
     return ("a path" if PATH in markers else NOUNS.get(plain, ("a table", ""))[0]) + _describe_numeric_range(markers)
 
 
-def matches_outer_type(plain: Any, value: Any) -> bool:
-    """Return whether a value has the annotation's type, without looking at its items."""
-    origin = get_origin(plain)
-    if plain in (int, float):
-        return isinstance(value, int if plain is int else (int, float)) and not isinstance(value, bool)
-    if plain in (bool, str):
-        return isinstance(value, plain)
+def matches_outer_type(annotation: Any, value: Any) -> bool:
+    """Return whether a value has the annotation's type, without looking at its items.
+
+    `annotation` must already be stripped of `Annotated` metadata.
+    """
+    origin = get_origin(annotation)
+    if annotation in (int, float):
+        return isinstance(value, int if annotation is int else (int, float)) and not isinstance(value, bool)
+    if annotation in (bool, str):
+        return isinstance(value, annotation)
     if origin is Literal:
-        return any(type(value) is type(arg) and value == arg for arg in get_args(plain))
+        return any(type(value) is type(arg) and value == arg for arg in get_args(annotation))
     if origin in LISTS:
         return isinstance(value, list | tuple) and (
-            is_variable_length_sequence(plain) or len(value) == len(get_args(plain))
+            is_variable_length_sequence(annotation) or len(value) == len(get_args(annotation))
         )
-    if isinstance(plain, type) and is_dataclass(plain):
-        return isinstance(value, (Mapping, plain))
+    if isinstance(annotation, type) and is_dataclass(annotation):
+        return isinstance(value, (Mapping, annotation))
     return isinstance(value, Mapping) or origin not in MAPPINGS
 
 
-def is_variable_length_sequence(plain: Any) -> bool:
+def is_variable_length_sequence(annotation: Any) -> bool:
     """Return whether a sequence annotation allows any length, unlike `tuple[int, int]`."""
-    return get_origin(plain) is not tuple or get_args(plain)[-1] is Ellipsis
+    return get_origin(annotation) is not tuple or get_args(annotation)[-1] is Ellipsis
 
 
 def _iter_dataclass_config_keys(

@@ -166,23 +166,23 @@ class Schema:
     tagged: ClassRegistry | None = field(default=None, kw_only=True)
     omit_defaults: bool = field(default=False, kw_only=True)
 
-    def convert_argument(self, kind: Any, value: Any, name: str) -> Any:
+    def convert_argument(self, target_type: Any, value: Any, name: str) -> Any:
         """Convert an argument given as an object, a dict or a name. Errors use Python's terms, not TOML's.
 
         Args:
-            kind: The expected class or annotation.
-            value: The caller's value. An instance of `kind` is returned unchanged.
+            target_type: The expected class or annotation.
+            value: The caller's value. An instance of `target_type` is returned unchanged.
             name: The argument's name, for error messages.
 
         Returns:
-            An instance of `kind`.
+            An instance of `target_type`.
 
         Raises:
             ConfigError: If a key is unknown or missing, or a value is invalid.
         """
         where = ConfigLocation("", name, python=True)
         where.check_nesting_depth(value)
-        return self.convert(kind, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
+        return self.convert(target_type, upgrade_keys(value, name) if isinstance(value, Mapping) else value, where)
 
     def build_dataclass(self, cls: type[T], table: Mapping[str, Any], where: ConfigLocation) -> T:
         """Construct a dataclass from a mapping.

@@ -115,16 +115,16 @@ def from_dict(
     return _build_config(upgrade_keys(table), ConfigLocation(source, "", folder, allow_code))
 
 
-def convert_argument_to_config(kind: Any, value: Any, name: str) -> Any:
+def convert_argument_to_config(target_type: Any, value: Any, name: str) -> Any:
     """Convert a Python argument, given as an object, a dict or a name, to a configuration object.
 
     Args:
-        kind: The expected type, such as `Training`, `DataSpec` or `Optimizer`.
-        value: An instance of `kind`, a dict of its fields, or a name such as "adam". None is passed through.
+        target_type: The expected type, such as `Training`, `DataSpec` or `Optimizer`.
+        value: An instance of `target_type`, a dict of its fields, or a name such as "adam". None is passed through.
         name: The argument's name, for error messages.
 
     Returns:
-        An instance of `kind`, or None.
+        An instance of `target_type`, or None.
 
     Raises:
         ConfigError: If a key is unknown or missing, or a value is invalid.
@@ -134,10 +134,10 @@ def convert_argument_to_config(kind: Any, value: Any, name: str) -> Any:
         >>> convert_argument_to_config(Training, {"epochs": 3}, "training").epochs
         3
     """
-    if kind is Training and isinstance(value, Mapping) and "clip" not in value:  # accept the [training] spelling too
-        value = dict(value)
+    if target_type is Training and isinstance(value, Mapping) and "clip" not in value:
+        value = dict(value)  # accept the [training] spelling too
         value["clip"] = {key: value.pop(f"clip_{key}") for key in ("norm", "value") if f"clip_{key}" in value}
-    return None if value is None else SCHEMA.convert_argument(kind, value, name)
+    return None if value is None else SCHEMA.convert_argument(target_type, value, name)
 
 
 def _build_config(table: Mapping[str, Any], where: ConfigLocation) -> Config:
@@ -225,18 +225,20 @@ def _check_nesting_depth(text: str, where: ConfigLocation) -> None:
             start = match.end()
 
 
-def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, SectionOverride], folder: str) -> None:
+def _apply_override(
+    table: dict[str, Any], assignment: str, overridden: dict[str, SectionOverride], base_folder: str
+) -> None:
     """Apply one `section.key=value` assignment to the configuration dict in place, and note it in `overridden`.
 
-    Relative paths are resolved against `folder`, if set.
+    Relative paths are resolved against `base_folder`, if set.
     """
-    _check_nesting_depth(text, ConfigLocation("--set"))
-    path, equals, value = text.partition("=")
+    _check_nesting_depth(assignment, ConfigLocation("--set"))
+    path, equals, value = assignment.partition("=")
     *sections, key = translate_deprecated_key(".".join(part.strip() for part in path.split("."))).split(".")
     if not sections and key in NAMED:
         sections, key = [key], "name"
     if not equals or not sections or not all((*sections, key)):
-        shown = f"{path}=..." if equals else re.sub(r"[\s:].*", " ...", text)  # the value may be a credential
+        shown = f"{path}=..." if equals else re.sub(r"[\s:].*", " ...", assignment)  # the value may be a credential
         raise ConfigError(f"--set needs section.key=value; got {format_value(shown)}.")
     for i, name in enumerate(sections):
         if (key == "name" or i == 0) and i + 1 == len(sections) and isinstance(table.get(name), str):
@@ -250,7 +252,9 @@ def _apply_override(table: dict[str, Any], text: str, overridden: dict[str, Sect
     record.keys.add(key)
     name, parsed = ".".join((*sections, key)), _parse_override_value(value.strip())
     kind = _list_path_valued_keys().get(name)
-    table[key] = SCHEMA.convert(kind, parsed, ConfigLocation("--set", name, folder)) if kind and folder else parsed
+    table[key] = (
+        SCHEMA.convert(kind, parsed, ConfigLocation("--set", name, base_folder)) if kind and base_folder else parsed
+    )
 
 
 def _parse_override_value(text: str) -> Any:

@@ -26,10 +26,10 @@ def diagnose_performance(record: Mapping[str, Any]) -> list[Diagnostic]:
     return [*_diagnose_workers(record.get("workers"))]
 
 
-def _diagnose_workers(workers: Mapping[str, Any] | None) -> Iterator[Diagnostic]:
-    if workers is None or not workers["steady"]:
+def _diagnose_workers(worker_stats: Mapping[str, Any] | None) -> Iterator[Diagnostic]:
+    if worker_stats is None or not worker_stats["steady"]:
         return
-    recent = workers["recent"]
+    recent = worker_stats["recent"]
     data, compute, waiting = (recent[name] for name in ("data", "compute", "waiting"))
     busy = [a + b for a, b in zip(data, compute, strict=True)]
     training = [rank for rank, seconds in enumerate(busy) if seconds > 0]
@@ -38,7 +38,7 @@ def _diagnose_workers(workers: Mapping[str, Any] | None) -> Iterator[Diagnostic]
     communication = max(recent["communication"])
     elapsed = max(busy[r] + waiting[r] + communication for r in training)
     if len(training) > 1:
-        yield from _find_straggler(workers, busy, training, elapsed)
+        yield from _find_straggler(worker_stats, busy, training, elapsed)
     if len(training) > 1 and communication > MAX_COMMUNICATION * elapsed:
         yield Diagnostic(
             f"Communication takes {communication / elapsed:.0%} of the time. Increase training.batch_size, "
@@ -51,23 +51,23 @@ def _diagnose_workers(workers: Mapping[str, Any] | None) -> Iterator[Diagnostic]
 
 
 def _find_straggler(
-    workers: Mapping[str, Any], busy: list[float], training: list[int], elapsed: float
+    worker_stats: Mapping[str, Any], busy_s: list[float], training_ranks: list[int], elapsed_s: float
 ) -> Iterator[Diagnostic]:
     """Yield a warning if one worker is slow enough to make the others wait."""
-    recent, slowest = workers["recent"], max(training, key=busy.__getitem__)
-    others = [rank for rank in training if rank != slowest]
-    median_busy = statistics.median(busy[rank] for rank in others)
-    waited = statistics.fmean(recent["waiting"][rank] for rank in others) / elapsed
-    if waited < MIN_WAIT_FRACTION or busy[slowest] < MIN_SLOWDOWN * median_busy:
+    recent, slowest = worker_stats["recent"], max(training_ranks, key=busy_s.__getitem__)
+    others = [rank for rank in training_ranks if rank != slowest]
+    median_busy = statistics.median(busy_s[rank] for rank in others)
+    waited = statistics.fmean(recent["waiting"][rank] for rank in others) / elapsed_s
+    if waited < MIN_WAIT_FRACTION or busy_s[slowest] < MIN_SLOWDOWN * median_busy:
         return
-    place = workers["places"][slowest]
+    place = worker_stats["places"][slowest]
     data = recent["data"][slowest] - statistics.median(recent["data"][rank] for rank in others)
-    activity = "to load data" if data > (busy[slowest] - median_busy) / 2 else "to compute"
+    activity = "to load data" if data > (busy_s[slowest] - median_busy) / 2 else "to compute"
     text = (
         f"Worker {slowest}{place and f' ({place})'} is a straggler: the others wait {waited:.0%} of the time. "
-        f"It takes {busy[slowest] / max(median_busy, 1e-9):.2g} times as long {activity}"
+        f"It takes {busy_s[slowest] / max(median_busy, 1e-9):.2g} times as long {activity}"
     )
-    cores = {rank: workers["cpu"][rank] / busy[rank] for rank in training}
+    cores = {rank: worker_stats["cpu"][rank] / busy_s[rank] for rank in training_ranks}
     if cores[slowest] < STARVED_CPU_RATIO * min(1.0, statistics.median(cores[rank] for rank in others)):
         text += f", and gets only {cores[slowest]:.0%} of a core, so its host may be overloaded"
     yield Diagnostic(f"{text}.", "workers")

@@ -68,20 +68,20 @@ def check_network(trials: Sequence[NetworkProbeResult]) -> list[CheckResult]:
     ]
 
 
-def _report_python_versions(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
-    hosts = len({fact.host for fact in facts})
-    details = ", ".join(f"{python} ({path})" for python, path in sorted({(f.python, f.executable) for f in facts}))
+def _report_python_versions(host_infos: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
+    hosts = len({fact.host for fact in host_infos})
+    details = ", ".join(f"{python} ({path})" for python, path in sorted({(f.python, f.executable) for f in host_infos}))
     return CheckResult("Python", "ok", f"{details} on {hosts} host{'s' * (hosts != 1)}; {driver.python} on the driver")
 
 
-def _check_package_versions(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
-    absent = [(name, f.host) for f in facts for name in PACKAGES if isinstance(f.packages[name], tuple)]
+def _check_package_versions(host_infos: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
+    absent = [(name, f.host) for f in host_infos for name in PACKAGES if isinstance(f.packages[name], tuple)]
     if absent:
         names = ", ".join(dict.fromkeys(name for name, _ in absent))
         return CheckResult(
             "packages", "error", f"{names} cannot be imported on {_format_hosts(h for _, h in absent)}", INSTALL
         )
-    other = [(name, f) for f in facts for name in PACKAGES if f.packages[name] != driver.packages[name]]
+    other = [(name, f) for f in host_infos for name in PACKAGES if f.packages[name] != driver.packages[name]]
     if other:
         details = ", ".join(dict.fromkeys(f"{name} {f.packages[name]} ({driver.packages[name]})" for name, f in other))
         value = f"versions on {_format_hosts(f.host for _, f in other)} differ from the driver's: {details}"
@@ -91,31 +91,31 @@ def _check_package_versions(facts: Sequence[HostInfo], driver: HostInfo) -> Chec
     return CheckResult("packages", "ok", ", ".join(f"{name} {driver.packages[name]}" for name in PACKAGES))
 
 
-def _check_sparkdl_version(facts: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
+def _check_sparkdl_version(host_infos: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
     remedy = "run the job with `sparkdl submit`, or install the same sparkdl version on every node"
-    if absent := [f for f in facts if isinstance(f.sparkdl, tuple)]:
+    if absent := [f for f in host_infos if isinstance(f.sparkdl, tuple)]:
         return CheckResult(
             "sparkdl", "error", f"{absent[0].sparkdl[0]}, on {_format_hosts(f.host for f in absent)}", remedy
         )
-    if other := [f for f in facts if f.sparkdl != driver.sparkdl]:
+    if other := [f for f in host_infos if f.sparkdl != driver.sparkdl]:
         value = f"{other[0].sparkdl} on {_format_hosts(f.host for f in other)}, {driver.sparkdl} on the driver"
         return CheckResult("sparkdl", "error", value, remedy)
     return CheckResult("sparkdl", "ok", str(driver.sparkdl))
 
 
-def _check_compiled_kernels(facts: Sequence[HostInfo]) -> CheckResult:
-    slow = [f for f in facts if f.kernels != "ready"]
+def _check_compiled_kernels(host_infos: Sequence[HostInfo]) -> CheckResult:
+    slow = [f for f in host_infos if f.kernels != "ready"]
     if not slow:
         return CheckResult("compiled kernels", "ok", "ready")
     value = f"{_format_probe_result(slow[0].kernels)} (on {_format_hosts(f.host for f in slow)})"
     return CheckResult("compiled kernels", "warning", value, "make numba available to the executors for full speed")
 
 
-def _check_blas_thread_count(facts: Sequence[HostInfo], cpus: int) -> CheckResult:
-    if unknown := [f for f in facts if isinstance(f.blas_threads, tuple)]:
+def _check_blas_thread_count(host_infos: Sequence[HostInfo], cpus: int) -> CheckResult:
+    if unknown := [f for f in host_infos if isinstance(f.blas_threads, tuple)]:
         value = f"unknown on {_format_hosts(f.host for f in unknown)}: {_format_probe_result(unknown[0].blas_threads)}"
         return CheckResult("BLAS threads", "warning", value, "install threadpoolctl")
-    most = max(facts, key=lambda f: f.blas_threads)
+    most = max(host_infos, key=lambda f: f.blas_threads)
     value = f"{most.blas_threads} in a task of {cpus} core{'s' * (cpus != 1)}"
     if most.blas_threads == cpus:
         return CheckResult("BLAS threads", "ok", value)
@@ -134,13 +134,13 @@ def find_min_task_memory(facts: Sequence[HostInfo], container_bytes: int | None)
     return min(known if container_bytes is None else [*known, (container_bytes, "every container")], default=None)
 
 
-def _check_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> CheckResult:
-    least = find_min_task_memory(facts, container_bytes)
+def _check_memory(host_infos: Sequence[HostInfo], container_bytes: int | None) -> CheckResult:
+    least = find_min_task_memory(host_infos, container_bytes)
     if least is None:
         return CheckResult(
             "memory",
             "warning",
-            f"unknown: {_format_probe_result(facts[0].memory_bytes)}",
+            f"unknown: {_format_probe_result(host_infos[0].memory_bytes)}",
             "check the free memory on the nodes",
         )
     value = f"{_format_gigabytes(least[0])} per Python worker, on {least[1]}"
@@ -149,12 +149,12 @@ def _check_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> Che
     return CheckResult("memory", "warning", value, "raise spark.executor.memoryOverhead, or run fewer tasks on a host")
 
 
-def _check_scratch_folder(facts: Sequence[HostInfo]) -> CheckResult:
+def _check_scratch_folder(host_infos: Sequence[HostInfo]) -> CheckResult:
     check, remedy = "scratch space", "set spark.local.dir to a writable folder on a larger disk"
-    for fact in facts:
+    for fact in host_infos:
         if len(fact.scratch) == 1:
             return CheckResult(check, "error", f"{fact.scratch[0]}, on {fact.host}", remedy)
-    free, folder, host = min((f.scratch[1], f.scratch[0], f.host) for f in facts if len(f.scratch) == 2)
+    free, folder, host = min((f.scratch[1], f.scratch[0], f.host) for f in host_infos if len(f.scratch) == 2)
     value = f"{_format_gigabytes(free)} free in {folder}, on {host}"
     return (
         CheckResult(check, "ok", value) if free >= MIN_SCRATCH_BYTES else CheckResult(check, "warning", value, remedy)

@@ -81,9 +81,9 @@ def _check_java_and_spark_versions(context: SparkContext) -> Iterator[CheckResul
         yield CheckResult("Spark", "warning", f"{value}; the driver's pyspark is {pyspark.__version__}", remedy)
 
 
-def _check_free_task_slots(summary: str, free: int, workers: int) -> CheckResult:
+def _check_free_task_slots(summary: str, free_slots: int, workers: int) -> CheckResult:
     value = summary + (f", for {workers} workers" if workers else "")
-    if free >= max(1, workers):
+    if free_slots >= max(1, workers):
         return CheckResult("task slots", "ok", value)
     remedy = "add executors or cores, stop other jobs in this application, or lower training.workers"
     return CheckResult("task slots", "error", value, remedy)

@@ -139,7 +139,9 @@ def _allgather_via_driver(setup: NetworkProbeConfig, rank: int, message: str) ->
         reply = stream.read()[TIME.size :]
     if not reply:
         raise ConnectionError(
-            f"fewer than {setup.size} tasks started and reached the driver within {setup.start_timeout_s:.0f} s"
+            f"fewer than {setup.size} tasks started and reached the driver within {setup.start_timeout_s:.0f} s; "
+            f"add executors or stop other jobs so that {setup.size} tasks can run at once, and check that every "
+            "executor can connect to the driver"
         )
     return list(json.loads(reply))
 

@@ -133,32 +133,34 @@ def _choose_loss(loss: Loss | None, default: Loss | None) -> Loss | None:
     return loss
 
 
-def _list_declared_classes(df: DataFrame, label: object, values: Mapping[str, Any]) -> tuple[float, ...] | None:
+def _list_declared_classes(df: DataFrame, label: object, param_values: Mapping[str, Any]) -> tuple[float, ...] | None:
     """Return the classes implied by `layers` or a StringIndexer, or None to learn them from the data."""
     if not isinstance(label, str):
         return None
-    if "layers" in values and label in df.columns and isinstance(df.schema[label].dataType, T.NumericType):
-        return tuple(map(float, range(values["layers"][-1])))
+    if "layers" in param_values and label in df.columns and isinstance(df.schema[label].dataType, T.NumericType):
+        return tuple(map(float, range(param_values["layers"][-1])))
     return list_string_indexer_classes(df, label)
 
 
-def _build_data_spec(df: DataFrame, features: list[str], values: Mapping[str, Any]) -> DataSpec:
-    options = {"features": features, **values.get("data", {})}
-    options |= {key: values[name] for key, name in COLUMN_PARAMS.items() if name in values}
+def _build_data_spec(df: DataFrame, features: list[str], param_values: Mapping[str, Any]) -> DataSpec:
+    options = {"features": features, **param_values.get("data", {})}
+    options |= {key: param_values[name] for key, name in COLUMN_PARAMS.items() if name in param_values}
     dtype = df.schema[features[0]].dataType if len(features) == 1 and features[0] in df.columns else None
     if isinstance(dtype, T.StructType) and set(dtype.names) >= IMAGE_FIELDS:
         options = {"image": "spark", **options}
     return SCHEMA.build_dataclass(DataSpec, options, ConfigLocation(SOURCE, "data"))
 
 
-def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], full_batch: bool) -> tuple[DataSpec, Any]:
+def _choose_network(
+    df: DataFrame, spec: DataSpec, param_values: Mapping[str, Any], full_batch: bool
+) -> tuple[DataSpec, Any]:
     """Return the `DataSpec` and the network to train. If the params name no network, the feature types select one."""
-    if "layers" in values:
-        if "network" in values:
+    if "layers" in param_values:
+        if "network" in param_values:
             raise ConfigError("layers and network both define the network. Set only one of them.")
-        return spec, partial(_build_perceptron, tuple(values["layers"]))
-    if "network" in values:
-        return spec, values["network"]
+        return spec, partial(_build_perceptron, tuple(param_values["layers"]))
+    if "network" in param_values:
+        return spec, param_values["network"]
     types = [field.dataType for field in df.schema if field.name in spec.features]
     is_array = len(spec.features) == len(types) == 1 and isinstance(types[0], VectorUDT | T.ArrayType)
     if not full_batch:  # the presets use dropout, which L-BFGS does not support
@@ -169,7 +171,7 @@ def _choose_network(df: DataFrame, spec: DataSpec, values: Mapping[str, Any], fu
             tabular.entries
             or spec.columns
             or not is_array
-            or _has_sparse_vector_feature(df, spec, values.get("initialModel"))
+            or _has_sparse_vector_feature(df, spec, param_values.get("initialModel"))
         ):
             return tabular, "tabular"
     numeric = is_array or all(isinstance(dtype, T.NumericType | T.BooleanType) for dtype in types)

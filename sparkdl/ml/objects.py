@@ -89,7 +89,9 @@ def _serialize_param_value(name: str, value: Any) -> Any:
     return {"function": f"{module}:{function}"} if importable else value
 
 
-def _normalize_dict_param(value: Any, cls: type, excluded: tuple[str, ...], location: ConfigLocation) -> dict[str, Any]:
+def _normalize_dict_param(
+    value: Any, cls: type, excluded_keys: tuple[str, ...], location: ConfigLocation
+) -> dict[str, Any]:
     """Validate a dict that sets some fields of a dataclass, and convert its values to plain data."""
     if isinstance(value, Training):
         # Compare types too: an explicit epochs=10 must override a preset, unlike the default DefaultInt(10).
@@ -97,7 +99,7 @@ def _normalize_dict_param(value: Any, cls: type, excluded: tuple[str, ...], loca
         value = {k: v for k, v in items if v != defaults.get(k) or type(v) is not type(defaults[k])}
     if not isinstance(value, Mapping):
         raise location.build_value_error("a dict", value)
-    kinds = {name: key.kind for name, key in list_config_keys(cls).items() if name not in excluded}
+    kinds = {name: key.kind for name, key in list_config_keys(cls).items() if name not in excluded_keys}
     for key in value:
         if key not in kinds:
             raise location.build_unknown_key_error(key, kinds)

@@ -74,7 +74,7 @@ class StageWriter(MLWriter):
         )
         return contents | {"metadata/part-00000": metadata.encode() + b"\n"}
 
-    def _serialize_params(self, trained: bool) -> tuple[dict[str, Any], TrainedModel | None]:
+    def _serialize_params(self, is_fitted_model: bool) -> tuple[dict[str, Any], TrainedModel | None]:
         """Return the explicitly set params as JSON values, and `initialModel` if it is held in memory.
 
         A param that cannot be serialized is an error for an estimator. A fitted model does not need it and drops it.
@@ -87,7 +87,7 @@ class StageWriter(MLWriter):
             try:
                 json.dumps(value)
             except TypeError as e:
-                if not trained:
+                if not is_fitted_model:
                     raise ConfigError(
                         f"{param.name} holds {value!r}, which cannot be saved as JSON. "
                         f"Clear the param first: stage.clear(stage.{param.name})."

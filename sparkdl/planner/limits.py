@@ -61,11 +61,11 @@ def find_bottlenecks(rows: Mapping[str, Sequence[ScalingEstimate]], shared: bool
 
 
 def _find_bottleneck_worker_count(
-    rows: Sequence[ScalingEstimate], get_slowdown: Callable[[ScalingEstimate], float]
+    estimates: Sequence[ScalingEstimate], get_slowdown: Callable[[ScalingEstimate], float]
 ) -> int | None:
-    return next((row.workers for row in rows if row.workers > 1 and get_slowdown(row) >= SLOWDOWN), None)
+    return next((row.workers for row in estimates if row.workers > 1 and get_slowdown(row) >= SLOWDOWN), None)
 
 
-def _communication_slowdown(row: ScalingEstimate) -> float:
+def _communication_slowdown(estimate: ScalingEstimate) -> float:
     """Return the ratio of the total step time to the compute time."""
-    return 1 / (row.steps_per_s * row.local_step_s)
+    return 1 / (estimate.steps_per_s * estimate.local_step_s)

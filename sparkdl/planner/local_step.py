@@ -171,14 +171,14 @@ def interpolate_step_times(measured: Mapping[int, StepTime]) -> Callable[[int], 
     for i in reversed(range(len(sizes) - 1)):
         times[i] = times[i].capped_at(times[i + 1].gradient_s)
 
-    def estimate_step_time(rows: int) -> StepTime:
+    def estimate_step_time(batch_size: int) -> StepTime:
         def interpolate_at_batch_size(values: list[float]) -> float:
-            return float(np.interp(rows, sizes, values)) * max(1.0, rows / largest)
+            return float(np.interp(batch_size, sizes, values)) * max(1.0, batch_size / largest)
 
         layers = {
             name: interpolate_at_batch_size([each.layers.get(name, 0.0) for each in times]) for name in times[-1].layers
         }
-        update_s = float(np.interp(rows, sizes, [each.update_s for each in times]))
+        update_s = float(np.interp(batch_size, sizes, [each.update_s for each in times]))
         return StepTime(interpolate_at_batch_size([each.gradient_s for each in times]), update_s, layers)
 
     return estimate_step_time

@@ -184,12 +184,14 @@ class TrainingPlan:
             ]
         )
 
-    def _format_epoch_time_and_cost(self, mode: str, workers: int) -> str:
+    def _format_epoch_time_and_cost(self, strategy: str, workers: int) -> str:
         """Format the epoch time and core hours of one strategy and worker count."""
-        if all(row.workers != workers for row in self.rows[mode]):
+        if all(row.workers != workers for row in self.rows[strategy]):
             return "-"
-        stages = f"  {self.stages[workers]} stages" if mode == MODE else ""
-        return f"{_format_duration(self.epoch_s(mode, workers))} {self.core_hours(mode, workers):8.2g} h{stages}"
+        stages = f"  {self.stages[workers]} stages" if strategy == MODE else ""
+        return (
+            f"{_format_duration(self.epoch_s(strategy, workers))} {self.core_hours(strategy, workers):8.2g} h{stages}"
+        )
 
 
 def plan(
@@ -306,7 +308,7 @@ def _choose_worker_counts(task: FitSpec, requested: Sequence[int], slots: int) -
 
 
 def _recommend_strategy_and_workers(
-    rows: Mapping[str, Sequence[ScalingEstimate]], slots: int | None
+    estimates_by_strategy: Mapping[str, Sequence[ScalingEstimate]], slots: int | None
 ) -> tuple[str, int]:
     """Return the name of the fastest strategy, and the fewest workers that come close to its best time.
 
@@ -314,8 +316,13 @@ def _recommend_strategy_and_workers(
 
     Model parallelism is recommended only if the model does not fit one worker.
     """
-    feasible = {mode: [row for row in each if slots is None or row.workers <= slots] for mode, each in rows.items()}
-    usable = {mode: each for mode, each in feasible.items() if each and (mode != MODE or len(rows) == 1)}
+    feasible = {
+        mode: [row for row in each if slots is None or row.workers <= slots]
+        for mode, each in estimates_by_strategy.items()
+    }
+    usable = {
+        mode: each for mode, each in feasible.items() if each and (mode != MODE or len(estimates_by_strategy) == 1)
+    }
     fastest = {mode: max(row.samples_per_s for row in each) for mode, each in usable.items()}
     mode = max(fastest, key=lambda m: fastest[m] * (MIN_SPEEDUP if m in EXACT else 1.0))
     return mode, pick_fewest_workers_near_best_speed(usable[mode]).workers

@@ -48,8 +48,8 @@ def plot(rows: Sequence[ScalingEstimate], path: str | None = None) -> Figure:
         raise SparkdlError(f"The plot cannot be written to {path}: {e}") from e
 
 
-def _style_axes(ax: Axes, rows: Sequence[ScalingEstimate], ylabel: str) -> None:
-    sizes = sorted({row.workers for row in rows})
+def _style_axes(ax: Axes, estimates: Sequence[ScalingEstimate], ylabel: str) -> None:
+    sizes = sorted({row.workers for row in estimates})
     ax.set_xscale("log", base=2)
     ax.set_xticks(sizes[:: -(-len(sizes) // TICKS)], labels=[f"{n:,}" for n in sizes[:: -(-len(sizes) // TICKS)]])
     ax.minorticks_off()

@@ -125,7 +125,7 @@ def format_scaling_table(rows: Sequence[ScalingEstimate]) -> str:
 
 
 def _simulate_worker_count(
-    conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: int
+    conditions: ClusterConditions, label: str, config: Config, task: FitSpec, workers: int
 ) -> ScalingEstimate:
     settings, training = config.simulate, task.training
     batch = training.batch_size * training.accumulate
@@ -156,7 +156,7 @@ def _simulate_worker_count(
     pauses_s = settings.compute.pause * settings.compute.pause_s
     through = report.throughput
     return ScalingEstimate(
-        name,
+        label,
         workers,
         seconds + pauses_s,
         1 / through.step_s,
@@ -169,8 +169,8 @@ def _simulate_worker_count(
     )
 
 
-def _estimate_compute_time_per_update(step: StepTime, passes: ComputePerUpdate) -> float:
-    return passes.number * step.gradient_s + passes.updated * step.update_s
+def _estimate_compute_time_per_update(step_time: StepTime, compute: ComputePerUpdate) -> float:
+    return compute.number * step_time.gradient_s + compute.updated * step_time.update_s
 
 
 def _build_simulated_strategy(conditions: ClusterConditions, strategy: Strategy, workers: int) -> SimulatedStrategy:
@@ -190,11 +190,11 @@ def _build_simulation_error(workers: int, error: ValueError) -> ConfigError:
 def _run_simulation(
     conditions: ClusterConditions,
     config: Config,
-    mode: SimulatedStrategy,
+    strategy: SimulatedStrategy,
     task: FitSpec,
     workers: int,
     worker_rows: float,
-    seconds: float,
+    compute_s: float,
 ) -> SimulationReport:
     settings, layout = config.simulate, task.model.layout
     itemsize = np.dtype(task.training.dtype).itemsize
@@ -203,9 +203,9 @@ def _run_simulation(
     slots = task.optimizer.init(np.zeros(1, np.float32))
     try:
         return simulate(
-            mode,
+            strategy,
             Cluster(workers, links.between.link_cost_model, conditions.per_host, within),
-            replace(settings.compute, seconds=seconds),
+            replace(settings.compute, seconds=compute_s),
             layout.size * itemsize,
             worker_rows,
             settings.steps * _choose_step_count_multiplier(settings, workers),

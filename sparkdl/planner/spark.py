@@ -126,11 +126,11 @@ def _measure_step_times_in_task(
     yield measure_step_time_by_batch_size(task, measure)
 
 
-def _derive_network_speeds(config: Config, trials: Sequence[NetworkProbeResult]) -> MeasuredNetworkSpeeds:
+def _derive_network_speeds(config: Config, probes: Sequence[NetworkProbeResult]) -> MeasuredNetworkSpeeds:
     assumed = config.simulate.link
-    if not trials:
+    if not probes:
         return MeasuredNetworkSpeeds(assumed)
-    between, within = trials[0].between, trials[0].within
+    between, within = probes[0].between, probes[0].within
     return MeasuredNetworkSpeeds(
         assumed if between is None else _to_network_speed_config(between),
         None if within is None else _to_network_speed_config(within),

@@ -71,7 +71,7 @@ def _describe_dataset_from_rows(config: Config, spec: DataSpec, rows: Any, detec
     labels = None if config.data.classes is None else LabelMap(config.data.classes)
     try:
         with materialize_shards(
-            rows, spec, labels=labels, workers=1, refine=partial(declare_text_columns, infer=detect_text)
+            rows, spec, labels=labels, workers=1, refine=partial(declare_text_columns, should_detect=detect_text)
         ) as (
             _,
             shards,

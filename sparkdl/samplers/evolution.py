@@ -93,14 +93,14 @@ class Evolution:
         parent = tournament[0].trial.values if tournament else self._create_initial_architecture(problem, 0)
         return Trial(number, self._mutate(problem, parent, rng))
 
-    def _create_initial_architecture(self, problem: SearchProblem, number: int) -> Values:
+    def _create_initial_architecture(self, problem: SearchProblem, trial_number: int) -> Values:
         """Create a member of the initial population.
 
         Trial 0 is the base network. Later trials apply 1 to 3 mutations to the base network.
         """
         values: Values = {LAYERS_KEY: problem.layers}
-        rng = problem.create_rng(MUTATION_STREAM, number)
-        for _ in range(rng.integers(1, 4) if number else 0):
+        rng = problem.create_rng(MUTATION_STREAM, trial_number)
+        for _ in range(rng.integers(1, 4) if trial_number else 0):
             values = self._mutate(problem, values, rng)
         return values
 

@@ -79,22 +79,22 @@ class PopulationBased:
         return None
 
     def _create_next_trial_for_member(
-        self, problem: SearchProblem, number: int, step: int, previous_round: Sequence[FinishedTrial]
+        self, problem: SearchProblem, member: int, round_number: int, previous_round: Sequence[FinishedTrial]
     ) -> Trial | None:
         """Create a population member's next trial, which resumes its own checkpoint or that of a better member."""
         ranked = sort_trials_best_first(previous_round)
         if not ranked:  # every trial has failed
             return None
         count = max(1, int(self.quantile * self.members))
-        rank = next((i for i, result in enumerate(ranked) if result.trial.number == number), self.members)
-        share = step / self.steps
+        rank = next((i for i, result in enumerate(ranked) if result.trial.number == member), self.members)
+        share = round_number / self.steps
         if rank < self.members - count:
             trial = ranked[rank].trial
-            return Trial(number, trial.values, share, trial.key)
-        rng = problem.create_rng(EXPLORE, number, step)
+            return Trial(member, trial.values, share, trial.key)
+        rng = problem.create_rng(EXPLORE, member, round_number)
         best = ranked[:count]
         trial = best[rng.integers(len(best))].trial
-        return Trial(number, self._perturb_hyperparameters(problem, trial.values, rng), share, trial.key)
+        return Trial(member, self._perturb_hyperparameters(problem, trial.values, rng), share, trial.key)
 
     def _perturb_hyperparameters(self, problem: SearchProblem, values: Values, rng: np.random.Generator) -> Values:
         changed = dict(values)

@@ -91,15 +91,16 @@ def _unwrap_ensemble_loss(loss: Loss) -> Loss:
     return loss.loss if isinstance(loss, MemberMean) else loss
 
 
-def _build_target_rescaling_layers(first: Loss, other: Loss) -> tuple[Layer, ...]:
+def _build_target_rescaling_layers(first_loss: Loss, member_loss: Loss) -> tuple[Layer, ...]:
     """Build layers that convert an ensemble member's standardized outputs to the first member's target scale."""
-    if isinstance(first, TargetScalingLoss) and first != other:
+    if isinstance(first_loss, TargetScalingLoss) and first_loss != member_loss:
         raise ConfigError(
-            f"Ensemble members must have equal loss settings; got {first} and {other}. Train them together, by "
-            "fit_ensemble or in one search."
+            f"Ensemble members must have equal loss settings; got {first_loss} and {member_loss}. Train them "
+            "together, by fit_ensemble or in one search."
         )
     (m, s), (mean, std) = (
-        (loss.mean, loss.std) if isinstance(loss, Standardized) else ((0.0,), (1.0,)) for loss in (first, other)
+        (loss.mean, loss.std) if isinstance(loss, Standardized) else ((0.0,), (1.0,))
+        for loss in (first_loss, member_loss)
     )
     if (m, s) == (mean, std):
         return ()

@@ -157,13 +157,13 @@ class TrialJournal:
             )
         return records
 
-    def _write_trial_folder(self, kind: str, trial: Trial, contents: Mapping[str, bytes]) -> None:
-        path = posixpath.join(self._folder, kind, _format_trial_folder_name(trial.key))
+    def _write_trial_folder(self, subfolder: str, trial: Trial, contents: Mapping[str, bytes]) -> None:
+        path = posixpath.join(self._folder, subfolder, _format_trial_folder_name(trial.key))
         self._files.mkdirs(posixpath.dirname(path))
         publish_folder(self._files, path, contents, overwrite=True, alone=True)
 
-    def _read_trial_files(self, kind: str, key: tuple[int, float]) -> dict[str, bytes] | None:
-        path = posixpath.join(self._folder, kind, _format_trial_folder_name(key))
+    def _read_trial_files(self, subfolder: str, trial_key: tuple[int, float]) -> dict[str, bytes] | None:
+        path = posixpath.join(self._folder, subfolder, _format_trial_folder_name(trial_key))
         if not self._files.exists(path):
             return None
         return {name: self._files.read_bytes(posixpath.join(path, name)) for name in self._files.listdir(path)}

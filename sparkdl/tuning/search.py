@@ -285,43 +285,49 @@ def _pin_default_hyperparameters_version(
     return replace(settings, data=replace(settings.data, defaults_version=version))
 
 
-def _print_progress(lines: ThrottledWriter, record: TrialRecord) -> None:
+def _print_progress(writer: ThrottledWriter, record: TrialRecord) -> None:
     """Print a trial's progress line. Lines are throttled if the output is not interactive."""
-    lines.write_if_due(format_trial_line(record))
+    writer.write_if_due(format_trial_line(record))
 
 
-def _prepare_data(trials: TrialFactory) -> DataInfo:
+def _prepare_data(trial_factory: TrialFactory) -> DataInfo:
     """Preprocess and cache a search's dataset, and return its metadata, such as shapes and row counts.
 
     Raise ConfigError if the metric that ranks the trials cannot be computed.
     """
-    info = trials.get_data_info(trials.settings)
-    if not info.valid_rows and trials.monitored_metric.startswith("val_"):
+    info = trial_factory.get_data_info(trial_factory.settings)
+    if not info.valid_rows and trial_factory.monitored_metric.startswith("val_"):
         raise ConfigError(
             "A search needs validation rows to compare trials. Set data.valid_fraction, or pass data as `valid`."
         )
-    metrics = () if trials.baseline_fit_spec is None else trials.baseline_fit_spec.metrics.names
+    metrics = () if trial_factory.baseline_fit_spec is None else trial_factory.baseline_fit_spec.metrics.names
     names = [*metrics, *(f"val_{name}" for name in metrics if info.valid_rows)]
-    if names and trials.monitored_metric not in names:
+    if names and trial_factory.monitored_metric not in names:
         raise ConfigError(
-            f"{trials.settings.format_option_name('monitor')} must name one of {', '.join(names)}; "
-            f"got {trials.monitored_metric}."
+            f"{trial_factory.settings.format_option_name('monitor')} must name one of {', '.join(names)}; "
+            f"got {trial_factory.monitored_metric}."
         )
     return info
 
 
-def _collect_settings_for_resume_check(trials: TrialFactory, info: DataInfo) -> dict[str, Any]:
+def _collect_settings_for_resume_check(trial_factory: TrialFactory, info: DataInfo) -> dict[str, Any]:
     """Collect the settings that must be unchanged for a search to resume. The number of trials may change."""
-    sampler = flatten_settings(**{"tune.sampler": trials.tune.sampler})
+    sampler = flatten_settings(**{"tune.sampler": trial_factory.tune.sampler})
     sampler.pop("tune.sampler.trials", None)
-    space = {f"tune.space.{key}": str(distribution) for key, distribution in trials.tune.space.distributions.items()}
-    rest = {"tune.monitor": trials.monitored_metric, "tune.ensemble": trials.tune.ensemble, "data.rows": info.checksum}
-    return trials.settings.to_json() | sampler | space | rest
+    space = {
+        f"tune.space.{key}": str(distribution) for key, distribution in trial_factory.tune.space.distributions.items()
+    }
+    rest = {
+        "tune.monitor": trial_factory.monitored_metric,
+        "tune.ensemble": trial_factory.tune.ensemble,
+        "data.rows": info.checksum,
+    }
+    return trial_factory.settings.to_json() | sampler | space | rest
 
 
-def _create_trial_executor(trials: TrialFactory, backend: Backend, stack: ExitStack) -> TrialExecutor:
+def _create_trial_executor(trial_factory: TrialFactory, backend: Backend, stack: ExitStack) -> TrialExecutor:
     """Create the executor that runs trials on Spark tasks, processes or threads."""
-    tune, shard_cache, free = trials.tune, trials.shard_cache, trials.free
+    tune, shard_cache, free = trial_factory.tune, trial_factory.shard_cache, trial_factory.free
     tasks = available_cpus() if free.tasks is None else free.tasks
     count = tune.slots or max(1, tasks // tune.workers)
     if isinstance(backend, BaseSparkBackend) and tune.workers == 1:
@@ -335,17 +341,19 @@ def _create_trial_executor(trials: TrialFactory, backend: Backend, stack: ExitSt
     return ThreadTrialExecutor(shard_cache, count, copies=free.within == "cluster")
 
 
-def _serialize_trial_weights_and_history(trials: TrialFactory, trial: Trial, outcome: TrialOutcome) -> dict[str, bytes]:
+def _serialize_trial_weights_and_history(
+    trial_factory: TrialFactory, trial: Trial, outcome: TrialOutcome
+) -> dict[str, bytes]:
     """Serialize a trial's weights and history."""
     assert outcome.params is not None
-    layout = trials.build_fit_spec(trial.values).model.layout
+    layout = trial_factory.build_fit_spec(trial.values).model.layout
     return {
         WEIGHTS: to_safetensors(layout.view_by_name(outcome.params)),
         HISTORY: History(outcome.history).to_json().encode(),
     }
 
 
-def _build_search_result(trials: TrialFactory, scheduler: TrialScheduler) -> SearchResult | None:
+def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler) -> SearchResult | None:
     """Build the search result. Return None if the search stopped before any trial finished.
 
     Raise TrainingError if all trials failed.
@@ -357,14 +365,21 @@ def _build_search_result(trials: TrialFactory, scheduler: TrialScheduler) -> Sea
             return None
         shown = "; ".join(f"trial {record.trial.number}: {record.error}" for record in records[:MAX_SHOWN_FAILURES])
         raise TrainingError(f"All {len(records)} trials have failed. {shown}")
-    models = [trials.load_trained_model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best]
+    models = [
+        trial_factory.load_trained_model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best
+    ]
     scheduler.journal.delete_unneeded_weights(best, over=scheduler.stop_reason is None)
     model = (
         models[0]
         if len(models) == 1
         else ensemble([m for m in models if have_same_data_encoding(m.data, models[0].data)])
     )
-    settings = trials.to_config_sections(best[0].values)
+    settings = trial_factory.to_config_sections(best[0].values)
     return SearchResult(
-        model, tuple(records), trials.monitored_metric, settings, scheduler.stop_reason, trials.baseline_hyperparameters
+        model,
+        tuple(records),
+        trial_factory.monitored_metric,
+        settings,
+        scheduler.stop_reason,
+        trial_factory.baseline_hyperparameters,
     )

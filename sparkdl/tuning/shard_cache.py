@@ -52,7 +52,9 @@ class ShardCache:
         self.data, self.held_out, self.workers = data, valid is not None, workers
         self._options: dict[str, Any] = {"valid": valid, "workers": workers, "master": master}
         self._classes, self._start = classes, start or StartingPoint({})
-        self._options["refine"] = partial(declare_text_columns, infer=detect_text and self._start.is_from_scratch)
+        self._options["refine"] = partial(
+            declare_text_columns, should_detect=detect_text and self._start.is_from_scratch
+        )
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack, self._lock = ExitStack(), threading.Lock()
 

@@ -125,15 +125,15 @@ class _TrialProcess:
         self._process.start()
         child_end.close()  # so that the connection closes when the process exits
 
-    def run_trial(self, work: Any, wait_s: float) -> TrialOutcome:
+    def run_trial(self, job_and_shards: Any, timeout_s: float) -> TrialOutcome:
         """Send a trial to the process and wait. Raise TrainingError if the process exits or times out."""
         dumps: Any = cloudpickle.dumps  # untyped; can pickle classes from scripts and notebooks
         try:
-            self._pipe.send_bytes(dumps(work))
-            if self._pipe.poll(min(wait_s, threading.TIMEOUT_MAX)):
+            self._pipe.send_bytes(dumps(job_and_shards))
+            if self._pipe.poll(min(timeout_s, threading.TIMEOUT_MAX)):
                 outcome: TrialOutcome = self._pipe.recv()
                 return outcome
-            reason = f"the trial process did not respond for {wait_s:.0f} s"
+            reason = f"the trial process did not respond for {timeout_s:.0f} s"
         except (EOFError, OSError):
             self._process.join(GRACE_S)
             reason = f"the trial process ended with exit code {self._process.exitcode}"

@@ -41,14 +41,14 @@ def evaluate(scorer: Scorer, data: Dataset, metrics: tuple[Metric, ...], workers
 
 
 def sum_over_data_shards(
-    scorer: Scorer, data: Dataset, reducer: ShardReducer, size: int, workers: int = 0
+    scorer: Scorer, data: Dataset, reducer: ShardReducer, result_size: int, workers: int = 0
 ) -> tuple[Array, int]:
     """Split labelled data into shards, compute a vector of sums from each with `reducer`, and add the vectors.
 
     The reducer receives the rows in a pseudo-random order.
 
     Returns:
-        The sum (size,) of the results, and the number of rows excluded because their label is not a known class.
+        The sum (result_size,) of the results, and the number of rows excluded because their label is not a known class.
     """
     info, spec = scorer.data, scorer.data.evaluation_spec
     if is_spark_frame(data):
@@ -64,15 +64,15 @@ def sum_over_data_shards(
         ),
         backend.share((Scorer(scorer.model, scorer.params, shards.info), reducer)) as shared,
     ):
-        depth = choose_tree_depth(len(shards.handles), 8 * size, backend.max_result_bytes)
+        depth = choose_tree_depth(len(shards.handles), 8 * result_size, backend.max_result_bytes)
         total = backend.tree_aggregate(
             shards, functools.partial(_evaluate_data_shard, shared, classes), PartialResult.add_in_place, depth
         )
-    rows, excluded, *unseen = map(int, total.metrics[size:])
+    rows, excluded, *unseen = map(int, total.metrics[result_size:])
     log_unseen_categories(dict(zip(scorer.categorical_input_slices, unseen, strict=True)), rows)
     if excluded and labels is not None and shards.info.labels is not None:
         _report_unseen_labels(labels, shards.info.labels, excluded, rows)
-    return total.metrics[:size], excluded
+    return total.metrics[:result_size], excluded
 
 
 def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches) -> Array:
@@ -83,11 +83,11 @@ def sum_metrics(metrics: MetricSet, scorer: Scorer, shard: int, batches: Batches
     return sums
 
 
-def _report_unseen_labels(training_labels: LabelMap, all_labels: LabelMap, excluded_rows: int, rows: int) -> None:
+def _report_unseen_labels(training_labels: LabelMap, all_labels: LabelMap, excluded_rows: int, total_rows: int) -> None:
     example = all_labels.classes[len(training_labels.classes)]
     known = training_labels.label_preview
-    problem = f"{excluded_rows:,} of {rows:,} rows have a label, such as {example!r}, that is not one of {known}."
-    if excluded_rows == rows:
+    problem = f"{excluded_rows:,} of {total_rows:,} rows have a label, such as {example!r}, that is not one of {known}."
+    if excluded_rows == total_rows:
         raise DataError(f"{problem} Labels must be spelled as in the training data.")
     log.warning("%s These rows are excluded from the metrics.", problem)
 

@@ -237,26 +237,28 @@ def _adapt_spec_and_loss_to_data(
 
 
 def _report_untrained_or_interrupted_fit(
-    model: TrainedModel, run: TrainState, plan: CheckpointPlan | None, on_interrupt: OnInterrupt
+    model: TrainedModel, run: TrainState, checkpoints: CheckpointPlan | None, on_interrupt: OnInterrupt
 ) -> None:
     """Warn if nothing was trained, and propagate an interrupt if `on_interrupt` is "raise"."""
     if not model.updates and run.stop_reason != INTERRUPTED:
         log.warning("nothing was trained: %s", run.stop_reason or f"all {run.epoch} epochs were already complete")
     if on_interrupt == "raise":
-        hint = f"; repeat the call to resume from the checkpoint in {plan.folder}" if plan else ""
+        hint = f"; repeat the call to resume from the checkpoint in {checkpoints.folder}" if checkpoints else ""
         propagate_signal(run.signal, f"training was interrupted after {run.step:,} updates{hint}", model)
 
 
 def _build_text_column_detector(
-    config: FitSettings, user_spec: DataSpec, plan: CheckpointPlan | None, infer: bool
+    config: FitSettings, user_spec: DataSpec, checkpoints: CheckpointPlan | None, should_detect: bool
 ) -> Refine:
     """Build a function that adds detected text columns to a `DataSpec`. `user_spec` is the user's original spec."""
     monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
     return functools.partial(
         declare_text_columns,
-        infer=infer,
+        should_detect=should_detect,
         choose_holdout=isinstance(user_spec.valid_fraction, DefaultFloat),
-        monitored=any([*monitors, plan and plan.keep_best, getattr(config.schedule, "monitored_metric", None)]),
+        has_monitored_metric=any(
+            [*monitors, checkpoints and checkpoints.keep_best, getattr(config.schedule, "monitored_metric", None)]
+        ),
     )
 
 

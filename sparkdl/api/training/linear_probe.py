@@ -21,41 +21,41 @@ HOLDOUT_STRIDE = 5  # every fifth row is used to choose the penalty
 ITERATIONS, HISTORY, LINE_EVALUATIONS, TOLERANCE = 50, 8, 12, 1e-4
 
 
-def fit_linear_probe(loss: Loss, x: Array, y: Array, w: Array, outputs: int) -> tuple[Array, Array]:
-    """Fit a linear layer to features `x` (N, D), targets `y` and sample weights `w`.
+def fit_linear_probe(loss: Loss, x: Array, y: Array, sample_weight: Array, num_outputs: int) -> tuple[Array, Array]:
+    """Fit a linear layer to features `x` (N, D), targets `y` and `sample_weight` (N,).
 
-    The L2 penalty is chosen on held-out rows. Return the weight matrix (D, outputs) and the bias.
+    The L2 penalty is chosen on held-out rows. Return the weight matrix (D, num_outputs) and the bias.
     """
     mean, std = x.mean(axis=0), x.std(axis=0)
     scale = np.maximum(std, max(float(std.mean()), 1e-3)) * math.sqrt(x.shape[1])  # does not amplify rare features
-    x, w = (x - mean) / scale, w / (w.mean() or 1.0)
+    x, sample_weight = (x - mean) / scale, sample_weight / (sample_weight.mean() or 1.0)
     held = np.arange(len(x)) % HOLDOUT_STRIDE == HOLDOUT_STRIDE - 1
-    best, best_loss, best_penalty = np.zeros((x.shape[1] + 1) * outputs, x.dtype), math.inf, PENALTIES[0]
+    best, best_loss, best_penalty = np.zeros((x.shape[1] + 1) * num_outputs, x.dtype), math.inf, PENALTIES[0]
     for penalty in PENALTIES if held.any() else ():
         candidate = _minimize_with_lbfgs(
-            partial(_compute_loss_and_gradient, loss, x[~held], y[~held], w[~held], penalty), best
+            partial(_compute_loss_and_gradient, loss, x[~held], y[~held], sample_weight[~held], penalty), best
         )
-        held_loss, _ = _compute_loss_and_gradient(loss, x[held], y[held], w[held], 0.0, candidate)
+        held_loss, _ = _compute_loss_and_gradient(loss, x[held], y[held], sample_weight[held], 0.0, candidate)
         if not held_loss < best_loss:
             break
         best, best_loss, best_penalty = candidate, held_loss, penalty
-    solution = _minimize_with_lbfgs(partial(_compute_loss_and_gradient, loss, x, y, w, best_penalty), best).reshape(
-        -1, outputs
-    )
+    solution = _minimize_with_lbfgs(
+        partial(_compute_loss_and_gradient, loss, x, y, sample_weight, best_penalty), best
+    ).reshape(-1, num_outputs)
     W = solution[:-1] / scale[:, None]
     return W, solution[-1] - mean @ W
 
 
 def _compute_loss_and_gradient(
-    loss: Loss, x: Array, y: Array, w: Array, penalty: float, params: Array
+    loss: Loss, x: Array, y: Array, sample_weight: Array, l2_penalty: float, params: Array
 ) -> tuple[float, Array]:
     """Return a linear layer's L2-penalized loss and its gradient. `params` is the flat weight matrix, then the bias."""
     rows = params.reshape(x.shape[1] + 1, -1)
     W, b = rows[:-1], rows[-1]
     with np.errstate(all="ignore"):  # the line search rejects steps that overflow
-        value, _, dz = loss(x @ W + b, y, w)
-        gradient = np.vstack([x.T @ dz + penalty * W, dz.sum(axis=0)])
-    return value + penalty / 2 * deterministic_dot(W, W), gradient.reshape(-1).astype(params.dtype)
+        value, _, dz = loss(x @ W + b, y, sample_weight)
+        gradient = np.vstack([x.T @ dz + l2_penalty * W, dz.sum(axis=0)])
+    return value + l2_penalty / 2 * deterministic_dot(W, W), gradient.reshape(-1).astype(params.dtype)
 
 
 def _minimize_with_lbfgs(objective: Objective, params: Array) -> Array:

@@ -69,6 +69,7 @@ class TabularModelPreset:
         """Return a copy of a `DataSpec` with the tabular network's default preprocessing filled in.
 
         Numeric features are binned by quantile. If there is no other validation data, 15 % of the rows are held out.
+        `held_out` says whether the user passed a separate validation set.
         """
         current = spec.defaults_version > 1
         spec = _fill_unset_spec_fields(spec, CATEGORY_DEFAULTS) if current else spec
@@ -123,20 +124,23 @@ class TabularModelPreset:
         )
 
     def choose_metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
-        """Return the requested or default metrics, plus the one that early stopping monitors."""
+        """Return the requested or default metrics, plus the one that early stopping monitors.
+
+        `given` holds the requested metrics, `chosen` is the loss, and `version` is the version of the defaults.
+        """
         loss = chosen or SoftmaxCrossEntropy()
         monitored = _find_metric_matching_loss(unwrap_loss(loss), version)
         metrics = tuple(given) or default_metrics(loss)
         return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
 
 
-def _find_metric_matching_loss(loss: Loss, version: int) -> Metric | None:
+def _find_metric_matching_loss(loss: Loss, defaults_version: int) -> Metric | None:
     """Return the metric that computes the training loss from final predictions, or None if there is none.
 
-    `version` is the version of the preset's defaults. Version 1 returns log loss or MSE instead of None.
+    Version 1 of the preset's defaults returns log loss or MSE instead of None.
     """
     metric = find_metric_for_loss(loss)
-    if type(loss) in (SoftmaxCrossEntropy, MSE) or (version == 1 and metric in (None, LogLoss())):
+    if type(loss) in (SoftmaxCrossEntropy, MSE) or (defaults_version == 1 and metric in (None, LogLoss())):
         return LogLoss() if loss.target == "classes" else MeanSquaredError()
     return metric
 
@@ -162,10 +166,10 @@ def _fill_unset_spec_fields(spec: DataSpec, values: Mapping[str, Any]) -> DataSp
     return replace(spec, **{name: values[name] for name in unset})
 
 
-def inherit_preprocessing_defaults(spec: DataSpec, stored: DataSpec) -> DataSpec:
+def inherit_preprocessing_defaults(spec: DataSpec, saved_spec: DataSpec) -> DataSpec:
     """Copy a saved model's preprocessing defaults into the unset fields of a `DataSpec`, to resume or fine-tune."""
-    spec = _fill_unset_spec_fields(spec, {name: getattr(stored, name) for name in CATEGORY_DEFAULTS})
-    return replace(spec, defaults_version=stored.defaults_version)
+    spec = _fill_unset_spec_fields(spec, {name: getattr(saved_spec, name) for name in CATEGORY_DEFAULTS})
+    return replace(spec, defaults_version=saved_spec.defaults_version)
 
 
 def find_legacy_target_scale(net: Settings) -> TargetScale | None:
@@ -179,11 +183,13 @@ def find_legacy_target_scale(net: Settings) -> TargetScale | None:
     return (net[f"{kinds['affine']}.shift"],), (net[f"{kinds['affine']}.scale"],)
 
 
-def _infer_layer_sizes(net: Settings) -> dict[str, Any]:
+def _infer_layer_sizes(saved_network_config: Settings) -> dict[str, Any]:
     """Read the ensemble size, hidden width and embedding size from a saved tabular network's flat configuration."""
-    kinds = _map_layer_types_to_config_keys(net)
+    kinds = _map_layer_types_to_config_keys(saved_network_config)
     sources = {"members": ("members", "count"), "dense": ("hidden", "units"), "table_embedding": ("dim", "dim")}
-    sizes = {name: net[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds}
+    sizes = {
+        name: saved_network_config[f"{kinds[kind]}.{key}"] for kind, (name, key) in sources.items() if kind in kinds
+    }
     return sizes | ({"dropout": 0.0} if "members" in kinds and "dropout" not in kinds else {})  # it shifts layer names
 
 

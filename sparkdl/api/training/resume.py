@@ -355,9 +355,9 @@ def _read_checkpoint_to_resume(folder: str, epochs: int | None, backend: Backend
     return checkpoint
 
 
-def _is_same_run(checkpoint: Checkpoint, resume: str, settings: Settings) -> bool:
+def _is_same_run(checkpoint: Checkpoint, resume_folder: str, settings: Settings) -> bool:
     """Return whether the checkpoint's run had the same resume folder and hyperparameters as this fit."""
-    return checkpoint.get_run_metadata("resume") == resume and not describe_differences(
+    return checkpoint.get_run_metadata("resume") == resume_folder and not describe_differences(
         checkpoint.get_run_metadata("settings"), settings
     )
 

@@ -13,10 +13,10 @@ from sparkdl._typing import Shape
 from sparkdl.api.training import finetune
 from sparkdl.api.training.presets import RECIPES, FitComponents, TabularModelPreset, find_hyperparameter_preset
 from sparkdl.api.training.text import (
-    add_column_embedding_layers,
     check_network_supports_columns,
     choose_default_hyperparameters_and_network,
     list_finetuned_encoders,
+    replace_input_layer_with_column_encoders,
 )
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, apply_overrides, convert_argument_to_config
 from sparkdl.config.changes import SECTIONS
@@ -299,7 +299,7 @@ def _build_network(net: Layer | Build, info: DataInfo, outputs: int) -> Layer:
         or isinstance(first, TableEmbedding)
         or (isinstance(first, Graph) and first.inputs)
     ):
-        return add_column_embedding_layers(built, info)
-    embedding = add_column_embedding_layers(TableEmbedding(shape.parts), info)
+        return replace_input_layer_with_column_encoders(built, info)
+    embedding = replace_input_layer_with_column_encoders(TableEmbedding(shape.parts), info)
     rest = net if isinstance(net, Layer) else net(embedding.out_shape(shape), outputs)
     return Sequential((embedding, *(rest.layers if isinstance(rest, Sequential) else (rest,))))

@@ -67,20 +67,20 @@ def select_hyperparameters(info: DataInfo) -> Hyperparameters:
     )
 
 
-def _select_legacy_hyperparameters(rows: int, wide: bool, classes: int) -> Hyperparameters:
-    large = (1, 128, 512, 8e-3, 450) if classes else (4, 128, 256, 2e-3, 900)
-    members, hidden, batch_size, lr, updates = (8, 256, 128, 5e-3, 900) if rows < FEW_ROWS else large
+def _select_legacy_hyperparameters(num_rows: int, has_many_columns: bool, num_classes: int) -> Hyperparameters:
+    large = (1, 128, 512, 8e-3, 450) if num_classes else (4, 128, 256, 2e-3, 900)
+    members, hidden, batch_size, lr, updates = (8, 256, 128, 5e-3, 900) if num_rows < FEW_ROWS else large
     return Hyperparameters(
         members=members,
         hidden=hidden,
         batch_size=batch_size,
         lr=lr,
         updates=updates,
-        dim=8 if wide else 16,
-        dropout=0.1 if classes else 0.0,
+        dim=8 if has_many_columns else 16,
+        dropout=0.1 if num_classes else 0.0,
         rates={f"{NUMBERS}/*": 10.0},
         weight_decay=0.01,
         beta2=0.999,
         max_epochs=25,
-        label_smoothing=0.1 if classes > 2 else 0.0,
+        label_smoothing=0.1 if num_classes > 2 else 0.0,
     )

@@ -29,11 +29,11 @@ if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
 __all__ = [
-    "add_column_embedding_layers",
     "check_network_supports_columns",
     "choose_default_hyperparameters_and_network",
     "declare_text_columns",
     "list_finetuned_encoders",
+    "replace_input_layer_with_column_encoders",
 ]
 
 BAG_DIM, BAG_DROPOUT, BAG_LR = 64, 0.6, 0.01
@@ -46,24 +46,34 @@ MIN_STOPPING_ROWS = 30  # fewer validation rows are too noisy to select an epoch
 
 
 def declare_text_columns(
-    spec: DataSpec, detect: Detect, *, infer: bool, choose_holdout: bool = False, monitored: bool = True
+    spec: DataSpec,
+    detect_column_types: Detect,
+    *,
+    should_detect: bool,
+    choose_holdout: bool = False,
+    has_monitored_metric: bool = True,
 ) -> DataSpec:
     """Mark the text and sparse vector columns in a data spec, and adjust the default validation split.
 
     Args:
         spec: The spec, with the network's default preprocessing applied.
-        detect: Finds text and sparse vector columns from the first rows.
-        infer: Whether to call `detect`. A saved model keeps its column types.
+        detect_column_types: Finds text and sparse vector columns from the first rows.
+        should_detect: Whether to call `detect_column_types`. A saved model keeps its column types.
         choose_holdout: Whether `valid_fraction` may be changed, because the user did not set it.
-        monitored: Whether a callback or schedule watches a metric. Otherwise fine-tuning trains on all rows.
+        has_monitored_metric: Whether a callback or schedule watches a metric. Otherwise fine-tuning trains on all rows.
     """
     is_array = spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or spec.image != "none"
     undeclared = [name for name in spec.features if name not in spec.columns]
-    if infer and spec.defaults_version > 1 and not is_array and (kinds := detect(undeclared, spec.missing)):
+    if (
+        should_detect
+        and spec.defaults_version > 1
+        and not is_array
+        and (kinds := detect_column_types(undeclared, spec.missing))
+    ):
         spec = replace(spec, columns={**spec.columns, **kinds})
     if not choose_holdout or not spec.valid_fraction or not _needs_text_model_defaults(spec):
         return spec
-    return replace(spec, valid_fraction=0.0 if _has_finetuned_encoder(spec) and not monitored else HOLDOUT)
+    return replace(spec, valid_fraction=0.0 if _has_finetuned_encoder(spec) and not has_monitored_metric else HOLDOUT)
 
 
 def list_finetuned_encoders(info: DataInfo) -> list[Encoder]:
@@ -72,45 +82,52 @@ def list_finetuned_encoders(info: DataInfo) -> list[Encoder]:
 
 
 def choose_default_hyperparameters_and_network(
-    recipe: TabularModelPreset, info: DataInfo, chosen: FitComponents, known: Settings | None
+    preset: TabularModelPreset, info: DataInfo, components: FitComponents, saved_network_config: Settings | None
 ) -> tuple[FitComponents, Any]:
     """Return the hyperparameters and the network builder of the default model.
 
     Data with a fine-tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and
-    its own hyperparameters. Other data gets those of `recipe`.
+    its own hyperparameters. Other data gets those of `preset`. Whatever the user set in `components` is kept.
     """
     if not _needs_text_model_defaults(info.spec):
-        completed = recipe.fill_unset_components(info, chosen)
-        if chosen.optimizer is None and isinstance(completed.optimizer, Rule) and _build_input_layers_by_column(info):
+        completed = preset.fill_unset_components(info, components)
+        if (
+            components.optimizer is None
+            and isinstance(completed.optimizer, Rule)
+            and _build_input_layers_by_column(info)
+        ):
             rates = {f"*{pattern}": rate for pattern, rate in completed.optimizer.rates.items()}  # now inside a Graph
             rates = {"*_bag/E": BAG_LR * _compute_lr_factor_from_class_count(info) / completed.optimizer.lr} | rates
             completed = completed._replace(optimizer=replace(completed.optimizer, rates=rates))
-        return completed, recipe.make_network_builder(info, known)
+        return completed, preset.make_network_builder(info, saved_network_config)
     tuned = _has_finetuned_encoder(info.spec)
     frozen = bool(list_pretrained_features(info)) and not tuned
     if tuned:
-        chosen = finetune.fill_finetuning_defaults(
-            add_column_embedding_layers(_build_shallow_network(info.shape, 1), info), info, chosen
+        components = finetune.fill_finetuning_defaults(
+            replace_input_layer_with_column_encoders(_build_shallow_network(info.shape, 1), info), info, components
         )
     else:
-        chosen = _fill_text_hyperparameter_defaults(chosen, info, FROZEN_LR if frozen else BAG_LR)
-    completed = recipe.fill_unset_components(info, chosen)._replace(training=chosen.training)
+        components = _fill_text_hyperparameter_defaults(components, info, FROZEN_LR if frozen else BAG_LR)
+    completed = preset.fill_unset_components(info, components)._replace(training=components.training)
     if tuned or info.valid_rows < MIN_STOPPING_ROWS:
-        completed = completed._replace(callbacks=chosen.callbacks)
-    if recipe.args:  # the user has sized the tabular network
-        return completed, recipe.make_network_builder(info, known)
-    return completed._replace(loss=chosen.loss), partial(_build_shallow_network, hidden=FROZEN_HIDDEN if frozen else 0)
+        completed = completed._replace(callbacks=components.callbacks)
+    if preset.args:  # the user has sized the tabular network
+        return completed, preset.make_network_builder(info, saved_network_config)
+    build_network = partial(_build_shallow_network, hidden=FROZEN_HIDDEN if frozen else 0)
+    return completed._replace(loss=components.loss), build_network
 
 
-def add_column_embedding_layers(net: nn.Layer, info: DataInfo) -> nn.Layer:
-    """Extend a network's first layer to read text, image and sparse vector columns.
+def replace_input_layer_with_column_encoders(net: nn.Layer, info: DataInfo) -> nn.Layer:
+    """Return a network whose leading `TableEmbedding` is replaced by a graph with a branch per column encoder.
 
-    The leading `TableEmbedding` is replaced by a graph that adds embedding bags and fine-tuned encoders.
+    Each sparse column, such as text n-grams, gets an embedding bag, and each fine-tuned text or image column gets its
+    pretrained encoder. The other columns keep a `TableEmbedding`. The network is unchanged if the data needs no such
+    branch, or if its first layer is not a `TableEmbedding`.
     """
     if not (layers := _build_input_layers_by_column(info)):
         return net
     if isinstance(net, nn.Sequential) and net.layers:
-        return nn.Sequential((add_column_embedding_layers(net.layers[0], info), *net.layers[1:]))
+        return nn.Sequential((replace_input_layer_with_column_encoders(net.layers[0], info), *net.layers[1:]))
     if not isinstance(net, nn.TableEmbedding):
         return net
     inputs, nodes = zip(*_build_input_branches(net, layers), strict=True)
@@ -140,16 +157,18 @@ def _needs_text_model_defaults(spec: DataSpec) -> bool:
     return _has_finetuned_encoder(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
 
 
-def _fill_text_hyperparameter_defaults(chosen: FitComponents, info: DataInfo, lr: float) -> FitComponents:
+def _fill_text_hyperparameter_defaults(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
-    training, rows = chosen.training, info.train_rows
+    training, rows = components.training, info.train_rows
     if isinstance(training.batch_size, DefaultInt):
         training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), MAX_BATCH))
     if isinstance(training.epochs, DefaultInt):
         epochs = round(UPDATES * training.batch_size / rows)
         training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
-    optimizer = chosen.optimizer or Adam(lr * _compute_lr_factor_from_class_count(info), rates={"*_bag/E": BAG_LR / lr})
-    return chosen._replace(optimizer=optimizer, schedule=chosen.schedule or Cosine(), training=training)
+    optimizer = components.optimizer or Adam(
+        lr * _compute_lr_factor_from_class_count(info), rates={"*_bag/E": BAG_LR / lr}
+    )
+    return components._replace(optimizer=optimizer, schedule=components.schedule or Cosine(), training=training)
 
 
 def _compute_lr_factor_from_class_count(info: DataInfo) -> float:

@@ -80,8 +80,8 @@ def run(args: argparse.Namespace) -> int:
             shutil.rmtree(staging, ignore_errors=True)
 
 
-def build_command(args: argparse.Namespace, staging: Path) -> list[str]:
-    """Validate the job, write the files to ship into `staging`, and return the spark-submit command line."""
+def build_command(args: argparse.Namespace, staging_dir: Path) -> list[str]:
+    """Validate the job, write the files to ship into `staging_dir`, and return the spark-submit command line."""
     properties, command, cluster_mode = _read_spark_properties(args), list(args.command), _is_cluster_mode(args)
     config = getattr(args.job, "conf", None)
     if config and not args.job.allow_code:  # custom code may be importable only on the cluster
@@ -91,15 +91,15 @@ def build_command(args: argparse.Namespace, staging: Path) -> list[str]:
     files = [args.files or properties.get("spark.files") or properties.get("spark.yarn.dist.files")]
     archives = [args.archives or properties.get("spark.archives") or properties.get("spark.yarn.dist.archives")]
     if not args.no_package:
-        py_files.append(_zip_package(staging).as_uri())
+        py_files.append(_zip_package(staging_dir).as_uri())
     if args.environment:
         archives.append(f"{_locate_python_env_archive(args.environment)}#environment")
     if cluster_mode:
         _reject_relative_paths(args.job)
         if config:  # YARN and Kubernetes place --files in the driver's working directory
-            files.append(shutil.copyfile(config, staging / SHIPPED_CONFIG).as_uri())
+            files.append(shutil.copyfile(config, staging_dir / SHIPPED_CONFIG).as_uri())
             command[command.index(config, 1)] = SHIPPED_CONFIG
-    launcher = staging / f"sparkdl_{command[0]}.py"
+    launcher = staging_dir / f"sparkdl_{command[0]}.py"
     launcher.write_text(LAUNCHER)
     conf = {"spark.ui.showConsoleProgress": "false"} | _choose_python_interpreters(args, properties) | args.conf
     shipped = {"--py-files": py_files, "--files": files, "--archives": archives}
@@ -148,11 +148,11 @@ def _locate_python_env_archive(archive: str) -> str:
     return Path(archive).absolute().as_uri()
 
 
-def _reject_relative_paths(job: argparse.Namespace) -> None:
+def _reject_relative_paths(job_args: argparse.Namespace) -> None:
     """Raise ConfigError for relative paths, which cluster deploy mode would resolve in a temporary container."""
-    relative = dict(find_relative_paths(job.conf, job.set)) if hasattr(job, "conf") else {}
+    relative = dict(find_relative_paths(job_args.conf, job_args.set)) if hasattr(job_args, "conf") else {}
     for name in PATH_ARGUMENTS:
-        path = getattr(job, name, None)
+        path = getattr(job_args, name, None)
         if isinstance(path, str) and not (urlsplit(path).scheme or os.path.isabs(path) or path in relative.values()):
             relative[name] = path
     if relative:
@@ -163,9 +163,9 @@ def _reject_relative_paths(job: argparse.Namespace) -> None:
         )
 
 
-def _zip_package(staging: Path) -> Path:
+def _zip_package(staging_dir: Path) -> Path:
     """Write the running sparkdl package to an importable archive and return its path."""
-    package, target = Path(sparkdl.__file__).parent, staging / "sparkdl.zip"
+    package, target = Path(sparkdl.__file__).parent, staging_dir / "sparkdl.zip"
     if package.parent.is_file():  # already imported from an archive
         return shutil.copyfile(package.parent, target)
     with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:

@@ -163,27 +163,27 @@ class LakeTable:
         self._source.close()
 
     def _open_selected_partitions(
-        self, seen: Manifest, window: TrainingWindow
+        self, manifest: Manifest, window: TrainingWindow
     ) -> tuple[DataFrame, Callable[[Collection[str]], DataFrame]]:
         """Open the table partitions that a retraining run uses, caching sources that are slow to read.
 
         Return a DataFrame of the new and changed partitions, and a function from partition values to their rows.
         """
         is_text = isinstance(self._source, FileSource) and self._source.is_text
-        if seen.kind in ("files", "sql") and not is_text:  # query results are cached already
-            return self._source.read(seen, window.fresh), partial(self._read_partitions, seen)
+        if manifest.kind in ("files", "sql") and not is_text:  # query results are cached already
+            return self._source.read(manifest, window.fresh), partial(self._read_partitions, manifest)
         complete = (*window.train, *window.holdout)
         others = sorted({*complete, *window.replay, *window.older} - {*window.fresh})
         if is_text:  # one read, so that all partitions get the same inferred types
-            df = self._source.read(seen, [*window.fresh, *others])
+            df = self._source.read(manifest, [*window.fresh, *others])
             fresh, rest = (
                 df.where(self._build_partition_filter(window.fresh)),
                 df.where(self._build_partition_filter(others)),
             )
         else:
-            fresh, rest = self._source.read(seen, window.fresh), self._read_partitions(seen, others)
+            fresh, rest = self._source.read(manifest, window.fresh), self._read_partitions(manifest, others)
         check_columns(self._columns, fresh.columns)
-        sampled = self._build_replay_sample_filter(rest, seen) | (
+        sampled = self._build_replay_sample_filter(rest, manifest) | (
             self._build_partition_filter(window.older) & self._build_holdout_filter(rest)
         )
         rest = rest.where(self._build_partition_filter(complete) | sampled).select(*map(quote_column, self._columns))
@@ -191,8 +191,8 @@ class LakeTable:
         rows = fresh.select(*map(quote_column, self._columns)).unionByName(rest)
         return fresh, lambda values: rows.where(self._build_partition_filter(values))
 
-    def _read_partitions(self, seen: Manifest, values: Collection[str]) -> DataFrame:
-        df = self._source.read(seen, values, columns=self._columns)
+    def _read_partitions(self, manifest: Manifest, values: Collection[str]) -> DataFrame:
+        df = self._source.read(manifest, values, columns=self._columns)
         return df.select(*(quote_column(name) for name in self._columns if name in df.columns))
 
     def _count_and_fingerprint_partitions(self, df: DataFrame) -> tuple[Counter[str], dict[str, str]]:
@@ -228,8 +228,8 @@ class LakeTable:
     def _build_holdout_filter(self, df: DataFrame) -> Column:
         return self._hash_rows_to_unit_interval(df) < self._config.evaluation.holdout_fraction
 
-    def _build_replay_sample_filter(self, df: DataFrame, seen: Manifest) -> Column:
-        return self._hash_rows_to_unit_interval(df, f"replay {seen.until}") < self._config.window.replay
+    def _build_replay_sample_filter(self, df: DataFrame, manifest: Manifest) -> Column:
+        return self._hash_rows_to_unit_interval(df, f"replay {manifest.until}") < self._config.window.replay
 
     def _hash_rows_to_unit_interval(self, df: DataFrame, salt: str = "") -> Column:
         spec = self._config.data.spec

@@ -120,13 +120,15 @@ def _sample_evenly(values: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(values[(2 * i + 1) * len(values) // (2 * count)] for i in range(count))
 
 
-def _build_no_training_data_message(seen: Manifest, champion: Manifest | None, held_out: tuple[str, ...]) -> str:
+def _build_no_training_data_message(
+    manifest: Manifest, parent_manifest: Manifest | None, held_out: tuple[str, ...]
+) -> str:
     """Build the error message for a run that has nothing to train on."""
-    until = "" if seen.until is None else f" up to {seen.until}"
-    if not seen.partitions:
+    until = "" if manifest.until is None else f" up to {manifest.until}"
+    if not manifest.partitions:
         return f"The lake has no partitions{until}. Check lake.path, lake.partition and the date."
     reserved = f", apart from {_format_partitions(held_out)}, reserved for evaluation" if held_out else ""
-    return f"No {'' if champion is None else 'new '}data to train on{until}{reserved}. Wait for more partitions."
+    return f"No {'' if parent_manifest is None else 'new '}data to train on{until}{reserved}. Wait for more partitions."
 
 
 def _describe_partitions(values: tuple[str, ...]) -> str:

@@ -169,13 +169,14 @@ def apply_promotion_rules(
     return replace(verdict, reasons=tuple(reasons))
 
 
-def _fails_subgroup_threshold(subgroup_score: MetricComparison, floor: float, sign: int) -> bool:
+def _fails_subgroup_threshold(subgroup_score: MetricComparison, threshold: float, sign: int) -> bool:
     """Return whether the candidate model fails on a subset of the evaluation rows.
 
-    The candidate fails if it scores worse than the threshold `floor` and also worse than any production model.
+    The candidate fails if it scores worse than `threshold` and also worse than any production model.
+    `sign` is 1 if higher scores are better, and -1 otherwise.
     """
     regressed = subgroup_score.champion is None or sign * (subgroup_score.challenger - subgroup_score.champion) < 0
-    return sign * (subgroup_score.challenger - floor) < 0 and regressed
+    return sign * (subgroup_score.challenger - threshold) < 0 and regressed
 
 
 def _format_metric_improvement(gain: float) -> str:

@@ -97,8 +97,8 @@ def compute_metric_sums_for_models(
     else:
         totals = [evaluator.evaluate_batches(table.combine_chunks().to_batches()) for table in tables]
 
-    def compute_metric(model: int, sums: Array) -> float | None:
-        metric_set = evaluator.metric_sets[model]
+    def compute_metric(model_index: int, sums: Array) -> float | None:
+        metric_set = evaluator.metric_sets[model_index]
         return float(metric_set.results(sums)[metric.name]) if metric_set.is_informative(sums) else None
 
     return totals, compute_metric
@@ -211,18 +211,23 @@ class _MultiModelEvaluator:
             encoded.append(rows)
         return encoded
 
-    def _sum_metrics_by_group(self, z: Sequence[Array], y: Array, w: Array, part: Array, parts: int) -> Array:
+    def _sum_metrics_by_group(
+        self, outputs: Sequence[Array], y: Array, sample_weight: Array, group_ids: Array, num_groups: int
+    ) -> Array:
         """Sum each model's metric statistics per group of rows, giving an array (models, groups, statistics).
 
-        `part` (N,) holds each row's group index, and `parts` is the number of groups.
+        `group_ids` (N,) holds each row's group index, and `num_groups` is the number of groups.
         """
-        acc, order = np.zeros((len(z), parts, self.metric_sets[0].accumulator_size)), np.argsort(part, kind="stable")
-        ends = np.searchsorted(part[order], np.arange(parts + 1))
+        acc = np.zeros((len(outputs), num_groups, self.metric_sets[0].accumulator_size))
+        order = np.argsort(group_ids, kind="stable")
+        ends = np.searchsorted(group_ids[order], np.arange(num_groups + 1))
         for i in np.flatnonzero(np.diff(ends)):
             rows = order[ends[i] : ends[i + 1]]
-            weights = w[rows]
+            weights = sample_weight[rows]
             for model, metric_set in enumerate(self.metric_sets):
-                metric_set.update(acc[model, i], z[model][rows], y[rows], weights, known=(0.0, float(weights.sum())))
+                metric_set.update(
+                    acc[model, i], outputs[model][rows], y[rows], weights, known=(0.0, float(weights.sum()))
+                )
         return acc
 
     def _compute_model_outputs(self, scorer: Scorer, x: Array) -> Array:
@@ -266,12 +271,12 @@ def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFra
 
 
 def _evaluate_partition(
-    shared: BroadcastRef[_MultiModelEvaluator], groups: Groups, batches: Iterator[pa.RecordBatch]
+    broadcast: BroadcastRef[_MultiModelEvaluator], column_groups: Groups, batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Evaluate one Spark partition, and yield one row of serialized sums per dataset."""
-    evaluator, totals = shared.value, dict[int, GroupedMetricSums]()
+    evaluator, totals = broadcast.value, dict[int, GroupedMetricSums]()
     for raw_batch in batches:
-        batch = split_arrays_into_columns(raw_batch, (*evaluator.columns, TABLE), groups)
+        batch = split_arrays_into_columns(raw_batch, (*evaluator.columns, TABLE), column_groups)
         numbers = batch.column(TABLE)
         for i in pc.unique(numbers).to_pylist():
             scores = evaluator.evaluate_batches([batch.filter(pc.equal(numbers, i))])

@@ -366,9 +366,9 @@ class Registry:
         self.files.delete(self._join_to_root("versions", name, VERSION))
         self.files.delete(self._join_to_root("versions", name))
 
-    def _list_numbered_entries(self, kind: str) -> list[str]:
-        """List the numbers of the model versions (`kind="versions"`) or promotions ("serving"), in ascending order."""
-        entries = list_folder(self.files, self._join_to_root(kind))
+    def _list_numbered_entries(self, subfolder: str) -> list[str]:
+        """List the numbers of the model versions (subfolder "versions") or promotions ("serving"), ascending."""
+        entries = list_folder(self.files, self._join_to_root(subfolder))
         return sorted(match[1] for name in entries if (match := re.fullmatch(r"(\d{6})(\.json)?", name)))
 
     def _join_to_root(self, *parts: str) -> str:

@@ -70,10 +70,10 @@ class _YAxisScale:
         share = (value - self.low) / (self.step * self.lines)
         return round(TOP + (1 - share) * (HEIGHT - TOP - BOTTOM), 1)
 
-    def format_tick_label(self, line: int) -> str:
+    def format_tick_label(self, tick_index: int) -> str:
         """Format the label of a grid line, with enough digits to tell it from its neighbors."""
         digits = max(0, -math.floor(math.log10(self.step)))
-        return f"{self.low + line * self.step:,.{digits}f}"
+        return f"{self.low + tick_index * self.step:,.{digits}f}"
 
 
 def _render_chart(

@@ -83,13 +83,13 @@ def read_optimizer_state(files: Files, path: str) -> StateArrays | None:
     return state
 
 
-def _copy_saved_optimizer_state(layout: Layout, state_vector: Array, before: StateArrays) -> None:
+def _copy_saved_optimizer_state(layout: Layout, state_vector: Array, saved_state: StateArrays) -> None:
     """Copy each parameter's saved optimizer state into the flat state vector `state_vector`, in place.
 
     If a parameter has grown since the state was saved, only its leading entries are filled.
     """
     for segment in layout.trainable_segments:
-        old, new = before.get(segment.name), _view_parameter_state(state_vector, segment)
+        old, new = saved_state.get(segment.name), _view_parameter_state(state_vector, segment)
         if old is not None and old.ndim == new.ndim and np.all(np.less_equal(old.shape, new.shape)):
             new[tuple(map(slice, old.shape))] = old
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import platform
 import posixpath
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Any, Protocol
@@ -212,33 +212,33 @@ class RetrainRun:
         return parse_value(value, self.config.lake.type)
 
     def _select_and_check_data(
-        self, champion: Version | None, start: Version | None
+        self, champion: Version | None, parent_version: Version | None
     ) -> tuple[Manifest, TrainingWindow, Any, DataCheckResults]:
         """Select the partitions to train on and validate their data.
 
         Return the partition listing to store with the new model, the selected partitions, their rows and the check
         results.
         """
-        config, before = self.config, self._read_version_json(start, MANIFEST)
+        config, before = self.config, self._read_version_json(parent_version, MANIFEST)
         self.phases.begin("plan", f"{self.as_of}: listing the lake's partitions")
         seen = self.lake.list_partitions(self.as_of)
         known = None if before is None else self.lake.reconcile_compacted_partitions(seen, Manifest.from_json(before))
-        rival = None if champion == start else self._read_version_json(champion, MANIFEST)
+        rival = None if champion == parent_version else self._read_version_json(champion, MANIFEST)
         production = None if rival is None else Manifest.from_json(rival)
         window = plan_training_window(config.window, config.evaluation, seen, known, production)
         rows = self.lake.read_training_window(
-            seen, window, info=None if start is None else self._load_model(start).data
+            seen, window, info=None if parent_version is None else self._load_model(parent_version).data
         )
         log.info("%s: %s", self.as_of, window)
         self.phases.begin("check", "checking the new rows")
         seen = self.lake.verify_row_counts(seen, window, rows)
-        report = self.lake.check_data_quality(rows, window, self._read_version_json(start, STATISTICS))
+        report = self.lake.check_data_quality(rows, window, self._read_version_json(parent_version, STATISTICS))
         warnings = [*window.partition_warnings, *report.warnings]
         if known is not None and known.kind != seen.kind:
             change = f"Earlier versions read the lake as {known.kind}, this one as {seen.kind}"
             warnings.insert(0, f"{change}: partitions that were already trained on are assumed to be unchanged.")
         self.record |= {
-            "window": {"plan": str(window)} | {name: len(values) for name, values in _iter_partitions_by_role(window)},
+            "window": {"plan": str(window)} | _count_window_partitions(window),
             "rows": sum(report.rows.get(value, 0) for value in window.fresh),
             "checks": {
                 "warnings": warnings,
@@ -252,13 +252,13 @@ class RetrainRun:
         trained = known or Manifest(seen.kind, seen.type)
         return trained.with_partitions(seen.with_row_counts(report.rows), window.train), window, rows, report
 
-    def _train_and_publish(self, champion: Version | None, start: Version | None, lock: Lock) -> Version:
+    def _train_and_publish(self, champion: Version | None, parent_version: Version | None, lock: Lock) -> Version:
         """Train a model, compare it with the production model, and add it to the registry without promoting it."""
-        manifest, _, rows, report = self._select_and_check_data(champion, start)
+        manifest, _, rows, report = self._select_and_check_data(champion, parent_version)
         production = None if champion is None else self._load_model(champion)
         if production is not None:  # fail before training instead of after it
             check_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
-        trained = train_candidate(self.config, self.registry, rows.train, start, manifest, self.phases)
+        trained = train_candidate(self.config, self.registry, rows.train, parent_version, manifest, self.phases)
         self.phases.begin("evaluate", "comparing the versions")
         verdict = evaluate_candidate(trained.model, production, rows.holdout, rows.older, self.config.evaluation)
         if lock.lost:
@@ -276,17 +276,17 @@ class RetrainRun:
 
         self.phases.begin("publish", "publishing")
         return self.registry.publish(
-            write_version_files, stringify_non_finite(self._build_version_metadata(champion, start, verdict))
+            write_version_files, stringify_non_finite(self._build_version_metadata(champion, parent_version, verdict))
         )
 
     def _build_version_metadata(
-        self, champion: Version | None, start: Version | None, verdict: PromotionVerdict
+        self, champion: Version | None, parent_version: Version | None, verdict: PromotionVerdict
     ) -> dict[str, Any]:
         """Build a new model version's metadata: its lineage, evaluation results, library versions and configuration."""
         software = {"sparkdl": sparkdl.__version__, "python": platform.python_version()}
         return self.record | {
             "seconds": self.phases.seconds,
-            "parent": start and start.name,
+            "parent": parent_version and parent_version.name,
             "replaces": champion and champion.name,
             "evaluation": verdict.to_json(),
             "told": str(verdict),
@@ -357,14 +357,15 @@ class RetrainRun:
         return None if version is None else self.registry.read_version_json(version, name)
 
 
-def _iter_partitions_by_role(window: TrainingWindow) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield (group name, partition values) pairs that describe the data of a retraining run.
+def _count_window_partitions(window: TrainingWindow) -> dict[str, int]:
+    """Count the table partitions of a retraining run, for its run record. A partition can count under several keys.
 
-    Some groups name a use, such as "train" or "holdout". The others are "new", "changed" and "removed".
+    "train", "fresh", "replay", "holdout" and "older" count the `TrainingWindow` fields of those names. "new",
+    "changed" and "removed" compare the lake with the partitions that the parent version (the model that training
+    starts from) was trained on. Without a parent version, every partition is new.
     """
-    for name in ("train", "fresh", "replay", "holdout", "older"):
-        yield name, getattr(window, name)
-    yield from window.changes._asdict().items()
+    selected = {name: getattr(window, name) for name in ("train", "fresh", "replay", "holdout", "older")}
+    return {name: len(values) for name, values in (selected | window.changes._asdict()).items()}
 
 
 def _format_current_utc_time() -> str:

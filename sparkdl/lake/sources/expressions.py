@@ -65,9 +65,9 @@ def build_partition_filter(name: str, values: Collection[str], kind: PartitionTy
     return F.expr(f"{column} IN ({listed})")
 
 
-def _format_sql_literal(value: str, kind: PartitionType) -> str:
-    text = normalize_value(value, kind)
-    return f"{text}L" if kind == "int" else f"{kind.upper()}'{text}'"
+def _format_sql_literal(value: str, partition_type: PartitionType) -> str:
+    text = normalize_value(value, partition_type)
+    return f"{text}L" if partition_type == "int" else f"{partition_type.upper()}'{text}'"
 
 
 def content_hash(df: DataFrame, names: Iterable[str]) -> Column:
@@ -110,6 +110,6 @@ def hash_to_unit_interval(df: DataFrame, names: Iterable[str], salt: str = "") -
     return F.pmod(_hash_with_null_flags([*parts, F.lit(salt)]), F.lit(1 << 30)) / F.lit(float(1 << 30))
 
 
-def _hash_with_null_flags(parts: Sequence[Column]) -> Column:
+def _hash_with_null_flags(columns: Sequence[Column]) -> Column:
     """Hash columns together with their null flags, because xxhash64 alone skips nulls."""
-    return F.xxhash64(*(column for part in parts for column in (part, part.isNull())))
+    return F.xxhash64(*(column for part in columns for column in (part, part.isNull())))

@@ -113,9 +113,9 @@ class QuerySource:
             self._cache[1].unpersist()
         self._cache = None
 
-    def _select_rows_with_cache(self, seen: Manifest) -> DataFrame:
+    def _select_rows_with_cache(self, manifest: Manifest) -> DataFrame:
         """Return the rows within the listed range of partition values, reusing the last result for that range."""
-        limits = replace(seen, partitions=())
+        limits = replace(manifest, partitions=())
         if self._cache is None or self._cache[0] != limits:
             self.close()
             df = self._select_rows_in_range(limits)
@@ -125,19 +125,19 @@ class QuerySource:
             self._cache = limits, df
         return self._cache[1]
 
-    def _select_rows_in_range(self, seen: Manifest) -> DataFrame:
+    def _select_rows_in_range(self, manifest: Manifest) -> DataFrame:
         """Read the table or run the query, and drop rows whose partition value is outside the requested range.
 
         Rows with a null or invalid partition value are kept, so that they can be reported.
         """
         lake, sql = self._lake, self._lake.sql
-        assert seen.until is not None
-        bounds = {"start": seen.since or FIRST[lake.type], "end": seen.until}
+        assert manifest.until is not None
+        bounds = {"start": manifest.since or FIRST[lake.type], "end": manifest.until}
         try:
             if sql is None:
                 df = self._spark.table(lake.table or "")
             else:
-                rows = {} if "{lake}" not in sql else {"lake": self._read_query_input_table(seen)}
+                rows = {} if "{lake}" not in sql else {"lake": self._read_query_input_table(manifest)}
                 parameters = {
                     name: to_partition_literal(v, lake.type) for name, v in bounds.items() if f":{name}" in sql
                 }
@@ -146,18 +146,18 @@ class QuerySource:
             reason = redact_text(summarize_error(e))  # Spark quotes the query, so the cause is not chained either
             raise DataError(f"lake.{'table' if sql is None else 'sql'}: {reason}") from None
         check_columns((lake.partition,), df.columns)
-        return df.where(self._build_partition_range_filter(df, seen))
+        return df.where(self._build_partition_range_filter(df, manifest))
 
-    def _read_query_input_table(self, seen: Manifest) -> DataFrame:
+    def _read_query_input_table(self, manifest: Manifest) -> DataFrame:
         """Return the DataFrame that replaces `{lake}` in the user's SQL, limited to the listed partition range."""
-        df = self._base.read_all(seen) if self._base is not None else self._spark.table(self._lake.table or "")
-        return df.where(self._build_partition_range_filter(df, seen)) if self._lake.partition in df.columns else df
+        df = self._base.read_all(manifest) if self._base is not None else self._spark.table(self._lake.table or "")
+        return df.where(self._build_partition_range_filter(df, manifest)) if self._lake.partition in df.columns else df
 
-    def _build_partition_range_filter(self, df: DataFrame, seen: Manifest) -> Column:
+    def _build_partition_range_filter(self, df: DataFrame, manifest: Manifest) -> Column:
         value = self._cast_partition_column(df)
-        inside = value <= to_partition_literal(seen.until or "", seen.type)
-        if seen.since is not None:
-            inside &= value >= to_partition_literal(seen.since, seen.type)
+        inside = value <= to_partition_literal(manifest.until or "", manifest.type)
+        if manifest.since is not None:
+            inside &= value >= to_partition_literal(manifest.since, manifest.type)
         return value.isNull() | inside
 
     def _cast_partition_column(self, df: DataFrame) -> Column:

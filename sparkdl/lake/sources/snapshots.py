@@ -146,13 +146,13 @@ class SnapshotSource:
 
 
 def _read_assigned_files(
-    table: str, scans: Sequence[tuple[Scan, int | None]], schema: pa.Schema, indices: Iterator[pa.RecordBatch]
+    table: str, scans: Sequence[tuple[Scan, int | None]], schema: pa.Schema, scan_indices: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Call the file-reading functions assigned to this Spark task, and yield their record batches.
 
     The number of rows from each function is verified against the table's metadata.
     """
-    for index in (index for batch in indices for index in batch.column(0).to_pylist()):
+    for index in (index for batch in scan_indices for index in batch.column(0).to_pylist()):
         (scan, expected), count = scans[index], 0
         with reraise_as_data_error(f"Cannot read {table}"):
             for batch in scan(schema.names):
@@ -200,11 +200,11 @@ def split_by_size(items: Sequence[T], sizes: Sequence[int], slots: int) -> list[
     return groups
 
 
-def format_partition_value(value: object, kind: PartitionType) -> str | None:
+def format_partition_value(value: object, partition_type: PartitionType) -> str | None:
     """Convert a partition value from a table's metadata to text. Timestamps are given in UTC."""
     if isinstance(value, datetime):
         utc = value.astimezone(timezone.utc).replace(tzinfo=None) if value.tzinfo else value
-        return str(utc.date() if kind == "date" else utc)
+        return str(utc.date() if partition_type == "date" else utc)
     return None if value is None else str(value)
 
 

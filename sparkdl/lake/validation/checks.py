@@ -148,30 +148,30 @@ def _measure_row_counts(
 def _measure_column_quality(
     name: str,
     profile: DataProfile,
-    now: ColumnHistogram,
-    before: ColumnHistogram | None,
+    current: ColumnHistogram,
+    reference: ColumnHistogram | None,
     config: DataQualityChecksConfig,
 ) -> Iterator[_DataQualityMeasurement]:
     """Measure a column's missing values, out-of-range numbers and unseen categories."""
-    total = max(1.0, now.total_row_count)
-    if before is not None:
-        previous_share, share = before.missing / max(1.0, before.total_row_count), now.missing / total
+    total = max(1.0, current.total_row_count)
+    if reference is not None:
+        previous_share, share = reference.missing / max(1.0, reference.total_row_count), current.missing / total
         yield _DataQualityMeasurement(
             share - previous_share,
             config.nulls,
             f"{name} is missing in {share:.1%} of the rows, up from {previous_share:.1%}.",
         )
-    if isinstance(now, NumericHistogram) and now.low is not None:
-        known = (before.low, before.high) if isinstance(before, NumericHistogram) else (None, None)
+    if isinstance(current, NumericHistogram) and current.low is not None:
+        known = (reference.low, reference.high) if isinstance(reference, NumericHistogram) else (None, None)
         low, high = config.ranges.get(name, known)
         if low is not None and high is not None:
             share = profile.estimate_out_of_range_fraction(name, low, high)
             where = f"{name} is outside {low:g} to {high:g} in {share:.2%} of the rows"
             yield _DataQualityMeasurement(
-                share, config.outside, f"{where}: it ranges from {now.low:g} to {now.high:g}."
+                share, config.outside, f"{where}: it ranges from {current.low:g} to {current.high:g}."
             )
-    elif isinstance(now, CategoryCounts) and isinstance(before, CategoryCounts):
-        new = before.count_unseen_categories(now)
+    elif isinstance(current, CategoryCounts) and isinstance(reference, CategoryCounts):
+        new = reference.count_unseen_categories(current)
         listed = ", ".join([*new][:MAX_LISTED]) + (", ..." if len(new) > MAX_LISTED else "")
         share = sum(new.values()) / total
         yield _DataQualityMeasurement(

@@ -266,16 +266,22 @@ def merge_profiles(kinds: ColumnNamesByType, profiles: Iterable[str]) -> DataPro
     return total
 
 
-def _profile_partition(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    profile = DataProfile(kinds)
+def _profile_partition(
+    columns_by_type: ColumnNamesByType, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    profile = DataProfile(columns_by_type)
     for batch in batches:
         profile.add(batch)
     yield pa.RecordBatch.from_arrays([pa.array([profile.to_json()])], ["profile"])
     exclude_modules_from_gc()
 
 
-def _merge_profiles_in_task(kinds: ColumnNamesByType, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    total = merge_profiles(kinds, (serialized for batch in batches for serialized in batch.column(0).to_pylist()))
+def _merge_profiles_in_task(
+    columns_by_type: ColumnNamesByType, batches: Iterator[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    total = merge_profiles(
+        columns_by_type, (serialized for batch in batches for serialized in batch.column(0).to_pylist())
+    )
     yield pa.RecordBatch.from_arrays([pa.array([total.to_json()])], ["profile"])
 
 
