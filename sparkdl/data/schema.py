@@ -185,18 +185,23 @@ def match_training_storage_types(packing: RowStorageSpec, first: RowStorageSpec)
     return replace(packing, features=features, label=_match_training_storage_dtype(packing.label, first.label))
 
 
-def _match_training_storage_dtype(valid: StorageField, train: StorageField) -> StorageField:
-    if valid.table:
-        return replace(valid, table=align_column_types(train.table, valid.table, "the training data has"))
-    same_kind = valid.kind == train.kind or valid.kind not in SCALAR_LABELS
-    for name, a, b in zip(valid.columns, valid.column_dtypes, train.column_dtypes, strict=True):
-        if not same_kind or (valid.kind != "string" and not np.can_cast(a, b, "safe")):
+def _match_training_storage_dtype(validation_field: StorageField, training_field: StorageField) -> StorageField:
+    if validation_field.table:
+        return replace(
+            validation_field,
+            table=align_column_types(training_field.table, validation_field.table, "the training data has"),
+        )
+    same_kind = validation_field.kind == training_field.kind or validation_field.kind not in SCALAR_LABELS
+    for name, a, b in zip(
+        validation_field.columns, validation_field.column_dtypes, training_field.column_dtypes, strict=True
+    ):
+        if not same_kind or (validation_field.kind != "string" and not np.can_cast(a, b, "safe")):
             types = ["string" if t == "str" else t for t in (a, b)]
             raise DataError(
                 f"column {name!r} is {types[0]} in the validation data but {types[1]} in the training data. Cast both "
                 "to the same type."
             )
-    return replace(valid, dtype=train.dtype)
+    return replace(validation_field, dtype=training_field.dtype)
 
 
 def _add_column_per_vector_element(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
@@ -316,13 +321,13 @@ def _choose_array_column_storage(
     return StorageField(columns, "list", _choose_storage_dtype(element, training_dtype), shape, depth)
 
 
-def _choose_storage_dtype(element: pa.DataType, training_dtype: str) -> str:
+def _choose_storage_dtype(element_type: pa.DataType, training_dtype: str) -> str:
     """Choose the storage dtype for an Arrow type. Unsigned integers become the signed type that Spark uses."""
     signed = {"bool": "uint8", "uint8": "int16", "uint16": "int32", "uint32": "int64"}
-    if fits_int64(element):
-        return "int64" if pa.types.is_decimal(element) else signed.get(str(element), str(element))
-    if pa.types.is_floating(element):
-        return training_dtype if pa.types.is_float64(element) else "float32"
+    if fits_int64(element_type):
+        return "int64" if pa.types.is_decimal(element_type) else signed.get(str(element_type), str(element_type))
+    if pa.types.is_floating(element_type):
+        return training_dtype if pa.types.is_float64(element_type) else "float32"
     return "float64"
 
 
@@ -350,9 +355,9 @@ def _choose_target_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     return StorageField(names, "scalars", "float64", (len(names),), largest=_max_float(spec.dtype))
 
 
-def _choose_single_label_storage(name: str, target: str, training_dtype: str, schema: pa.Schema) -> StorageField:
+def _choose_single_label_storage(name: str, target_kind: str, training_dtype: str, schema: pa.Schema) -> StorageField:
     kind = get_logical_type(schema.field(name).type)
-    if target == "values":
+    if target_kind == "values":
         if is_number(kind):
             return StorageField((name,), "float", "float64", largest=_max_float(training_dtype))
         if not (is_list(kind) or is_vector(kind)):

@@ -290,13 +290,19 @@ def _parse_numeric_column_encoding(value: object) -> Number | None:
     return number
 
 
-def _check_mean_and_std(prefix: str, unit: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None) -> None:
+def _check_mean_and_std(
+    key_prefix: str, axis_name: str, mean: tuple[float, ...] | None, std: tuple[float, ...] | None
+) -> None:
     """Raise ConfigError unless `mean` and `std` are finite and of equal length, and `std` is positive."""
     means, stds = mean or (), std or ()
     if (mean is None) != (std is None) or len(means) != len(stds):
-        raise ConfigError(f"data.{prefix}mean and data.{prefix}std need one value per {unit}; got {means} and {stds}.")
+        raise ConfigError(
+            f"data.{key_prefix}mean and data.{key_prefix}std need one value per {axis_name}; got {means} and {stds}."
+        )
     if not all(map(math.isfinite, means + stds)) or min(stds, default=1.0) <= 0:
-        raise ConfigError(f"data.{prefix}mean must be finite and data.{prefix}std positive; got {means}, {stds}.")
+        raise ConfigError(
+            f"data.{key_prefix}mean must be finite and data.{key_prefix}std positive; got {means}, {stds}."
+        )
 
 
 def _is_string_tuple(values: object) -> bool:

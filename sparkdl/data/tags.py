@@ -41,11 +41,11 @@ def encode_multi_hot_labels(
     return y
 
 
-def reuse_multilabel_classes(spec: DataSpec, trained: DataSpec) -> DataSpec:
+def reuse_multilabel_classes(spec: DataSpec, initial_model_spec: DataSpec) -> DataSpec:
     """Copy the initial model's multi-label classes into the data spec, so that fine-tuning keeps their order."""
-    if not (spec.tags and trained.tags):
+    if not (spec.tags and initial_model_spec.tags):
         return spec
-    new = [tag for tag in spec.tags if tag not in trained.tags]
+    new = [tag for tag in spec.tags if tag not in initial_model_spec.tags]
     if len(new) == len(spec.tags):
         raise ConfigError(
             "Fine-tuning cannot add multi-label classes, and the initial model predicts none of the tags in the new "
@@ -53,4 +53,4 @@ def reuse_multilabel_classes(spec: DataSpec, trained: DataSpec) -> DataSpec:
         )
     if new:
         log.warning("fine-tuning ignores %d new tag(s), such as %r. Train from scratch to add them", len(new), new[0])
-    return replace(spec, tags=trained.tags)
+    return replace(spec, tags=initial_model_spec.tags)

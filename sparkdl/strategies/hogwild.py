@@ -83,7 +83,7 @@ class _HogwildSteps(AsyncSteps):
     """Runs lock-free SGD on one rank. The weights and each worker's update count are in shared memory."""
 
     def __init__(self, context: WorkerContext) -> None:
-        _check_one_host(context.comm)
+        _check_workers_on_same_host(context.comm)
         super().__init__(context)
         params, size = context.run.params, context.comm.size
         self._reducer = create_reducer("auto", context)
@@ -149,7 +149,7 @@ class _HogwildSteps(AsyncSteps):
         return super().collect_epoch_metrics() | {"staleness": float(mean), "staleness_max": int(maximum)}
 
 
-def _check_one_host(comm: Transport) -> None:
+def _check_workers_on_same_host(comm: Transport) -> None:
     if len(set(comm.hosts)) > 1:
         raise ConfigError(
             f"Hogwild requires all workers on one host, but they run on {len(set(comm.hosts))} hosts. "

@@ -238,11 +238,11 @@ class PeerStrategy(ABC):
         return None
 
     def _launch_workers(
-        self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, wanted: int
+        self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, requested_workers: int
     ) -> LaunchFailure | None:
         """Launch the workers once and return the failure, if any.
 
-        The launch also ends cleanly after an epoch if more of the `wanted` workers can now get a slot.
+        The launch also ends cleanly after an epoch if more of the `requested_workers` can now get a slot.
         """
         run, size = loop.run, len(shards.handles)
         group = ProcessGroupCredentials(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
@@ -278,7 +278,7 @@ class PeerStrategy(ABC):
             peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
 
             def can_add_workers() -> bool:
-                return self._count_possible_workers(backend, size, wanted) > size
+                return self._count_possible_workers(backend, size, requested_workers) > size
 
             return LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers).wait_for_completion()
 
@@ -313,10 +313,14 @@ class PeerStrategy(ABC):
         backend.rebuild_shards(shards, failure.missing)
         return shards
 
-    def _count_possible_workers(self, backend: Backend, size: int, wanted: int) -> int:
-        """Return the number of workers that could run now, between the current `size` and `wanted`."""
-        slots = None if size == wanted else backend.poll_slot_count()
-        return size if slots is None else max(size, self.max_workers_for_slots(min(slots, wanted)))
+    def _count_possible_workers(self, backend: Backend, current_workers: int, requested_workers: int) -> int:
+        """Return the number of workers that could run now, between `current_workers` and `requested_workers`."""
+        slots = None if current_workers == requested_workers else backend.poll_slot_count()
+        return (
+            current_workers
+            if slots is None
+            else max(current_workers, self.max_workers_for_slots(min(slots, requested_workers)))
+        )
 
     def _reshard(self, task: FitSpec, shards: Shards, backend: Backend, stack: ExitStack, workers: int) -> Shards:
         """Reshard the data for `workers` workers. The new shards are deleted when `stack` closes."""

@@ -236,10 +236,10 @@ def _add_sparse_gradients(task: BroadcastRef[FitSpec], a: PartialResult, b: Part
     return working.union_with_rows([b.rows]).add_sparse_gradients(a, b)
 
 
-def _select_embedding_rows_of_gradient(task: FitSpec, part: PartialResult) -> EmbeddingWorkingSet | None:
-    if task.sparse_embeddings is None or part.rows is None:
+def _select_embedding_rows_of_gradient(task: FitSpec, gradient: PartialResult) -> EmbeddingWorkingSet | None:
+    if task.sparse_embeddings is None or gradient.rows is None:
         return None
-    return EmbeddingWorkingSet(task.model, task.sparse_embeddings, part.rows)
+    return EmbeddingWorkingSet(task.model, task.sparse_embeddings, gradient.rows)
 
 
 def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle) -> PartialResult:

@@ -40,16 +40,16 @@ def get_logical_type(kind: pa.DataType) -> pa.DataType:
     return STANDARD_TYPES.get(kind.id, kind)
 
 
-def map_leaf_types(kind: pa.DataType, replace: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
+def map_leaf_types(arrow_type: pa.DataType, replace: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
     """Rebuild a nested Arrow list or struct type, replacing each scalar type `t` in it with `replace(t)`."""
-    if pa.types.is_struct(kind):
-        return pa.struct([field.with_type(map_leaf_types(field.type, replace)) for field in kind])
-    return pa.list_(map_leaf_types(kind.value_type, replace)) if is_list(kind) else replace(kind)
+    if pa.types.is_struct(arrow_type):
+        return pa.struct([field.with_type(map_leaf_types(field.type, replace)) for field in arrow_type])
+    return pa.list_(map_leaf_types(arrow_type.value_type, replace)) if is_list(arrow_type) else replace(arrow_type)
 
 
-def is_list_view(kind: pa.DataType) -> bool:
+def is_list_view(arrow_type: pa.DataType) -> bool:
     """Return whether an Arrow type is `list_view` or `large_list_view`."""
-    return bool(pa.types.is_list_view(kind) or pa.types.is_large_list_view(kind))
+    return bool(pa.types.is_list_view(arrow_type) or pa.types.is_large_list_view(arrow_type))
 
 
 def is_number(kind: pa.DataType) -> bool:

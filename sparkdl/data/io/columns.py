@@ -50,9 +50,9 @@ def record_unparsable_rows(
     return parsed
 
 
-def read_floats(name: str, texts: pa.Array, problems: InvalidRows, decimal: str = ".") -> pa.Array:
+def read_floats(column_name: str, texts: pa.Array, problems: InvalidRows, decimal_mark: str = ".") -> pa.Array:
     """Parse a column of trimmed strings as float64, and record the rows that are not numbers in `problems`."""
-    return record_unparsable_rows(name, "not a number", texts, parse_floats(texts, decimal), problems)
+    return record_unparsable_rows(column_name, "not a number", texts, parse_floats(texts, decimal_mark), problems)
 
 
 def drop_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRows) -> pa.Array:
@@ -188,21 +188,26 @@ def _read_nested_lists(field: StorageField, values: pa.Array, plain_lists: pa.Ar
 
 
 def _list_elements_to_matrix(
-    field: StorageField, values: pa.Array, flat_elements: pa.Array, rows: Array, width: int, problems: InvalidRows
+    field: StorageField,
+    values: pa.Array,
+    flat_elements: pa.Array,
+    row_indices: Array,
+    width: int,
+    problems: InvalidRows,
 ) -> Array:
     """Reshape the concatenated elements of a list column into a matrix with `width` columns and a row per list.
 
-    `flat_elements` holds only the lists at the indices `rows`. Null and non-finite elements are recorded in `problems`.
+    `flat_elements` holds only the lists at `row_indices`. Null and non-finite elements are recorded in `problems`.
     """
-    x = to_numpy_vector(flat_elements, field.dtype).reshape(len(rows), width)
-    _record_non_finite_rows(field, field.name, x, values, problems, rows)
+    x = to_numpy_vector(flat_elements, field.dtype).reshape(len(row_indices), width)
+    _record_non_finite_rows(field, field.name, x, values, problems, row_indices)
     if flat_elements.null_count:
         null = null_mask(flat_elements).reshape(x.shape)
-        bad = _find_rows_with_flagged_elements(null, rows, width)
+        bad = _find_rows_with_flagged_elements(null, row_indices, width)
         problems.add(field.name, "null element", bad, values[int(bad[0])].as_py(), field.keep)
         if field.keep:
             x = np.where(null, np.nan, x).astype(field.dtype)
-    return _scatter_into_full_batch(field, x, rows, len(values))
+    return _scatter_into_full_batch(field, x, row_indices, len(values))
 
 
 def _densify_ml_vectors(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
@@ -309,20 +314,25 @@ def _cast_to_plain_lists(values: pa.Array) -> pa.Array:
     return values if values.type == target else values.cast(target)
 
 
-def _scatter_into_full_batch(field: StorageField, x: Array, rows: Array, total_rows: int) -> Array:
-    """Expand a matrix of valid rows to the full batch size, placing them at the indices `rows`.
+def _scatter_into_full_batch(field: StorageField, x: Array, row_indices: Array, total_rows: int) -> Array:
+    """Expand a matrix of valid rows to the full batch size, placing them at `row_indices`.
 
     The other rows are filled with NaN if the column keeps missing values, and with 0 otherwise.
     """
-    if len(rows) == total_rows:
+    if len(row_indices) == total_rows:
         return x
     full = np.full((total_rows, x.shape[1]), np.nan if field.keep else 0, field.dtype)
-    full[rows] = x
+    full[row_indices] = x
     return full
 
 
 def _record_non_finite_rows(
-    field: StorageField, name: str, x: Array, values: pa.Array, problems: InvalidRows, rows: Array | None = None
+    field: StorageField,
+    column_name: str,
+    x: Array,
+    values: pa.Array,
+    problems: InvalidRows,
+    row_indices: Array | None = None,
 ) -> None:
     if x.dtype.kind != "f" or float(np.abs(x).max(initial=0.0)) <= field.largest:  # false for NaN, too
         return
@@ -331,15 +341,15 @@ def _record_non_finite_rows(
     for reason, hit in (("NaN", np.isnan(x)), ("infinite", infinite), (TOO_LARGE, large)):
         bad = np.flatnonzero(hit.any(axis=1))
         if len(bad):
-            bad = bad if rows is None else rows[bad]
-            problems.add(name, reason, bad, values[int(bad[0])].as_py(), field.keep)
+            bad = bad if row_indices is None else row_indices[bad]
+            problems.add(column_name, reason, bad, values[int(bad[0])].as_py(), field.keep)
 
 
-def _find_rows_with_flagged_elements(mask: Array, rows: Array, elements_per_row: int) -> Array:
-    """Return the row indices, among `rows`, for which a flattened per-element mask has any True value."""
+def _find_rows_with_flagged_elements(mask: Array, row_indices: Array, elements_per_row: int) -> Array:
+    """Return the entries of `row_indices` for which a flattened per-element mask has any True value."""
     if not mask.any():
-        return rows[:0]
-    hit: Array = rows[mask.reshape(len(rows), elements_per_row).any(axis=1)]
+        return row_indices[:0]
+    hit: Array = row_indices[mask.reshape(len(row_indices), elements_per_row).any(axis=1)]
     return hit
 
 

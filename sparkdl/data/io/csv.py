@@ -34,18 +34,18 @@ class BackslashQuoteError(DataError):
 
 
 def detect_separator_and_header(
-    head: bytes, layout: TextFileLayout, options: ReaderOptions, expected: Collection[str], state: TextParserState
+    head: bytes, layout: TextFileLayout, options: ReaderOptions, expected_names: Collection[str], state: TextParserState
 ) -> TextFileLayout:
     """Detect the separator, header row and column names from the first bytes of a CSV file.
 
-    Each candidate separator is tried. The one whose header contains the most `expected` column names is chosen, then
+    Each candidate separator is tried. The one whose header contains the most `expected_names` is chosen, then
     the one with the most consistent number of fields per row, and finally the default, `layout.sep`.
     """
     start = _find_offset_after_lines(head, options.skip_rows or 0)
     separators = [options.sep] if options.sep else list(dict.fromkeys((layout.sep, *SEPARATORS)))
     if hint := re.match(rb'"?sep=([\t -~])"?(?:\r\n?|\n)', head):  # written for Excel
         start, separators = max(start, hint.end()), [options.sep or hint[1].decode()]
-    wanted = set(map(_normalize_column_name, expected))
+    wanted = set(map(_normalize_column_name, expected_names))
     candidates = []
     for sep in separators:
         if rows := _parse_first_rows(head, start, sep, options.quote):
@@ -72,7 +72,7 @@ def detect_separator_and_header(
             f"seems to have a row of units or a second header under its header ({', '.join(map(repr, units[:3]))}), "
             "which is read as data. Remove that row."
         )
-    names = _make_unique_column_names(fields if options.header else [""] * len(fields), expected, state.path)
+    names = _make_unique_column_names(fields if options.header else [""] * len(fields), expected_names, state.path)
     return replace(layout, sep=sep, names=names, skip_lines=count_lines(head[: end if options.header else start]))
 
 
@@ -80,9 +80,11 @@ def _normalize_column_name(name: str) -> str:
     return normalize_string(name).casefold()
 
 
-def _find_offset_after_lines(block: bytes, lines: int) -> int:
+def _find_offset_after_lines(block: bytes, num_lines: int) -> int:
     """Return the byte offset after the given number of lines."""
-    return max((end.end() for _, end in zip(range(lines), re.finditer(rb"\r\n?|\n", block), strict=False)), default=0)
+    return max(
+        (end.end() for _, end in zip(range(num_lines), re.finditer(rb"\r\n?|\n", block), strict=False)), default=0
+    )
 
 
 def _parse_first_rows(head: bytes, start: int, sep: str, quote: str) -> list[Row]:
@@ -133,14 +135,16 @@ def _detect_units_row(data_rows: Sequence[list[str]]) -> list[str]:
     return [] if any(map(is_number, cells)) else [c for c in cells if c not in (*MISSING_MARKERS, *PLACEHOLDERS)]
 
 
-def _make_unique_column_names(header_fields: Sequence[str], expected: Collection[str], path: str) -> tuple[str, ...]:
-    """Return unique column names, spelled as in `expected` where only letter case or whitespace differs."""
-    exact = set(expected)
+def _make_unique_column_names(
+    header_fields: Sequence[str], expected_names: Collection[str], path: str
+) -> tuple[str, ...]:
+    """Return unique column names, spelled as in `expected_names` where only letter case or whitespace differs."""
+    exact = set(expected_names)
     names = [name if name in exact else name.strip() or f"_c{i}" for i, name in enumerate(header_fields)]
     spellings = {_normalize_column_name(name): name for name in sorted(exact.difference(names))}
     names = [name if name in exact else spellings.get(_normalize_column_name(name), name) for name in names]
     counts = Counter(names)
-    for name in expected:
+    for name in expected_names:
         if counts[name] > 1:
             raise DataError(f"{path}: {counts[name]} columns are called {name!r}. Rename or drop all but one.")
     for i, name in enumerate(names):

@@ -350,10 +350,10 @@ def read_parquet_batches(
         yield from file.iter_batches(batch_rows, row_groups=list(groups), columns=list(names))
 
 
-def _estimate_decoded_bytes(group: pq.RowGroupMetaData) -> int:
+def _estimate_decoded_bytes(row_group: pq.RowGroupMetaData) -> int:
     """Estimate a row group's size in memory. Run-length encoding can make its stored size far smaller."""
-    values = sum(group.column(i).num_values for i in range(group.num_columns))
-    return int(max(group.total_byte_size, 8 * values))
+    values = sum(row_group.column(i).num_values for i in range(row_group.num_columns))
+    return int(max(row_group.total_byte_size, 8 * values))
 
 
 def _find_row_group_midpoint(group: pq.RowGroupMetaData) -> int:

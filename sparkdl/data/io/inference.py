@@ -166,29 +166,36 @@ class TypeInference:
         return profile
 
     def choose_types(
-        self, profiles: Mapping[str, ColumnTypeCandidates], known: Mapping[str, str], path: str, semicolons: bool
+        self,
+        profiles: Mapping[str, ColumnTypeCandidates],
+        known_formats: Mapping[str, str],
+        path: str,
+        semicolon_sep: bool,
     ) -> dict[str, ColumnType]:
         """Choose each column's Arrow type and text format from the formats that parse all of its values.
 
-        If formats disagree, as for "01/02/2024", prefer the reader options, then the training files' formats (`known`),
-        then the formats of other columns. Raise DataError if the column is still ambiguous. `semicolons` is true if ";"
-        was detected as the separator, which makes a number such as "1.250" ambiguous.
+        `profiles` holds each column's candidate formats. If they disagree, as for "01/02/2024", prefer the reader
+        options, then the training files' formats (`known_formats`), then the formats of other columns. Raise DataError
+        if the column is still ambiguous. `semicolon_sep` is true if ";" was detected as the separator, which makes a
+        number such as "1.250" ambiguous.
         """
         fitting = {name: self._drop_unsuitable_value_formats(name, profile) for name, profile in profiles.items()}
         evidence = {next(iter(only)) for each in fitting.values() if len(only := each.keys() - {PLAIN}) == 1}
         types = {}
         for name, candidates in fitting.items():
             if not candidates:
-                types[name] = self._choose_fallback_column_type(name, profiles[name], known.get(name))
+                types[name] = self._choose_fallback_column_type(name, profiles[name], known_formats.get(name))
                 continue
             choice = next(iter(candidates))
             rival = next((other for other in candidates if (choice, other) in profiles[name].ambiguous), None)
             if rival is not None and choice not in self._date_patterns:
-                supported = evidence.intersection(candidates) or (candidates.keys() - {PLAIN}) & set(known.values())
-                if known.get(name) in candidates.keys() - {PLAIN}:
-                    choice = known[name]
+                supported = evidence.intersection(candidates) or (candidates.keys() - {PLAIN}) & set(
+                    known_formats.values()
+                )
+                if known_formats.get(name) in candidates.keys() - {PLAIN}:
+                    choice = known_formats[name]
                 elif len(supported) == 1:
-                    if choice == PLAIN and DECIMAL_COMMA in supported and not semicolons:
+                    if choice == PLAIN and DECIMAL_COMMA in supported and not semicolon_sep:
                         log.warning(  # the other column may hold lists such as "1,2"
                             "%s: reading the dots in column %r as thousands separators, because another column has "
                             'decimal commas. If they are decimal points, set the option decimal to ".".',
@@ -196,21 +203,23 @@ class TypeInference:
                             name,
                         )
                     (choice,) = supported
-                elif choice != PLAIN or semicolons:
+                elif choice != PLAIN or semicolon_sep:
                     raise _build_ambiguous_format_error(
                         path, name, profiles[name].ambiguous[choice, rival], choice, rival
                     )
-            if {choice, known.get(name)} == {formats.DAY_FIRST, formats.MONTH_FIRST}:
-                log.warning("%s: column %r has %s dates, but the training data was %s", path, name, choice, known[name])
+            if {choice, known_formats.get(name)} == {formats.DAY_FIRST, formats.MONTH_FIRST}:
+                log.warning(
+                    "%s: column %r has %s dates, but the training data was %s", path, name, choice, known_formats[name]
+                )
             arrow_type = candidates[choice]
             if self.roles.get(name) == "clock" and getattr(arrow_type, "tz", None):
                 arrow_type = pa.string()  # the encoder needs the local time, which a conversion to UTC would lose
             types[name] = ColumnType(arrow_type, PLAIN if choice == DECIMAL_POINT and PLAIN in candidates else choice)
         return types
 
-    def convert(self, name: str, column: pa.Array, target: ColumnType) -> pa.Array | None:
+    def cast_column(self, name: str, column: pa.Array, column_type: ColumnType) -> pa.Array | None:
         """Convert a batch of one column's values to the inferred type. Return None if a value cannot be parsed."""
-        arrow_type, value_format = target
+        arrow_type, value_format = column_type
         if column.null_count == len(column):
             return pa.nulls(len(column), arrow_type)
         if pa.types.is_nested(column.type) and column.type != arrow_type:
@@ -258,17 +267,19 @@ class TypeInference:
         words = [marker for marker in self.missing if not re.match(NUMBER, marker)]
         return trim_and_mask_missing(column, (*MISSING_MARKERS, *words, *(() if name == self.label else PLACEHOLDERS)))
 
-    def _drop_unsuitable_value_formats(self, name: str, profile: ColumnTypeCandidates) -> dict[str, pa.DataType]:
+    def _drop_unsuitable_value_formats(
+        self, name: str, type_candidates: ColumnTypeCandidates
+    ) -> dict[str, pa.DataType]:
         """Remove unsuitable formats from a column's candidates.
 
         JSON strings are not parsed as numbers unless the column must be numeric. Class labels are not parsed as dates.
         """
-        numeric = not profile.all_quoted or self.roles.get(name) == "number"
-        candidates = (profile.candidates or {}).items()
+        numeric = not type_candidates.all_quoted or self.roles.get(name) == "number"
+        candidates = (type_candidates.candidates or {}).items()
         return {key: t for key, t in candidates if (name != self.label if pa.types.is_temporal(t) else numeric)}
 
     def _choose_fallback_column_type(
-        self, name: str, profile: ColumnTypeCandidates, training_format: str | None
+        self, name: str, type_candidates: ColumnTypeCandidates, training_format: str | None
     ) -> ColumnType:
         """Choose how to read a column when no single number or date format parses all of its values.
 
@@ -276,7 +287,7 @@ class TypeInference:
         format is recorded too, so that valid values are still parsed and only malformed rows are rejected later.
         """
         role = self.roles.get(name)
-        if profile.candidates is None and role == "number":
+        if type_candidates.candidates is None and role == "number":
             return ColumnType(pa.float64(), PLAIN)
         if role == "number":
             value_format = {",": DECIMAL_COMMA, ".": DECIMAL_POINT}.get(self.options.decimal or "", training_format)

@@ -38,7 +38,7 @@ class JsonParser:
             yield from self._rows_to_arrow_batches(self._parse_json_rows(document, 0))
             return
         for block in blocks:
-            if (table := _read_with_arrow(block)) is not None:
+            if (table := _try_parse_with_pyarrow(block)) is not None:
                 self._reject_column_oriented_json(table)
                 yield from table.to_batches()
             else:
@@ -105,7 +105,7 @@ def _is_within_depth_limit(value: object, depth: int) -> bool:
     )
 
 
-def _read_with_arrow(block: bytes) -> pa.Table | None:
+def _try_parse_with_pyarrow(block: bytes) -> pa.Table | None:
     """Parse a block with PyArrow's fast reader, or return None if it needs Python's parser."""
     if pc.match_substring_regex(pa.array([block], pa.large_binary()), NEEDS_PYTHON)[0].as_py():
         return None

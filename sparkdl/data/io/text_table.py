@@ -292,7 +292,7 @@ class TextFileDataset:
             decode_to_utf8_blocks(split.chunks, layout, state), layout, state, split.at_start
         ):
             present = set(batch.schema.names)
-            columns = {n: self.reader.inference.convert(n, batch[n], self.types[n]) for n in names if n in present}
+            columns = {n: self.reader.inference.cast_column(n, batch[n], self.types[n]) for n in names if n in present}
             if any(column is None for column in columns.values()):
                 raise DataError(f"{split.path} changed while it was being read. Run again once it is complete.")
             yield pa.record_batch(columns) if columns else batch.select([])

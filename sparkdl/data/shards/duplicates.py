@@ -40,16 +40,16 @@ class OccurrenceCounter:
         self._add_counts(values, rows.astype(np.uint32))
         return number
 
-    def _add_counts(self, values: Array, rows: Array) -> None:
-        while self._runs and len(self._runs[-1][0]) < 2 * len(values):
+    def _add_counts(self, hashes: Array, occurrences: Array) -> None:
+        while self._runs and len(self._runs[-1][0]) < 2 * len(hashes):
             known, counts = self._runs.pop()
-            values, rows = np.concatenate([known, values]), np.concatenate([counts, rows])
-            order = np.argsort(values, kind="stable")
-            values, rows = values[order], rows[order]
-            starts = np.flatnonzero(np.append(True, values[1:] != values[:-1]))
-            values, rows = values[starts], np.add.reduceat(rows, starts, dtype=np.uint32)
-        if len(values):
-            self._runs.append((values, rows))
+            hashes, occurrences = np.concatenate([known, hashes]), np.concatenate([counts, occurrences])
+            order = np.argsort(hashes, kind="stable")
+            hashes, occurrences = hashes[order], occurrences[order]
+            starts = np.flatnonzero(np.append(True, hashes[1:] != hashes[:-1]))
+            hashes, occurrences = hashes[starts], np.add.reduceat(occurrences, starts, dtype=np.uint32)
+        if len(hashes):
+            self._runs.append((hashes, occurrences))
 
 
 class DuplicateRowTrainValidSplitter:

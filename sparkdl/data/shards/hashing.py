@@ -70,7 +70,7 @@ def hash_column(values: pa.Array) -> Array:
         values = values.cast(pa.int32() if kind.bit_width == 32 else pa.int64())
     elif not (pa.types.is_primitive(kind) or pa.types.is_decimal(kind)):
         coded = values.dictionary_encode()
-        digests = b"".join(blake2b(_to_bytes(v), digest_size=8).digest() for v in coded.dictionary)
+        digests = b"".join(blake2b(_arrow_scalar_to_bytes(v), digest_size=8).digest() for v in coded.dictionary)
         hashes: Array = np.frombuffer(digests, "<u8").astype(np.uint64)[coded.indices.to_numpy()]
         return hashes
     if pa.types.is_floating(kind) or pa.types.is_decimal(kind):
@@ -101,7 +101,7 @@ def _hash_integer_decimals(values: pa.Array) -> Array:
     return mix64(np.where(small, low, low ^ mix64(high.copy())))
 
 
-def _to_bytes(value: pa.Scalar) -> bytes:
+def _arrow_scalar_to_bytes(value: pa.Scalar) -> bytes:
     buffer = value.as_buffer()
     return b"" if buffer is None else buffer.to_pybytes()
 

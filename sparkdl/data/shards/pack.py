@@ -91,8 +91,9 @@ def convert_and_group_by_shard(
         batches: Input rows.
         packing: How the columns are read and stored.
         placement: Assignment of rows to ranks.
-        place: Index of the input partition, for messages.
-        valid: Whether all rows are validation rows. None applies the spec's split.
+        place: Index of the input partition. It appears in error messages and selects the shard that receives the
+            statistics.
+        valid: True if all rows are validation rows, False if all are training rows. None applies the spec's split.
 
     Yields:
         Blocks with the columns x (fixed-size bytes), y, optional weight w, optional variable-length values v and hash
@@ -158,7 +159,7 @@ def labeled_batch_to_arrays(batch: pa.RecordBatch, packing: RowStorageSpec, star
 
     Return None if no row is usable.
     """
-    packer = _ShardFormatConverter(packing, 0, valid=True)  # validation rows add no statistics
+    packer = _ShardFormatConverter(packing, 0, is_validation=True)  # validation rows add no statistics
     packer.stats.rows = start
     packed = packer.convert_batch(batch)
     if text := format_row_errors(packer.stats, packing):
@@ -174,13 +175,13 @@ class _ShardFormatConverter:
     Also collects dataset statistics. If no sample shape was declared, the first rows determine it.
     """
 
-    def __init__(self, packing: RowStorageSpec, place: int, valid: bool | None) -> None:
+    def __init__(self, packing: RowStorageSpec, partition_index: int, is_validation: bool | None) -> None:
         assert packing.label is not None
         self.spec, self.features, self.label = packing.spec, packing.features, packing.label
         self._packing = packing
         self.stats = DatasetStats()
         self.usable: Array = np.empty(0, bool)  # valid rows of the last slice
-        self._partition, self._valid = place, valid
+        self._partition, self._is_validation = partition_index, is_validation
         self._categories: dict[str, EncodedCategories] = {}
         self._payloads: Array | None = None
 
@@ -247,8 +248,8 @@ class _ShardFormatConverter:
     ) -> tuple[pa.RecordBatch, Array]:
         spec = self.spec
         h = _compute_row_hashes(spec.key, batch, x, y, w)
-        if self._valid is not None:
-            valid = np.full(len(x), self._valid)
+        if self._is_validation is not None:
+            valid = np.full(len(x), self._is_validation)
         elif spec.valid_column is not None:
             valid = np.asarray(get_decoded_column(batch, spec.valid_column).to_numpy(zero_copy_only=False))
         else:

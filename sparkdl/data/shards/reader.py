@@ -101,8 +101,10 @@ class ShardReader:
         start, stop, _ = among.indices(self.valid_rows)
         for offset in range(start, stop, rows):
             index = np.arange(offset, min(offset + rows, stop))
-            cached = self._cached_valid_rows
-            yield self._preprocess(self._valid_shard.gather(index)) if cached is None else _take_rows(cached, index)
+            cached = self._cached_validation_rows
+            yield (
+                self._preprocess(self._validation_shard.gather(index)) if cached is None else _take_rows(cached, index)
+            )
 
     def slice_by_hash_range(self, count: int) -> list[tuple[slice, slice]]:
         """Divide the shard's rows into groups by their row hash.
@@ -116,7 +118,7 @@ class ShardReader:
         """
         bounds = [
             np.searchsorted(assign_shards(s.row_hashes, count), np.arange(count + 1))
-            for s in (self._train_shard, self._valid_shard)
+            for s in (self._train_shard, self._validation_shard)
         ]
         train, valid = ([slice(*pair) for pair in pairwise(each.tolist())] for each in bounds)
         return list(zip(train, valid, strict=True))
@@ -124,7 +126,7 @@ class ShardReader:
     def close(self) -> None:
         """Unmap the shard files and drop cached rows."""
         self._preloaded.clear()
-        for name in ("_train", "_valid"):
+        for name in ("_train", "_validation"):
             self.__dict__.pop(f"_cached{name}_rows", None)
             if (shard := self.__dict__.pop(f"{name}_shard", None)) is not None:
                 shard.close()
@@ -134,7 +136,7 @@ class ShardReader:
         return Shard.open(self.handle.train)
 
     @cached_property
-    def _valid_shard(self) -> Shard:
+    def _validation_shard(self) -> Shard:
         return Shard.open(self.handle.valid)
 
     @cached_property
@@ -142,8 +144,8 @@ class ShardReader:
         return self._preprocess_shard_if_cacheable(self._train_shard, self.handle.train.bytes)
 
     @cached_property
-    def _cached_valid_rows(self) -> Batch | None:
-        return self._preprocess_shard_if_cacheable(self._valid_shard, self.handle.valid.bytes)
+    def _cached_validation_rows(self) -> Batch | None:
+        return self._preprocess_shard_if_cacheable(self._validation_shard, self.handle.valid.bytes)
 
     def _preprocess_shard_if_cacheable(self, shard: Shard, file_bytes: int) -> Batch | None:
         """Preprocess all rows of a shard for caching across epochs. Return None if the shard is empty or too large."""

@@ -135,8 +135,11 @@ def get_saved_reader_settings(df: DataFrame) -> SavedReaderSettings | None:
     return None if stored is None else SavedReaderSettings(*json.loads(stored))
 
 
-def _store_reader_options_in_metadata(df: DataFrame, choices: SavedReaderSettings, label: str | None) -> DataFrame:
-    carrier, metadata = label if label in df.columns else df.columns[-1], {CHOICES_KEY: json.dumps(choices)}
+def _store_reader_options_in_metadata(
+    df: DataFrame, settings: SavedReaderSettings, label_column: str | None
+) -> DataFrame:
+    carrier = label_column if label_column in df.columns else df.columns[-1]
+    metadata = {CHOICES_KEY: json.dumps(settings)}
     return df.select(*(quote_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
 
 
@@ -189,7 +192,7 @@ def _find_backup_files(uris: Sequence[str], requested_paths: Sequence[str]) -> l
 
 
 def _parse_csv_or_json_lines(
-    source: DataFrame, reader: TextReader, name: str, file_uris: Sequence[str], backup_uris: Sequence[str]
+    source: DataFrame, reader: TextReader, display_path: str, file_uris: Sequence[str], backup_uris: Sequence[str]
 ) -> tuple[DataFrame, SavedReaderSettings]:
     use_driver_python(source.sparkSession)
     start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
@@ -211,7 +214,7 @@ def _parse_csv_or_json_lines(
             uris[_to_display_path(uri)] = uri
             yield _scan_result_from_json(result)
 
-    table = reader.infer_schema(scan_column_formats, name)
+    table = reader.infer_schema(scan_column_formats, display_path)
     keys = [key for key in source.columns if key != LINE]
     folders = {path: parse_partitions(unquote(uri).split("/")[:-1]) for path, uri in uris.items()}
     partitions = {path: {key: values.get(key) for key in keys} for path, values in folders.items()}
@@ -308,14 +311,14 @@ def _infer_types_of_file_splits(
 
 
 def _parse_file_splits(
-    table: TextFileDataset,
+    dataset: TextFileDataset,
     schema: pa.Schema,
-    partitions: Mapping[str, Mapping[str, str | None]],
+    partition_values: Mapping[str, Mapping[str, str | None]],
     batches: Iterator[pa.RecordBatch],
 ) -> Iterator[pa.RecordBatch]:
     for _, split in _group_lines_by_file_split(batches):
-        for batch in table.read(split, schema.names):
-            yield cast_batch_to_schema(batch, schema, partitions[split.path], split.path)
+        for batch in dataset.read(split, schema.names):
+            yield cast_batch_to_schema(batch, schema, partition_values[split.path], split.path)
 
 
 def _scan_result_to_json(result: SchemaScanResult) -> str:

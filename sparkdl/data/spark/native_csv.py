@@ -24,7 +24,7 @@ STRICT_CSV = {"header": True, "inferSchema": True, "escape": '"', "multiLine": T
 
 
 def read_with_spark_parser(
-    spark: SparkSession, paths: list[str], reader: TextReader, listing: Mapping[str, Any]
+    spark: SparkSession, paths: list[str], reader: TextReader, file_listing_options: Mapping[str, Any]
 ) -> DataFrame:
     """Read text files with Spark's parser, configured for standard quoting and to fail on malformed rows."""
     if reader.options.decimal or reader.options.skip_rows:
@@ -33,7 +33,7 @@ def read_with_spark_parser(
             f"{', '.join(reader.options.unsupported)}. Remove those options, or remove decimal and skipRows."
         )
     options = merge_options({"mode": "FAILFAST", **(STRICT_CSV if reader.format == "csv" else {})}, reader.all_options)
-    source = spark.read.format(reader.format).options(**options, **listing)
+    source = spark.read.format(reader.format).options(**options, **file_listing_options)
     rows = source.load(paths)
     text = {f.name for f in rows.schema if f.name in reader.text_columns and isinstance(f.dataType, T.AtomicType)}
     if text:
@@ -63,8 +63,8 @@ def cast_numeric_strings(df: DataFrame, names: Collection[str], missing: Sequenc
     return df
 
 
-def _count_numeric_strings(name: str, missing: Sequence[str]) -> list[Column]:
+def _count_numeric_strings(name: str, missing_markers: Sequence[str]) -> list[Column]:
     """Build aggregates that count the numbers, non-numbers and non-integers among a column's non-missing values."""
     value = F.trim(quote_column(name))
-    present, number = ~value.isin([*missing]), value.rlike(NUMBER) & ~value.rlike(LONG_IDENTIFIER)
+    present, number = ~value.isin([*missing_markers]), value.rlike(NUMBER) & ~value.rlike(LONG_IDENTIFIER)
     return [F.count(F.when(present & condition, 1)) for condition in (number, ~number, ~value.rlike(INTEGER))]

@@ -164,10 +164,10 @@ def _is_same_type(stored: pa.DataType, wanted: pa.DataType) -> bool:
     return bool(stored == wanted) or (is_text(stored) and is_text(wanted))
 
 
-def _reads_same_in_spark_and_pyarrow(kind: DataType) -> bool:
+def _reads_same_in_spark_and_pyarrow(spark_type: DataType) -> bool:
     """Return whether Spark and PyArrow read the same values from a Parquet column of this type."""
     return (
-        _reads_same_in_spark_and_pyarrow(kind.elementType)
-        if isinstance(kind, ArrayType)
-        else isinstance(kind, PORTABLE_TYPES)
+        _reads_same_in_spark_and_pyarrow(spark_type.elementType)
+        if isinstance(spark_type, ArrayType)
+        else isinstance(spark_type, PORTABLE_TYPES)
     )

@@ -20,7 +20,7 @@ MAX_CHARS = 1000  # of each string that reach the driver
 VECTOR_ROWS = 10
 
 
-def detect_column_kinds(df: DataFrame, names: Sequence[str], missing: Sequence[str] = ("",)) -> dict[str, Kind]:
+def detect_column_kinds(df: DataFrame, names: Sequence[str], missing_markers: Sequence[str] = ("",)) -> dict[str, Kind]:
     """Sample a DataFrame to find the columns that hold free text or high-dimensional sparse vectors.
 
     Return a `Text` or `SparseVector` encoding for each such column. Only string and vector columns are sampled.
@@ -35,7 +35,7 @@ def detect_column_kinds(df: DataFrame, names: Sequence[str], missing: Sequence[s
             rows = df.select(*columns).take(SAMPLE_ROWS)
             for i, name in enumerate(strings):
                 kinds[name] = detect_text_or_sparse_vector(
-                    pa.chunked_array([[row[i] for row in rows]], pa.string()), missing
+                    pa.chunked_array([[row[i] for row in rows]], pa.string()), missing_markers
                 )
         for field in fields:
             known_size = field.metadata.get("ml_attr", {}).get("num_attrs", MIN_SPARSE_SIZE)

@@ -22,9 +22,9 @@ BatchSource = Callable[[], Iterator[pa.RecordBatch]]
 
 
 def shuffle_batches(
-    context: SparkContext, sources: Sequence[BatchSource], parts: int, column: str
+    context: SparkContext, sources: Sequence[BatchSource], num_partitions: int, partition_id_column: str
 ) -> RDD[pa.RecordBatch]:
-    """Run each source as one Spark task, and send each row to the partition whose ID is in `column`.
+    """Run each source as one Spark task, and send each row to the partition whose ID is in `partition_id_column`.
 
     Rows arrive as one-row batches, so they should be large. `RDD.partitionBy` would buffer ten rows per partition in
     each task and pickle them, so this function calls the JVM classes beneath it.
@@ -33,20 +33,22 @@ def shuffle_batches(
 
     jvm: Any = context._jvm
     # Empty tasks make idle slots start their Python workers during this stage instead of delaying the next one.
-    slots = min(parts, context.defaultParallelism)
+    slots = min(num_partitions, context.defaultParallelism)
     count = max(len(sources), slots)
     tasks = context.parallelize(range(count), count)
-    keyed: Any = tasks.flatMap(partial(_serialize_keyed_rows, sources, column))
+    keyed: Any = tasks.flatMap(partial(_serialize_keyed_rows, sources, partition_id_column))
     keyed._bypass_serializer = True
     pairs = jvm.PairwiseRDD(keyed._jrdd.rdd()).asJavaPairRDD()
-    shuffled = jvm.PythonRDD.valueOfPair(pairs.partitionBy(jvm.PythonPartitioner(parts, 0)))
+    shuffled = jvm.PythonRDD.valueOfPair(pairs.partitionBy(jvm.PythonPartitioner(num_partitions, 0)))
     return RDD(shuffled, context, NoOpSerializer()).map(_deserialize_row)
 
 
-def _serialize_keyed_rows(sources: Sequence[BatchSource], column: str, index: int) -> Iterator[bytes]:
+def _serialize_keyed_rows(
+    sources: Sequence[BatchSource], partition_id_column: str, source_index: int
+) -> Iterator[bytes]:
     """Yield each row's partition ID and then its bytes, which is the input format of Spark's PairwiseRDD."""
-    for batch in sources[index]() if index < len(sources) else ():
-        for row, part in enumerate(batch.column(column).to_pylist()):
+    for batch in sources[source_index]() if source_index < len(sources) else ():
+        for row, part in enumerate(batch.column(partition_id_column).to_pylist()):
             sink = pa.BufferOutputStream()
             with pa.ipc.new_stream(sink, batch.schema) as stream:
                 stream.write_batch(batch.slice(row, 1))

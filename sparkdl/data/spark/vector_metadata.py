@@ -134,8 +134,10 @@ def check_ml_attributes(df: DataFrame, info: DataInfo, names: Collection[str]) -
             _check_category_order(where, before.get("values", ()), entry.get("values", ()))
 
 
-def _check_category_order(column_description: str, trained: Sequence[str], current: Sequence[str]) -> None:
-    for index, (old, new) in enumerate(zip(trained, current, strict=False)):
+def _check_category_order(
+    column_description: str, training_categories: Sequence[str], current_categories: Sequence[str]
+) -> None:
+    for index, (old, new) in enumerate(zip(training_categories, current_categories, strict=False)):
         if old not in (new, UNKNOWN_LABEL):
             raise DataError(
                 f"Index {index} in {column_description} means {new!r}, but it meant {old!r} in training. Reuse the "

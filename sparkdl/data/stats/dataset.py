@@ -179,8 +179,8 @@ class DatasetStats:
         new.table = None if data["table"] is None else TableStats.from_json(data["table"])
         return new
 
-    def _merge_sample_shape_counts(self, sizes: Sizes) -> None:
-        merge_invalid_row_counts(self.sizes, sizes)
+    def _merge_sample_shape_counts(self, shape_counts: Sizes) -> None:
+        merge_invalid_row_counts(self.sizes, shape_counts)
         if len(self.sizes) > MAX_SIZES:
             self.sizes = dict(sorted(self.sizes.items(), key=lambda item: -item[1].rows)[:MAX_SIZES])
 
@@ -222,9 +222,9 @@ def describe_invalid_rows(found: Found, stats: DatasetStats) -> str:
     return f"{summary} ({listed}{more}). First example: {example}."
 
 
-def _describe_shape_mismatch(column: str, sizes: dict[Shape, InvalidRowSummary]) -> str:
+def _describe_shape_mismatch(column: str, shape_counts: dict[Shape, InvalidRowSummary]) -> str:
     """Describe a column whose samples differ in shape, starting with the most common shape."""
-    (usual, most), *odd = sorted(sizes.items(), key=lambda item: (-item[1].rows, item[0]))
+    (usual, most), *odd = sorted(shape_counts.items(), key=lambda item: (-item[1].rows, item[0]))
     flat = len(usual) == 1
     named = ", ".join(
         f"{f.rows:,} {'has' if f.rows == 1 else 'have'} {shape[0] if flat else shape} "

@@ -214,15 +214,17 @@ def _count_rows_per_class(stats: DatasetStats, labels: LabelMap) -> tuple[int, .
     return tuple(np.bincount(labels.encode(values), rows, len(labels.classes)).astype(int).tolist())
 
 
-def _warn_of_uneven_shard_sizes(rows: Sequence[int], spec: DataSpec, largest_share: float) -> None:
-    share = sum(rows) * largest_share
-    part, largest = max(enumerate(rows), key=lambda item: item[1])
+def _warn_of_uneven_shard_sizes(
+    rows_per_shard: Sequence[int], spec: DataSpec, largest_expected_fraction: float
+) -> None:
+    share = sum(rows_per_shard) * largest_expected_fraction
+    part, largest = max(enumerate(rows_per_shard), key=lambda item: item[1])
     if largest > SKEW_FACTOR * share and largest > share + SKEW_SIGMAS * math.sqrt(share):
         log.warning(
             "shard %d holds %s of %s rows instead of about %s, because many rows %s and go to the same shard. %s",
             part,
             f"{largest:,}",
-            f"{sum(rows):,}",
+            f"{sum(rows_per_shard):,}",
             f"{share:,.0f}",
             "have the same key" if spec.key else "are identical",
             "Choose a finer data.key." if spec.key else "Set data.key to a column with unique values.",

@@ -27,13 +27,13 @@ class OneSidedSplitError(DataError):
     fraction: float
 
 
-def check_grouped_split(spec: DataSpec, extent: tuple[float, float]) -> None:
+def check_grouped_split(spec: DataSpec, key_hash_range: tuple[float, float]) -> None:
     """Raise DataError if a split by group key puts all groups in the training set or all in the validation set.
 
-    Each key is hashed to [0, 1], and groups below the validation fraction go to validation. `extent` is the (minimum,
-    maximum) of these hashes. Data with only one group is accepted.
+    Each key is hashed to [0, 1], and groups below the validation fraction go to validation. `key_hash_range` is the
+    (minimum, maximum) of these hashes. Data with only one group is accepted.
     """
-    low, high = extent
+    low, high = key_hash_range
     if spec.defaults_version == 1 or low >= high or low < spec.valid_fraction <= high:
         return
     side, fraction = ("validation", low + MARGIN) if spec.valid_fraction <= low else ("training", high - MARGIN)

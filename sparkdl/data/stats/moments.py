@@ -132,10 +132,10 @@ class Moments:
         new.weight, new.sum, new.square = (ExactSum.from_json(data[name]) for name in ("weight", "sum", "square"))
         return new
 
-    def _accumulate_sums_and_squares(self, terms: Iterable[Array], squares: Iterable[Array]) -> None:
-        for part in terms:
+    def _accumulate_sums_and_squares(self, sum_terms: Iterable[Array], square_terms: Iterable[Array]) -> None:
+        for part in sum_terms:
             self.sum.add(part)
-        for part in squares:
+        for part in square_terms:
             self.square.add(part)
 
 
@@ -145,9 +145,9 @@ def _sum_columns(integer_matrix: Array) -> Array:
     return sums.astype(np.int64)
 
 
-def _scale_by_power_of_two(v: Array, bits: int) -> Array:
+def _scale_by_power_of_two(v: Array, exponent: int) -> Array:
     """Compute v * 2**bits exactly."""
-    return v * 2.0**bits if abs(bits) < 1000 else np.ldexp(v, bits)  # ldexp is several times slower
+    return v * 2.0**exponent if abs(exponent) < 1000 else np.ldexp(v, exponent)  # ldexp is several times slower
 
 
 def _multiply_exactly(a: Array, b: Array) -> tuple[Array, Array]:

@@ -167,14 +167,18 @@ def _infer_logical_value_type(name: str, arrow_type: pa.DataType, kind: Kind) ->
     return "whole" if fits_int64(arrow_type) or pa.types.is_floating(arrow_type) else "text"
 
 
-def _infer_text_image_or_vector_type(name: str, dtype: pa.DataType, kind: Text | Image | SparseVector) -> ColumnSource:
-    if pa.types.is_null(dtype) or pa.types.is_floating(dtype):  # pandas gives an empty column the type float64
+def _infer_text_image_or_vector_type(
+    name: str, arrow_type: pa.DataType, kind: Text | Image | SparseVector
+) -> ColumnSource:
+    if pa.types.is_null(arrow_type) or pa.types.is_floating(arrow_type):  # pandas types an empty column as float64
         return "nothing"
-    if isinstance(kind, Text) and (is_text(dtype) or fits_int64(dtype)):
+    if isinstance(kind, Text) and (is_text(arrow_type) or fits_int64(arrow_type)):
         return "text"
-    if isinstance(kind, Image) and (is_bytes(dtype) or is_image(dtype)):
+    if isinstance(kind, Image) and (is_bytes(arrow_type) or is_image(arrow_type)):
         return "image"
-    if isinstance(kind, SparseVector) and (is_vector(dtype) or (is_list(dtype) and is_number(dtype.value_type))):
+    if isinstance(kind, SparseVector) and (
+        is_vector(arrow_type) or (is_list(arrow_type) and is_number(arrow_type.value_type))
+    ):
         return "number"
     expected = {Text: "strings", Image: "image files as bytes, or Spark image structs", SparseVector: "vectors"}
-    raise DataError(f"column {name!r} has type {dtype}, but must hold {expected[type(kind)]}. Convert it first.")
+    raise DataError(f"column {name!r} has type {arrow_type}, but must hold {expected[type(kind)]}. Convert it first.")

@@ -205,14 +205,14 @@ class TimeFeature(Feature):
     knots: tuple[float, ...] = field(default=(), kw_only=True)
 
     @classmethod
-    def fit(cls, column: TableColumn, times: Array, legacy: bool = False) -> TimeFeature:
+    def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeature:
         """Fit a time column's encoder to a sample (N,) of training timestamps.
 
-        The sample's quantiles define an optional trend feature: a time's rank within the training period. If `legacy`
-        is true, the trend feature is off by default, as in earlier releases.
+        The sample's quantiles define an optional trend feature: a time's rank within the training period. If
+        `legacy_defaults` is true, the trend feature is off by default, as in earlier releases.
         """
         kind = cast(Time, column.kind)
-        trend = kind.parts in DEFAULT_PARTS and not legacy if kind.trend is None else kind.trend
+        trend = kind.parts in DEFAULT_PARTS and not legacy_defaults if kind.trend is None else kind.trend
         varies = len(times) > 0 and times.min() < times.max()
         return cls(column, knots=tuple(compute_bin_edges(times, COARSE_BINS).tolist()) if trend and varies else ())
 

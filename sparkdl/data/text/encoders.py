@@ -92,21 +92,21 @@ def drop_fine_tuned_encoder_weights(info: DataInfo) -> DataInfo:
     )
 
 
-def _load_column_encoder(column: str, kind: PretrainedKind, revision: str) -> Encoder:
+def _load_column_encoder(column: str, column_kind: PretrainedKind, revision: str) -> Encoder:
     from sparkdl import pretrained
 
     encoder = pretrained.load(
-        kind.encoder,
+        column_kind.encoder,
         revision=revision or None,
-        max_length=kind.max_length or None if isinstance(kind, Text) else None,
-        image_size=kind.size or None if isinstance(kind, Image) else None,
+        max_length=column_kind.max_length or None if isinstance(column_kind, Text) else None,
+        image_size=column_kind.size or None if isinstance(column_kind, Image) else None,
     )
-    if encoder.modality != (expected := type(kind).__name__.lower()):
+    if encoder.modality != (expected := type(column_kind).__name__.lower()):
         raise ConfigError(
-            f'Column {column!r} has the kind "{expected}", but {kind.encoder} encodes {encoder.modality} data. Choose '
-            "another encoder."
+            f'Column {column!r} has the kind "{expected}", but {column_kind.encoder} encodes {encoder.modality} '
+            "data. Choose another encoder."
         )
-    encoder.to_finetuning_layer(kind.tune)  # rejects an unsupported way of tuning before the data is read
+    encoder.to_finetuning_layer(column_kind.tune)  # rejects an unsupported way of tuning before the data is read
     return encoder
 
 

@@ -67,14 +67,14 @@ def hash_ngrams(texts: Sequence[str], buckets: int) -> SparseVectorBatch:
     return SparseVectorBatch(np.append(0, counts.cumsum()[1::2]), keys & 0xFFFFFFFF, np.repeat(weights, counts))
 
 
-def _hash_words_and_bigrams(chars: Array, rows: Array) -> Iterator[tuple[Array, Array]]:
+def _hash_words_and_bigrams(chars: Array, row_of_char: Array) -> Iterator[tuple[Array, Array]]:
     """Yield the start positions and hashes of all words, and then those of all word pairs."""
     in_word, positions = chars != SPACE, np.arange(len(chars), dtype=np.uint64)
     starts = np.flatnonzero(in_word[1:] & ~in_word[:-1]) + 1
     position_in_word = positions - np.maximum.accumulate(positions * ~in_word)
     words = np.add.reduceat(mix64(position_in_word * GOLDEN + chars) * in_word, starts)
     yield starts, words.copy()
-    same_row = rows[starts[:-1]] == rows[starts[1:]]
+    same_row = row_of_char[starts[:-1]] == row_of_char[starts[1:]]
     yield starts[:-1][same_row], (words[:-1] * GOLDEN + words[1:])[same_row]
 
 

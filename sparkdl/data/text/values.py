@@ -119,12 +119,12 @@ def _serialize_normalized_words(texts: Sequence[str], max_words: int) -> _Serial
     return _SerializedColumnValues(payloads, payloads, np.array(truncated))
 
 
-def _tokenize_or_embed_texts(kind: Text, texts: Sequence[str]) -> _SerializedColumnValues:
-    encoder = kind.get_encoder()
+def _tokenize_or_embed_texts(column_kind: Text, texts: Sequence[str]) -> _SerializedColumnValues:
+    encoder = column_kind.get_encoder()
     assert hasattr(encoder.processor, "tokenize")
     tokens = encoder.processor.tokenize(texts)
     ids = [row.tobytes() for row in np.split(tokens.ids.astype(np.int32), np.cumsum(tokens.lengths)[:-1])]
-    if kind.is_fine_tuned:
+    if column_kind.is_fine_tuned:
         return _SerializedColumnValues(ids, ids, tokens.truncated)
     vectors = encoder.embed_preprocessed(tokens.to_padded_matrix()).astype(np.float32)
     payloads = [vector.tobytes() if row else b"" for row, vector in zip(ids, vectors, strict=True)]
@@ -132,9 +132,9 @@ def _tokenize_or_embed_texts(kind: Text, texts: Sequence[str]) -> _SerializedCol
 
 
 def _preprocess_or_embed_images(
-    name: str, kind: Image, values: pa.Array, problems: InvalidRows
+    name: str, column_kind: Image, values: pa.Array, problems: InvalidRows
 ) -> _SerializedColumnValues:
-    encoder, payloads, identities = kind.get_encoder(), [b""] * len(values), [b""] * len(values)
+    encoder, payloads, identities = column_kind.get_encoder(), [b""] * len(values), [b""] * len(values)
     for start in range(0, len(values), IMAGE_ROWS):
         pixels = {}
         for row, value in enumerate(values.slice(start, IMAGE_ROWS).to_pylist(), start):
@@ -150,7 +150,9 @@ def _preprocess_or_embed_images(
         if pixels:
             x = np.stack(list(pixels.values()))
             for row, result in zip(
-                pixels, x if kind.is_fine_tuned else encoder.embed_preprocessed(x).astype(np.float32), strict=True
+                pixels,
+                x if column_kind.is_fine_tuned else encoder.embed_preprocessed(x).astype(np.float32),
+                strict=True,
             ):
                 payloads[row] = result.tobytes()
     return _SerializedColumnValues(payloads, identities)

@@ -39,7 +39,7 @@ def decode_image(data: bytes, channels: int | None, size: Size | None = None, re
         with pillow.Image.open(io.BytesIO(data)) as image:
             native = _to_8_bit(image)
             mode = MODES[channels or OWN_CHANNELS.get(native.mode, 3)]
-            return _to_array(_resize_image(native.convert(mode), size, resize))
+            return _pillow_image_to_array(_resize_image(native.convert(mode), size, resize))
     except pillow.UnidentifiedImageError:
         raise InvalidValueError(
             f"not an image file: it begins with {data[:EXCERPT]!r}; expected PNG, JPEG or similar"
@@ -66,7 +66,7 @@ def spark_image_to_array(
     if channels in (None, native) and (resize == "none" or shape[:2] == size):
         return pixels
     picture = _import_pillow().Image.fromarray(pixels if native > 1 else pixels[:, :, 0])
-    return _to_array(_resize_image(picture.convert(MODES[channels or native]), size, resize))
+    return _pillow_image_to_array(_resize_image(picture.convert(MODES[channels or native]), size, resize))
 
 
 def _to_8_bit(image: Any) -> Any:
@@ -87,7 +87,7 @@ def _resize_image(image: Any, size: Size | None, resize: str) -> Any:
     return pillow.ImageOps.fit(image, target, pillow.Image.Resampling.BILINEAR)
 
 
-def _to_array(image: Any) -> Array:
+def _pillow_image_to_array(image: Any) -> Array:
     pixels: Array = np.asarray(image, np.uint8)
     return pixels.reshape(*pixels.shape[:2], -1)
 

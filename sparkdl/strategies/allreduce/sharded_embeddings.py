@@ -109,7 +109,10 @@ class ShardedEmbeddingLookup:
         self._wanted = [np.searchsorted(self.held.rows, rows) for rows in wanted]
 
     def fetch_batch_parameters(self, held: Array) -> Array:
-        """Exchange embedding rows with the other ranks, and return the parameters needed for the local batch."""
+        """Exchange embedding rows with the other ranks, and return the parameters needed for the local batch.
+
+        `held` is the flat vector of the parameters that this rank stores.
+        """
         asked, counts = self._asked, [self._asked.count_values_in_rows(at) for at in self._places]
         params = np.zeros(asked.layout.size, held.dtype)
         asked.set_dense_entries(params, self.held.copy_dense_entries(held))
@@ -121,8 +124,8 @@ class ShardedEmbeddingLookup:
     def reduce_gradients(self, own: StepVector, allreduce: Callable[[Array], None]) -> StepVector:
         """Send each embedding row's gradient to the rank that stores the row, and allreduce all other gradients.
 
-        Return the summed gradients of the dense parameters and of the requested rows that this rank stores. Row
-        gradients are added in rank order.
+        `own` holds the gradient sums of this rank's batch. Return the summed gradients of the dense parameters and of
+        the requested rows that this rank stores. Row gradients are added in rank order.
         """
         asked, held, counts = self._asked, self.held, [self.held.count_values_in_rows(at) for at in self._wanted]
         received = alltoallv(self._comm, [asked.gather_row_values(own.values, at) for at in self._places], counts)

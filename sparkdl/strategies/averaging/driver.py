@@ -148,9 +148,9 @@ class DriverAveragingSteps(StepRunner):
             )
             return part.metrics
 
-    def _apply_averaged_update(self, reduced: _LocalSgdUpdateVector, count: int) -> StepSums:
-        """Update the global model in place with the workers' mean weight change over `count` local SGD steps."""
-        rounds, run, sums = self._rounds, self._loop.run, reduced.step
+    def _apply_averaged_update(self, summed_update: _LocalSgdUpdateVector, num_steps: int) -> StepSums:
+        """Update the global model in place with the workers' mean weight change over `num_steps` local SGD steps."""
+        rounds, run, sums = self._rounds, self._loop.run, summed_update.step
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
         if sums.sample_weight_sum > 0:
             lr = learning_rate(self._loop.task, run)
@@ -158,12 +158,12 @@ class DriverAveragingSteps(StepRunner):
                 weights, weights + sums.average_gradient_in_place(), self._outer, lr, len(self._shards.handles)
             )
             statistics += sums.average_gradient_in_place(sums.batch_norm_sums)
-            for name, slot in reduced.slots.items():
+            for name, slot in summed_update.slots.items():
                 run.opt_state[name][...] = sums.average_gradient_in_place(slot) if rounds.average_slots else 0
         if "t" in run.opt_state:
-            run.opt_state["t"] += count if rounds.average_slots else 0
-        run.step += count
-        run.skipped += int(reduced.values[-1])
+            run.opt_state["t"] += num_steps if rounds.average_slots else 0
+        run.step += num_steps
+        run.skipped += int(summed_update.values[-1])
         return StepSums(sums.loss, sums.sample_weight_sum, sums.num_rows, learning_rate(self._loop.task, run), 0.0)
 
 
@@ -178,11 +178,11 @@ def _run_local_sgd_steps(
     optimizer_state: Mapping[str, BroadcastRef[Array]],
     state: Mapping[str, Any],
     epoch: int,
-    index: int,
-    count: int,
+    first_step: int,
+    num_steps: int,
     shard: ShardHandle,
 ) -> PartialResult:
-    """Train a copy of the broadcast weights for `count` steps on one data shard, and return the weight changes."""
+    """Train a copy of the broadcast weights for `num_steps` steps on one data shard, and return the weight changes."""
     spec, worker = task.value, get_cached_shard_worker(task.value, shard)
     layout = spec.model.layout
     run = TrainState(params.value.copy(), {name: shared.value.copy() for name, shared in optimizer_state.items()})
@@ -190,7 +190,7 @@ def _run_local_sgd_steps(
     run.restore_counters(state["run"])
     sums, loss, weight, rows = StepVector.empty(layout, run.params.dtype), 0.0, 0.0, 0
     metrics, data_s, profile = spec.metrics.create_accumulator(), 0.0, None
-    for i in range(index, index + count):
+    for i in range(first_step, first_step + num_steps):
         part = worker.gradient(run.params, epoch, i, sums)
         metrics += part.metrics
         data_s += part.data_s

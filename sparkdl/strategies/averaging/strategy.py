@@ -264,7 +264,7 @@ class _AveragingSteps(WorkerSteps):
         started = time.perf_counter()
         sample_fraction, stop_requests = self._compute_averaging_coefficient()
         with self._select_vectors_to_average(self._shared) as weights:
-            self._average_weights(weights, sample_fraction)
+            self._apply_averaging_round(weights, sample_fraction)
         if self._changed is not None:
             self._changed.clear()
             if self._strategy.optimizer_state == "reset" and not self._rounds_made:
@@ -278,11 +278,11 @@ class _AveragingSteps(WorkerSteps):
         return stop_requests, time.perf_counter() - started
 
     @contextmanager
-    def _select_vectors_to_average(self, shared: Array) -> Iterator[AveragingRoundState]:
+    def _select_vectors_to_average(self, global_params: Array) -> Iterator[AveragingRoundState]:
         """Yield the weights to average, leaving out embedding rows that no rank changed. All ranks must call this."""
         run = self.context.run
         slots = {} if self._strategy.optimizer_state == "keep" else run.opt_state
-        whole = AveragingRoundState(run.params, shared, self._outer, slots, self._m)
+        whole = AveragingRoundState(run.params, global_params, self._outer, slots, self._m)
         if self._changed is None:
             yield whole
             return
@@ -301,8 +301,20 @@ class _AveragingSteps(WorkerSteps):
         total, stop_requests = totals.tolist()
         return (float(self._weight[0]) / total if total else 0.0), stop_requests
 
-    def _average_weights(self, weights: AveragingRoundState, sample_fraction: float) -> None:
-        """Average the weights of all workers, in place."""
+    def _apply_averaging_round(self, weights: AveragingRoundState, sample_fraction: float) -> None:
+        """Combine the workers' weights, buffers and optimizer state at the end of a round, in place. Collective.
+
+        The outer optimizer updates the global weights from the workers' weighted average, and every worker continues
+        from the result. In elastic mode, each worker and the center variable instead move toward each other, so the
+        workers' weights stay different.
+
+        In both modes, non-trainable buffers are averaged into the global vector, and replace the worker's buffers if
+        `statistics` is "average". The local optimizer state is kept, averaged or reset, as `optimizer_state` selects.
+
+        Args:
+            weights: The local and global parameters, and the state of the outer and local optimizers.
+            sample_fraction: This rank's coefficient in the averages: its fraction of the round's total sample weight.
+        """
         strategy, m = self._strategy, weights.trainable
         params, shared = weights.params, weights.shared
         delta = params - shared

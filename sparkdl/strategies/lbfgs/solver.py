@@ -36,14 +36,14 @@ def compute_full_gradient(worker: ShardWorker, params: Array) -> PartialResult:
     return PartialResult(total.values, metric_sums)
 
 
-def allocate_curvature_history(run: TrainState, size: int) -> None:
-    """Allocate room in `run` for the last `size` weight and gradient differences that L-BFGS keeps.
+def allocate_curvature_history(run: TrainState, history_size: int) -> None:
+    """Allocate room in `run` for the last `history_size` weight and gradient differences that L-BFGS keeps.
 
     Arrays of the right shape that were restored from a checkpoint are left unchanged.
     """
-    shape = (size, run.params.size)
+    shape = (history_size, run.params.size)
     if np.shape(run.strategy_state.get(STATE_KEYS[0], ())) != shape:
-        arrays = np.zeros(shape, run.params.dtype), np.zeros(shape, run.params.dtype), np.zeros(size)
+        arrays = np.zeros(shape, run.params.dtype), np.zeros(shape, run.params.dtype), np.zeros(history_size)
         run.strategy_state.update(zip(STATE_KEYS, arrays, strict=True))
 
 

@@ -101,7 +101,7 @@ class LBFGS(PeerStrategy):
             shards: The training data, one shard per worker.
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
-        _check_deterministic(loop.task, loop.run.params)
+        _check_model_is_deterministic(loop.task, loop.run.params)
         loop.task, loop.run.steps_per_epoch, loop.run.marks = self.to_full_batch_spec(loop.task), 1, None
         loop.callbacks.items["Convergence"] = _StopOnConvergence()
         allocate_curvature_history(loop.run, self.history)
@@ -147,7 +147,7 @@ class LBFGS(PeerStrategy):
         )
 
 
-def _check_deterministic(task: FitSpec, params: Array) -> None:
+def _check_model_is_deterministic(task: FitSpec, params: Array) -> None:
     """Raise ConfigError if any layer, including a custom one, draws random numbers or keeps running statistics."""
     model, rng = task.model, np.random.default_rng(0)
     initial_state = rng.bit_generator.state

@@ -86,10 +86,10 @@ class VocabParallelCrossEntropy:
             weights,
         )
 
-    def _count_classes_above_label(self, z: Array, z_label: Array, labels: Array, total: Array) -> Array:
+    def _count_classes_above_label(self, z: Array, z_label: Array, labels: Array, softmax_denominator: Array) -> Array:
         """Count the classes that score above the true class, breaking ties by class index."""
         right = z_label[:, None].astype(z.dtype)
         before = (z == right) & (np.arange(self._own.start, self._own.stop) < labels[:, None])
         ranks = ((z > right) | before).sum(axis=1)
         self._sharing.reduce(ranks, "sum")
-        return np.where(np.isfinite(total), ranks, self._classes)  # NaN counts as a wrong prediction
+        return np.where(np.isfinite(softmax_denominator), ranks, self._classes)  # NaN counts as a wrong prediction

@@ -162,18 +162,18 @@ class PipelineStageRunner:
         self.waited_s += time.perf_counter() - started
 
     def _iter_validation_batches(
-        self, order: Sequence[PipelinePass], batch_sizes: Sequence[tuple[int, ...]], max_rows: int
+        self, passes: Sequence[PipelinePass], batch_sizes: Sequence[tuple[int, ...]], max_rows: int
     ) -> Iterator[Batch]:
         worker, model, dtype = self.context.worker, self.context.task.model, self.context.run.params.dtype
         counts = [self.microbatches.get_local_sample_count(piece) for piece in batch_sizes]
         read = worker.reader.iter_validation_batches(max_rows)
         rest = (
             self.post_activation_receive(work, counts[work.microbatch])
-            for work in order
+            for work in passes
             if not self.is_first_chunk(work)
         )
         coming = deque(islice(rest, AHEAD))
-        for work in order:
+        for work in passes:
             if self.is_first_chunk(work):
                 x, y, w = (
                     next(read) if counts[work.microbatch] else worker.reader.read_training_batch(np.empty(0, np.int64))
@@ -248,7 +248,7 @@ class MinibatchForwardBackward:
             stage.send_activations(z, y, w)
         self._saved[work[1:]] = _SavedForBackward(x, cache if keep else None, dz)
 
-    def _compute_loss(self, work: PipelinePass, z: Array, y: Array, w: Array | None, ctx: Ctx) -> Array:
+    def _compute_loss(self, pipeline_pass: PipelinePass, z: Array, y: Array, w: Array | None, ctx: Ctx) -> Array:
         """Accumulate a microbatch's loss and metrics, and return the loss gradient."""
         task, classes = self._stage.context.task, self._stage.classes
         if classes is not None:
@@ -258,7 +258,7 @@ class MinibatchForwardBackward:
             self.loss, self.weight, self.rows = self.loss + result.loss, self.weight + result.weight, self.rows + len(y)
             return result.dz
         mixed = self._stage.microbatches.rows.draw_mixup_coefficients(
-            self._microbatches[work.microbatch].places, self._at[0]
+            self._microbatches[pipeline_pass.microbatch].places, self._at[0]
         )
         objective = task.model.loss if mixed is None else partial(mixed.loss, task.model.loss)
         with ctx.profile_span("loss"):
@@ -285,21 +285,21 @@ class MinibatchForwardBackward:
         if not stage.is_first_chunk(work):
             stage.send_input_gradient(dx)
 
-    def _load_or_receive_input(self, work: PipelinePass, ctx: Ctx) -> Batch:
+    def _load_or_receive_input(self, pipeline_pass: PipelinePass, ctx: Ctx) -> Batch:
         stage, worker = self._stage, self._stage.context.worker
-        if not stage.is_first_chunk(work):
+        if not stage.is_first_chunk(pipeline_pass):
             message = stage.wait_for_receive(self._inputs.popleft())
             return message[0], message[1], message[2] if len(message) > 2 else None
         started = time.perf_counter()
         with ctx.profile_span("data"):
-            x, y, w, _ = worker.load_training_batch(self._microbatches[work.microbatch].places, self._at[0])
+            x, y, w, _ = worker.load_training_batch(self._microbatches[pipeline_pass.microbatch].places, self._at[0])
         stage.data_s += time.perf_counter() - started
         return stage.context.task.model.cast_input(x, stage.context.run.params.dtype), y, w
 
-    def _make_layer_context(self, work: PipelinePass) -> Ctx:
-        stage, i = self._stage, work.microbatch
-        place = work.chunk * stage.division.grid.pipeline + stage.place.stage
+    def _make_layer_context(self, pipeline_pass: PipelinePass) -> Ctx:
+        stage, i = self._stage, pipeline_pass.microbatch
+        place = pipeline_pass.chunk * stage.division.grid.pipeline + stage.place.stage
         seeds = (stage.context.task.training.seed, DROPOUT, *self._at, stage.reader, i, place)
-        last = work.kind == "backward" and i + 1 == len(self._microbatches)  # the chunk's last backward pass
+        last = pipeline_pass.kind == "backward" and i + 1 == len(self._microbatches)  # the chunk's last backward pass
         exchange = stage.build_communication_hooks(self._microbatches[i].counts, last)
         return Ctx(True, np.random.default_rng(seeds), self.profile, exchange=exchange, dx=place > 0)

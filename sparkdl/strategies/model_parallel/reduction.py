@@ -123,11 +123,11 @@ class StageGradientReducer:
 
 
 def _create_gradient_process_groups(
-    grid: ProcessGrid, context: WorkerContext, dedicated: bool
+    grid: ProcessGrid, context: WorkerContext, separate_connections: bool
 ) -> list[tuple[tuple[int, ...], Transport]]:
     """Create the process groups for replicated and for sharded parameters. Collective.
 
-    With `dedicated`, each group gets separate connections.
+    With `separate_connections`, each group opens new connections instead of sharing those of `context.comm`.
     """
     rank, size = context.comm.rank, grid.size
     groups = (
@@ -136,7 +136,7 @@ def _create_gradient_process_groups(
         else [grid.get_stage_ranks(rank)]
     )
     groups = [ranks for ranks in groups if len(ranks) > 1]
-    if not dedicated:
+    if not separate_connections:
         return [(ranks, Subgroup(context.comm, ranks)) for ranks in groups]
     # Rank r has the number k size + r in the k-th group.
     numbers = [tuple(k * size + r for r in ranks) for k, ranks in enumerate(groups)]

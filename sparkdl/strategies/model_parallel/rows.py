@@ -91,12 +91,12 @@ class TensorParallelExchange:
         )
         return whole
 
-    def _all_to_all(self, sent: Sequence[Array], into: Sequence[Array]) -> None:
-        """Send `sent[t]` to worker t and receive `into[t]` from it."""
+    def _all_to_all(self, send_buffers: Sequence[Array], receive_buffers: Sequence[Array]) -> None:
+        """Send `send_buffers[t]` to worker t and receive `receive_buffers[t]` from it."""
         started = time.perf_counter()
-        parts = [np.ascontiguousarray(each).reshape(-1) for each in sent]
-        received = alltoallv(self._comm, parts, [place.size for place in into])
-        for place, part in zip(into, received, strict=True):
+        parts = [np.ascontiguousarray(each).reshape(-1) for each in send_buffers]
+        received = alltoallv(self._comm, parts, [place.size for place in receive_buffers])
+        for place, part in zip(receive_buffers, received, strict=True):
             place[...] = part.reshape(place.shape)
         self.seconds += time.perf_counter() - started
 

@@ -67,16 +67,16 @@ def bubble_fraction(stages: int, microbatches: int, chunks: int = 1) -> float:
 
 
 def _list_passes_in_direction(
-    kind: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int
+    direction: Literal["forward", "backward"], stages: int, microbatches: int, chunks: int
 ) -> list[PipelinePass]:
     """List all forward passes, or all backward passes, of one pipeline stage in execution order.
 
     Groups of `stages` microbatches go through each of the stage's `chunks` layer ranges in turn. All stages use this
     order, so messages arrive in the order of the posted receives.
     """
-    turns = range(chunks) if kind == "forward" else range(chunks - 1, -1, -1)
+    turns = range(chunks) if direction == "forward" else range(chunks - 1, -1, -1)
     return [
-        PipelinePass(kind, i, chunk)
+        PipelinePass(direction, i, chunk)
         for group in range(0, microbatches, stages)
         for chunk in turns
         for i in range(group, min(group + stages, microbatches))

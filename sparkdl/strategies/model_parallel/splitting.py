@@ -166,10 +166,14 @@ class TensorParallelBuilder:
             self._record_parameter_slices(name, ["b"], (..., at, slice(None)), (3, layer.heads, each))
 
     def _record_parameter_slices(
-        self, name: str, keys: Iterable[str], at: tuple[object, ...], shape: Shape | None = None
+        self,
+        layer_name: str,
+        param_names: Iterable[str],
+        index_expression: tuple[object, ...],
+        shape: Shape | None = None,
     ) -> None:
-        for key in keys:
-            self.slices[f"{self.prefix}{name}/{key}"] = ParameterSlice(at, shape)
+        for key in param_names:
+            self.slices[f"{self.prefix}{layer_name}/{key}"] = ParameterSlice(index_expression, shape)
 
     def _get_local_shard_slice(self, size: int) -> slice:
         ends = chunk_bounds(size, self.count)

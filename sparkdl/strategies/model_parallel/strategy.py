@@ -274,15 +274,15 @@ class ModelParallel(PeerStrategy):
         return self._build_simulated_pipeline(self._partition_model(task, workers), workers, rows, seconds)
 
     def _build_simulated_pipeline(
-        self, partitioning: Partitioning, workers: int, rows: float, seconds: Mapping[str, float]
+        self, partitioning: Partitioning, workers: int, rows_per_worker: float, layer_seconds: Mapping[str, float]
     ) -> SimulatedStrategy:
         task, mode = partitioning.task, self.simulated(workers)
         assert isinstance(mode, SimulatedPipeline)
         count = partitioning.microbatches_per_update
-        loads = partitioning.sum_layer_times_by_stage(seconds) if seconds else ()
+        loads = partitioning.sum_layer_times_by_stage(layer_seconds) if layer_seconds else ()
         message_bytes = (
             partitioning.max_boundary_activation_size
-            * rows
+            * rows_per_worker
             * self.num_stages
             / count
             * np.dtype(task.training.dtype).itemsize
@@ -310,9 +310,9 @@ class ModelParallel(PeerStrategy):
                     log.warning("strategy.compressor: %s", warning)
                     return
 
-    def _make_memory_error(self, task: FitSpec, workers: int, counts: range) -> ConfigError:
+    def _make_memory_error(self, task: FitSpec, workers: int, stage_counts: range) -> ConfigError:
         """Build the error for a model that exceeds worker memory with every usable number of pipeline stages."""
-        doubled = [n for n in counts if n & (n - 1) == 0]
+        doubled = [n for n in stage_counts if n & (n - 1) == 0]
         fitting = (
             n for n in doubled if replace(self, pipeline=n)._partition_model(task, n * self.tensor).fits_in_memory
         )

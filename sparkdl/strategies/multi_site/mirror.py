@@ -52,7 +52,11 @@ class CrossSiteWeightShard(ShardState):
         self._pending, self._in_flight = np.zeros_like(shard.params), 0
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
-        """Apply the local mean gradient, then exchange large accumulated weight changes with other data centers."""
+        """Apply the local mean gradient, then exchange large accumulated weight changes with other data centers.
+
+        See `ShardState.step` for the arguments. `factor` is further multiplied by this site's fraction of the training
+        rows, and the embedding row indices (`numbers`) are ignored.
+        """
         before = self.params.copy()
         super().step(mean, buffers, factor * self._share, step)
         self._pending += self.params - before

@@ -62,11 +62,11 @@ class ParameterServerGroup:
         self._context.record_time_breakdown(started, 0.0, time.perf_counter() - started)
         return self.pusher.train_minibatch(epoch, index)
 
-    def step(self, steps: WorkerSteps, epoch: int, index: int) -> StepResult:
+    def step(self, worker_steps: WorkerSteps, epoch: int, index: int) -> StepResult:
         """Run one training step on every rank of the job, and periodically check for stop requests."""
         part, sums = self.train_minibatch(epoch, index)
         if self._context.run.step % STOP_CHECK_STEPS == 0:
-            steps.sync_stop_decision()
+            worker_steps.sync_stop_decision()
         return StepResult(sums._replace(rows=self._context.task.rows_in_update(index)), part.metrics, part.profile)
 
     def pull_all_weights(self) -> Array:

@@ -105,8 +105,13 @@ class ServerClient(ABC):
     ) -> None:
         """Send a gradient or parameter change to the servers, and block until `vec` can be reused.
 
-        `vec` holds the entries of the trainable parameters, followed by the non-trainable buffers. With sparse
-        embedding updates, `working` identifies the embedding rows in `vec`.
+        Args:
+            vec: The entries of the trainable parameters, followed by the non-trainable buffers.
+            clock: Index of the worker's push round, counted from 0.
+            weight: Total weight of the samples that `vec` was computed from.
+            rows: Number of those samples.
+            loss: Their summed loss.
+            working: With sparse embedding updates, identifies the embedding rows in `vec`.
         """
 
     def pull(self, params: Array, clock: int, need: int, *, begins: bool, stop_request: bool = False) -> PullReply:
@@ -127,14 +132,15 @@ class ServerClient(ABC):
         return answers[0]
 
     @abstractmethod
-    def _receive_weight_shard(self, k: int, params: Array) -> None:
+    def _receive_weight_shard(self, server_index: int, params: Array) -> None:
         """Receive the shard of server k into `params`."""
 
     @abstractmethod
     def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
         """Gather the optimizer state from all servers. Entries named in `whole` are not sharded.
 
-        If `rows` is given, all other embedding rows are returned as zeros.
+        `like` maps the name of each optimizer state entry to its dtype. If embedding row indices (`rows`) are given,
+        all other embedding rows are returned as zeros.
         """
 
     def wait_for_progress(self, clock: int, need: int, stop_request: bool) -> tuple[PullReply, Array]:
@@ -203,10 +209,10 @@ class ContiguousShardClient(ServerClient):
         for each in pending:
             each.wait()
 
-    def _receive_weight_shard(self, k: int, params: Array) -> None:
-        self.meter.recv(self._ranks[k], TAG, params[self._parts[k]])
-        if k == 0 and params.size > self._n:
-            self.meter.recv(self._ranks[k], TAG, params[self._n :])
+    def _receive_weight_shard(self, server_index: int, params: Array) -> None:
+        self.meter.recv(self._ranks[server_index], TAG, params[self._parts[server_index]])
+        if server_index == 0 and params.size > self._n:
+            self.meter.recv(self._ranks[server_index], TAG, params[self._n :])
 
     def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
         shards: dict[str, list[Array]] = {name: [] for name in like}
@@ -218,14 +224,14 @@ class ContiguousShardClient(ServerClient):
                 shards[name].append(slot)
         return {name: parts[0] if name in whole else np.concatenate(parts) for name, parts in shards.items()}
 
-    def _fetch_gradient_normalizers(self, clock: int, weight: float) -> list[float]:
+    def _fetch_gradient_normalizers(self, clock: int, sample_weight_sum: float) -> list[float]:
         """Get the sample weight by which to divide each server's gradient before compression.
 
         A value of 0 means that the server will drop the gradient.
         """
         if not self._asks_weight:
-            return [float(weight > 0 or not self._error_feedback)] * len(self._ranks)
-        request, own = Request(RequestKind.WEIGHT, clock=clock).to_array(), np.array([weight])
+            return [float(sample_weight_sum > 0 or not self._error_feedback)] * len(self._ranks)
+        request, own = Request(RequestKind.WEIGHT, clock=clock).to_array(), np.array([sample_weight_sum])
         pending = [self.meter.isend(rank, TAG, each) for rank in self._ranks for each in (request, own)]
         totals = np.empty((len(self._ranks), 1))
         for rank, total in zip(self._ranks, totals, strict=True):
@@ -234,15 +240,17 @@ class ContiguousShardClient(ServerClient):
             each.wait()
         return [float(total[0]) for total in totals]
 
-    def _encode_payload(self, k: int, vec: Array, divisor: float) -> Array:
+    def _encode_payload(self, server_index: int, vec: Array, divisor: float) -> Array:
         """Compress or factor the gradient for server k, and return the bytes to send.
 
         Before compression, the gradient is divided by `divisor`. If `divisor` is 0, the compressed message is empty and
         the error-feedback residual does not change.
         """
         if self._factors is not None:
-            return self._factors.encode_for_server(k, vec)
+            return self._factors.encode_for_server(server_index, vec)
         if not divisor:
             return np.empty(0, np.uint8)
-        rng = create_message_rng(self._compressor, self._seed, self._sequence, self.meter.rank + k * self.meter.size)
-        return self._compressor.encode(vec / divisor if divisor != 1 else vec, self._residuals[k], rng)
+        rng = create_message_rng(
+            self._compressor, self._seed, self._sequence, self.meter.rank + server_index * self.meter.size
+        )
+        return self._compressor.encode(vec / divisor if divisor != 1 else vec, self._residuals[server_index], rng)

@@ -179,12 +179,12 @@ class GradientFactors:
         return self.codecs[k].encode(vec, self._pairs)
 
 
-def _build_low_rank_gradient_codec(layout: Layout, part: slice) -> LowRankGradientCodec:
+def _build_low_rank_gradient_codec(layout: Layout, shard_range: slice) -> LowRankGradientCodec:
     pieces = []
     for s in layout.trainable_segments:
-        start, stop = max(s.start, part.start), min(s.stop, part.stop)
+        start, stop = max(s.start, shard_range.start), min(s.stop, shard_range.stop)
         columns = s.shape[1] if len(s.shape) == 2 else 0
         if start < stop:
             row = (start - s.start) // columns if columns else 0
-            pieces.append(_TensorRange(s.start, start - part.start, stop - part.start, row, columns))
+            pieces.append(_TensorRange(s.start, start - shard_range.start, stop - shard_range.start, row, columns))
     return LowRankGradientCodec(tuple(pieces))

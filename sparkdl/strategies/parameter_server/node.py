@@ -120,7 +120,10 @@ class ParameterServerSession:
         loss: float,
         working: EmbeddingWorkingSet | None = None,
     ) -> None:
-        """Send a gradient or weight change to the servers. If several ranks act as one worker, only the first sends."""
+        """Send a gradient or weight change to the servers. If several ranks act as one worker, only the first sends.
+
+        See `ServerClient.push` for the arguments.
+        """
         if self._group.leads:
             self.client.push(vec, clock, weight, rows, loss, working)
 
@@ -223,16 +226,16 @@ class ParameterServerSession:
             if error is None:
                 self._service.raise_if_failed()
 
-    def _create_shard(self, part: ShardState) -> WeightShard:
+    def _create_shard(self, state: ShardState) -> WeightShard:
         settings, workers = self._settings, self._group.count
         trace: Any = [] if settings.trace else None
         if settings.quorum:
             clip = Clip() if settings.local else self._context.task.training.clip
             means = uses_error_feedback(settings.compressor)
             return SynchronousShard(
-                part, workers, trace, quorum=settings.quorum, means=means, clip=clip, servers=settings.servers
+                state, workers, trace, quorum=settings.quorum, means=means, clip=clip, servers=settings.servers
             )
-        return AsynchronousShard(part, workers, trace, damping=settings.damping, bounded=settings.lead is not None)
+        return AsynchronousShard(state, workers, trace, damping=settings.damping, bounded=settings.lead is not None)
 
     def _write_trace(self, shard: WeightShard) -> None:
         if shard.trace is None:

@@ -176,8 +176,10 @@ class GradientPusher:
                 return math.inf  # the product would not be finite
         return grad_norm
 
-    def _push(self, vec: Array, weight: float, rows: int, loss: float) -> None:
+    def _push(self, vec: Array, sample_weight_sum: float, num_samples: int, loss_sum: float) -> None:
         started = time.perf_counter()
-        self.node.push(vec, self.clock, weight, rows, loss if np.isfinite(loss) else 0.0, self._working)
+        self.node.push(
+            vec, self.clock, sample_weight_sum, num_samples, loss_sum if np.isfinite(loss_sum) else 0.0, self._working
+        )
         self.clock += 1
         self.exposed_s += time.perf_counter() - started

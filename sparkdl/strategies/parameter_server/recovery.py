@@ -68,15 +68,15 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
     return True
 
 
-def _find_newest_shard_copy(survivors: SurvivorStates, k: int) -> _ShardCopy | None:
+def _find_newest_shard_copy(survivors: SurvivorStates, shard_index: int) -> _ShardCopy | None:
     """Find the newest surviving copy of shard k."""
     best: _ShardCopy | None = None
     for arrays in survivors.arrays.values():
-        version = arrays.get(f"{PART}{k}/version")
+        version = arrays.get(f"{PART}{shard_index}/version")
         if version is not None and (best is None or version[0] > best.version):
             kinds = [
                 {name.removeprefix(start): a for name, a in arrays.items() if name.startswith(start)}
-                for start in (f"{PART}{k}/now/", f"{PART}{k}/before/")
+                for start in (f"{PART}{shard_index}/now/", f"{PART}{shard_index}/before/")
             ]
             best = _ShardCopy(int(version[0]), *kinds)
     return best

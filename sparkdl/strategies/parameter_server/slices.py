@@ -95,7 +95,11 @@ class ContiguousSharding:
     def create_server(
         self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
     ) -> Server:
-        """Create the server for shard k."""
+        """Create the server for shard k, which serves the ranks 0..clients-1.
+
+        `neighbours` is its place in the replication ring, if any. `others` lists the ranks of the servers with which it
+        exchanges partial gradient norms.
+        """
         codec = self._settings.compressor if self.factors is None else self.factors.codecs[k]
         return Server(clients, shard, codec, neighbours, others)
 
@@ -118,11 +122,11 @@ class ContiguousSharding:
         if self._settings.local:
             return _build_additive_update(params)
 
-        def apply_optimizer_step(grad: Array, factor: float, step: int) -> None:
+        def apply_optimizer_step(grad: Array, lr_scale: float, step: int) -> None:
             lr = learning_rate_at(
                 task, base + step, run.schedule_state
             )  # the schedule state changes only between epochs
-            task.optimizer.step(params, grad, optimizer_state, lr * factor, segments)
+            task.optimizer.step(params, grad, optimizer_state, lr * lr_scale, segments)
 
         return apply_optimizer_step
 
@@ -141,9 +145,9 @@ class ContiguousSharding:
 def _build_additive_update(params: Array) -> Update:
     """Build an update function that adds a weight change to `params`."""
 
-    def add_weight_change(change: Array, factor: float, step: int) -> None:
-        if factor != 1:
-            change *= factor
+    def add_weight_change(change: Array, scale: float, step: int) -> None:
+        if scale != 1:
+            change *= scale
         np.add(params, change, out=params)
 
     return add_weight_change

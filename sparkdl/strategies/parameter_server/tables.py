@@ -162,9 +162,9 @@ class EmbeddingClient(ServerClient):
         for each in (Request(RequestKind.ROWS, state_index, nbytes=row_indices.nbytes).to_array(), row_indices):
             self.meter.isend(rank, TAG, each).wait()
 
-    def _receive_weight_shard(self, k: int, params: Array) -> None:
-        part = self._common[k]
-        self.meter.recv(self._ranks[k], TAG, own := np.empty(part.own.size, params.dtype))
+    def _receive_weight_shard(self, server_index: int, params: Array) -> None:
+        part = self._common[server_index]
+        self.meter.recv(self._ranks[server_index], TAG, own := np.empty(part.own.size, params.dtype))
         part.write_into_full_vector(own, params)
 
 
@@ -186,7 +186,7 @@ class EmbeddingServerShard(ShardState):
         return self.whole.copy_dense_entries(self._vec)
 
     def read_embedding_rows(self, numbers: Array, slot: int = 0) -> Array:
-        """Return the weights or the optimizer state of the given embedding rows.
+        """Return the weights or the optimizer state of the embedding rows with indices `numbers`.
 
         `slot=0` selects the weights. `slot=n` selects the n-th optimizer state vector, and the result then includes
         that vector's entries for the non-embedding parameters.
@@ -211,6 +211,10 @@ class EmbeddingServerShard(ShardState):
         return vec, working.rows
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
+        """Update the dense parameters and the embedding rows with indices `numbers`, in place.
+
+        If `numbers` is None, only the buffers change. See `ShardState.step` for the other arguments.
+        """
         self.buffers[...] = buffers
         if numbers is None or not mean.size:
             return

@@ -112,7 +112,16 @@ class ShardState:
         return {"params": self.params, "buffers": self.buffers} | {f"slots/{n}": a for n, a in self.slots.items()}
 
     def step(self, mean: Array, buffers: Array, factor: float, step: int, numbers: Array | None = None) -> None:
-        """Overwrite the buffers and update the weights with the mean gradient. An empty gradient is skipped."""
+        """Apply one update to the shard's weights and overwrite its non-trainable buffers, in place.
+
+        Args:
+            mean: The mean gradient, or the mean weight change if workers take local steps. It may be overwritten. If it
+                is empty, the weights and the optimizer state do not change.
+            buffers: New non-trainable values, such as batch normalization statistics.
+            factor: Multiplier of the learning rate or of the weight change, for example to damp a stale gradient.
+            step: Training step since the workers were launched, which selects the scheduled learning rate.
+            numbers: Indices of the embedding rows in `mean`. Only a shard with sparse embeddings uses them.
+        """
         if self.previous is not None:
             self.previous = {name: array.copy() for name, array in self.get_state_arrays().items()}
         self.buffers[...] = buffers
@@ -155,10 +164,10 @@ class WeightShard(ABC):
 
     @abstractmethod
     def accept_push(self, c: WorkerPush) -> bool:
-        """Apply or queue a worker's gradient or parameter change. Return False if it arrived too late to be used."""
+        """Apply or queue `c`, a worker's gradient or weight change. Return False if it arrived too late to be used."""
 
     def push(self, c: WorkerPush) -> bool:
-        """Handle a worker's gradient or weight change. Return False if it is a duplicate or arrived too late."""
+        """Handle `c`, a worker's gradient or weight change. Return False if it is a duplicate or arrived too late."""
         if c.sequence <= self._last[c.worker]:
             return False
         self._last[c.worker] = c.sequence
@@ -194,18 +203,26 @@ class WeightShard(ABC):
         self._copy = None
 
     def _apply_update(
-        self, mean: Array, buffers: Array, rows: float, factor: float, step: int, row_indices: Array | None = None
+        self,
+        mean_update: Array,
+        buffer_sums: Array,
+        num_samples: float,
+        update_scale: float,
+        step: int,
+        row_indices: Array | None = None,
     ) -> None:
         """Update the weights with a mean gradient, and increment the shard's update counter.
 
-        `buffers` holds non-trainable values summed over `rows` samples, and is ignored if `rows` is 0.
+        `buffer_sums` holds non-trainable values summed over `num_samples` samples, and is ignored if there are none.
         """
         self._copy = None
-        new_buffers = np.divide(buffers, rows, out=buffers) if rows > 0 else self.part.buffers.copy()
+        new_buffers = (
+            np.divide(buffer_sums, num_samples, out=buffer_sums) if num_samples > 0 else self.part.buffers.copy()
+        )
         self.version += 1
         if self.made is not None:
-            self.made.append(AppliedUpdate(self.version, step, factor, mean.copy(), new_buffers))
-        self.part.step(mean, new_buffers, factor, step, row_indices)
+            self.made.append(AppliedUpdate(self.version, step, update_scale, mean_update.copy(), new_buffers))
+        self.part.step(mean_update, new_buffers, update_scale, step, row_indices)
 
     def _record_staleness(self, staleness: int, accepted: bool) -> None:
         stats = self.figures

@@ -102,7 +102,7 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
 
     def step(self, epoch: int, index: int) -> StepResult:
         return self._attach_changed_embedding_rows(
-            self._train(epoch, index) if self.group.trains else self._wait_for_worker_progress(index)
+            self._run_training_step(epoch, index) if self.group.trains else self._wait_for_worker_progress(index)
         )
 
     def parameters(self) -> Array:
@@ -111,7 +111,7 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
     def close(self, error: BaseException | None = None) -> None:
         self.node.close(error)
 
-    def _train(self, epoch: int, index: int) -> StepResult:
+    def _run_training_step(self, epoch: int, index: int) -> StepResult:
         context, run, pusher, at = self.context, self.context.run, self._pusher, self.context.run.step
         if pusher.made == 0 or not self._settings.local:
             wait_started = time.perf_counter()
@@ -177,13 +177,13 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
         every = self.context.every_steps
         return every is not None and self.context.run.step % every == 0
 
-    def _count_samples_in_steps(self, index: int, count: int) -> int:
-        return sum(self.context.task.rows_in_update(index + i) for i in range(count))
+    def _count_samples_in_steps(self, first_step: int, num_steps: int) -> int:
+        return sum(self.context.task.rows_in_update(first_step + i) for i in range(num_steps))
 
-    def _build_skipped_step_result(self, count: int, index: int) -> StepResult:
+    def _build_skipped_step_result(self, num_steps: int, first_step: int) -> StepResult:
         lr = learning_rate(self.context.task, self.context.run)
-        empty = StepSums(0.0, 0.0, self._count_samples_in_steps(index, count), lr, 0.0)
-        return StepResult(empty, np.zeros_like(self.context.run.epoch_metrics), None, count)
+        empty = StepSums(0.0, 0.0, self._count_samples_in_steps(first_step, num_steps), lr, 0.0)
+        return StepResult(empty, np.zeros_like(self.context.run.epoch_metrics), None, num_steps)
 
 
 class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
