@@ -222,8 +222,8 @@ def _iterate_batches(table: FileDataset | pa.Table) -> Iterator[pa.RecordBatch]:
     return table.batches() if isinstance(table, FileDataset) else iter(table.to_batches())
 
 
-def to_arrow_table(data: Any, needed: Sequence[str] = ()) -> pa.Table:
-    """Convert in-memory data to an Arrow table. From a pandas DataFrame, only the `needed` columns are converted.
+def to_arrow_table(data: Any, required_columns: Sequence[str] = ()) -> pa.Table:
+    """Convert in-memory data to an Arrow table. From a pandas DataFrame, only `required_columns` are converted.
 
     Raises:
         DataError: If a pandas column mixes types.
@@ -232,8 +232,10 @@ def to_arrow_table(data: Any, needed: Sequence[str] = ()) -> pa.Table:
     if isinstance(data, pa.Table):
         return data
     if (pandas := sys.modules.get("pandas")) is not None and isinstance(data, pandas.DataFrame):
-        if needed and {*needed} <= {*data.columns}:  # otherwise keep all, so that the error can list them
-            data = data[[*dict.fromkeys(needed)]]
+        if required_columns and {*required_columns} <= {
+            *data.columns
+        }:  # otherwise keep all, so that the error can list them
+            data = data[[*dict.fromkeys(required_columns)]]
         try:
             return pa.Table.from_pandas(data, preserve_index=False)
         except (ValueError, TypeError, OverflowError, NotImplementedError) as e:

@@ -144,12 +144,12 @@ def _read_sample_rows_and_labels(
 
     path, labels = str(data.train), data.spec.label_columns
     if spark is None:
-        source = open_files(DataFiles(path, data.format, data.options), expect=labels)
+        source = open_files(DataFiles(path, data.format, data.options), expected_columns=labels)
         check_columns(labels, source.schema.names)
         first = next((batch for batch in source.batches() if batch.num_rows), None)
         sample = source.schema.empty_table() if first is None else pa.Table.from_batches([first[:SAMPLE_ROWS]])
         return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches() for label in labels)
-    rows = read_files(spark, to_spark_url(path, spark), data.format, data.options, expect=labels)
+    rows = read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels)
     check_columns(labels, rows.columns)
 
     def collect_distinct_labels() -> Iterable[Sequence[Any]]:

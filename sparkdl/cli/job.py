@@ -183,22 +183,22 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> JobOu
 def open_dataset(
     spark: SparkSession | None,
     path: str,
-    form: str | None = None,
+    file_format: str | None = None,
     options: Mapping[str, Any] | None = None,
     schema: StructType | None = None,
 ) -> Any:
-    """Open a data set as a DataFrame, or as `DataFiles` if `spark` is None. `form` is the file format.
+    """Open a data set as a DataFrame, or as `DataFiles` if `spark` is None.
 
     An explicit `schema` replaces type detection and uses Spark's own parser.
     """
     if spark is None:
         if not is_remote(path):
             require_local_path(path)  # report a missing test set before training
-        return DataFiles(path, form, options or {})
+        return DataFiles(path, file_format, options or {})
     path = to_spark_url(path, spark)
     if schema is None:
-        return read_files(spark, path, form, options)
-    return spark.read.load(path, form or infer_file_format(path), schema, **{"header": True, **(options or {})})
+        return read_files(spark, path, file_format, options)
+    return spark.read.load(path, file_format or infer_file_format(path), schema, **{"header": True, **(options or {})})
 
 
 def infer_file_format(path: str) -> str:

@@ -57,7 +57,7 @@ class PredictionOutput:
     overwrite: bool = False
     single_file: bool = field(default=False, kw_only=True)
 
-    def check(self) -> None:
+    def check_can_write(self) -> None:
         """Check that predictions can be written to `path`, without writing anything.
 
         Raises:
@@ -71,10 +71,14 @@ class PredictionOutput:
 
 
 def read_with_training_schema(
-    info: DataInfo, spark: SparkSession, path: str, form: str | None = None, options: Mapping[str, Any] | None = None
+    info: DataInfo,
+    spark: SparkSession,
+    path: str,
+    file_format: str | None = None,
+    options: Mapping[str, Any] | None = None,
 ) -> DataFrame:
-    """Read data files with the column types and parser options used in training. `form` is the file format."""
-    return read_files(spark, to_spark_url(path, spark), form, options, info=info)
+    """Read data files with the column types and parser options used in training."""
+    return read_files(spark, to_spark_url(path, spark), file_format, options, info=info)
 
 
 def write_predictions(scored: DataFrame, inputs: Sequence[str], output: PredictionOutput) -> None:
@@ -90,7 +94,7 @@ def write_predictions(scored: DataFrame, inputs: Sequence[str], output: Predicti
     Raises:
         ConfigError: If the output exists, or a partition column is not part of the output.
     """
-    output.check()
+    output.check_can_write()
     kept = inputs if output.keep is None else output.keep
     check_columns(kept, inputs)
     names = [*kept, *(name for name in scored.columns if name not in inputs)]

@@ -76,26 +76,30 @@ def run_registry_command(args: argparse.Namespace) -> str:
     return "\n".join(_diff_versions(registry, old, new))
 
 
-def open_registry(place: str) -> Registry:
+def open_registry(registry_or_config_path: str) -> Registry:
     """Open the registry at a path or URL, or the one that a TOML configuration names.
 
     Raises:
         ConfigError: If the registry has no versions.
     """
-    if place.endswith(".toml"):
-        config = load(place)
+    if registry_or_config_path.endswith(".toml"):
+        config = load(registry_or_config_path)
         if config.registry is None:
-            raise ConfigError(f"{place} has no [registry] section. Pass the registry's folder instead.")
-        place = posixpath.join(config.registry.path, config.registry.name)
-    if _needs_spark_to_access(place):
+            raise ConfigError(
+                f"{registry_or_config_path} has no [registry] section. Pass the registry's folder instead."
+            )
+        registry_or_config_path = posixpath.join(config.registry.path, config.registry.name)
+    if _needs_spark_to_access(registry_or_config_path):
         start_session("sparkdl registry")
-    registry = Registry.at(*posixpath.split(place.rstrip("/")))
+    registry = Registry.at(*posixpath.split(registry_or_config_path.rstrip("/")))
     if registry.latest() is None:
         files = registry.files
-        entries = list_folder(files, place)
-        candidates = [entry for entry in entries if files.exists(posixpath.join(place, entry, "versions"))]
-        hint = f" Did you mean {posixpath.join(place, candidates[0])}?" if candidates else ""
-        raise ConfigError(f"No model versions found in {place}.{hint}")
+        entries = list_folder(files, registry_or_config_path)
+        candidates = [
+            entry for entry in entries if files.exists(posixpath.join(registry_or_config_path, entry, "versions"))
+        ]
+        hint = f" Did you mean {posixpath.join(registry_or_config_path, candidates[0])}?" if candidates else ""
+        raise ConfigError(f"No model versions found in {registry_or_config_path}.{hint}")
     return registry
 
 

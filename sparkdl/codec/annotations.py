@@ -65,50 +65,50 @@ def get_field_default(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def split_annotated(kind: Any) -> tuple[Any, tuple[Any, ...]]:
+def split_annotated(annotation: Any) -> tuple[Any, tuple[Any, ...]]:
     """Separate a type from its `Annotated` metadata.
 
     Args:
-        kind: Any type annotation.
+        annotation: Any type annotation.
 
     Returns:
         `(X, markers)` for `Annotated[X, *markers]`, and `(kind, ())` for any other annotation.
     """
-    return (kind.__origin__, kind.__metadata__) if get_origin(kind) is Annotated else (kind, ())
+    return (annotation.__origin__, annotation.__metadata__) if get_origin(annotation) is Annotated else (annotation, ())
 
 
-def split_union(kind: Any) -> tuple[Any, ...]:
+def split_union(annotation: Any) -> tuple[Any, ...]:
     """List the types in a union annotation, omitting None.
 
     If the union has `Annotated` metadata, every member except a Literal receives that metadata.
 
     Args:
-        kind: Any type annotation.
+        annotation: Any type annotation.
 
     Returns:
-        A tuple of the member types, or `(kind,)` if the annotation is not a union.
+        A tuple of the member types, or `(annotation,)` if the annotation is not a union.
     """
-    plain, markers = split_annotated(kind)
+    plain, markers = split_annotated(annotation)
     if get_origin(plain) not in UNIONS:
-        return (kind,)
+        return (annotation,)
     members = (member for member in get_args(plain) if member is not type(None))
     return tuple(Annotated[(m, *markers)] if markers and get_origin(m) is not Literal else m for m in members)
 
 
-def describe_type(kind: Any, *, python: bool = False) -> str:
+def describe_type(annotation: Any, *, python: bool = False) -> str:
     """Describe the values that a type annotation allows, for an error message.
 
     Args:
-        kind: The type annotation.
+        annotation: The type annotation.
         python: Whether to use Python's type names instead of TOML's.
 
     Returns:
         A phrase such as "an integer >= 1".
     """
-    plain, markers = split_annotated(kind)
+    plain, markers = split_annotated(annotation)
     origin, args = get_origin(plain), get_args(plain)
     if origin in UNIONS:
-        return " or ".join(dict.fromkeys(describe_type(member, python=python) for member in split_union(kind)))
+        return " or ".join(dict.fromkeys(describe_type(member, python=python) for member in split_union(annotation)))
     if origin is Literal:
         return format_choices(args, python=python)
     if origin in LISTS:

@@ -178,7 +178,11 @@ class ConfigLocation(NamedTuple):
         )
 
     def drop_keys_of_replaced_class(
-        self, table: Mapping[str, Any], tag: str, known: Collection[str], old: Collection[str] | None = None
+        self,
+        table: Mapping[str, Any],
+        class_key: str,
+        new_class_keys: Collection[str],
+        old_class_keys: Collection[str] | None = None,
     ) -> dict[str, Any]:
         """Drop the keys that no longer apply after a `--set` override selected another class, and log a warning.
 
@@ -186,21 +190,23 @@ class ConfigLocation(NamedTuple):
 
         Args:
             table: The section after applying the overrides.
-            tag: The key that names the class.
-            known: Keys of the new class.
-            old: Keys of the replaced class. None means all keys in the file's section.
+            class_key: The key that names the class.
+            new_class_keys: Keys of the new class.
+            old_class_keys: Keys of the replaced class. None means all keys in the file's section.
 
         Returns:
             A copy of the section without the dropped keys.
         """
         original = self.overridden.get(self.key)
-        if original is None or original.file.get(tag) == table.get(tag):
+        if original is None or original.file.get(class_key) == table.get(class_key):
             return dict(table)
-        unused = {*original.file} - original.keys - {*known, tag}
-        dropped = [key for key in table if key in unused and (old is None or key in old)]
+        unused = {*original.file} - original.keys - {*new_class_keys, class_key}
+        dropped = [key for key in table if key in unused and (old_class_keys is None or key in old_class_keys)]
         if dropped:
             keys = ", ".join(self.locate_child(key).key for key in dropped)
-            log.warning("%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(tag)))
+            log.warning(
+                "%s: ignoring %s, which %s does not accept", self.source, keys, format_value(table.get(class_key))
+            )
         return {key: value for key, value in table.items() if key not in dropped}
 
     def _build_error_with_file_name(self, text: str) -> ConfigError:

@@ -210,25 +210,25 @@ class Schema:
                 raise where.locate_child(name).build_missing_key_error(describe_type(key.kind, python=where.python))
         return self._construct_dataclass(cls, values, (), where)
 
-    def convert(self, kind: Any, value: Any, where: ConfigLocation) -> Any:
+    def convert(self, target_type: Any, value: Any, where: ConfigLocation) -> Any:
         """Validate plain data, such as parsed TOML, and convert it to a given type.
 
         Args:
-            kind: The target type annotation.
+            target_type: The target type annotation.
             value: The data to convert.
             where: Location for error messages.
 
         Returns:
-            A value of type `kind`.
+            A value of type `target_type`.
 
         Raises:
             ConfigError: If the value does not match the annotation.
         """
-        plain, markers = split_annotated(kind)
+        plain, markers = split_annotated(target_type)
         origin, args = get_origin(plain), get_args(plain)
         if plain in type(value).__mro__ and (is_dataclass(plain) or plain in self.choices):
             return value
-        if choice := self._find_type_codec(kind):
+        if choice := self._find_type_codec(target_type):
             return self._deserialize_with_codec(choice, value, where)
         if self.tagged and isinstance(value, Mapping):
             return self._deserialize_with_codec(self.tagged, value, where)
@@ -237,11 +237,11 @@ class Schema:
         if where.python and (origin is not None or plain in (bool, int, float, str)):
             value = _to_builtin(value)
         if origin in UNIONS:
-            return None if value is None and type(None) in args else self._deserialize_union(kind, value, where)
+            return None if value is None and type(None) in args else self._deserialize_union(target_type, value, where)
         if not matches_outer_type(plain, value):
             listed = origin in LISTS and args[0] is str and isinstance(value, str) and not {*value} & {*'["'}
             hint = f" Write {format_value([part.strip() for part in value.split(',')])}." if listed else ""
-            raise where.build_value_error(describe_type(kind, python=where.python), value, hint)
+            raise where.build_value_error(describe_type(target_type, python=where.python), value, hint)
         if is_dataclass(plain):
             return self.build_dataclass(plain, value, where)  # type: ignore[arg-type]
         if origin in LISTS:
@@ -254,12 +254,12 @@ class Schema:
             return {key: self.convert(args[1], item, where.locate_child(key)) for key, item in value.items()}
         return _deserialize_scalar(plain, markers, value, where)
 
-    def dump(self, value: Any, kind: Any = Any) -> Any:
+    def dump(self, value: Any, annotation: Any = Any) -> Any:
         """Convert an object to plain data that `convert` turns back into an equal object.
 
         Args:
             value: The object to convert.
-            kind: The object's type annotation, which selects the conversion to use.
+            annotation: The object's type annotation, which selects the conversion to use.
 
         Returns:
             Nested dicts, lists and scalars.
@@ -267,16 +267,16 @@ class Schema:
         Raises:
             NotSerializableError: If the object, or one nested in it, has no representation in this schema.
         """
-        choice = next((choice for member in split_union(kind) if (choice := self._find_type_codec(member))), None)
+        choice = next((choice for member in split_union(annotation) if (choice := self._find_type_codec(member))), None)
         if isinstance(choice, Codec):
             return choice.write(value)
         if choice is not None or (is_dataclass(value) and not isinstance(value, type)):
             family = choice or self.tagged
             return ({family.tag: family.find_name(type(value))} if family else {}) | self._dataclass_to_dict(value)
         if isinstance(value, list | tuple):
-            return [self.dump(item, next(iter(get_args(split_annotated(kind)[0])), Any)) for item in value]
+            return [self.dump(item, next(iter(get_args(split_annotated(annotation)[0])), Any)) for item in value]
         if isinstance(value, Mapping) and not self.tagged:
-            members = (split_annotated(member)[0] for member in split_union(kind))
+            members = (split_annotated(member)[0] for member in split_union(annotation))
             item_kind = next((get_args(plain)[1] for plain in members if get_origin(plain) in MAPPINGS), Any)
             return {key: self.dump(item, item_kind) for key, item in value.items()}
         value = _to_builtin(value) if getattr(value, "ndim", None) == 0 else value

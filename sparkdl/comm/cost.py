@@ -135,20 +135,20 @@ def hierarchical_allreduce_cost(
 
 
 def shared_memory_allreduce_cost(
-    arenas: RankPlacement, n: float, within: LinkCost, between: LinkCost, short: bool = False
+    shared_memory_groups: RankPlacement, n: float, within: LinkCost, between: LinkCost, small_vector: bool = False
 ) -> float:
     """Predict the seconds that a shared-memory allreduce of `n` bytes takes.
 
     Let k be the ranks per host, alpha the latency, gamma the time to reduce a byte, and c the time to copy a byte
     (measured as 0.8 times the time to send it). A host takes 3 alpha + n ((2 k - 1) / k c + (k - 1) / k gamma), or
-    alpha + n (c + (k - 1) gamma) for a `short` vector. Between hosts, the time of Rabenseifner's allreduce is added.
+    alpha + n (c + (k - 1) gamma) for a `small_vector`. Between hosts, the time of Rabenseifner's allreduce is added.
     """
-    k = max(map(len, arenas.ranks_by_host))
-    if len(arenas.ranks_by_host) == 1 and short:
+    k = max(map(len, shared_memory_groups.ranks_by_host))
+    if len(shared_memory_groups.ranks_by_host) == 1 and small_vector:
         return within.alpha + n * (COPY * within.beta + (k - 1) * within.gamma)
     inner = 3 * within.alpha + n * ((2 - 1 / k) * COPY * within.beta + (1 - 1 / k) * within.gamma)
-    shared = between._replace(gamma=between.gamma / arenas.max_leaders_per_host)
-    return inner + rabenseifner_cost(len(arenas.ranks_by_host), n, shared)
+    shared = between._replace(gamma=between.gamma / shared_memory_groups.max_leaders_per_host)
+    return inner + rabenseifner_cost(len(shared_memory_groups.ranks_by_host), n, shared)
 
 
 COSTS: dict[str, AllreduceCost] = {

@@ -73,20 +73,20 @@ def save_link_costs(path: str | Path, between: LinkCost, within: LinkCost | None
 
 def benchmark_allreduce_algorithms(
     t: Transport,
-    known: Mapping[str, AllreduceName],
-    candidates: Callable[[int], Sequence[AlgorithmCandidate]],
+    algorithms: Mapping[str, AllreduceName],
+    candidates_for_size: Callable[[int], Sequence[AlgorithmCandidate]],
     budget_s: float,
 ) -> dict[str, dict[int, float]]:
     """Benchmark allreduce algorithms on increasingly long vectors, within a budget of `budget_s` seconds.
 
-    `known` maps names to algorithms, and `candidates(nbytes)` lists those to time at a vector size.
+    `algorithms` maps names to algorithms, and `candidates_for_size(nbytes)` lists those to time at a vector size.
     Return {algorithm name: {vector bytes: seconds}}.
     """
     start, slowdown = time.perf_counter(), 1.0
     times: dict[str, dict[int, float]] = {}
     elapsed = 0.0
     for i, nbytes in enumerate(TIMED_BYTES):
-        tried = candidates(nbytes)
+        tried = candidates_for_size(nbytes)
         # These inputs are identical on all ranks, so all run the same rounds and stop at the same size.
         round_s = slowdown * sum(e.predicted_s for e in tried)
         share_s = (budget_s - elapsed) / (len(TIMED_BYTES) - i)
@@ -94,7 +94,7 @@ def benchmark_allreduce_algorithms(
         if elapsed + (rounds + 1) * round_s > budget_s:
             break
         vec = np.zeros(nbytes // 4, np.float32)
-        laps = [[_time_allreduce(t, known[e.name], e, vec) for e in tried] for _ in range(rounds + 1)]
+        laps = [[_time_allreduce(t, algorithms[e.name], e, vec) for e in tried] for _ in range(rounds + 1)]
         *flat, elapsed = _max_over_ranks(t, [*(lap for row in laps[1:] for lap in row), time.perf_counter() - start])
         for i, candidate in enumerate(tried):
             times.setdefault(candidate.name, {})[nbytes] = median(flat[i :: len(tried)])

@@ -35,7 +35,7 @@ F = TypeVar("F", bound=Callable[..., None])
 _numbers = itertools.count(1)
 
 
-def build_dashboard_data_from_history(name: str, history: History, about: Mapping[str, Any]) -> dict[str, Any]:
+def build_dashboard_data_from_history(name: str, history: History, fit_metadata: Mapping[str, Any]) -> dict[str, Any]:
     """Build a training run's dashboard data from its per-epoch metrics alone, as for a model loaded from disk."""
     collector, run = Collector(name), TrainState(np.zeros(0), history=history)
     last = history[-1] if len(history) else {}
@@ -44,7 +44,7 @@ def build_dashboard_data_from_history(name: str, history: History, about: Mappin
     collector.begin(run)
     collector.end(run)
     seconds = sum(record.get("seconds", 0.0) for record in history)
-    return collector.to_json() | {"about": about, "seconds": round_for_display(float(seconds)), "began": None}
+    return collector.to_json() | {"about": fit_metadata, "seconds": round_for_display(float(seconds)), "began": None}
 
 
 def _log_and_suppress_errors(method: F) -> F:

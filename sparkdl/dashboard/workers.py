@@ -91,16 +91,16 @@ class WorkerTimeline:
         }
 
 
-def split_time_by_activity(spent: Array) -> dict[str, list[float]]:
+def split_time_by_activity(seconds_by_rank: Array) -> dict[str, list[float]]:
     """Split each rank's elapsed seconds into "data", "compute", "communication" and "waiting".
 
     Communication is the shortest time that any training rank was blocked on its peers. Any excess counts as waiting.
     """
-    exposed, trains = spent[:, EXPOSED], spent[:, : EXPOSED + 1].any(axis=1)
+    exposed, trains = seconds_by_rank[:, EXPOSED], seconds_by_rank[:, : EXPOSED + 1].any(axis=1)
     communication = np.minimum(exposed, exposed[trains].min(initial=np.inf))
     columns = {
-        "data": spent[:, DATA],
-        "compute": spent[:, COMPUTE],
+        "data": seconds_by_rank[:, DATA],
+        "compute": seconds_by_rank[:, COMPUTE],
         "communication": communication,
         "waiting": exposed - communication,
     }

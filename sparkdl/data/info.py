@@ -120,16 +120,16 @@ class DataInfo:
         """
         return match_training_types(packing, self.preprocess)
 
-    def get_shard_start_row(self, part: int) -> int:
+    def get_shard_start_row(self, shard_index: int) -> int:
         """Find the global index of a shard's first training row.
 
         Args:
-            part: Index of the shard.
+            shard_index: Index of the shard.
 
         Returns:
             The total number of training rows in all earlier shards.
         """
-        return sum(self.train_counts[:part])
+        return sum(self.train_counts[:shard_index])
 
     def to_json(self) -> dict[str, Any]:
         """Return the dataset description as a JSON-serializable dict, to save with a model."""

@@ -26,9 +26,9 @@ MIN_FREQUENCY_RATIO = 100  # how many times more frequent the intended label is 
 MAX_COMPARED = 100  # with more classes, the pairwise search for typos is skipped
 
 
-def find_label_typos(rows: Mapping[Any, int]) -> Iterator[str]:
-    """Yield a warning for each label that looks misspelled. `rows` maps each label to its row count."""
-    texts = {label: count for label, count in rows.items() if isinstance(label, str)}
+def find_label_typos(rows_per_label: Mapping[Any, int]) -> Iterator[str]:
+    """Yield a warning for each label that looks misspelled. `rows_per_label` maps each label to its row count."""
+    texts = {label: count for label, count in rows_per_label.items() if isinstance(label, str)}
     if padded := [label for label in texts if label != label.strip()]:
         yield f"some labels begin or end with whitespace, such as {min(padded)!r}. Trim them if that is unintended."
     spellings: dict[str, str] = {}

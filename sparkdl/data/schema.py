@@ -174,15 +174,21 @@ def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
             raise DataError(f"{counts[name]} columns are called {name!r}. Rename or drop all but one.")
 
 
-def match_training_storage_types(packing: RowStorageSpec, first: RowStorageSpec) -> RowStorageSpec:
+def match_training_storage_types(
+    validation_storage: RowStorageSpec, training_storage: RowStorageSpec
+) -> RowStorageSpec:
     """Make the validation data use the training data's storage types. Raise DataError if they are incompatible.
 
-    `packing` describes the validation data, and `first` the training data.
+    `validation_storage` describes the validation data, and `training_storage` the training data.
     """
-    features = _match_training_storage_dtype(packing.features, first.features)
-    if packing.label is None or first.label is None:
-        return replace(packing, features=features)
-    return replace(packing, features=features, label=_match_training_storage_dtype(packing.label, first.label))
+    features = _match_training_storage_dtype(validation_storage.features, training_storage.features)
+    if validation_storage.label is None or training_storage.label is None:
+        return replace(validation_storage, features=features)
+    return replace(
+        validation_storage,
+        features=features,
+        label=_match_training_storage_dtype(validation_storage.label, training_storage.label),
+    )
 
 
 def _match_training_storage_dtype(validation_field: StorageField, training_field: StorageField) -> StorageField:

@@ -249,21 +249,21 @@ class DataSpec:
         features = (sources.get(name, name) for name in self.features)
         return tuple(dict.fromkeys((*features, *(c for c in single if c is not None), *self.key)))
 
-    def check_for_training(self, parts: int, second: bool) -> None:
+    def check_for_training(self, num_shards: int, has_validation_set: bool) -> None:
         """Check that the label, shard count and validation settings are usable for training.
 
         Args:
-            parts: Number of shards.
-            second: Whether there is a separate validation set.
+            num_shards: Number of shards.
+            has_validation_set: Whether there is a separate validation set.
 
         Raises:
-            ConfigError: If the label is not set, `parts` is below 1, or validation data is specified twice.
+            ConfigError: If the label is not set, `num_shards` is below 1, or validation data is specified twice.
         """
         if self.label is None:
             raise ConfigError("data.label is required to train or evaluate. Set it to the target column.")
-        if parts < 1:
-            raise ConfigError(f"The number of shards must be at least 1; got {parts}.")
-        if second and (self.valid_fraction or self.valid_column):
+        if num_shards < 1:
+            raise ConfigError(f"The number of shards must be at least 1; got {num_shards}.")
+        if has_validation_set and (self.valid_fraction or self.valid_column):
             raise ConfigError(
                 "A separate validation set cannot be combined with data.valid_fraction or data.valid_column. "
                 "Remove one of them."

@@ -204,16 +204,16 @@ class WorkerStepsFactory(Protocol):
         """Create the training step implementation for one rank. All ranks call this together."""
 
 
-def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
+def gather_rank_state(comm: Transport, local_arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Gather every rank's named arrays into one dict on rank 0, for a checkpoint. Other ranks get {}.
 
-    `own` holds the calling rank's arrays.
+    `local_arrays` holds the calling rank's arrays.
     Arrays with the same shape on all ranks are stacked to (ranks, ...). The others are stored under one key per rank.
     """
-    specs = [(name, str(a.dtype), a.shape) for name, a in own.items()]
+    specs = [(name, str(a.dtype), a.shape) for name, a in local_arrays.items()]
     if comm.rank:
         text = np.frombuffer(json.dumps(specs).encode(), np.uint8)
-        for part in (np.array([len(text)]), text, *own.values()):
+        for part in (np.array([len(text)]), text, *local_arrays.values()):
             comm.isend(0, 0, np.ascontiguousarray(part).reshape(-1)).wait()
         return {}
     specs_by_rank = [specs, *(_receive_array_specs(comm, rank) for rank in range(1, comm.size))]
@@ -228,7 +228,7 @@ def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Ar
             if rank:
                 comm.recv(rank, 0, target.reshape(-1))
             else:
-                target[...] = own[name]
+                target[...] = local_arrays[name]
     return gathered
 
 

@@ -51,17 +51,17 @@ class SurvivorStates:
 
     @classmethod
     def from_messages(
-        cls, found: Mapping[int, Message], run: TrainState, size: int, steps_per_epoch: int
+        cls, messages_by_rank: Mapping[int, Message], run: TrainState, size: int, steps_per_epoch: int
     ) -> SurvivorStates | None:
         """Parse the state messages of the ranks that survived a failure.
 
         Return None if there are no messages, or if any rank is in a different epoch than the driver.
         """
-        counters = {rank: message.data["run"] for rank, message in found.items()}
+        counters = {rank: message.data["run"] for rank, message in messages_by_rank.items()}
         current = [c for c in counters.values() if c["epoch"] == run.epoch and c["step_in_epoch"] <= steps_per_epoch]
         if not current or len(current) < len(counters):
             return None
-        return cls(size, counters, {rank: message.arrays for rank, message in found.items()})
+        return cls(size, counters, {rank: message.arrays for rank, message in messages_by_rank.items()})
 
     @property
     def most_advanced_rank(self) -> int:
@@ -78,14 +78,14 @@ class SurvivorStates:
         run.step_in_epoch = run.step - epoch_start  # an interrupted step may have made its update
         run.epoch_metrics = np.sum([arrays[METRIC_SUMS] for arrays in self.arrays.values()], axis=0)
 
-    def stack_rank_arrays(self, name: str, lost: float = 1.0) -> Array:
+    def stack_rank_arrays(self, name: str, lost_rank_scale: float = 1.0) -> Array:
         """Stack the named array of all ranks into shape (size, ...).
 
-        A failed rank's entry is the mean of the surviving ranks, multiplied by the factor `lost`.
+        A failed rank's entry is the mean of the surviving ranks, multiplied by the factor `lost_rank_scale`.
         """
         known = {rank: arrays[name] for rank, arrays in self.arrays.items()}
         sample = next(iter(known.values()))
-        mean = (lost * np.mean(list(known.values()), axis=0)).astype(sample.dtype)
+        mean = (lost_rank_scale * np.mean(list(known.values()), axis=0)).astype(sample.dtype)
         return np.stack([known.get(rank, mean) for rank in range(self.size)])
 
     def list_array_names(self) -> list[str]:

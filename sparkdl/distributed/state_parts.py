@@ -116,9 +116,9 @@ class StatePartitioning:
     of_rank: tuple[int, ...]
     rows: tuple[int, ...] = ()
 
-    def iter_partition_arrays(self, part: int, arrays: Mapping[str, Array]) -> Iterator[tuple[str, Array]]:
-        """Yield a training state's (name, array) pairs, keeping only the parameters in `self.parts[part]`."""
-        partition = self.parts[part]
+    def iter_partition_arrays(self, partition_index: int, arrays: Mapping[str, Array]) -> Iterator[tuple[str, Array]]:
+        """Yield a training state's (name, array) pairs, with only the parameters in `self.parts[partition_index]`."""
+        partition = self.parts[partition_index]
         for name, a in arrays.items():
             if is_partitioned_state_key(name):
                 yield name, partition.extract_from_full_vector(a)

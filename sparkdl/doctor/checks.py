@@ -37,34 +37,34 @@ class HostInfo(NamedTuple):
 
 
 def check_hosts(
-    facts: Sequence[HostInfo], driver: HostInfo, cpus: int, container_bytes: int | None
+    host_infos: Sequence[HostInfo], driver: HostInfo, cpus: int, container_bytes: int | None
 ) -> list[CheckResult]:
     """Check the environment of every task and compare it with the driver's.
 
     Args:
-        facts: One entry per task.
+        host_infos: One entry per task.
         driver: The driver's environment.
         cpus: Cores per task.
         container_bytes: Memory limit for each task's Python process, or None if the cluster manager sets none.
     """
     return [
-        _report_python_versions(facts, driver),
-        _check_package_versions(facts, driver),
-        _check_sparkdl_version(facts, driver),
-        _check_compiled_kernels(facts),
-        _check_blas_thread_count(facts, cpus),
-        _check_memory(facts, container_bytes),
-        _check_scratch_folder(facts),
+        _report_python_versions(host_infos, driver),
+        _check_package_versions(host_infos, driver),
+        _check_sparkdl_version(host_infos, driver),
+        _check_compiled_kernels(host_infos),
+        _check_blas_thread_count(host_infos, cpus),
+        _check_memory(host_infos, container_bytes),
+        _check_scratch_folder(host_infos),
     ]
 
 
-def check_network(trials: Sequence[NetworkProbeResult]) -> list[CheckResult]:
+def check_network(probes: Sequence[NetworkProbeResult]) -> list[CheckResult]:
     """Check driver reachability, connections between tasks, clock skew and compute speed."""
     return [
-        _check_driver_reachable(trials),
-        _check_connections_between_tasks(trials),
-        _check_clock_skew(trials),
-        _check_compute_speed(trials),
+        _check_driver_reachable(probes),
+        _check_connections_between_tasks(probes),
+        _check_clock_skew(probes),
+        _check_compute_speed(probes),
     ]
 
 
@@ -127,10 +127,10 @@ def _check_blas_thread_count(host_infos: Sequence[HostInfo], cpus: int) -> Check
     )
 
 
-def find_min_task_memory(facts: Sequence[HostInfo], container_bytes: int | None) -> tuple[int, str] | None:
+def find_min_task_memory(host_infos: Sequence[HostInfo], container_bytes: int | None) -> tuple[int, str] | None:
     """Return the smallest memory budget of any task in bytes and its host, or None if unknown."""
-    tasks = Counter(f.host for f in facts)
-    known = [(f.memory_bytes // tasks[f.host], f.host) for f in facts if isinstance(f.memory_bytes, int)]
+    tasks = Counter(f.host for f in host_infos)
+    known = [(f.memory_bytes // tasks[f.host], f.host) for f in host_infos if isinstance(f.memory_bytes, int)]
     return min(known if container_bytes is None else [*known, (container_bytes, "every container")], default=None)
 
 

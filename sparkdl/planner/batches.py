@@ -26,7 +26,12 @@ class BatchSizeEstimate(NamedTuple):
 
 
 def simulate_batch_sizes(
-    conditions: ClusterConditions, mode: str, config: Config, task: FitSpec, workers: Sequence[int], samples: int
+    conditions: ClusterConditions,
+    strategy_name: str,
+    config: Config,
+    task: FitSpec,
+    workers: Sequence[int],
+    samples: int,
 ) -> Iterator[BatchSizeEstimate]:
     """Yield the recommended worker count and predicted epoch time for 1, 2, 4 and 8 times the batch size.
 
@@ -36,12 +41,12 @@ def simulate_batch_sizes(
     for size in (times * base for times in BATCH_MULTIPLES if times == 1 or 2 * times * base <= samples):
         larger = replace(task, training=replace(task.training, batch_size=size, steps_per_epoch=None))
         row = pick_fewest_workers_near_best_speed(
-            list(simulate_worker_counts(conditions, mode, config, larger, workers))
+            list(simulate_worker_counts(conditions, strategy_name, config, larger, workers))
         )
         yield BatchSizeEstimate(size, row.workers, samples / row.samples_per_s)
 
 
-def pick_fewest_workers_near_best_speed(rows: Sequence[ScalingEstimate]) -> ScalingEstimate:
+def pick_fewest_workers_near_best_speed(estimates: Sequence[ScalingEstimate]) -> ScalingEstimate:
     """Return the simulation result with the fewest workers whose throughput is within 10% of the best."""
-    best = max(row.samples_per_s for row in rows)
-    return next(row for row in rows if row.samples_per_s * SLOWDOWN_TOLERANCE >= best)
+    best = max(row.samples_per_s for row in estimates)
+    return next(row for row in estimates if row.samples_per_s * SLOWDOWN_TOLERANCE >= best)

@@ -27,33 +27,35 @@ class Bottleneck(NamedTuple):
     moved_by: str
 
 
-def find_bottlenecks(rows: Mapping[str, Sequence[ScalingEstimate]], shared: bool) -> list[Bottleneck]:
+def find_bottlenecks(
+    estimates_by_strategy: Mapping[str, Sequence[ScalingEstimate]], fixed_global_batch: bool
+) -> list[Bottleneck]:
     """Find the scaling bottlenecks in each strategy's simulation results.
 
-    `shared` means that the workers split a fixed global batch. Compute then also scales sublinearly, because small
-    matrix products are less efficient.
+    If the workers split a `fixed_global_batch`, compute also scales sublinearly, because small matrix products are
+    less efficient.
     """
     bottlenecks = []
-    if "allreduce" in rows:
+    if "allreduce" in estimates_by_strategy:
         remedy = f"{BATCH}, a compressor, or model_averaging"
         bottlenecks.append(
             Bottleneck(
                 "exchange between workers",
-                _find_bottleneck_worker_count(rows["allreduce"], _communication_slowdown),
+                _find_bottleneck_worker_count(estimates_by_strategy["allreduce"], _communication_slowdown),
                 remedy,
             )
         )
-    if "tree_aggregate" in rows:
+    if "tree_aggregate" in estimates_by_strategy:
         remedy = f"{BATCH}, or allreduce"
         bottlenecks.append(
             Bottleneck(
                 "driver, by tree_aggregate",
-                _find_bottleneck_worker_count(rows["tree_aggregate"], _communication_slowdown),
+                _find_bottleneck_worker_count(estimates_by_strategy["tree_aggregate"], _communication_slowdown),
                 remedy,
             )
         )
-    each = next(iter(rows.values()))  # compute time is the same for all strategies
-    if shared and each[0].workers == 1:
+    each = next(iter(estimates_by_strategy.values()))  # compute time is the same for all strategies
+    if fixed_global_batch and each[0].workers == 1:
         alone_s = each[0].local_step_s
         onset = _find_bottleneck_worker_count(each, lambda row: row.workers * row.local_step_s / alone_s)
         bottlenecks.append(Bottleneck("small matrix products", onset, BATCH))

@@ -63,16 +63,16 @@ class StepTime(NamedTuple):
         return StepTime(share * self.gradient_s, self.update_s, {name: share * s for name, s in self.layers.items()})
 
 
-def measure_step(task: FitSpec, rows: int) -> StepTime:
-    """Measure one worker's median time for a training step with a batch of `rows` samples.
+def measure_step(task: FitSpec, batch_size: int) -> StepTime:
+    """Measure one worker's median time for a training step with a batch of `batch_size` samples.
 
     The time includes batching and metrics.
 
     Raises:
         ConfigError: If the network does not accept random inputs.
     """
-    count = rows * task.training.accumulate
-    training = replace(task.training, batch_size=rows, steps_per_epoch=None, virtual_workers=None, profile=True)
+    count = batch_size * task.training.accumulate
+    training = replace(task.training, batch_size=batch_size, steps_per_epoch=None, virtual_workers=None, profile=True)
     info = replace(task.info, train_counts=(count,), valid_counts=(0,))
     inert = replace(cast(Any, task.optimizer), lr=TINY_LR)  # random targets must not drive the weights to infinity
     task = replace(task, optimizer=inert, training=replace(training, on_nonfinite="skip"), info=info)
@@ -105,7 +105,7 @@ def measure_step(task: FitSpec, rows: int) -> StepTime:
     return StepTime(gradient_s, update_s, _split_time_by_layer(profile, gradient_s))
 
 
-def measure_step_time_by_layer(task: FitSpec, rows: int) -> StepTime:
+def measure_step_time_by_layer(task: FitSpec, batch_size: int) -> StepTime:
     """Time a training step one layer at a time, for a `Sequential` model that does not fit in memory."""
     model, rng, dtype = task.model, np.random.default_rng(0), np.dtype(task.training.dtype)
     ctx, seconds, update_s = Ctx(train=True, rng=rng), dict[str, float](), 0.0
@@ -114,7 +114,7 @@ def measure_step_time_by_layer(task: FitSpec, rows: int) -> StepTime:
         layout = Layout(layer.declare_params(in_shape))
         params = layout.init(rng, dtype)
         trainable, state = params[: layout.num_trainable], task.optimizer.init(params[: layout.num_trainable])
-        x = rng.integers(0, 2, (rows, *in_shape)).astype(dtype)
+        x = rng.integers(0, 2, (batch_size, *in_shape)).astype(dtype)
         for _ in range(2):  # the first pass is a warm-up
             began = time.perf_counter()
             y, cache = layer.forward(layout.view_by_layer(params), x.copy(), ctx)

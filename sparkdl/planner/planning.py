@@ -242,7 +242,7 @@ def plan(
         rows[MODE] = [part.row for part in parts]
     if all(row.workers > (conditions.slots or row.workers) for each in rows.values() for row in each):
         raise ConfigError(_explain_memory_shortage(task, memory_bytes, conditions.slots, parts))
-    bottlenecks = find_bottlenecks(rows, shared=not config.simulate.compute_s)
+    bottlenecks = find_bottlenecks(rows, fixed_global_batch=not config.simulate.compute_s)
     stages = {part.row.workers: part.stages for part in parts}
     chosen, best = _recommend_strategy_and_workers(rows, conditions.slots)
     samples, batches = _count_samples(config, data), list[BatchSizeEstimate]()

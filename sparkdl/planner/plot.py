@@ -19,15 +19,15 @@ TICKS = 8  # maximum number of x-axis labels
 MARKERS = "osD^vP*X"
 
 
-def plot(rows: Sequence[ScalingEstimate], path: str | None = None) -> Figure:
+def plot(estimates: Sequence[ScalingEstimate], path: str | None = None) -> Figure:
     """Plot throughput and efficiency against the worker count, and save the figure to `path` if given.
 
     Raises:
         SparkdlError: If matplotlib is missing or the file cannot be written.
     """
     fig, (left, right) = create_subplots(1, 2, figsize=(10, 4.4))
-    for name, marker in zip(dict.fromkeys(row.name for row in rows), MARKERS * len(rows), strict=False):
-        series = sorted((row for row in rows if row.name == name), key=lambda row: row.workers)
+    for name, marker in zip(dict.fromkeys(row.name for row in estimates), MARKERS * len(estimates), strict=False):
+        series = sorted((row for row in estimates if row.name == name), key=lambda row: row.workers)
         sizes, style = (
             [row.workers for row in series],
             {"marker": marker, "ms": 4.5, "lw": 1.8, "label": escape_label(name)},
@@ -38,9 +38,9 @@ def plot(rows: Sequence[ScalingEstimate], path: str | None = None) -> Figure:
         left.plot(sizes, ideal, color="0.6", lw=1, ls="--", zorder=1)
     left.plot([], [], color="0.6", lw=1, ls="--", label="linear scaling")
     left.set_yscale("log")
-    _style_axes(left, rows, "samples / s")
-    _style_axes(right, rows, "efficiency (%)")
-    right.set_ylim(0, 1.05 * max(100.0, *(100 * row.efficiency for row in rows)))
+    _style_axes(left, estimates, "samples / s")
+    _style_axes(right, estimates, "efficiency (%)")
+    right.set_ylim(0, 1.05 * max(100.0, *(100 * row.efficiency for row in estimates)))
     fig.legend(*left.get_legend_handles_labels(), frameon=False, loc="outside lower center", ncols=5)
     try:
         return save_figure(fig, path)

@@ -82,31 +82,31 @@ class SearchProblem:
     layers: tuple[Mapping[str, Any], ...] = ()
     work: Callable[[Values], float | None] = field(default=lambda values: 0.0)
 
-    def sample_hyperparameters(self, number: int) -> Values:
+    def sample_hyperparameters(self, trial_number: int) -> Values:
         """Sample a trial's hyperparameters. The result depends only on the trial number and the seed.
 
         Args:
-            number: Trial number, counted from 0.
+            trial_number: Trial number, counted from 0.
 
         Returns:
             Hyperparameter values by key.
         """
         return self.space.sample_hyperparameters(
-            number, self.create_rng(DRAW).random(len(self.space.distributions)).tolist()
+            trial_number, self.create_rng(DRAW).random(len(self.space.distributions)).tolist()
         )
 
-    def choose_trial_hyperparameters(self, number: int) -> Values:
+    def choose_trial_hyperparameters(self, trial_number: int) -> Values:
         """Return a trial's sampled hyperparameters.
 
         If the user's configuration is complete, trial 0 runs it unchanged and gets an empty dict.
 
         Args:
-            number: Trial number, counted from 0.
+            trial_number: Trial number, counted from 0.
 
         Returns:
             Hyperparameter values by key.
         """
-        return {} if self.as_given and number == 0 else self.sample_hyperparameters(number)
+        return {} if self.as_given and trial_number == 0 else self.sample_hyperparameters(trial_number)
 
     def create_rng(self, *purpose: int) -> np.random.Generator:
         """Create a NumPy random generator from the search seed.

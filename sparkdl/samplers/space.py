@@ -198,18 +198,18 @@ class Space:
                 )
         return cls({key: v if isinstance(v, Distribution) else OneOf(tuple(v)) for key, v in values.items()})
 
-    def sample_hyperparameters(self, number: int, shift: Sequence[float]) -> dict[str, Any]:
+    def sample_hyperparameters(self, trial_number: int, shift: Sequence[float]) -> dict[str, Any]:
         """Return a trial's hyperparameter values by key, drawn from a low-discrepancy sequence.
 
         The points are multiples of the square roots of primes modulo 1 (Richtmyer 1951), which cover the space more
         evenly than random draws.
 
         Args:
-            number: Trial number, which is the position in the sequence.
+            trial_number: Trial number, which is the position in the sequence.
             shift: One offset in [0, 1) per hyperparameter, which randomizes the sequence.
         """
         quantiles = (
-            (start + number * root) % 1.0 for start, root in zip(shift, _iter_prime_square_roots(), strict=False)
+            (start + trial_number * root) % 1.0 for start, root in zip(shift, _iter_prime_square_roots(), strict=False)
         )
         return {
             key: distribution.value_at_quantile(u)

@@ -80,11 +80,13 @@ class SimulatedBucketedAllreduce:
         return starts
 
 
-def tune_bucket_size(setting: SimulationInputs, mode: Callable[[float], SimulatedStrategy]) -> SimulatedStrategy:
+def tune_bucket_size(
+    setting: SimulationInputs, build_strategy: Callable[[float], SimulatedStrategy]
+) -> SimulatedStrategy:
     """Simulate a few steps with each gradient bucket size, and return the strategy with the fastest size.
 
-    `mode` is a function that builds the simulated strategy for a bucket size in bytes.
+    `build_strategy` is a function that builds the simulated strategy for a bucket size in bytes.
     """
     trial = setting._replace(steps=TRIAL_STEPS)
-    tried = [mode(nbytes) for nbytes in BUCKET_SIZES if not nbytes or nbytes < setting.nbytes]
+    tried = [build_strategy(nbytes) for nbytes in BUCKET_SIZES if not nbytes or nbytes < setting.nbytes]
     return min(tried, key=lambda each: each.run(trial._replace(rng=np.random.default_rng(0))).seconds)

@@ -71,16 +71,16 @@ def _build_allgather(setting: SimulationInputs, nbytes: float) -> CollectiveSche
 
 
 def simulate_synchronous_training(
-    setting: SimulationInputs, parts: Sequence[CollectiveSimulator], period: int
+    setting: SimulationInputs, collectives: Sequence[CollectiveSimulator], period: int
 ) -> SimulatedOutcome:
-    """Simulate synchronous training, in which all workers run the collectives `parts` every `period` steps."""
+    """Simulate synchronous training, in which all workers run `collectives` every `period` steps."""
     size, count = setting.cluster.workers, -(-setting.steps // period)
     clocks, waited = np.zeros(size), 0.0
     for _ in range(count):
         clocks = clocks + setting.sample_compute_times(period).sum(axis=0)
         waited += float(clocks.max() - clocks.mean())
-        for part in parts:
+        for part in collectives:
             clocks = part.simulate_finish_times(clocks)
-    sent = sum(part.sent_bytes for part in parts) / period if size > 1 else 0.0
+    sent = sum(part.sent_bytes for part in collectives) / period if size > 1 else 0.0
     staleness = np.arange(period if size > 1 else 1)  # a single worker is never stale
     return SimulatedOutcome(size * count * period, float(clocks.max()), sent, staleness, waited / (count * period))

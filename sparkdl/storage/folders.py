@@ -22,7 +22,7 @@ PATIENCE_S = 600.0  # how long to wait for another job that writes to the same p
 
 
 def publish_folder(
-    files: Files, path: str, contents: Mapping[str, bytes], overwrite: bool = False, alone: bool = False
+    files: Files, path: str, contents: Mapping[str, bytes], overwrite: bool = False, skip_lock: bool = False
 ) -> None:
     """Write files to a temporary folder, then rename it to `path`.
 
@@ -35,14 +35,14 @@ def publish_folder(
         path: Destination folder.
         contents: File contents by name, written in order. Put the file that holds the checksums last.
         overwrite: Whether to replace an existing folder.
-        alone: Skip locking, because the caller already has exclusive access.
+        skip_lock: Skip locking, because the caller already has exclusive access.
 
     Raises:
         FileExistsError: If `path` exists and `overwrite` is false.
         ConfigError: If another job holds the folder's lock for more than PATIENCE_S.
     """
     path = path.rstrip("/")
-    with nullcontext() if alone else Lock(files, _build_hidden_sibling_path(path, "lock"), path, PATIENCE_S):
+    with nullcontext() if skip_lock else Lock(files, _build_hidden_sibling_path(path, "lock"), path, PATIENCE_S):
         if isinstance(files, ObjectStoreFiles) and _write_folder_if_absent(files, path, contents):
             return
         existing = find_complete_folder(files, path, contents)

@@ -19,13 +19,13 @@ MOST_BYTES = 1 << 30  # parsing a larger JSON file could exhaust memory
 SEAL = re.compile(rb',?\s*"crc32": (\d+)\s*\}\s*\Z')
 
 
-def encode_checksummed_json(value: Mapping[str, Any], nan: bool = False) -> bytes:
+def encode_checksummed_json(value: Mapping[str, Any], allow_nan: bool = False) -> bytes:
     """Serialize a mapping as indented JSON whose last entry is the CRC-32 of the preceding text.
 
     Raises:
-        ValueError: If a value is NaN or infinite and `nan` is false. Standard JSON has no such values.
+        ValueError: If a value is NaN or infinite and `allow_nan` is false. Standard JSON has no such values.
     """
-    body = json.dumps(value, indent=1, allow_nan=nan).encode().removesuffix(b"}").removesuffix(b"\n")
+    body = json.dumps(value, indent=1, allow_nan=allow_nan).encode().removesuffix(b"}").removesuffix(b"\n")
     return body + b'%s\n "crc32": %d\n}' % (b"," if value else b"", zlib.crc32(body))
 
 

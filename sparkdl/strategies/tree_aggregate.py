@@ -199,21 +199,21 @@ class _TreeAggregateSteps(StepRunner):
             return part.finalize_sums().metrics
 
 
-def choose_tree_depth(parts: int, nbytes: int, limit: int | None) -> int:
-    """Choose the tree depth that sums `parts` vectors of `nbytes` bytes fastest.
+def choose_tree_depth(num_partitions: int, nbytes: int, max_driver_bytes: int | None) -> int:
+    """Choose the tree depth that sums `num_partitions` vectors of `nbytes` bytes fastest.
 
     At depth d the driver receives ceil(parts^(1/d)) vectors, after d - 1 stages with the same fan-in.
 
     Raises:
-        ConfigError: If even two vectors exceed `limit`, the number of bytes that the driver may receive.
+        ConfigError: If even two vectors exceed `max_driver_bytes`, the number of bytes that the driver may receive.
     """
-    depths = range(1, max(1, math.ceil(math.log2(max(parts, 2)))) + 1)
-    fan_in = {d: max(min(2, parts), math.ceil(parts ** (1 / d))) for d in depths}
-    fitting = [d for d in depths if limit is None or fan_in[d] * nbytes <= limit]
+    depths = range(1, max(1, math.ceil(math.log2(max(num_partitions, 2)))) + 1)
+    fan_in = {d: max(min(2, num_partitions), math.ceil(num_partitions ** (1 / d))) for d in depths}
+    fitting = [d for d in depths if max_driver_bytes is None or fan_in[d] * nbytes <= max_driver_bytes]
     if not fitting:
         raise ConfigError(
             f"A reduction must fit spark.driver.maxResultSize: {fan_in[depths[-1]]} vectors of "
-            f"{nbytes / 2**20:,.1f} MiB exceed its {(limit or 0) / 2**20:,.0f} MiB. "
+            f"{nbytes / 2**20:,.1f} MiB exceed its {(max_driver_bytes or 0) / 2**20:,.0f} MiB. "
             "Raise the setting, or use a smaller model."
         )
     return min(fitting, key=lambda d: d * fan_in[d] * nbytes / DRIVER_BYTES_PER_S + (d - 1) * STAGE_S)

@@ -43,14 +43,14 @@ SCORING_REQUIREMENTS = (
 UNITY_CATALOG = "databricks-uc"
 
 
-def create_client(uri: str | None, option: str, register: str | None = None) -> Any:
+def create_client(uri: str | None, config_key: str, registered_model_name: str | None = None) -> Any:
     """Create an `MlflowClient`.
 
     Args:
         uri: Server or database for both tracking and the registry. None uses MLflow's own configuration.
             "databricks-uc" tracks in the Databricks workspace and registers in Unity Catalog.
-        option: Configuration key that enabled MLflow, for error messages.
-        register: Name of the model that will be registered, to validate it before training.
+        config_key: Configuration key that enabled MLflow, for error messages.
+        registered_model_name: Name of the model that will be registered, to validate it before training.
 
     Raises:
         ConfigError: If MLflow is not installed, or the URI or name is invalid.
@@ -58,12 +58,14 @@ def create_client(uri: str | None, option: str, register: str | None = None) -> 
     try:
         import mlflow
     except ImportError as e:
-        raise ConfigError(f"{option} needs the package mlflow: pip install 'sparkdl-train[mlflow]'.") from e
+        raise ConfigError(f"{config_key} needs the package mlflow: pip install 'sparkdl-train[mlflow]'.") from e
     tracking_uri = uri
     if uri is not None and uri.startswith(UNITY_CATALOG):
         tracking_uri = "databricks" + uri.removeprefix(UNITY_CATALOG)
-        if register is not None and register.count(".") != 2:
-            raise ConfigError(f"A Unity Catalog model name must have the form catalog.schema.model; got {register!r}.")
+        if registered_model_name is not None and registered_model_name.count(".") != 2:
+            raise ConfigError(
+                f"A Unity Catalog model name must have the form catalog.schema.model; got {registered_model_name!r}."
+            )
     try:
         return mlflow.MlflowClient(tracking_uri, uri)
     except Exception as e:
@@ -112,7 +114,7 @@ def upload_model(
     client: MlflowClient,
     run_id: str,
     model: TrainedModel,
-    register: str | None = None,
+    registered_model_name: str | None = None,
     *,
     tags: Mapping[str, str] | None = None,
 ) -> str | None:
@@ -122,11 +124,11 @@ def upload_model(
         client: MLflow client.
         run_id: Run that the model belongs to.
         model: The trained model.
-        register: Name of a registered model to add a version to.
+        registered_model_name: Name of a registered model to add a version to.
         tags: Tags for that model version.
 
     Returns:
-        The new version number, or None if `register` is None.
+        The new version number, or None if `registered_model_name` is None.
 
     Raises:
         mlflow.MlflowException: If MLflow rejects a request.
@@ -136,12 +138,14 @@ def upload_model(
     with tempfile.TemporaryDirectory() as folder:
         client.log_model_artifacts(logged.model_id, str(package_model(model, Path(folder), run_id, logged.model_id)))
     client.finalize_logged_model(logged.model_id, "READY")
-    if register is None:
+    if registered_model_name is None:
         return None
-    ensure_registered_model(client, register)
+    ensure_registered_model(client, registered_model_name)
     source = logged.artifact_location
     return str(
-        client.create_model_version(register, source, run_id, dict(tags or {}), model_id=logged.model_id).version
+        client.create_model_version(
+            registered_model_name, source, run_id, dict(tags or {}), model_id=logged.model_id
+        ).version
     )
 
 

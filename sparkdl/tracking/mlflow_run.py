@@ -131,17 +131,17 @@ class MlflowRun(Tracker):
         """
         self.run_id = state.get("run_id")
 
-    def log_metrics(self, figures: Mapping[str, Any]) -> None:
+    def log_metrics(self, metrics: Mapping[str, Any]) -> None:
         """Log additional metrics, such as test results, to the most recent run.
 
         Args:
-            figures: Metric values by name. Values that are not finite numbers are ignored.
+            metrics: Metric values by name. Values that are not finite numbers are ignored.
 
         Raises:
             ValueError: If this tracker has not been used in a fit.
         """
         run_id = self._require_run_id()
-        self._client.log_batch(run_id, _to_mlflow_metrics(figures, 0))
+        self._client.log_batch(run_id, _to_mlflow_metrics(metrics, 0))
 
     def log_model(self, model: TrainedModel) -> str | None:
         """Log a model to the most recent run, as `runs:/<run_id>/model`.

@@ -61,22 +61,22 @@ def stop_on_interrupt(run: Stoppable) -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def propagate_signal(number: int | None, what: str, result: Any) -> None:
+def propagate_signal(signum: int | None, message: str, result: Any) -> None:
     """Propagate a signal that was deferred for a graceful stop.
 
     SIGTERM is sent to the process again, which terminates it or runs the application's handler.
 
     Args:
-        number: The signal number. If None, the function does nothing.
-        what: Message that describes what was interrupted.
+        signum: The signal number. If None, the function does nothing.
+        message: Message that describes what was interrupted.
         result: Partial result to attach to the exception.
 
     Raises:
         Interrupted: If there was a signal and it did not terminate the process.
     """
-    if number is None:
+    if signum is None:
         return
-    if number == signal.SIGTERM:
-        log.warning("%s; terminating because of SIGTERM", what)
-        os.kill(os.getpid(), number)
-    raise Interrupted(f"{what}. The partial result is in this exception's `result` attribute.", result)
+    if signum == signal.SIGTERM:
+        log.warning("%s; terminating because of SIGTERM", message)
+        os.kill(os.getpid(), signum)
+    raise Interrupted(f"{message}. The partial result is in this exception's `result` attribute.", result)

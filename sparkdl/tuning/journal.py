@@ -101,14 +101,14 @@ class TrialJournal:
         self.records.append(record)
         records = [record.to_json() for record in self.records]
         text = {"format_version": FORMAT_VERSION, "about": dict(self._settings), "records": records}
-        self._files.write_bytes(posixpath.join(self._folder, SEARCH), encode_checksummed_json(text, nan=True))
+        self._files.write_bytes(posixpath.join(self._folder, SEARCH), encode_checksummed_json(text, allow_nan=True))
 
-    def load_trial_checkpoint(self, source: tuple[int, float] | None) -> StateFiles | None:
+    def load_trial_checkpoint(self, trial_key: tuple[int, float] | None) -> StateFiles | None:
         """Read a trial's checkpoint as a dict from file name to bytes, or return None if there is none.
 
-        `source` identifies the checkpoint as (trial number, fraction of the total epochs).
+        `trial_key` identifies the checkpoint as (trial number, fraction of the total epochs).
         """
-        return None if source is None else self._read_trial_files(STATES, source)
+        return None if trial_key is None else self._read_trial_files(STATES, trial_key)
 
     def save_best(self, trial: Trial, contents: Mapping[str, bytes]) -> None:
         """Save the weights and metric history of a top-ranked trial. Call this before recording the trial's result."""
@@ -119,10 +119,10 @@ class TrialJournal:
         """Return the saved weights and history of one of the best trials, or None."""
         return self._best_files.get(trial.key) or self._read_trial_files(BEST, trial.key)
 
-    def delete_unneeded_weights(self, best: Sequence[Trial], over: bool = False) -> None:
+    def delete_unneeded_weights(self, best: Sequence[Trial], search_finished: bool = False) -> None:
         """Delete the saved weights of all but the best trials.
 
-        If `over` is true, the search has finished and all checkpoints are deleted too.
+        If `search_finished` is true, the search has finished and all checkpoints are deleted too.
         """
         folder, names = posixpath.join(self._folder, BEST), {_format_trial_folder_name(trial.key) for trial in best}
         self._best_files = {
@@ -131,7 +131,7 @@ class TrialJournal:
         for name in list_folder(self._files, folder):
             if name not in names:
                 self._files.delete(posixpath.join(folder, name))
-        if over:
+        if search_finished:
             self._files.delete(posixpath.join(self._folder, STATES))
 
     def _read_records(self) -> list[TrialRecord]:
@@ -160,7 +160,7 @@ class TrialJournal:
     def _write_trial_folder(self, subfolder: str, trial: Trial, contents: Mapping[str, bytes]) -> None:
         path = posixpath.join(self._folder, subfolder, _format_trial_folder_name(trial.key))
         self._files.mkdirs(posixpath.dirname(path))
-        publish_folder(self._files, path, contents, overwrite=True, alone=True)
+        publish_folder(self._files, path, contents, overwrite=True, skip_lock=True)
 
     def _read_trial_files(self, subfolder: str, trial_key: tuple[int, float]) -> dict[str, bytes] | None:
         path = posixpath.join(self._folder, subfolder, _format_trial_folder_name(trial_key))

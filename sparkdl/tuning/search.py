@@ -368,7 +368,7 @@ def _build_search_result(trial_factory: TrialFactory, scheduler: TrialScheduler)
     models = [
         trial_factory.load_trained_model(trial.values, scheduler.journal.load_best(trial) or {}) for trial in best
     ]
-    scheduler.journal.delete_unneeded_weights(best, over=scheduler.stop_reason is None)
+    scheduler.journal.delete_unneeded_weights(best, search_finished=scheduler.stop_reason is None)
     model = (
         models[0]
         if len(models) == 1

@@ -59,16 +59,16 @@ class ShardCache:
         self._stack, self._lock = ExitStack(), threading.Lock()
 
     def get_or_materialize(
-        self, spec: DataSpec, placement: Callable[[int], Placement], copy: int = 0
+        self, spec: DataSpec, placement: Callable[[int], Placement], copy_index: int = 0
     ) -> tuple[Backend, Shards]:
         """Return a trial's execution backend and preprocessed data shards, writing the shard files on first use.
 
         Args:
             spec: The feature and label columns and their preprocessing.
             placement: Maps the number of workers to the assignment of rows to workers.
-            copy: Index of a separate copy, for trials that cannot share shards.
+            copy_index: Index of a separate copy, for trials that cannot share shards.
         """
-        cache_key = spec, placement(self.workers), copy
+        cache_key = spec, placement(self.workers), copy_index
         with self._lock:
             for key, cached in self._cache:
                 if key == cache_key:

@@ -133,19 +133,19 @@ def _run_trial_in_spark_task(broadcast_job: Any, shard_chunks: BroadcastChunks, 
     return outcome
 
 
-def copy_shard_to_local_disk(handle: ShardHandle, parts: Sequence[Any]) -> ShardHandle:
+def copy_shard_to_local_disk(handle: ShardHandle, broadcast_chunks: Sequence[Any]) -> ShardHandle:
     """Make a data shard available on this host, and return its description with local file paths.
 
-    Missing files are written from `parts`, the broadcast chunks of their contents.
+    Missing files are written from `broadcast_chunks`, which hold their contents.
     """
     start, pieces = 0, list[ShardFile]()
     for piece in (handle.train, handle.valid):
         count = -(-piece.bytes // PART_BYTES)
-        if parts and piece.path:
+        if broadcast_chunks and piece.path:
             folder, name = os.path.split(piece.path)
             piece = piece._replace(path=os.path.join(resolve_scratch_folder(os.path.basename(folder)), name))
             if not os.path.exists(piece.path):
-                _write_chunks(piece.path, parts[start : start + count])
+                _write_chunks(piece.path, broadcast_chunks[start : start + count])
         pieces.append(piece)
         start += count
     return handle._replace(train=pieces[0], valid=pieces[1])

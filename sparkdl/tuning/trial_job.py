@@ -115,7 +115,7 @@ class TrialJob:
         saved = CheckpointManager(LocalFiles(), folder, task.model.layout, every_epochs=None)
         if self.state:
             _write_checkpoint(self.state, os.path.join(folder, "step-00000000"))
-            saved.restore(run, same=False)
+            saved.restore(run, require_same_optimizer=False)
         total = task.training.epochs
         until = min(total, max(run.epoch + 1, round(self.share * total)))
         stoppers = (_TrialTimeoutCallback(self.timeout_s), _StopAfterEpochs(until), *callbacks)

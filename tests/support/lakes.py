@@ -59,17 +59,19 @@ class Tables(dict[int, pa.Table]):
         partitions = tuple(Partition(str(day), f"{zlib.crc32(str(self[day].to_pydict()).encode())}") for day in days)
         return Manifest("tables", "int", partitions, until=until)
 
-    def reconcile_compacted_partitions(self, seen: Manifest, trained: Manifest) -> Manifest:
-        return trained
+    def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
+        return trained_manifest
 
-    def verify_row_counts(self, seen: Manifest, window: TrainingWindow, rows: Rows) -> Manifest:
-        return seen
+    def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: Rows) -> Manifest:
+        return manifest
 
-    def read_training_window(self, seen: Manifest, window: TrainingWindow, info: Any = None) -> Rows:
+    def read_training_window(self, manifest: Manifest, window: TrainingWindow, info: Any = None) -> Rows:
         fresh, train, holdout = (self.concat(values) for values in (window.fresh, window.train, window.holdout))
         return Rows(fresh, train, holdout, None)
 
-    def check_data_quality(self, rows: Rows, window: TrainingWindow, before: Mapping[str, Any] | None) -> Findings:
+    def check_data_quality(
+        self, rows: Rows, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
+    ) -> Findings:
         return Findings({value: len(self[int(value)]) for value in window.fresh}, self.stops)
 
     def concat(self, values: tuple[str, ...]) -> pa.Table:

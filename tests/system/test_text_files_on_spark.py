@@ -43,7 +43,7 @@ def test_files_of_different_layouts_are_joined_by_name(spark, tmp_path):
     for i, name in enumerate(names):
         (tmp_path / f"é b/value=0{i}").mkdir(parents=True)
         (tmp_path / f"é b/value=0{i}" / name).write_bytes(VARIANTS[name])
-    rows = to_arrow(read_files(spark, tmp_path / "é b", spec=SPEC, text=["value"])).sort_by("value").to_pylist()
+    rows = to_arrow(read_files(spark, tmp_path / "é b", spec=SPEC, text_columns=["value"])).sort_by("value").to_pylist()
     assert rows == [row | {"value": f"0{i}"} for i in range(len(names)) for row in ROWS]
 
 

@@ -426,5 +426,5 @@ def test_jobs_reject_invalid_input_before_writing(spark: SparkSession, tmp_path:
     with pytest.raises(ModelFormatError, match="is not a model folder"):
         sparkdl.load(str(tmp_path))
     with pytest.raises(ConfigError, match="exists"):
-        PredictionOutput(str(tmp_path)).check()
+        PredictionOutput(str(tmp_path)).check_can_write()
     assert [p.name for p in tmp_path.iterdir()] == ["rows.parquet"]

@@ -143,7 +143,9 @@ def _emit_preprocess(
     if preprocess.mean is not None and preprocess.std is not None:
         steps += [("Sub", "mean", preprocess.mean), ("Div", "std", preprocess.std)]
     for op, name, value in steps:
-        x = writer.add_node(op, [x.name, writer.add_weight(f"input/{name}", value.astype(dtype), exact=True)], x.shape)
+        x = writer.add_node(
+            op, [x.name, writer.add_weight(f"input/{name}", value.astype(dtype), keep_dtype=True)], x.shape
+        )
     return _emit_cast(writer, x, dtype, "float32")
 
 
@@ -223,7 +225,7 @@ class _NumericColumnExporter:
 
     def _add_constant(self, value: Array | float) -> str:
         return self.writer.add_weight(
-            f"{self.x.name}/constant_{len(self.writer.weights)}", np.array(value, self.dtype), exact=True
+            f"{self.x.name}/constant_{len(self.writer.weights)}", np.array(value, self.dtype), keep_dtype=True
         )
 
 
@@ -246,7 +248,7 @@ def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) 
         for op, values in (("Mul", loss.std), ("Add", loss.mean)):
             y = writer.add_node(
                 op,
-                [y.name, writer.add_weight(f"output/{op}", np.array(values).reshape(target_shape), exact=True)],
+                [y.name, writer.add_weight(f"output/{op}", np.array(values).reshape(target_shape), keep_dtype=True)],
                 z.shape,
             )
         return y
@@ -254,7 +256,7 @@ def _emit_output_activation(writer: GraphWriter, loss: Loss, z: ExportedTensor) 
         y = _emit_sort(writer, writer.add_node("Cast", [writer.restore_axis_order(z).name], z.shape, to=DOUBLE))
         for op, constant in (("Mul", np.array(float(loss.std))), ("Add", np.add(loss.mean, loss.offsets or 0.0))):
             y = writer.add_node(
-                op, [y.name, writer.add_weight(f"output/{op}", np.asarray(constant), exact=True)], z.shape
+                op, [y.name, writer.add_weight(f"output/{op}", np.asarray(constant), keep_dtype=True)], z.shape
             )
         return _emit_sort(writer, y)
     if isinstance(loss, LogLinkLoss):

@@ -62,16 +62,16 @@ class Calibration:
     label: Label
     counts: Array
 
-    def curve(self, levels: int = 10) -> list[CalibrationBin]:
+    def curve(self, num_bins: int = 10) -> list[CalibrationBin]:
         """Compute the calibration curve.
 
         Args:
-            levels: Number of equal-width probability bins.
+            num_bins: Number of equal-width probability bins.
 
         Returns:
             One point per non-empty bin.
         """
-        starts = np.arange(levels) * BINS // levels
+        starts = np.arange(num_bins) * BINS // num_bins
         negatives, positives, sums = np.add.reduceat(self.counts, starts, axis=1)
         bins = zip(negatives + positives, positives, sums, strict=True)
         return [
@@ -80,11 +80,11 @@ class Calibration:
             if n > 0
         ]
 
-    def compute_threshold_metrics(self, values: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdMetrics]:
+    def compute_threshold_metrics(self, thresholds: Sequence[float] = DEFAULT_THRESHOLDS) -> list[ThresholdMetrics]:
         """Compute precision, recall, F1 and the predicted positive rate at decision thresholds.
 
         Args:
-            values: Thresholds, which are rounded to three decimals.
+            thresholds: Thresholds, which are rounded to three decimals.
 
         Returns:
             One row per threshold.
@@ -94,7 +94,7 @@ class Calibration:
         """
         negatives, positives = self.counts[:2]
         table = []
-        for value in values:
+        for value in thresholds:
             if not 0 <= value <= 1:
                 raise InvalidValueError(f"Thresholds must be in [0, 1]; got {value}.")
             first_bin = round(value * BINS)

@@ -59,12 +59,12 @@ class Importance:
         """Return the metric, its unshuffled score and the feature importances as a JSON-serializable dict."""
         return asdict(self)
 
-    def plot(self, path: str | os.PathLike[str] | None = None, most: int = 30) -> Figure:
+    def plot(self, path: str | os.PathLike[str] | None = None, max_features: int = 30) -> Figure:
         """Plot the importances as a bar chart with standard deviations.
 
         Args:
             path: Optional image file to write (.png, .svg or .pdf).
-            most: Maximum number of features to show.
+            max_features: Maximum number of features to show.
 
         Returns:
             The matplotlib figure.
@@ -72,7 +72,7 @@ class Importance:
         Raises:
             ImportError: If matplotlib is not installed.
         """
-        names, means, stds = zip(*self.list_feature_importances()[:most], strict=True)
+        names, means, stds = zip(*self.list_feature_importances()[:max_features], strict=True)
         fig, ax = create_subplots(figsize=(6.4, 1.2 + 0.25 * len(names)))
         ax.barh(range(len(names)), means, xerr=stds, tick_label=list(map(escape_label, names)), ecolor="tab:gray")
         ax.invert_yaxis()

@@ -46,19 +46,19 @@ LORA_LR, RESNET_LR, NEW_LAYER_LR = 5e-4, 5e-5, 1e-3
 PROBE_ROWS = 20_000  # most rows whose features the driver collects
 
 
-def fill_finetuning_defaults(net: Layer, info: DataInfo, chosen: FitComponents) -> FitComponents:
+def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponents) -> FitComponents:
     """Fill in fine-tuning defaults for the optimizer, schedule and epochs if the network has a pretrained encoder."""
     encoders = find_encoders(net, info.shape)
     if not encoders:
-        return chosen
+        return components
     lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer) for prefix, child in encoders.items()}
-    base, training = min(lrs.values()), chosen.training
+    base, training = min(lrs.values()), components.training
     rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
     if isinstance(training.epochs, DefaultInt):
         training = replace(training, epochs=EPOCHS)
-    return chosen._replace(
-        optimizer=chosen.optimizer or AdamW(base, weight_decay=0.0, rates=rates),
-        schedule=chosen.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),
+    return components._replace(
+        optimizer=components.optimizer or AdamW(base, weight_decay=0.0, rates=rates),
+        schedule=components.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),
         training=training,
     )
 

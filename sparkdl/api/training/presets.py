@@ -65,36 +65,47 @@ class TabularModelPreset:
 
     args: Mapping[str, Any] = field(default_factory=dict)
 
-    def apply_preprocessing_defaults(self, spec: DataSpec, held_out: bool) -> DataSpec:
+    def apply_preprocessing_defaults(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         """Return a copy of a `DataSpec` with the tabular network's default preprocessing filled in.
 
         Numeric features are binned by quantile. If there is no other validation data, 15 % of the rows are held out.
-        `held_out` says whether the user passed a separate validation set.
+        `has_validation_set` says whether the user passed a separate validation set.
         """
         current = spec.defaults_version > 1
         spec = _fill_unset_spec_fields(spec, CATEGORY_DEFAULTS) if current else spec
         bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=current)
-        explicit = held_out or spec.valid_column is not None or not isinstance(spec.valid_fraction, DefaultFloat)
+        explicit = (
+            has_validation_set or spec.valid_column is not None or not isinstance(spec.valid_fraction, DefaultFloat)
+        )
         return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
 
-    def make_network_builder(self, info: DataInfo, known: Settings | None = None) -> Callable[[Shape, int], Layer]:
+    def make_network_builder(
+        self, info: DataInfo, saved_network_config: Settings | None = None
+    ) -> Callable[[Shape, int], Layer]:
         """Return a function that builds the tabular network with layer sizes that suit the data.
 
-        When resuming or fine-tuning, `known` is the saved network's configuration, whose layer sizes are kept.
+        When resuming or fine-tuning, the layer sizes in `saved_network_config` are kept.
         """
         sizes = self.choose_network_arguments(info)
-        return partial(tabular, **(sizes if known is None else {**sizes, **_infer_layer_sizes(known), **self.args}))
+        return partial(
+            tabular,
+            **(
+                sizes
+                if saved_network_config is None
+                else {**sizes, **_infer_layer_sizes(saved_network_config), **self.args}
+            ),
+        )
 
     def choose_network_arguments(self, info: DataInfo) -> dict[str, Any]:
         """Choose the arguments of `nn.zoo.tabular` for a data set."""
         preset = select_hyperparameters(info)
         return {**{name: getattr(preset, name) for name in ("members", "hidden", "dim", "dropout")}, **self.args}
 
-    def fill_unset_components(self, info: DataInfo, chosen: FitComponents) -> FitComponents:
+    def fill_unset_components(self, info: DataInfo, components: FitComponents) -> FitComponents:
         """Add the default loss, optimizer, schedule, batch size, epochs and early stopping where the user set none."""
         preset = select_hyperparameters(info)
-        training = _fill_batch_size_and_epochs(chosen.training, info, preset)
-        loss = chosen.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
+        training = _fill_batch_size_and_epochs(components.training, info, preset)
+        loss = components.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
         optimizer = AdamW(
             preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
         )
@@ -102,13 +113,13 @@ class TabularModelPreset:
         stopping = EarlyStopping(
             self.choose_monitored_metric(loss, version=info.spec.defaults_version), patience=patience
         )
-        keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in chosen.callbacks)
+        keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in components.callbacks)
         return FitComponents(
             MemberMean(loss),
-            chosen.optimizer or optimizer,
-            chosen.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine()),
+            components.optimizer or optimizer,
+            components.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine()),
             training,
-            chosen.callbacks if keep_callbacks else (*chosen.callbacks, stopping),
+            components.callbacks if keep_callbacks else (*components.callbacks, stopping),
         )
 
     def choose_monitored_metric(self, loss: Loss | None, *, version: int = 2) -> str:
@@ -123,14 +134,16 @@ class TabularModelPreset:
             "val_loss" if metric is None or getattr(loss, "class_weights", None) is not None else f"val_{metric.name}"
         )
 
-    def choose_metrics(self, given: Sequence[Metric], chosen: Loss | None, *, version: int = 2) -> Sequence[Metric]:
+    def choose_metrics(
+        self, requested: Sequence[Metric], user_loss: Loss | None, *, version: int = 2
+    ) -> Sequence[Metric]:
         """Return the requested or default metrics, plus the one that early stopping monitors.
 
-        `given` holds the requested metrics, `chosen` is the loss, and `version` is the version of the defaults.
+        `requested` holds the metrics that the user asked for, and `version` is the version of the defaults.
         """
-        loss = chosen or SoftmaxCrossEntropy()
+        loss = user_loss or SoftmaxCrossEntropy()
         monitored = _find_metric_matching_loss(unwrap_loss(loss), version)
-        metrics = tuple(given) or default_metrics(loss)
+        metrics = tuple(requested) or default_metrics(loss)
         return metrics if monitored is None or monitored in metrics else (*metrics, monitored)
 
 

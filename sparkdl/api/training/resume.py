@@ -77,21 +77,21 @@ class CheckpointPlan:
             object.__setattr__(self, name, os.fspath(value))
 
     def create_writer(
-        self, backend: Backend, layout: Layout, about: Mapping[str, Any], lock: Lock | None
+        self, backend: Backend, layout: Layout, run_metadata: Mapping[str, Any], lock: Lock | None
     ) -> CheckpointManager:
         """Create the checkpoint writer for this configuration.
 
         Args:
             backend: Execution backend, which provides the file system of the checkpoint folder.
             layout: Names and shapes of the model's parameters.
-            about: JSON metadata about the run, stored in each checkpoint.
+            run_metadata: JSON metadata about the run, stored in each checkpoint.
             lock: Lock that keeps other jobs from writing to the folder, or None.
 
         Returns:
             The object that writes, prunes and restores the checkpoints.
         """
         policy = (self.every_steps, self.every_epochs, self.keep_last, self.keep_best, self.mode)
-        return CheckpointManager(backend.files(self.folder), self.folder, layout, *policy, about, lock)
+        return CheckpointManager(backend.files(self.folder), self.folder, layout, *policy, run_metadata, lock)
 
 
 @dataclass(frozen=True)

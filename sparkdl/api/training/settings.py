@@ -141,12 +141,12 @@ class FitSettings:
         )
         return {section: value for section, value in sections.items() if section != "callbacks"}
 
-    def adapt_data_spec(self, spec: DataSpec, held_out: bool) -> DataSpec:
+    def adapt_data_spec(self, spec: DataSpec, has_validation_set: bool) -> DataSpec:
         """Return a copy of a `DataSpec` with the loss's target type, the training dtype and the network's defaults.
 
         Args:
             spec: The user's specification.
-            held_out: Whether there is a separate validation set.
+            has_validation_set: Whether there is a separate validation set.
 
         Raises:
             ConfigError: If no label column is named.
@@ -157,28 +157,30 @@ class FitSettings:
         spec = (
             spec
             if self.hyperparameter_preset is None
-            else self.hyperparameter_preset.apply_preprocessing_defaults(spec, held_out)
+            else self.hyperparameter_preset.apply_preprocessing_defaults(spec, has_validation_set)
         )
         if spec.label is None:
             raise ConfigError("Training needs targets: name their column in DataSpec.label (data.label).")
         return spec
 
     def build_fit_spec(
-        self, info: DataInfo, workers: int, known: Settings | None = None
+        self, info: DataInfo, workers: int, saved_network_config: Settings | None = None
     ) -> tuple[FitSpec, Sequence[Callback]]:
         """Build the model for the data. Return a `FitSpec` (model, optimizer, schedule, metrics) and the callbacks.
 
         Args:
             info: Description of the prepared data.
             workers: Number of training workers, for `scale_lr`.
-            known: Flattened settings of the network being resumed or fine-tuned, if any.
+            saved_network_config: Flattened settings of the network being resumed or fine-tuned, if any.
 
         Raises:
             ConfigError: If the network, loss or metrics do not fit the data.
         """
         chosen, net, metrics = self.resolved_components, self.net, cast(Sequence[Metric], self.metrics)
         if self.hyperparameter_preset is not None:
-            chosen, net = choose_default_hyperparameters_and_network(self.hyperparameter_preset, info, chosen, known)
+            chosen, net = choose_default_hyperparameters_and_network(
+                self.hyperparameter_preset, info, chosen, saved_network_config
+            )
             chosen = self._apply_defaults(chosen)
             metrics = self.hyperparameter_preset.choose_metrics(
                 metrics, chosen.loss, version=info.spec.defaults_version

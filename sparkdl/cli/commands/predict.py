@@ -107,7 +107,7 @@ def _score_files(args: argparse.Namespace) -> str:
         args.overwrite,
         single_file=inferred is not None and not args.partition_by,
     )
-    output.check()
+    output.check_can_write()
     model = sparkdl.load(args.model)
     model = model.quantized() if args.int8 else model
     model = model.with_invalid_rows_allowed() if args.skip_invalid else model

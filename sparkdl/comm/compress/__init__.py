@@ -9,8 +9,8 @@ from sparkdl.comm.compress.memory import (
     CompressorState,
     ErrorFeedback,
     ErrorFeedbackPolicy,
-    Forgetful,
     MomentumResidual,
+    NoErrorFeedback,
 )
 from sparkdl.comm.compress.powersgd import PowerSGD
 from sparkdl.comm.compress.registry import COMPRESSORS
@@ -31,9 +31,9 @@ __all__ = [
     "ErrorFeedback",
     "ErrorFeedbackPolicy",
     "Float16",
-    "Forgetful",
     "Int8",
     "MomentumResidual",
+    "NoErrorFeedback",
     "OneBit",
     "PowerSGD",
     "RandomK",

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, Forgetful
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, NoErrorFeedback
 from sparkdl.comm.compress.packing import concat_bytes, read_values, reshape_to_blocks
 from sparkdl.fields import COUNT
 
@@ -29,7 +29,7 @@ class Uncompressed(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return Forgetful()
+        return NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -60,7 +60,7 @@ class Float16(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback() if self.feedback else Forgetful()
+        return ErrorFeedback() if self.feedback else NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -94,7 +94,7 @@ class BFloat16(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback() if self.feedback else Forgetful()
+        return ErrorFeedback() if self.feedback else NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -129,7 +129,7 @@ class Int8(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback() if self.feedback else Forgetful()
+        return ErrorFeedback() if self.feedback else NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}

@@ -15,7 +15,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["CompressorState", "ErrorFeedback", "ErrorFeedbackPolicy", "Forgetful", "MomentumResidual"]
+__all__ = ["CompressorState", "ErrorFeedback", "ErrorFeedbackPolicy", "MomentumResidual", "NoErrorFeedback"]
 
 CompressorState = dict[str, Array]
 
@@ -62,7 +62,7 @@ class ErrorFeedbackPolicy(ABC):
 
 
 @dataclass(frozen=True)
-class Forgetful(ErrorFeedbackPolicy):
+class NoErrorFeedback(ErrorFeedbackPolicy):
     """No error feedback: discard the compression error. Suits lossless and unbiased compressors."""
 
     def init(self, size: int, dtype: np.dtype[Any]) -> CompressorState:

@@ -23,8 +23,8 @@ from sparkdl.comm.compress.memory import (
     CompressorState,
     ErrorFeedback,
     ErrorFeedbackPolicy,
-    Forgetful,
     MomentumResidual,
+    NoErrorFeedback,
 )
 from sparkdl.comm.compress.packing import concat_bytes, read_values
 from sparkdl.fields import FRACTION, POSITIVE, UNIT, Interval
@@ -51,7 +51,7 @@ class TopK(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback() if self.feedback else Forgetful()
+        return ErrorFeedback() if self.feedback else NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -139,7 +139,7 @@ class RandomK(SummableCompressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return ErrorFeedback() if self.feedback else Forgetful()
+        return ErrorFeedback() if self.feedback else NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}

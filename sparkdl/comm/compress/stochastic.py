@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy, Forgetful
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy, NoErrorFeedback
 from sparkdl.comm.compress.packing import (
     concat_bytes,
     count_packed_bytes,
@@ -45,7 +45,7 @@ class QSGD(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return Forgetful()
+        return NoErrorFeedback()
 
     @property
     def bits(self) -> int:
@@ -88,7 +88,7 @@ class TernGrad(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return Forgetful()
+        return NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}

@@ -25,7 +25,7 @@ from sparkdl.comm.transport.auth import (
 )
 from sparkdl.comm.transport.base import RendezvousError
 from sparkdl.comm.transport.handshake import Handshake, HandshakeEventLoop
-from sparkdl.comm.transport.memory_sharing import accept_memory, offer_memory
+from sparkdl.comm.transport.memory_sharing import accept_shared_memory, offer_shared_memory
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
 from sparkdl.comm.transport.stream import Stream
@@ -129,12 +129,14 @@ class Connector:
     def _run_client_handshake(self, connection: ConnectionId) -> Frames[Connected]:
         yield from client_handshake(self._identity, connection)
         shares = connection.stream == 0 and connection.peer in self._sharing
-        return connection, (yield from accept_memory(self._wake_event)) if shares else None
+        return connection, (yield from accept_shared_memory(self._wake_event)) if shares else None
 
     def _run_server_handshake(self) -> Frames[Connected]:
         connection = yield from server_handshake(self._identity, self._check_new_connection)
         shares = connection.stream == 0 and connection.peer in self._sharing
-        return connection, (yield from offer_memory(self._options.ring_bytes, self._wake_event)) if shares else None
+        return connection, (
+            yield from offer_shared_memory(self._options.ring_bytes, self._wake_event)
+        ) if shares else None
 
     def _check_new_connection(self, connection: ConnectionId) -> None:
         if connection.peer < self._identity.rank or connection not in self._missing:

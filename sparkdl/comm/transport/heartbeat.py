@@ -96,13 +96,13 @@ class HeartbeatMonitor:
         self._record_first_failure(error, ControlFrame(ControlFrameKind.ABORT, self._rank, reason))
         self._stop.set()
 
-    def send_final_frame_and_stop(self, last: ControlFrame) -> None:
+    def send_final_frame_and_stop(self, final_frame: ControlFrame) -> None:
         """Send a final control message to all peers, close the connections and stop the heartbeat thread.
 
         The message is skipped if the peers were already notified of a failure.
         """
         if self._last is None:
-            self._last = last
+            self._last = final_frame
         self._stop.set()
         self._thread.join()
         self._selector.close()

@@ -25,7 +25,14 @@ from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["accept_memory", "host_id", "map_shared_memory", "offer_memory", "shared_zeros", "supports_shared_memory"]
+__all__ = [
+    "accept_shared_memory",
+    "host_id",
+    "map_shared_memory",
+    "offer_shared_memory",
+    "shared_zeros",
+    "supports_shared_memory",
+]
 
 Sharing = Generator[tuple[bytes, int], bytes, SharedMemoryChannel | None]
 
@@ -52,7 +59,7 @@ def host_id() -> str:
         return ""
 
 
-def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
+def offer_shared_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     """Create shared memory and offer it to a connecting peer.
 
     Yield the handshake messages, and return the shared-memory connection, or None if it cannot be set up.
@@ -76,7 +83,7 @@ def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     return channel
 
 
-def accept_memory(wake_event: WakeEvent) -> Sharing:
+def accept_shared_memory(wake_event: WakeEvent) -> Sharing:
     """Open the shared memory that a peer offers while connecting.
 
     Yield the handshake messages, and return the shared-memory connection, or None if it cannot be set up.

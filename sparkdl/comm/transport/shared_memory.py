@@ -21,7 +21,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Op, reduce_into
 from sparkdl.comm.transport.channel import Channel, ChannelClosed, Transfer, UnexpectedMessage
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
-from sparkdl.comm.transport.wake_event import set_event
+from sparkdl.comm.transport.wake_event import signal_wake_event
 
 __all__ = ["CONTROL_BYTES", "SharedMemoryChannel"]
 
@@ -118,7 +118,7 @@ class _RingBufferSyncState:
             self.wake_peer()
 
     def wake_peer(self) -> None:
-        set_event(self._wake_end)
+        signal_wake_event(self._wake_end)
 
     def request_wakeup(self) -> None:
         """Set the flag that asks the peer to wake this process.

@@ -6,7 +6,7 @@ import os
 import threading
 from contextlib import suppress
 
-__all__ = ["WakeEvent", "set_event"]
+__all__ = ["WakeEvent", "signal_wake_event"]
 
 
 class WakeEvent:
@@ -28,7 +28,7 @@ class WakeEvent:
         """Wake the thread that waits, unless the event is closed."""
         with self._lock:  # once closed, its descriptors may be those of another file
             if not self._closed:
-                set_event(self.write_end)
+                signal_wake_event(self.write_end)
 
     def clear(self) -> None:
         """Reset the event by draining its pipe, so that polling blocks again."""
@@ -43,7 +43,7 @@ class WakeEvent:
             os.close(self.write_end)
 
 
-def set_event(write_end: int) -> None:
+def signal_wake_event(write_end: int) -> None:
     """Wake a sleeping rank by writing to the pipe of its `WakeEvent`. Do nothing if that rank has exited."""
     with suppress(BlockingIOError, BrokenPipeError):  # a full pipe is readable already
         os.write(write_end, b"!")

@@ -85,36 +85,36 @@ def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
 
 
 def read_columns_as_matrix(
-    field: StorageField, batch: pa.RecordBatch, found: InvalidRows
+    field: StorageField, batch: pa.RecordBatch, invalid_rows: InvalidRows
 ) -> tuple[Array, StorageField]:
     """Convert the feature or label columns of an Arrow batch to a NumPy matrix with one flattened sample per row.
 
     `field` names the columns and gives their dtype and sample shape. Return the matrix and `field`, with an undeclared
-    shape taken from the first valid row. Invalid rows stay in the matrix and are recorded in `found`.
+    shape taken from the first valid row. Invalid rows stay in the matrix and are recorded in `invalid_rows`.
     """
     if field.kind == "scalars":
-        return _stack_scalar_columns(field, batch, found), field
+        return _stack_scalar_columns(field, batch, invalid_rows), field
     values = get_decoded_column(batch, field.name)
     if field.kind == "image":
-        return _decode_image_column(field, values, found)
+        return _decode_image_column(field, values, invalid_rows)
     read = {"list": _list_column_to_matrix, "vector": _densify_ml_vectors, "binary": _binary_column_to_matrix}[
         field.kind
     ]
-    x = read(field, values, found)
+    x = read(field, values, invalid_rows)
     if field.shape is None and x.shape[1]:
         field = replace(field, shape=(x.shape[1],), learnt=True)
     return x, field
 
 
-def read_scalar_column(field: StorageField, batch: pa.RecordBatch, found: InvalidRows) -> pa.Array:
-    """Read a label or weight column as int64, float64 or string. `found` collects the invalid rows."""
+def read_scalar_column(field: StorageField, batch: pa.RecordBatch, invalid_rows: InvalidRows) -> pa.Array:
+    """Read a label or weight column as int64, float64 or string. `invalid_rows` collects the invalid rows."""
     values = get_decoded_column(batch, field.name)
     null = null_mask(values)
-    found.add(field.name, "null", np.flatnonzero(null), "null")
+    invalid_rows.add(field.name, "null", np.flatnonzero(null), "null")
     if is_text(values.type):
-        return drop_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, found).fill_null("")
+        return drop_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, invalid_rows).fill_null("")
     y = to_numpy_vector(values, field.dtype)
-    _record_non_finite_rows(field, field.name, y[:, None], values, found)
+    _record_non_finite_rows(field, field.name, y[:, None], values, invalid_rows)
     return pa.array(y + 0.0 if y.dtype.kind == "f" else y)  # -0.0 equals 0.0
 
 

@@ -130,7 +130,7 @@ def read_path(
         DataError: If a file is missing, malformed or ambiguous, or a column is absent or has incompatible types.
         ConfigError: If the format or a reader option is invalid or needs Spark.
     """
-    table = open_files(path, columns=columns, text=text)
+    table = open_files(path, columns=columns, text_columns=text)
     table.require_columns(columns or (), path)
     yield from table.batches()
 
@@ -142,8 +142,8 @@ def open_files(
     info: DataInfo | None = None,
     like: FileDataset | None = None,
     columns: Collection[str] | None = None,
-    expect: Collection[str] = (),
-    text: Collection[str] = (),
+    expected_columns: Collection[str] = (),
+    text_columns: Collection[str] = (),
 ) -> FileDataset:
     """List the data files at a path and determine their schema. Text files are scanned completely.
 
@@ -153,8 +153,8 @@ def open_files(
         info: Data description of a trained model, whose column types and reader options apply.
         like: Training files whose reader options and detected formats are reused when opening validation or test files.
         columns: Columns to keep. Absent ones are ignored. Defaults to all.
-        expect: Further column names that help to find a CSV header.
-        text: Further columns that stay strings.
+        expected_columns: Further column names that help to find a CSV header.
+        text_columns: Further columns that stay strings.
 
     Returns:
         The files with their common schema. Call `batches()` on the result to read the rows.
@@ -168,7 +168,14 @@ def open_files(
     file_format = detect_format([file.path for file in files], source.format) or "parquet"
     choices = None if like is None else like.choices
     reader = TextReader(
-        file_format, source.options, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
+        file_format,
+        source.options,
+        spec=spec,
+        info=info,
+        like=choices,
+        columns=columns,
+        expected_columns=expected_columns,
+        text_columns=text_columns,
     )
     _check_readable_without_spark(reader, source.options)
     name = redact(os.fspath(source))
@@ -325,14 +332,14 @@ def _convert_io_errors_to_data_error(path: str) -> Iterator[None]:
 def read_parquet_batches(
     path: str,
     names: Sequence[str],
-    part: tuple[int, int] | None = None,
+    byte_range: tuple[int, int] | None = None,
     rows: int = BATCH_ROWS,
     *,
     filesystem: fs.FileSystem | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Read the named columns of a Parquet file, at most `rows` rows at a time.
 
-    `part` is a byte range (start, stop). If given, only the row groups whose midpoint is in the range are read.
+    If a `byte_range` (start, stop) is given, only the row groups whose midpoint is in the range are read.
     """
     with pq.ParquetFile(
         path,
@@ -343,8 +350,12 @@ def read_parquet_batches(
         coerce_int96_timestamp_unit="us",  # nanoseconds overflow on dates such as 9999-12-31
     ) as file:
         groups = {i: file.metadata.row_group(i) for i in range(file.metadata.num_row_groups)}
-        if part is not None:
-            groups = {i: group for i, group in groups.items() if part[0] <= _find_row_group_midpoint(group) < part[1]}
+        if byte_range is not None:
+            groups = {
+                i: group
+                for i, group in groups.items()
+                if byte_range[0] <= _find_row_group_midpoint(group) < byte_range[1]
+            }
         row_bytes = max((_estimate_decoded_bytes(g) / g.num_rows for g in groups.values() if g.num_rows), default=1)
         batch_rows = int(max(1, min(rows, BATCH_BYTES / max(1, row_bytes))))
         yield from file.iter_batches(batch_rows, row_groups=list(groups), columns=list(names))

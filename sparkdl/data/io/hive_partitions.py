@@ -29,15 +29,17 @@ def parse_partitions(folders: Sequence[str]) -> dict[str, str | None]:
     return {unquote(key): None if value == NULL else unquote(value) for key, value in pairs}
 
 
-def infer_partition_types(values: Sequence[dict[str, str | None]], text: Sequence[str]) -> dict[str, pa.DataType]:
+def infer_partition_types(
+    values: Sequence[dict[str, str | None]], text_columns: Sequence[str]
+) -> dict[str, pa.DataType]:
     """Infer the type of each partition column: the first of int32, int64, decimal, double, date and string that fits.
 
-    This follows Spark, except that timestamps stay strings. Columns named in `text` are always strings.
+    This follows Spark, except that timestamps stay strings. Columns named in `text_columns` are always strings.
     """
     names = dict.fromkeys(name for row in values for name in row)
     return {
         name: pa.string()
-        if name in text
+        if name in text_columns
         else _infer_partition_column_type([v for row in values if (v := row.get(name)) is not None])
         for name in names
     }

@@ -78,8 +78,8 @@ class TextReader:
         info: DataInfo | None = None,
         like: SavedReaderSettings | None = None,
         columns: Collection[str] | None = None,
-        expect: Collection[str] = (),
-        text: Collection[str] = (),
+        expected_columns: Collection[str] = (),
+        text_columns: Collection[str] = (),
     ) -> None:
         known = like or (SavedReaderSettings() if info is None else SavedReaderSettings(info.csv, info.detected))
         scoring = spec is None
@@ -99,9 +99,11 @@ class TextReader:
         if scoring:  # keys are only copied to the output, so they keep their leading zeros
             roles = {name: role for name, role in roles.items() if role != "unused"}
         was_text = [name for name, each in self._known_formats.items() if each == TEXT]
-        roles |= dict.fromkeys([*text, *(name for name in was_text if roles.get(name) in ("any", "code"))], "text")
+        roles |= dict.fromkeys(
+            [*text_columns, *(name for name in was_text if roles.get(name) in ("any", "code"))], "text"
+        )
         self.text_columns = tuple(name for name, role in roles.items() if role == "text")
-        self._expected = tuple(dict.fromkeys((*roles, *(columns or ()), *expect)))
+        self._expected = tuple(dict.fromkeys((*roles, *(columns or ()), *expected_columns)))
         self._features = frozenset(() if spec is None else spec.features)
         encoder = info.preprocess if info is not None and isinstance(info.preprocess, TableEncoder) else None
         self._timestamps = set() if encoder is None else {c.name for c in encoder.columns if c.source == "time"}

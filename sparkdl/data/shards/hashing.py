@@ -138,13 +138,13 @@ def hash_for_validation_split(h: Array) -> Array:
     return mix64((h >> np.uint64(64 - KEY_BITS)) ^ SPLIT)
 
 
-def validation_mask(h: Array, fraction: float, before: Array | None = None) -> Array:
+def validation_mask(h: Array, fraction: float, earlier_duplicates: Array | None = None) -> Array:
     """Return a deterministic mask (N,) that selects about `fraction` of the rows or group keys for validation.
 
-    h (N,) holds the row hashes. If `before` (N,) gives the number of earlier duplicates of each row, duplicates are
-    split in the same proportion: of n identical rows, n * fraction are selected, rounded up or down.
+    h (N,) holds the row hashes. If `earlier_duplicates` (N,) gives the number of earlier duplicates of each row,
+    duplicates are split in the same proportion: of n identical rows, n * fraction are selected, rounded up or down.
     """
     position, share = hash_for_validation_split(h), np.uint64(int(fraction * 2.0**64))
-    if before is not None:
-        position -= before.astype(np.uint64) * share
+    if earlier_duplicates is not None:
+        position -= earlier_duplicates.astype(np.uint64) * share
     return np.asarray(position < share)

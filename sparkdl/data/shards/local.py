@@ -14,7 +14,7 @@ import pyarrow as pa
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import RowStorageSpec, match_training_storage_types, resolve_column_storage
-from sparkdl.data.shards.pack import ShardWriterMessage, convert_and_group_by_shard
+from sparkdl.data.shards.pack import ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.shards.writer import BATCH_BYTES, TrainValidWriter
@@ -126,6 +126,6 @@ def _convert_batches_to_shard_format(
         preprocess,
     )
     packing = packing if training_packing is None else match_training_storage_types(packing, training_packing)
-    return packing, convert_and_group_by_shard(
+    return packing, encode_rows_and_group_by_shard(
         chain([first], stream), packing, placement, int(bool(is_validation)), is_validation
     )

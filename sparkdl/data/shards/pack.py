@@ -42,7 +42,7 @@ __all__ = [
     "LabelledRows",
     "ShardWriterMessage",
     "concat_batches",
-    "convert_and_group_by_shard",
+    "encode_rows_and_group_by_shard",
     "features_to_array",
     "labeled_batch_to_arrays",
 ]
@@ -76,12 +76,12 @@ class LabelledRows(NamedTuple):
     usable: Array
 
 
-def convert_and_group_by_shard(
+def encode_rows_and_group_by_shard(
     batches: Iterable[pa.RecordBatch],
     packing: RowStorageSpec,
     placement: Placement,
-    place: int = 0,
-    valid: bool | None = None,
+    partition_index: int = 0,
+    is_validation: bool | None = None,
 ) -> Iterator[ShardWriterMessage]:
     """Validate rows, convert them to the shard storage format and group them into blocks by destination shard.
 
@@ -91,15 +91,16 @@ def convert_and_group_by_shard(
         batches: Input rows.
         packing: How the columns are read and stored.
         placement: Assignment of rows to ranks.
-        place: Index of the input partition. It appears in error messages and selects the shard that receives the
-            statistics.
-        valid: True if all rows are validation rows, False if all are training rows. None applies the spec's split.
+        partition_index: Index of the input partition. It appears in error messages and selects the shard that receives
+            the statistics.
+        is_validation: True if all rows are validation rows, False if all are training rows. None applies the spec's
+            split.
 
     Yields:
         Blocks with the columns x (fixed-size bytes), y, optional weight w, optional variable-length values v and hash
         h, then one block of statistics.
     """
-    packer = _ShardFormatConverter(packing, place, valid)
+    packer = _ShardFormatConverter(packing, partition_index, is_validation)
     pending: list[tuple[pa.RecordBatch, Array]] = []
     for batch in batches:
         offset = 0
@@ -115,7 +116,7 @@ def convert_and_group_by_shard(
                 pending.clear()
     if pending:
         yield from _split_by_shard(pending)
-    yield ShardWriterMessage(place % len(placement.parts), False, None, packer.stats.to_json())
+    yield ShardWriterMessage(partition_index % len(placement.parts), False, None, packer.stats.to_json())
 
 
 def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0) -> tuple[Array, Array]:

@@ -88,17 +88,17 @@ class ShardReader:
         """
         return map(self._preprocess, self._train_shard.iter_row_batches(rows))
 
-    def iter_validation_batches(self, rows: int, among: slice = slice(None)) -> Iterator[Batch]:
+    def iter_validation_batches(self, rows: int, row_range: slice = slice(None)) -> Iterator[Batch]:
         """Read validation rows of the shard in a fixed order.
 
         Args:
             rows: Maximum number of rows per batch.
-            among: Slice of the shard's validation rows to read.
+            row_range: Slice of the shard's validation rows to read.
 
         Yields:
             Batches of preprocessed features, targets and sample weights (x, y, w).
         """
-        start, stop, _ = among.indices(self.valid_rows)
+        start, stop, _ = row_range.indices(self.valid_rows)
         for offset in range(start, stop, rows):
             index = np.arange(offset, min(offset + rows, stop))
             cached = self._cached_validation_rows

@@ -110,11 +110,11 @@ class Shard:
         self._order = np.argsort(hashes, kind="stable").astype(np.uint32 if self.rows < 2**32 else np.int64)
 
     @classmethod
-    def open(cls, piece: ShardFile) -> Shard:
+    def open(cls, shard_file: ShardFile) -> Shard:
         """Memory-map a shard file.
 
         Args:
-            piece: Path, row count and checksum of the file.
+            shard_file: Path, row count and checksum of the file.
 
         Returns:
             The open shard, which can be used as a context manager.
@@ -122,7 +122,7 @@ class Shard:
         Raises:
             ShardMissing: If the file is absent or its checksum does not match.
         """
-        return cls(piece)
+        return cls(shard_file)
 
     @property
     def row_hashes(self) -> Array:

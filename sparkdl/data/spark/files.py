@@ -69,8 +69,8 @@ def read_files(
     info: DataInfo | None = None,
     like: DataFrame | None = None,
     columns: Collection[str] | None = None,
-    expect: Collection[str] = (),
-    text: Collection[str] = (),
+    expected_columns: Collection[str] = (),
+    text_columns: Collection[str] = (),
 ) -> DataFrame:
     """Read data files as a Spark DataFrame.
 
@@ -86,8 +86,8 @@ def read_files(
         like: A DataFrame that this function returned for the training files. Its reader options and detected formats
             are reused.
         columns: Columns to keep from text files. If any is absent, all are kept. Defaults to all.
-        expect: Further column names that help to find a CSV header.
-        text: Further columns of text files or folders that stay strings.
+        expected_columns: Further column names that help to find a CSV header.
+        text_columns: Further columns of text files or folders that stay strings.
 
     Raises:
         DataError: If a file is missing, malformed or ambiguous.
@@ -105,7 +105,14 @@ def read_files(
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
         choices = None if like is None else get_saved_reader_settings(like)
         reader = TextReader(
-            file_format, content, spec=spec, info=info, like=choices, columns=columns, expect=expect, text=text
+            file_format,
+            content,
+            spec=spec,
+            info=info,
+            like=choices,
+            columns=columns,
+            expected_columns=expected_columns,
+            text_columns=text_columns,
         )
         if file_format not in TEXT_FORMATS:
             return _read_self_describing_format(spark, paths, reader, options)

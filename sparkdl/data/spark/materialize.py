@@ -28,7 +28,7 @@ from pyspark.sql.types import StructField, StructType
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import RowStorageSpec, check_columns, match_training_storage_types, resolve_column_storage
-from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, convert_and_group_by_shard
+from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
@@ -284,7 +284,7 @@ def _group_partition_rows_by_shard(
     assert context is not None
     pending: list[ShardWriterMessage] = []
     size = 0
-    for block in convert_and_group_by_shard(
+    for block in encode_rows_and_group_by_shard(
         read_batches(batches), packing, placement, context.partitionId(), is_validation
     ):
         pending.append(block)

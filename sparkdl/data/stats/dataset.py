@@ -79,32 +79,32 @@ class DatasetStats:
         merge_invalid_row_counts(self.found, findings.found)
         self._merge_sample_shape_counts(findings.sizes)
 
-    def update_from_batch(self, packing: RowStorageSpec, rows: TrainingRows, train: Array, times: int = 1) -> None:
-        """Add a batch of rows to the statistics, or subtract the batch if `times` is -1.
+    def update_from_batch(self, packing: RowStorageSpec, rows: TrainingRows, train_mask: Array, sign: int = 1) -> None:
+        """Add a batch of rows to the statistics, or subtract the batch if `sign` is -1.
 
-        The mask `train` (N,) is True for training rows. Validation rows contribute only their distinct labels.
+        `train_mask` (N,) is True for training rows. Validation rows contribute only their distinct labels.
         """
         spec, (x, y, w, h, categories) = packing.spec, rows
-        counted = train if w is None else train & (w > 0)
-        self.weighed += times * int(np.count_nonzero(counted))
+        counted = train_mask if w is None else train_mask & (w > 0)
+        self.weighed += sign * int(np.count_nonzero(counted))
         if spec.key and spec.valid_fraction:
             positions = hash_for_validation_split(h) / 2.0**64
             self._update_group_key_hash_range(float(positions.min()), float(positions.max()))
         if spec.target == "classes":
             assert packing.label is not None
-            self._update_label_counts(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, times)
+            self._update_label_counts(y.cast(pa.bool_()) if packing.label.kind == "bool" else y, counted, sign)
         elif spec.standardize_target and spec.target_mean is None:
             values = _targets_to_matrix(y)
             if values.shape[1] <= MAX_ENTRIES:
                 self.target = self.target or Moments(values.shape[1])
-                self.target.add(values[counted], times=times)
+                self.target.add(values[counted], sign=sign)
         if packing.features.kind == "table":
-            self._add_tabular_stats(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, times)
+            self._add_tabular_stats(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, sign)
         if spec.standardize:
-            weights = None if w is None else w[train]
-            train_features = to_numeric_array(packing.features, x[train])
+            weights = None if w is None else w[train_mask]
+            train_features = to_numeric_array(packing.features, x[train_mask])
             self.moments = self.moments or Moments(train_features.shape[1])
-            self.moments.add(train_features, weights, times)
+            self.moments.add(train_features, weights, sign)
 
     def _update_group_key_hash_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
@@ -211,12 +211,12 @@ def format_row_errors(stats: DatasetStats, packing: RowStorageSpec) -> str | Non
     return f"{describe_invalid_rows(bad, stats)} {_suggest_invalid_row_fix(bad, stats.rows, packing)}" if bad else None
 
 
-def describe_invalid_rows(found: Found, stats: DatasetStats) -> str:
+def describe_invalid_rows(invalid_rows: Found, stats: DatasetStats) -> str:
     """Summarize invalid rows: counts by column and reason, and the first example."""
-    problems = sorted(found.items(), key=lambda item: -item[1].rows)
+    problems = sorted(invalid_rows.items(), key=lambda item: -item[1].rows)
     listed = "; ".join(f"column {column!r}: {reason} in {f.rows:,}" for (column, reason), f in problems[:MAX_REASONS])
     more = f"; and {len(problems) - MAX_REASONS} more" if len(problems) > MAX_REASONS else ""
-    (column, _), first = min(found.items(), key=lambda item: (item[1].place, item[1].row))
+    (column, _), first = min(invalid_rows.items(), key=lambda item: (item[1].place, item[1].row))
     example = f"partition {first.place}, row {first.row}, column {column!r}: {first.text}"
     summary = f"{stats.dropped:,} of {stats.rows:,} rows cannot be used" if stats.dropped else "all rows are kept"
     return f"{summary} ({listed}{more}). First example: {example}."

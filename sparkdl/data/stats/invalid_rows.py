@@ -52,22 +52,22 @@ class InvalidRows:
         self.sizes: Sizes = {}
         self._partition, self._start = place, start
 
-    def add(self, column: str, reason: str, rows: Array, text: object, keep: bool = False) -> None:
+    def add(self, column: str, reason: str, rows: Array, example_value: object, keep: bool = False) -> None:
         """Record that some rows have an invalid value in a column.
 
         Args:
             column: Name of the column.
             reason: Why the values are invalid.
             rows: Sorted, distinct row indices.
-            text: An example value for the error message.
+            example_value: An example value for the error message.
             keep: Whether the rows remain usable.
         """
         if len(rows) == 0:
             return
         if not keep:
             self.bad[rows] = True
-        text = text.item() if isinstance(text, np.generic) else text
-        excerpt = text if isinstance(text, str) else repr(text)
+        example_value = example_value.item() if isinstance(example_value, np.generic) else example_value
+        excerpt = example_value if isinstance(example_value, str) else repr(example_value)
         excerpt = excerpt if len(excerpt) <= EXCERPT else excerpt[: EXCERPT - 3] + "..."
         finding = InvalidRowSummary(len(rows), self._partition, self._start + int(rows[0]), excerpt)
         merge_invalid_row_counts(self.found, {(column, reason): finding})

@@ -79,13 +79,13 @@ class Moments:
         self.columns = columns
         self.weight, self.sum, self.square = ExactSum(), ExactSum(), ExactSum()
 
-    def add(self, x: Array, w: Array | None = None, times: int = 1) -> None:
-        """Update the running sums with samples x (rows, features) and weights w (rows,). `times=-1` subtracts them.
+    def add(self, x: Array, w: Array | None = None, sign: int = 1) -> None:
+        """Update the running sums with samples x (rows, features) and weights w (rows,). `sign=-1` subtracts them.
 
         Raises:
             DataError: If a squared value overflows float64.
         """
-        if times < 0:
+        if sign < 0:
             w = -(np.ones(len(x)) if w is None else w)
         rows = max(1, CHUNK // max(1, x.shape[1]))
         for start in range(0, len(x), rows):

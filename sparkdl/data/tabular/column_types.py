@@ -319,36 +319,37 @@ def has_same_encoding(a: Kind, b: Kind) -> bool:
     return a == b
 
 
-def infer_column_kind(name: str, kind: pa.DataType) -> Kind:
+def infer_column_kind(name: str, arrow_type: pa.DataType) -> Kind:
     """Infer a column's encoding, such as Number or Category, from its Arrow type.
 
     Raise DataError for lists and unsupported types.
     """
-    if is_number(kind):
+    if is_number(arrow_type):
         return Number()
-    if is_text(kind):
+    if is_text(arrow_type):
         return Category()
-    if pa.types.is_date(kind):
+    if pa.types.is_date(arrow_type):
         return Time(("weekday", "yearday"))
-    if pa.types.is_timestamp(kind):
+    if pa.types.is_timestamp(arrow_type):
         return Time()
-    if is_list(kind):
-        element = kind.value_type
+    if is_list(arrow_type):
+        element = arrow_type.value_type
         if is_list(element):
             raise DataError(
-                f"column {name!r} holds lists of lists ({kind}), which tabular models do not support. Flatten them."
+                f"column {name!r} holds lists of lists ({arrow_type}), which tabular models do not support. "
+                "Flatten them."
             )
         suggested = "sequence" if is_number(element) and not fits_int64(element) else "categories"
         raise DataError(
-            f"column {name!r} holds lists ({kind}), so data.columns must give its kind and maximum length, for "
+            f"column {name!r} holds lists ({arrow_type}), so data.columns must give its kind and maximum length, for "
             f'example kind="{suggested}" and length=50. Longer lists are truncated.'
         )
-    if is_vector(kind):
+    if is_vector(arrow_type):
         raise DataError(
             f"column {name!r} holds vectors, which are not supported as a feature beside other columns by default. In "
             'data.columns, set its kind to "sparse_vector" and give its size.'
         )
     raise DataError(
-        f"column {name!r} has type {kind}, which is not supported as a feature. Remove it from data.features, or "
+        f"column {name!r} has type {arrow_type}, which is not supported as a feature. Remove it from data.features, or "
         "convert it to numbers, strings, dates or lists."
     )

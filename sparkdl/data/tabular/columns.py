@@ -71,45 +71,56 @@ class TableColumn:
         return f"({kind.length},){element}" if isinstance(kind, Categories | Steps) else element
 
 
-def resolve_column_encoding(name: str, kind: pa.DataType, declared: Kind | None, numbers: Number | None) -> TableColumn:
+def resolve_column_encoding(
+    name: str, arrow_type: pa.DataType, declared: Kind | None, default_number_encoding: Number | None
+) -> TableColumn:
     """Determine a feature column's encoding from the user's declaration, or else from its Arrow type.
 
     Raise DataError if the declared encoding does not support the Arrow type.
     """
-    kind = get_logical_type(kind)
-    chosen = declared or infer_column_kind(name, kind)
-    if declared is None and numbers is not None and isinstance(chosen, Number):
-        chosen = numbers
-    if isinstance(chosen, Time) and pa.types.is_timestamp(kind) and kind.tz is not None:
-        chosen = replace(chosen, zone=chosen.zone or kind.tz)
+    arrow_type = get_logical_type(arrow_type)
+    chosen = declared or infer_column_kind(name, arrow_type)
+    if declared is None and default_number_encoding is not None and isinstance(chosen, Number):
+        chosen = default_number_encoding
+    if isinstance(chosen, Time) and pa.types.is_timestamp(arrow_type) and arrow_type.tz is not None:
+        chosen = replace(chosen, zone=chosen.zone or arrow_type.tz)
     if isinstance(chosen, Text | Image | SparseVector):
-        return TableColumn(name, chosen, _infer_text_image_or_vector_type(name, kind, chosen), arrow_type=kind)
+        return TableColumn(
+            name, chosen, _infer_text_image_or_vector_type(name, arrow_type, chosen), arrow_type=arrow_type
+        )
     needs_list = isinstance(chosen, Categories | Steps)
     if isinstance(chosen, Categories | Steps) and not chosen.length:
         raise DataError(f"column {name!r} needs a maximum list length. Set it in data.columns, as in length=50.")
     # pandas gives a column without any value the type float64, whatever it usually holds.
-    if pa.types.is_null(kind) or (pa.types.is_floating(kind) and (needs_list or isinstance(chosen, Time))):
+    if pa.types.is_null(arrow_type) or (pa.types.is_floating(arrow_type) and (needs_list or isinstance(chosen, Time))):
         return TableColumn(name, chosen, "nothing")
-    if needs_list != is_list(kind):
+    if needs_list != is_list(arrow_type):
         expected = "a column of lists" if needs_list else "one value per row"
         raise DataError(
-            f'column {name!r} has type {kind}, but kind "{type(chosen).__name__.lower()}" needs {expected}. Convert '
-            "the column, or change its kind in data.columns."
+            f'column {name!r} has type {arrow_type}, but kind "{type(chosen).__name__.lower()}" needs {expected}. '
+            "Convert the column, or change its kind in data.columns."
         )
     return TableColumn(
-        name, chosen, _infer_logical_value_type(name, kind.value_type if needs_list else kind, chosen), arrow_type=kind
+        name,
+        chosen,
+        _infer_logical_value_type(name, arrow_type.value_type if needs_list else arrow_type, chosen),
+        arrow_type=arrow_type,
     )
 
 
 def align_column_types(
-    old: Sequence[TableColumn], new: Sequence[TableColumn], then: str, *, digit_strings: Collection[str] = ()
+    training_columns: Sequence[TableColumn],
+    new_columns: Sequence[TableColumn],
+    training_phrase: str,
+    *,
+    digit_strings: Collection[str] = (),
 ) -> tuple[TableColumn, ...]:
     """Adjust the columns of new data so that categorical values are read with the types they had in training.
 
     Args:
-        old: Columns of the training data.
-        new: The same columns in other data.
-        then: Phrase for messages, such as "the model was trained on".
+        training_columns: Columns of the training data.
+        new_columns: The same columns in other data.
+        training_phrase: Phrase for messages, such as "the model was trained on".
         digit_strings: Columns that held strings in training but may now hold integers, because no training value had an
             ambiguous spelling such as "07".
 
@@ -117,7 +128,7 @@ def align_column_types(
         DataError: If integers replace other strings, or dates replace timestamps whose time of day is a feature.
     """
     matched = []
-    for a, b in zip(old, new, strict=True):
+    for a, b in zip(training_columns, new_columns, strict=True):
         source = b.source
         if isinstance(a.kind, Category) and {a.source, b.source} == {"text", "whole"}:
             if a.source == "whole" or a.name in digit_strings:
@@ -126,14 +137,14 @@ def align_column_types(
                 source = "nothing"
             else:
                 raise DataError(
-                    f"column {b.name!r} holds whole numbers, but {then} strings, so its categories would not match. "
-                    "Read the column as strings, the type that it had in training."
+                    f"column {b.name!r} holds whole numbers, but {training_phrase} strings, so its categories would "
+                    "not match. Read the column as strings, the type that it had in training."
                 )
         lost = [part for part in ("hour", "minute") if isinstance(a.kind, Time) and part in a.kind.parts]
         if lost and (a.source, b.source) == ("time", "date"):
             raise DataError(
-                f"column {b.name!r} holds dates, but {then} timestamps, and the model uses their {' and '.join(lost)}. "
-                "Pass the column as timestamps."
+                f"column {b.name!r} holds dates, but {training_phrase} timestamps, and the model uses their "
+                f"{' and '.join(lost)}. Pass the column as timestamps."
             )
         matched.append(b if source == b.source else replace(b, source=source))
     return tuple(matched)

@@ -57,7 +57,7 @@ class TableEncoder:
         cls,
         columns: Sequence[TableColumn],
         stats: TableStats,
-        known: TableEncoder | None = None,
+        initial_encoder: TableEncoder | None = None,
         *,
         spec: DataSpec | None = None,
     ) -> TableEncoder:
@@ -66,7 +66,8 @@ class TableEncoder:
         Args:
             columns: The feature columns.
             stats: Statistics of the training rows.
-            known: Encoder of a model that is being fine-tuned. Its scaling is kept and its vocabularies are extended.
+            initial_encoder: Encoder of a model that is being fine-tuned. Its scaling is kept and its vocabularies are
+                extended.
             spec: Supplies the defaults for rare categories and time trends.
 
         Returns:
@@ -75,12 +76,12 @@ class TableEncoder:
         Raises:
             DataError: If a column's type has changed, or the vocabularies exceed the size limit.
         """
-        if known is not None:
-            align_column_types(known.columns, columns, "the model was trained on")
+        if initial_encoder is not None:
+            align_column_types(initial_encoder.columns, columns, "the model was trained on")
         mean, std = stats.moments.mean_std()
         number, features = 0, list[Feature]()
         for i, column in enumerate(columns):
-            previous = None if known is None else known.features[i]
+            previous = None if initial_encoder is None else initial_encoder.features[i]
             if isinstance(column.kind, Category):
                 features.append(CategoryFeature(column, _fit_vocabulary(column, stats, previous, spec)))
             elif previous is not None:

@@ -14,10 +14,10 @@ from sparkdl.data.stats.invalid_rows import InvalidRows
 __all__ = ["expand_vectors"]
 
 
-def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, found: InvalidRows) -> pa.RecordBatch:
+def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, invalid_rows: InvalidRows) -> pa.RecordBatch:
     """Split vector columns into one numeric column per element, named as listed in `spec.entries`.
 
-    A null vector gives missing values. Rows whose vector has the wrong length are recorded as invalid in `found`.
+    A null vector gives missing values. Rows whose vector has the wrong length are recorded in `invalid_rows`.
     """
     if not spec.entries:
         return batch
@@ -29,6 +29,6 @@ def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, found: InvalidRows) ->
         x, _ = read_columns_as_matrix(field, batch, problems)
         for (_, reason), problem in problems.found.items():
             if reason not in ("null", "null element", "NaN", "infinite"):  # these are handled per column later
-                found.add(name, reason, np.flatnonzero(problems.bad), problem.text)
+                invalid_rows.add(name, reason, np.flatnonzero(problems.bad), problem.text)
         columns |= {entry: pa.array(column) for entry, column in zip(entries, x.T, strict=True)}
     return pa.record_batch({name: columns[name] if name in columns else batch.column(name) for name in spec.features})

@@ -58,29 +58,29 @@ class EncodedCategories(NamedTuple):
 
 
 def columns_to_structured_array(
-    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], found: InvalidRows
+    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], invalid_rows: InvalidRows
 ) -> tuple[Array, dict[str, EncodedCategories]]:
     """Convert a batch's tabular features to a NumPy structured array with one record per row.
 
-    Return that array and the dictionary-encoded categorical columns by name. Invalid rows are added to `found`.
+    Return that array and the dictionary-encoded categorical columns by name. Invalid rows are added to `invalid_rows`.
     """
     x, categories = np.zeros(batch.num_rows, build_record_dtype(columns)), dict[str, EncodedCategories]()
     for i, column in enumerate(columns):
         values, target = decode_arrow_encodings(batch.column(column.name)), x[f"f{i}"]
         if column.source == "nothing":
-            values = _record_non_null_values_as_invalid(column, values, found)
+            values = _record_non_null_values_as_invalid(column, values, invalid_rows)
         if column.is_variable_length:  # filled by `serialize_variable_length_columns`
             continue
         if isinstance(column.kind, Category):
             read = _read_category_lists if isinstance(column.kind, Categories) else _dictionary_encode_column
-            categories[column.name] = coded = read(column, values, missing, found)
+            categories[column.name] = coded = read(column, values, missing, invalid_rows)
             target[...] = np.append(hash_categories(coded.values), np.uint64(0)).take(coded.which)
         elif isinstance(column.kind, Steps):
-            target[...] = _read_padded_sequences(column, values, missing, found)
+            target[...] = _read_padded_sequences(column, values, missing, invalid_rows)
         elif isinstance(column.kind, Time):
-            target[...] = _read_timestamp_column(column, values, missing, found)
+            target[...] = _read_timestamp_column(column, values, missing, invalid_rows)
         else:
-            target[...] = _read_float_column(column, values, missing, found)
+            target[...] = _read_float_column(column, values, missing, invalid_rows)
     return x, categories
 
 

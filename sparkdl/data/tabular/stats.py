@@ -58,18 +58,18 @@ class TableStats:
         x: Array,
         categories: Mapping[str, EncodedCategories] | None,
         h: Array,
-        times: int = 1,
+        sign: int = 1,
     ) -> None:
-        """Update the column statistics with a batch of rows, or subtract the rows if `times` is -1.
+        """Update the column statistics with a batch of rows, or subtract the rows if `sign` is -1.
 
         x (N,) is a structured array of the rows, and h (N,) holds their hashes. `categories` holds the original
         category values. If `categories` is None, the hashes of those values are counted instead.
         """
-        self.rows += times * len(x)
+        self.rows += sign * len(x)
         numbers = [x[f"f{i}"] for i, column in enumerate(columns) if isinstance(column.kind, Number)]
         table = np.stack(numbers, axis=1) if numbers else np.empty((len(x), 0))
-        self.moments.add(table, times=times)
-        if times > 0:
+        self.moments.add(table, sign=sign)
+        if sign > 0:
             self.sample.add(h, table)  # a removed row has duplicates that remain
         for i, column in enumerate(columns):
             if isinstance(column.kind, Category):
@@ -78,19 +78,19 @@ class TableStats:
                 if not column.kind.hash:
                     rows = np.bincount((which + 1).ravel(), minlength=len(values) + 1)[1:]
                     counts = self.codes if categories is None else self.counts
-                    counts.setdefault(column.name, ValueCounts()).add(values, times * rows)
+                    counts.setdefault(column.name, ValueCounts()).add(values, sign * rows)
             elif column.is_variable_length:
                 is_missing = x[f"f{i}"][:, SIZE] == 0
-                self.truncated[column.name] += times * int(x[f"f{i}"][:, TRUNCATED].sum())
+                self.truncated[column.name] += sign * int(x[f"f{i}"][:, TRUNCATED].sum())
             else:
                 stored = x[f"f{i}"]
                 is_missing = stored == NO_TIME if isinstance(column.kind, Time) else np.isnan(stored)
             if isinstance(column.kind, Steps):
-                self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), times=times)
-            if isinstance(column.kind, Time) and times > 0:
+                self.steps.setdefault(column.name, Moments(1)).add(stored.reshape(-1, 1), sign=sign)
+            if isinstance(column.kind, Time) and sign > 0:
                 self.times.setdefault(column.name, RowSample(1)).add(h[~is_missing], stored[~is_missing, None] * 1.0)
             empty = is_missing.all(axis=1) if is_missing.ndim > 1 else is_missing
-            self.missing[column.name] = self.missing.get(column.name, 0) + times * int(np.count_nonzero(empty))
+            self.missing[column.name] = self.missing.get(column.name, 0) + sign * int(np.count_nonzero(empty))
 
     def update_embedding_moments(self, columns: Sequence[TableColumn], x: Array, payloads: Array) -> None:
         """Update the running means and variances of text and image embeddings from frozen pretrained encoders.

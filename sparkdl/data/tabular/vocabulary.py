@@ -87,10 +87,10 @@ class ValueCounts:
         self._pending_rows = 0
         self.forgotten = 0
 
-    def add(self, values: pa.Array, rows: Array) -> None:
-        """Add `rows[i]` occurrences of each `values[i]`. Negative counts subtract."""
+    def add(self, values: pa.Array, occurrences: Array) -> None:
+        """Add `occurrences[i]` occurrences of each `values[i]`. Negative counts subtract."""
         if len(values):
-            self._append_counts(pa.table({"value": values, "count": rows}))
+            self._append_counts(pa.table({"value": values, "count": occurrences}))
 
     def merge(self, other: ValueCounts) -> None:
         """Add the counts of `other`, in place."""
@@ -162,24 +162,30 @@ class Vocabulary:
     values: pa.Array  # int64 or string
 
     @classmethod
-    def fit(cls, counts: pa.Table, min_count: int = 1, size: int = 0, known: Vocabulary | None = None) -> Vocabulary:
+    def fit(
+        cls, counts: pa.Table, min_count: int = 1, max_size: int = 0, initial_vocabulary: Vocabulary | None = None
+    ) -> Vocabulary:
         """Build a vocabulary from a (value, count) table that is sorted by descending count.
 
-        Keep at most `size` values (0 means no limit), each occurring at least `min_count` times. If `known` is an
-        existing vocabulary, its values keep their indices and new values are appended. Raise TypeError if the new and
-        existing values differ in type.
+        Keep at most `max_size` values (0 means no limit), each occurring at least `min_count` times. If
+        `initial_vocabulary` is given, its values keep their indices and new values are appended. Raise TypeError if the
+        new and existing values differ in type.
         """
         counts = counts.filter(pc.greater_equal(counts["count"], min_count))
         values = pa.concat_arrays(counts["value"].chunks) if counts["value"].num_chunks else pa.array([], pa.string())
-        if known is not None and len(known.values):
-            if len(values) and values.type != known.values.type:
+        if initial_vocabulary is not None and len(initial_vocabulary.values):
+            if len(values) and values.type != initial_vocabulary.values.type:
                 raise InvalidTypeError(
-                    f"New categories must have the type {known.values.type} of the model's existing vocabulary; got "
-                    f"{values.type}. Cast the column to that type."
+                    f"New categories must have the type {initial_vocabulary.values.type} of the model's existing "
+                    f"vocabulary; got {values.type}. Cast the column to that type."
                 )
-            fresh = values.filter(pc.invert(pc.is_in(values, known.values))) if len(values) else values
-            values = pa.concat_arrays([known.values, fresh]) if len(fresh) else known.values
-        return cls(values[: max(size, 0 if known is None else len(known.values))] if size else values)
+            fresh = values.filter(pc.invert(pc.is_in(values, initial_vocabulary.values))) if len(values) else values
+            values = pa.concat_arrays([initial_vocabulary.values, fresh]) if len(fresh) else initial_vocabulary.values
+        return cls(
+            values[: max(max_size, 0 if initial_vocabulary is None else len(initial_vocabulary.values))]
+            if max_size
+            else values
+        )
 
     @property
     def size(self) -> int:

@@ -93,19 +93,22 @@ def export_compressor_states(states: Sequence[CompressorState]) -> dict[str, Arr
 
 
 def restore_compressor_states(
-    states: Sequence[CompressorState], context: WorkerContext, heir: int = 0, sums_of: float = 1
+    states: Sequence[CompressorState],
+    context: WorkerContext,
+    residual_rank: int = 0,
+    legacy_residual_divisor: float = 1,
 ) -> None:
     """Restore the gradient compressors' state from a checkpoint, in place.
 
-    If the worker count, the sharding or the compressor has changed, rank `heir` receives the sum of all error-feedback
-    residuals. Old checkpoints (format 1) store residuals summed over samples, so these are divided by `sums_of`, the
-    minibatch's total sample weight.
+    If the worker count, the sharding or the compressor has changed, rank `residual_rank` receives the sum of all
+    error-feedback residuals. Old checkpoints (format 1) store residuals summed over samples, so these are divided by
+    `legacy_residual_divisor`, the minibatch's total sample weight.
     """
     saved = {name.removeprefix(MEMORY): a for name, a in context.own.items() if name.startswith(MEMORY)}
     for name, a in context.own.items():
         if name.startswith(FORMAT_1_PREFIX):
             name = name.removeprefix(FORMAT_1_PREFIX)
-            saved[name if "/" in name else f"0/{name}"] = a / sums_of if a.dtype.kind == "f" else a
+            saved[name if "/" in name else f"0/{name}"] = a / legacy_residual_divisor if a.dtype.kind == "f" else a
     slots = {f"{k}/{name}": slot for k, state in enumerate(states) for name, slot in state.items()}
     if {name: a.shape[1:] for name, a in saved.items()} == {name: slot.shape for name, slot in slots.items()} and all(
         len(a) == context.comm.size for a in saved.values()
@@ -114,7 +117,7 @@ def restore_compressor_states(
             slot[...] = saved[name][context.comm.rank]
         return
     residuals = [saved[f"{k}/residual"].sum(axis=0) for k in range(len(saved)) if f"{k}/residual" in saved]
-    if residuals and context.comm.rank == heir:
+    if residuals and context.comm.rank == residual_rank:
         whole, at = np.concatenate(residuals), 0
         for state in states:
             if "residual" in state:

@@ -22,14 +22,16 @@ from sparkdl.train.update import ParameterShard
 __all__ = ["ShardedOptimizerStep", "compute_shard_boundaries", "restrict_segments_to_range"]
 
 
-def compute_shard_boundaries(optimizer: Optimizer, layout: Layout, size: int, whole: bool = False) -> tuple[int, ...]:
+def compute_shard_boundaries(
+    optimizer: Optimizer, layout: Layout, size: int, keep_tensors_whole: bool = False
+) -> tuple[int, ...]:
     """Compute the size + 1 boundaries that divide the parameters among the ranks.
 
-    No tensor is split if `whole` is true or the optimizer works layer by layer.
+    No tensor is split if `keep_tensors_whole` is true or the optimizer works layer by layer.
     """
     n = layout.num_trainable
     even = [n * r // size for r in range(size + 1)]
-    if isinstance(optimizer, ElementwiseRule) and not whole:
+    if isinstance(optimizer, ElementwiseRule) and not keep_tensors_whole:
         return tuple(even)
     ends = np.array([0, *(s.stop for s in layout.trainable_segments)])
     return tuple(int(ends[np.argmin(abs(ends - at))]) for at in even)
@@ -75,11 +77,11 @@ class ShardedOptimizerStep:
         return float(np.sqrt(squares[0]))
 
 
-def restrict_segments_to_range(layout: Layout, own: slice) -> list[ParameterSegment]:
+def restrict_segments_to_range(layout: Layout, shard_range: slice) -> list[ParameterSegment]:
     """Return the parts of the trainable parameters inside this rank's shard, with shard-relative offsets."""
     parts = []
     for s in layout.trainable_segments:
-        start, stop = max(s.start, own.start), min(s.stop, own.stop)
+        start, stop = max(s.start, shard_range.start), min(s.stop, shard_range.stop)
         if start < stop:
-            parts.append(s._replace(start=start - own.start, stop=stop - own.start))
+            parts.append(s._replace(start=start - shard_range.start, stop=stop - shard_range.start))
     return parts

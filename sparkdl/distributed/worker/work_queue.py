@@ -24,7 +24,7 @@ from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.train import PartialResult, StepResult, StepSums
 from sparkdl.train.update import learning_rate
 
-__all__ = ["AsyncSteps", "ServiceThread", "WorkQueueReply", "WorkerCommand", "serve_queue"]
+__all__ = ["AsyncSteps", "ServiceThread", "WorkQueueReply", "WorkerCommand", "serve_minibatch_queue"]
 
 TAG = 0
 
@@ -47,7 +47,7 @@ class WorkQueueReply(NamedTuple):
     assigned: int
 
 
-def serve_queue(t: Transport) -> None:
+def serve_minibatch_queue(t: Transport) -> None:
     """Hand out minibatches to asynchronous workers until all disconnect. Runs as the last rank of transport `t`.
 
     A request is (limit, stop request, need). `limit` caps the total number of assigned minibatches, and is negative
@@ -127,7 +127,7 @@ class AsyncSteps(WorkerSteps):
         comm, *own = context.new_group("queue", endpoints)
         ranks = (*group.clients, size)
         self._queue = Subgroup(comm, ranks) if group.is_parameter_server_client else comm
-        self._service = ServiceThread(serve_queue, Subgroup(own[0], ranks), "queue") if own else None
+        self._service = ServiceThread(serve_minibatch_queue, Subgroup(own[0], ranks), "queue") if own else None
         self._base = self._local_step = context.run.step
 
     @abstractmethod

@@ -80,28 +80,32 @@ class LakeTable:
     def list_partitions(self, until: str) -> Manifest:
         return self._source.list_partitions(until)
 
-    def reconcile_compacted_partitions(self, seen: Manifest, trained: Manifest) -> Manifest:
-        if seen.kind != trained.kind:
-            return trained
-        current, rewritten = {p.value: p for p in seen.partitions}, {*seen.diff(trained).changed}
+    def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
+        if manifest.kind != trained_manifest.kind:
+            return trained_manifest
+        current, rewritten = {p.value: p for p in manifest.partitions}, {*manifest.diff(trained_manifest).changed}
         before = {
-            p.value: p.fingerprint for p in trained.partitions if p.fingerprint.startswith(self._fingerprint_prefix)
+            p.value: p.fingerprint
+            for p in trained_manifest.partitions
+            if p.fingerprint.startswith(self._fingerprint_prefix)
         }
-        missing = {*trained.partition_values} & current.keys() - before.keys()  # manifest format 1 had no fingerprints
-        if trained.version is not None:  # time travel, which works until the old files are vacuumed
-            before |= self._try_hash_partition_contents(trained, missing & rewritten)
-        after = self._try_hash_partition_contents(seen, rewritten & before.keys()) | self._try_hash_partition_contents(
-            seen, missing - rewritten
-        )
+        missing = {
+            *trained_manifest.partition_values
+        } & current.keys() - before.keys()  # manifest format 1 had no fingerprints
+        if trained_manifest.version is not None:  # time travel, which works until the old files are vacuumed
+            before |= self._try_hash_partition_contents(trained_manifest, missing & rewritten)
+        after = self._try_hash_partition_contents(
+            manifest, rewritten & before.keys()
+        ) | self._try_hash_partition_contents(manifest, missing - rewritten)
         unchanged = {value for value in after if value not in rewritten or after[value] == before[value]}
         partitions = (
             current[p.value]._replace(rows=p.rows, fingerprint=after[p.value]) if p.value in unchanged else p
-            for p in trained.partitions
+            for p in trained_manifest.partitions
         )
-        return replace(trained, partitions=tuple(partitions))
+        return replace(trained_manifest, partitions=tuple(partitions))
 
     def read_training_window(
-        self, seen: Manifest, window: TrainingWindow, *, info: DataInfo | None = None
+        self, manifest: Manifest, window: TrainingWindow, *, info: DataInfo | None = None
     ) -> TrainingWindowData:
         """Read the selected table partitions and split their rows into training and holdout DataFrames.
 
@@ -110,7 +114,7 @@ class LakeTable:
         """
         if isinstance(self._source, FileSource):
             self._source.info = info
-        fresh, read = self._open_selected_partitions(seen, window)
+        fresh, read = self._open_selected_partitions(manifest, window)
         train = read((*window.train, *window.replay))
         check_columns(self._columns, train.columns)
         holdout = _add_missing_columns(read(window.holdout), train)
@@ -118,7 +122,7 @@ class LakeTable:
         return TrainingWindowData(
             _add_missing_columns(fresh, train),
             train.where(
-                (self._build_partition_filter(window.train) | self._build_replay_sample_filter(train, seen))
+                (self._build_partition_filter(window.train) | self._build_replay_sample_filter(train, manifest))
                 & ~self._build_holdout_filter(train)
             ),
             holdout.where(~self._build_partition_filter(window.known) | self._build_holdout_filter(holdout))
@@ -128,23 +132,23 @@ class LakeTable:
             read(sorted({*window.train, *window.holdout})),
         )
 
-    def verify_row_counts(self, seen: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
+    def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: TrainingWindowData) -> Manifest:
         counts, fingerprints = self._count_and_fingerprint_partitions(rows.unsampled)
         values = {*window.train, *window.holdout}
-        expected = {p.value: p.rows for p in seen.partitions if p.value in values}
+        expected = {p.value: p.rows for p in manifest.partitions if p.value in values}
         if isinstance(self._source, FileSource):
-            expected |= self._source.count_rows(seen, values)
+            expected |= self._source.count_rows(manifest, values)
         for value in sorted(values | counts.keys()):
             if (listed := expected.get(value, 0)) not in (None, counts[value]):
                 raise DataError(
                     f"Read {counts[value]:,} rows from partition {value}, but the lake's manifest lists {listed:,}. "
                     "The data changed during the run, or lake.sql is not deterministic. Nothing was published."
                 )
-        partitions = (p._replace(fingerprint=fingerprints.get(p.value, "")) for p in seen.partitions)
-        return replace(seen, partitions=tuple(partitions))
+        partitions = (p._replace(fingerprint=fingerprints.get(p.value, "")) for p in manifest.partitions)
+        return replace(manifest, partitions=tuple(partitions))
 
     def check_data_quality(
-        self, rows: TrainingWindowData, window: TrainingWindow, before: Mapping[str, Any] | None
+        self, rows: TrainingWindowData, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
     ) -> CheckReport:
         spec = self._config.data.spec
         kinds = group_columns_by_type(rows.fresh, spec, self._config.loss.target)
@@ -152,7 +156,7 @@ class LakeTable:
         profile.rows = Counter(
             {normalize_value(value, self._lake.type): count for value, count in profile.rows.items()}
         )
-        return run_data_quality_checks(profile, window.fresh, spec.label, self._config.checks, before)
+        return run_data_quality_checks(profile, window.fresh, spec.label, self._config.checks, reference_statistics)
 
     def __enter__(self) -> LakeTable:
         return self

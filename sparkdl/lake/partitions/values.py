@@ -16,26 +16,29 @@ INTEGER = re.compile(r"[+-]?\d+")
 EXAMPLES = {"date": "2013-02-01", "timestamp": "2013-02-01 05:00:00", "int": "6", "string": "a"}
 
 
-def parse_value(text: str, kind: PartitionType, what: str = "the value") -> date | datetime | int | str:
-    """Parse a partition value as the given type, or raise DataError. `what` names the value in the message."""
+def parse_value(
+    text: str, partition_type: PartitionType, name_in_errors: str = "the value"
+) -> date | datetime | int | str:
+    """Parse a partition value as the given type, or raise DataError. The message calls it `name_in_errors`."""
     text = text.strip()
     try:
-        if kind == "date" and (match := DATE.fullmatch(text)):
+        if partition_type == "date" and (match := DATE.fullmatch(text)):
             year, month, day = (int(part) for part in match.groups() if part)
             return date(year, month, day)
-        if kind == "timestamp" and (moment := parse_datetime(text)).tzinfo is None:
+        if partition_type == "timestamp" and (moment := parse_datetime(text)).tzinfo is None:
             return moment
-        if kind == "int" and INTEGER.fullmatch(text):
+        if partition_type == "int" and INTEGER.fullmatch(text):
             return int(text)
-        if kind == "string" and text:
+        if partition_type == "string" and text:
             return text
     except ValueError:
         pass
     raise DataError(
-        f'{what} must be of lake.type "{kind}", such as {EXAMPLES[kind]}; got {text!r}. Fix the value or the type.'
+        f'{name_in_errors} must be of lake.type "{partition_type}", such as {EXAMPLES[partition_type]}; '
+        f"got {text!r}. Fix the value or the type."
     )
 
 
-def normalize_value(text: str, kind: PartitionType, what: str = "the value") -> str:
+def normalize_value(text: str, partition_type: PartitionType, name_in_errors: str = "the value") -> str:
     """Normalize a partition value: `2013-2-1` and `20130201` become `2013-02-01`. Raise DataError if invalid."""
-    return str(parse_value(text, kind, what))
+    return str(parse_value(text, partition_type, name_in_errors))

@@ -59,9 +59,9 @@ class TrainingWindow:
 def plan_training_window(
     config: TrainingWindowConfig,
     evaluation: PromotionRulesConfig,
-    seen: Manifest,
-    champion: Manifest | None,
-    rival: Manifest | None = None,
+    manifest: Manifest,
+    parent_manifest: Manifest | None,
+    production_manifest: Manifest | None = None,
 ) -> TrainingWindow:
     """Choose the table partitions that a retraining run trains on and evaluates on.
 
@@ -70,35 +70,37 @@ def plan_training_window(
     Args:
         config: How much already used data to train on again.
         evaluation: Which data to hold out for evaluation.
-        seen: The lake's current partitions.
-        champion: Partitions that the parent version and its ancestors were trained on, or None without a parent.
-        rival: Partitions that the production version was trained on, if it is not the parent.
+        manifest: The lake's current partitions.
+        parent_manifest: Partitions that the parent version and its ancestors were trained on, or None without a parent.
+        production_manifest: Partitions that the production version was trained on, if it is not the parent.
 
     Raises:
         DataError: If there is no new data to train on, or no unseen data to evaluate on.
     """
-    changes = seen.diff(champion)
-    known = () if champion is None else champion.partition_values
+    changes = manifest.diff(parent_manifest)
+    known = () if parent_manifest is None else parent_manifest.partition_values
     if known and config.first:  # partitions before the first version's window are not late arrivals
         changes = changes._replace(
-            new=tuple(v for v in changes.new if seen.to_sort_key(v) >= seen.to_sort_key(known[0]))
+            new=tuple(v for v in changes.new if manifest.to_sort_key(v) >= manifest.to_sort_key(known[0]))
         )
     held_out = _take_last(changes.new, evaluation.holdout)
-    fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=seen.to_sort_key)
-    if champion is None and config.first:
+    fresh = sorted((*(v for v in changes.new if v not in held_out), *changes.changed), key=manifest.to_sort_key)
+    if parent_manifest is None and config.first:
         fresh = [*_take_last(fresh, config.first)]
     if not fresh:
-        raise DataError(_build_no_training_data_message(seen, champion, held_out))
+        raise DataError(_build_no_training_data_message(manifest, parent_manifest, held_out))
     trained, now = {*known}, {*fresh}
-    old = [value for value in seen.partition_values if value in trained and value not in now]
+    old = [value for value in manifest.partition_values if value in trained and value not in now]
     again = _take_last(old, config.lookback)
     rest = tuple(value for value in old if value not in again)
     replay, older = rest if config.replay else (), _sample_evenly(rest) if evaluation.holdout_fraction else ()
-    train = tuple(sorted((*fresh, *again), key=seen.to_sort_key))
-    late = tuple(v for v in fresh if v in changes.new and known and seen.to_sort_key(v) < seen.to_sort_key(known[-1]))
+    train = tuple(sorted((*fresh, *again), key=manifest.to_sort_key))
+    late = tuple(
+        v for v in fresh if v in changes.new and known and manifest.to_sort_key(v) < manifest.to_sort_key(known[-1])
+    )
     holdout, used = (
         held_out or tuple(fresh),
-        {*train, *replay, *known, *(() if rival is None else rival.partition_values)},
+        {*train, *replay, *known, *(() if production_manifest is None else production_manifest.partition_values)},
     )
     overlap = tuple(v for v in holdout if v in used)
     if overlap == holdout and not evaluation.holdout_fraction:

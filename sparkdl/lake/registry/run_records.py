@@ -50,8 +50,8 @@ def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
     return path
 
 
-def read_all_run_records(registry: Registry, write: bool = False) -> list[RunRecord]:
-    """Return the stored summaries of all retraining runs, oldest first. With `write`, also update their cache file."""
+def read_all_run_records(registry: Registry, update_cache: bool = False) -> list[RunRecord]:
+    """Return the stored summaries of all retraining runs, oldest first. Optionally update their cache file."""
     cache_path = posixpath.join(registry.root, CACHE)
     try:
         records: dict[str, RunRecord] = read_checksummed_json(registry.files, cache_path)
@@ -62,7 +62,7 @@ def read_all_run_records(registry: Registry, write: bool = False) -> list[RunRec
     records = {name: _validate_record(records[name], name) for name in names if name in records} | _read_records(
         registry, missing
     )
-    if write and missing:
+    if update_cache and missing:
         registry.files.write_bytes(cache_path, encode_checksummed_json(records))
     return sorted(records.values(), key=lambda record: str(record.get("began")))
 

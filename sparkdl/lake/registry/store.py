@@ -206,12 +206,13 @@ class Registry:
             )
         return list(entries.values())
 
-    def publish(self, write: Callable[[str], None], about: Mapping[str, Any]) -> Version:
+    def publish(self, write_files: Callable[[str], None], metadata: Mapping[str, Any]) -> Version:
         """Add a model version to the registry without putting it into production.
 
         Args:
-            write: Function that writes the version's files into the given folder. If it raises, no version is added.
-            about: JSON-compatible metadata for `version.json`. Credentials in it are masked.
+            write_files: Function that writes the version's files into the given folder. If it raises, no version is
+                added.
+            metadata: JSON-compatible metadata for `version.json`. Credentials in it are masked.
 
         Returns:
             The new version.
@@ -223,15 +224,15 @@ class Registry:
             number += 1
         name = f"{number:06d}"
         folder = self._join_to_root("versions", name)
-        about = {**redact(about), "published": _format_current_utc_time(), "format_version": FORMAT_VERSION}
+        metadata = {**redact(metadata), "published": _format_current_utc_time(), "format_version": FORMAT_VERSION}
         try:
-            write(folder)
-            self.files.write_bytes(posixpath.join(folder, VERSION), encode_checksummed_json(about))
+            write_files(folder)
+            self.files.write_bytes(posixpath.join(folder, VERSION), encode_checksummed_json(metadata))
         except BaseException:
             with suppress(Exception):  # keep the original error; the next run removes any leftovers
                 self._delete_version(name)
             raise
-        return Version(name, folder, about)
+        return Version(name, folder, metadata)
 
     def promote(self, version: str, expected: str | None, reason: str) -> bool:
         """Make a version the production version, as an atomic compare-and-swap.

@@ -54,7 +54,7 @@ def write_page(registry: Registry) -> str:
     """Write the retraining report to the registry's `index.html` and return its path. Hold the registry's lock."""
     path = posixpath.join(registry.root, PAGE)
     text = render_page(
-        registry.name, read_all_run_records(registry, write=True), registry.promotions(update_index=True)
+        registry.name, read_all_run_records(registry, update_cache=True), registry.promotions(update_index=True)
     )
     registry.files.write_bytes(path, text.encode())
     return path

@@ -68,26 +68,26 @@ class RetrainingDataSource(Protocol):
     def list_partitions(self, until: str) -> Manifest:
         """List the table partitions whose value, such as a date, is at most `until`."""
 
-    def reconcile_compacted_partitions(self, seen: Manifest, trained: Manifest) -> Manifest:
+    def reconcile_compacted_partitions(self, manifest: Manifest, trained_manifest: Manifest) -> Manifest:
         """Update the listing of partitions that a model was trained on, to allow for file compaction.
 
         In the returned listing, a partition that was rewritten with the same rows no longer counts as changed.
         """
 
-    def verify_row_counts(self, seen: Manifest, window: TrainingWindow, rows: Any) -> Manifest:
-        """Check that each table partition has as many rows as the partition listing `seen` records.
+    def verify_row_counts(self, manifest: Manifest, window: TrainingWindow, rows: Any) -> Manifest:
+        """Check that each table partition has as many rows as the partition listing `manifest` records.
 
         Return the listing with hashes of the partitions' contents added. Raise DataError if a count differs.
         """
 
-    def read_training_window(self, seen: Manifest, window: TrainingWindow, *, info: DataInfo | None = None) -> Any:
+    def read_training_window(self, manifest: Manifest, window: TrainingWindow, *, info: DataInfo | None = None) -> Any:
         """Read the selected table partitions as separate datasets for data checks, training and evaluation.
 
         `info` describes the columns of the model that training starts from.
         """
 
     def check_data_quality(
-        self, rows: Any, window: TrainingWindow, before: Mapping[str, Any] | None
+        self, rows: Any, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
     ) -> DataCheckResults:
         """Validate the new rows against the configured limits and the previous model's training statistics."""
 

@@ -43,11 +43,16 @@ class CandidateModel(NamedTuple):
 
 
 def train_candidate(
-    config: Config, registry: Registry, rows: Any, start: Version | None, manifest: Manifest, phases: PhaseTimer
+    config: Config,
+    registry: Registry,
+    rows: Any,
+    parent_version: Version | None,
+    manifest: Manifest,
+    phases: PhaseTimer,
 ) -> CandidateModel:
     """Train a candidate model for the registry, and return it with its optimizer state.
 
-    `start` is the model version to fine-tune. If it is None, the configuration determines the initial weights.
+    `parent_version` is the model version to fine-tune. If it is None, the configuration determines the initial weights.
 
     Checkpoints go to a registry folder named after a hash of the data and settings, so only an identical run resumes
     from them. `manifest` lists all partitions that the result will have been trained on.
@@ -59,7 +64,9 @@ def train_candidate(
     optimizer = None
     if config.registry.optimizer_state:
         before = (
-            None if start is None else read_optimizer_state(registry.files, posixpath.join(start.folder, OPTIMIZER))
+            None
+            if parent_version is None
+            else read_optimizer_state(registry.files, posixpath.join(parent_version.folder, OPTIMIZER))
         )
         optimizer = OptimizerState(before)
 
@@ -73,19 +80,19 @@ def train_candidate(
         model = fit_from_config(
             config,
             rows,
-            weights=config.model.weights if start is None else start.model_path,
+            weights=config.model.weights if parent_version is None else parent_version.model_path,
             checkpoints=replace(
-                build_checkpoint_config(config, _prepare_checkpoint_folder(config, registry, start, manifest)),
+                build_checkpoint_config(config, _prepare_checkpoint_folder(config, registry, parent_version, manifest)),
                 resume="auto",
             ),
             callbacks=[phases.progress, *([optimizer] if optimizer else [])],
             on_start=on_training_start,
         )
     except (ConfigError, DataError, ModelFormatError) as e:
-        if start is not None and _architecture_changed(config, start):
+        if parent_version is not None and _architecture_changed(config, parent_version):
             raise ConfigError(
-                f"{e} The features or network differ from version {start.name}. To initialize new weights, use "
-                "--from-scratch (from_scratch=True in Python)."
+                f"{e} The features or network differ from version {parent_version.name}. To initialize new weights, "
+                "use --from-scratch (from_scratch=True in Python)."
             ) from e
         raise
     if model.stop_reason == INTERRUPTED:

@@ -35,11 +35,11 @@ class LakeSource(Protocol):
             A listing with each partition's value and a hash for detecting changes.
         """
 
-    def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
+    def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
         """Read table partitions as they were when `list_partitions` listed them.
 
         Args:
-            seen: A result of `list_partitions`.
+            manifest: A result of `list_partitions`.
             values: Partitions to read.
             columns: Columns that the caller needs, or None for all. A source may return more.
 
@@ -50,11 +50,11 @@ class LakeSource(Protocol):
             DataError: If a file is corrupt or has changed, or a column's types have no common supertype.
         """
 
-    def read_all(self, seen: Manifest) -> DataFrame:
+    def read_all(self, manifest: Manifest) -> DataFrame:
         """Read the table as the input of the SQL query configured in `lake.sql`.
 
         Args:
-            seen: Partition listing from `list_partitions`, which determines the state of the table to read.
+            manifest: Partition listing from `list_partitions`, which determines the state of the table to read.
 
         Returns:
             The table's rows. Rows outside the listed range of partitions may be included.

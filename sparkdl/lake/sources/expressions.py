@@ -33,15 +33,15 @@ __all__ = [
 SPARK_TYPES = {"date": "date", "timestamp": "timestamp", "int": "bigint", "string": "string"}
 
 
-def cast_partition_column(values: Column, given: DataType, kind: PartitionType) -> Column:
+def cast_partition_column(values: Column, current_type: DataType, partition_type: PartitionType) -> Column:
     """Cast a table's partition column to the configured type, such as date. Invalid values become null.
 
-    `given` is the column's current Spark type, and `kind` is the target type.
+    `current_type` is the column's current Spark type, and `partition_type` is the target type.
     """
-    if kind == "timestamp" and isinstance(given, TimestampNTZType):
+    if partition_type == "timestamp" and isinstance(current_type, TimestampNTZType):
         return values  # the session's time zone may skip an hour that the data has
-    if kind != "date" or isinstance(given, DateType):
-        return try_cast(values, SPARK_TYPES[kind])
+    if partition_type != "date" or isinstance(current_type, DateType):
+        return try_cast(values, SPARK_TYPES[partition_type])
     text = values.cast("string")
     compact = F.when(text.rlike(r"^\d{8}$"), F.regexp_replace(text, r"^(\d{4})(\d\d)(\d\d)$", "$1-$2-$3"))
     return try_cast(F.coalesce(compact, text), "date")

@@ -27,7 +27,7 @@ SNAPSHOTS: dict[str, Callable[[LakeConfig, str | None], Snapshot]] = {
 def open_source(
     spark: SparkSession,
     lake: LakeConfig,
-    wanted: Collection[str] | None = None,
+    required_columns: Collection[str] | None = None,
     *,
     spec: DataSpec | None = None,
     info: DataInfo | None = None,
@@ -37,7 +37,7 @@ def open_source(
     Args:
         spark: Session to read with.
         lake: Location, format and partition column of the data.
-        wanted: Columns that the model needs. Others are dropped if their types conflict between files.
+        required_columns: Columns that the model needs. Others are dropped if their types conflict between files.
         spec: Column settings for parsing CSV and JSON files during training.
         info: A trained model's data description, for parsing CSV and JSON files during scoring.
 
@@ -48,5 +48,5 @@ def open_source(
     if lake.format in SNAPSHOTS:
         base = SnapshotSource(spark, lake, partial(SNAPSHOTS[lake.format], lake))
     elif lake.path is not None:
-        base = FileSource(spark, lake) if lake.sql else FileSource(spark, lake, wanted, spec=spec, info=info)
+        base = FileSource(spark, lake) if lake.sql else FileSource(spark, lake, required_columns, spec=spec, info=info)
     return base if base is not None and lake.sql is None else QuerySource(spark, lake, base)

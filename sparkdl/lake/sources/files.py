@@ -68,9 +68,9 @@ class FileSource:
         )
         return Manifest("files", self._lake.type, partitions, self._lake.since, until)
 
-    def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
-        assert seen.until is not None
-        groups, digests = self._group_by_partition(seen.until), {p.value: p.digest for p in seen.partitions}
+    def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
+        assert manifest.until is not None
+        groups, digests = self._group_by_partition(manifest.until), {p.value: p.digest for p in manifest.partitions}
         for value in values:
             if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
                 raise DataError(
@@ -78,16 +78,16 @@ class FileSource:
                 )
         return self._read_files([file for value in values for file in groups[value]])
 
-    def read_all(self, seen: Manifest) -> DataFrame:
-        assert seen.until is not None
+    def read_all(self, manifest: Manifest) -> DataFrame:
+        assert manifest.until is not None
         files = self._list_files()
         if files and all(self._lake.partition in folders for folders, _ in files):
             return self._read_files(
-                [file for members in self._group_by_partition(seen.until).values() for file in members]
+                [file for members in self._group_by_partition(manifest.until).values() for file in members]
             )
         return self._read_files([file for _, file in files])
 
-    def count_rows(self, seen: Manifest, values: Collection[str]) -> dict[str, int]:
+    def count_rows(self, manifest: Manifest, values: Collection[str]) -> dict[str, int]:
         """Return each table partition's row count from its Parquet footers, independently of Spark.
 
         The result is empty unless the files are local Parquet files without reader options. Options may filter out
@@ -98,8 +98,8 @@ class FileSource:
             return {}
         if HadoopFiles(spark).scheme(self._root) != "file":
             return {}
-        assert seen.until is not None
-        root, groups = Path(to_local_path(self._root)), self._group_by_partition(seen.until)
+        assert manifest.until is not None
+        root, groups = Path(to_local_path(self._root)), self._group_by_partition(manifest.until)
         try:
             return {value: sum(pq.read_metadata(root / f.name).num_rows for f in groups[value]) for value in values}
         except (OSError, pa.ArrowException):  # for example, encrypted footers that only Spark can read
@@ -148,7 +148,9 @@ class FileSource:
             self._lake.partition,
         )
         text = [name] if name in self._list_files()[0][0] else []
-        return read_files(self._spark, paths, self._lake.format, options, spec=self._spec, info=self.info, text=text)
+        return read_files(
+            self._spark, paths, self._lake.format, options, spec=self._spec, info=self.info, text_columns=text
+        )
 
     def _read_binary_format_files(self, paths: Sequence[str]) -> DataFrame:
         options, name = {"mergeSchema": True, **STRICT, **self._lake.options}, self._lake.partition

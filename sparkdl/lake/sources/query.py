@@ -99,14 +99,14 @@ class QuerySource:
                 normalize_value(row["raw_value"], lake.type, f"a value of the column {lake.partition}")
         return replace(seen, partitions=tuple(partitions))
 
-    def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
-        df = self._select_rows_with_cache(seen)
+    def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
+        df = self._select_rows_with_cache(manifest)
         return df.withColumn(self._lake.partition, self._cast_partition_column(df)).where(
-            build_partition_filter(self._lake.partition, values, seen.type)
+            build_partition_filter(self._lake.partition, values, manifest.type)
         )
 
-    def read_all(self, seen: Manifest) -> DataFrame:
-        return self._select_rows_in_range(seen)
+    def read_all(self, manifest: Manifest) -> DataFrame:
+        return self._select_rows_in_range(manifest)
 
     def close(self) -> None:
         if self._cache is not None and self._lake.sql is not None:

@@ -55,12 +55,15 @@ def group_by_schema(files: Sequence[str], infer: Inference) -> list[SchemaGroup]
 
 
 def union_by_name(
-    groups: Sequence[SchemaGroup], load: Callable[[SchemaGroup], DataFrame], wanted: Collection[str] | None = None
+    groups: Sequence[SchemaGroup],
+    load: Callable[[SchemaGroup], DataFrame],
+    required_columns: Collection[str] | None = None,
 ) -> DataFrame:
     """Load each group of files and union the results, casting columns to their widest type.
 
     Raises:
-        DataError: If a `wanted` column (any column, if None) has incompatible types. Other such columns are dropped.
+        DataError: If one of `required_columns` (any column, if None) has incompatible types. Other such columns are
+            dropped.
     """
     if len(groups) == 1:
         return load(groups[0])
@@ -70,7 +73,7 @@ def union_by_name(
             known = types.get(field.name, field.dataType)
             types[field.name] = None if known is None else _find_common_type(known, field.dataType)
     for name in [name for name, data_type in types.items() if data_type is None]:
-        if wanted is None or name in wanted:
+        if required_columns is None or name in required_columns:
             raise DataError(_describe_type_conflict(name, groups))
         log.warning("Skipping column %r: %s", name, _describe_type_conflict(name, groups))
         del types[name]

@@ -92,10 +92,10 @@ class SnapshotSource:
         )
         return Manifest(lake.format, lake.type, partitions, lake.since, until, snapshot.version)
 
-    def read(self, seen: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
-        assert seen.until is not None
-        snapshot, digests = self._get_snapshot(seen.version), {p.value: p.digest for p in seen.partitions}
-        groups = group_by_partition(self._lake, seen.until, snapshot.files)
+    def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
+        assert manifest.until is not None
+        snapshot, digests = self._get_snapshot(manifest.version), {p.value: p.digest for p in manifest.partitions}
+        groups = group_by_partition(self._lake, manifest.until, snapshot.files)
         for value in values:
             if value not in groups or summarize_partition(value, groups[value]).digest != digests[value]:
                 raise DataError(
@@ -106,13 +106,13 @@ class SnapshotSource:
             schema[self._lake.partition].dataType = TimestampNTZType()  # partition values are UTC in every session
         return self._read_snapshot_files(snapshot, [file for value in values for file in groups[value]], schema)
 
-    def read_all(self, seen: Manifest) -> DataFrame:
-        assert seen.until is not None
-        lake, snapshot = self._lake, self._get_snapshot(seen.version)
+    def read_all(self, manifest: Manifest) -> DataFrame:
+        assert manifest.until is not None
+        lake, snapshot = self._lake, self._get_snapshot(manifest.version)
         files = [file for _, file in snapshot.files]
         # Spark cannot push filters into these scans, so prune here. SQL compares timestamps in its own time zone.
         if snapshot.partitioned and not pa.types.is_timestamp(snapshot.schema.field(lake.partition).type):
-            groups = group_by_partition(lake, seen.until, [pair for pair in snapshot.files if pair[0] is not None])
+            groups = group_by_partition(lake, manifest.until, [pair for pair in snapshot.files if pair[0] is not None])
             files = [file for value, file in snapshot.files if value is None]
             files += [file for group in groups.values() for file in group]
         return self._read_snapshot_files(snapshot, files, _to_spark_schema(snapshot.schema, None))

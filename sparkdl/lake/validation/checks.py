@@ -88,29 +88,29 @@ class CheckReport:
 
 
 def run_data_quality_checks(
-    seen: DataProfile,
-    fresh: Sequence[str],
+    profile: DataProfile,
+    new_partitions: Sequence[str],
     label: str | tuple[str, ...] | None,
     config: DataQualityChecksConfig,
-    before: Mapping[str, Any] | None,
+    reference_statistics: Mapping[str, Any] | None,
 ) -> CheckReport:
     """Check summary statistics of new training rows against the configured data quality limits.
 
     Args:
-        seen: Profile of the new rows.
-        fresh: Partitions that are expected to have rows.
+        profile: Profile of the new rows.
+        new_partitions: Partitions that are expected to have rows.
         label: Label column or columns, which have their own drift limits.
         config: Thresholds at which each check warns or stops the run.
-        before: Stored statistics of the model version that training starts from, or None.
+        reference_statistics: Stored statistics of the model version that training starts from, or None.
     """
-    old = ReferenceStatistics() if before is None else ReferenceStatistics.from_json(before)
-    now = seen.build_histograms(old.columns)
-    rows = {value: seen.rows.get(value, 0) for value in fresh}
+    old = ReferenceStatistics() if reference_statistics is None else ReferenceStatistics.from_json(reference_statistics)
+    now = profile.build_histograms(old.columns)
+    rows = {value: profile.rows.get(value, 0) for value in new_partitions}
     compared = {name: _compare_histograms(old.columns[name], d) for name, d in now.items() if name in old.columns}
     drift = {name: c.stability for name, c in compared.items() if c is not None}
-    measurements = [*_measure_row_counts(rows, seen.duplicate_fraction, old.partitions, config)]
+    measurements = [*_measure_row_counts(rows, profile.duplicate_fraction, old.partitions, config)]
     for name, d in now.items():
-        measurements += _measure_column_quality(name, seen, d, old.columns.get(name), config)
+        measurements += _measure_column_quality(name, profile, d, old.columns.get(name), config)
     labels = label if isinstance(label, tuple) else (label,)
     drift_checks = {
         name: _measure_drift(name, v, old.drift.get(name, ()), config, name in labels) for name, v in drift.items()

@@ -61,20 +61,20 @@ EXACT = (ReLU, _ReLUInPlace, MaxPool2D, *VIEWS)  # outputs are input values or z
 
 
 def fuse_layers(
-    named: Sequence[tuple[str, Layer]], owners: tuple[type[Layer], ...] = NEW_OUTPUT_LAYERS
+    named_layers: Sequence[tuple[str, Layer]], owners: tuple[type[Layer], ...] = NEW_OUTPUT_LAYERS
 ) -> list[tuple[str, Layer]]:
     """Replace adjacent layers, such as BatchNorm and ReLU, by faster combined layers.
 
-    `named` holds (name, layer) pairs. A fused layer keeps the name of the first layer that it replaces. `owners` lists
-    the layer types whose outputs and input gradients are new arrays, which a ReLU may overwrite.
+    `named_layers` holds (name, layer) pairs. A fused layer keeps the name of the first layer that it replaces. `owners`
+    lists the layer types whose outputs and input gradients are new arrays, which a ReLU may overwrite.
 
     A ReLU before max pooling is moved after it, where it has fewer values to process.
     """
     fused: list[tuple[str, Layer]] = []
     before: Layer | None = None  # the previous layer, ignoring reshapes
-    named = _move_relu_after_pooling(list(named))
-    for i, (name, layer) in enumerate(named):
-        overwrite_grad = i + 1 < len(named) and type(named[i + 1][1]) in owners
+    named_layers = _move_relu_after_pooling(list(named_layers))
+    for i, (name, layer) in enumerate(named_layers):
+        overwrite_grad = i + 1 < len(named_layers) and type(named_layers[i + 1][1]) in owners
         if isinstance(layer, ReLU) and isinstance(before, BatchNorm) and fused[-1][1] is before:
             fused[-1] = fused[-1][0], _BatchNormReLU(before, overwrite_grad)
         elif isinstance(layer, ReLU) and isinstance(before, owners):

@@ -16,27 +16,27 @@ ClassWeights = Sequence[float] | Mapping[Any, float] | Sequence[tuple[Label, flo
 BALANCED = "balanced"
 
 
-def validate_class_weights(loss: str, given: Any) -> Any:
+def validate_class_weights(loss_name: str, class_weights: Any) -> Any:
     """Normalize class weights to "balanced", a tuple of numbers, or a tuple of (label, weight) pairs.
 
     Raises:
         ValueError: If the weights are empty, negative or not finite.
     """
-    if given is None or (isinstance(given, str) and given == BALANCED):
-        return given
+    if class_weights is None or (isinstance(class_weights, str) and class_weights == BALANCED):
+        return class_weights
     weights: tuple[Any, ...] = ()
     try:
-        if isinstance(given, Mapping):
-            weights = tuple((label, float(c)) for label, c in given.items())
-        elif any(isinstance(item, Sequence) for item in given):
-            weights = tuple((label, float(c)) for label, c in given)
+        if isinstance(class_weights, Mapping):
+            weights = tuple((label, float(c)) for label, c in class_weights.items())
+        elif any(isinstance(item, Sequence) for item in class_weights):
+            weights = tuple((label, float(c)) for label, c in class_weights)
         else:
-            weights = tuple(float(c) for c in given)
+            weights = tuple(float(c) for c in class_weights)
     except (TypeError, ValueError):
         weights = ()
     if not weights or not all(0 <= (item[1] if isinstance(item, tuple) else item) < math.inf for item in weights):
         raise InvalidValueError(
-            f"{loss}(class_weights={given!r}): must be finite and at least 0. "
+            f"{loss_name}(class_weights={class_weights!r}): must be finite and at least 0. "
             "Pass a list in class order, a dict by label "
             f'such as {{"spam": 5.0, "ham": 1.0}}, or "balanced".'
         )

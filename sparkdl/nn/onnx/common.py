@@ -95,9 +95,9 @@ class ExportedTensor(NamedTuple):
     shape: Shape
     order: Order
 
-    def to_onnx_axis(self, ours: int) -> int:
+    def to_onnx_axis(self, sparkdl_axis: int) -> int:
         """Convert a sparkdl axis (0 is the batch axis, -1 the last) to the axis of the ONNX tensor."""
-        return self.order.index(ours % len(self.order))
+        return self.order.index(sparkdl_axis % len(self.order))
 
     @property
     def has_sparkdl_axis_order(self) -> bool:

@@ -35,9 +35,9 @@ __all__ = [
 ]
 
 
-def to_channels_last(r: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
+def to_channels_last(reader: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
     """Rearrange the array behind an ONNX tensor (batch, channels, ...) so that its channels are stored last."""
-    return r.tensors.move_axes_last(x, [*range(2, len(x.axes)), 1], alone=True)
+    return reader.tensors.move_axes_last(x, [*range(2, len(x.axes)), 1], forbid_other_axes=True)
 
 
 class WindowGeometry(NamedTuple):
@@ -150,23 +150,25 @@ def _read_conv_transpose_padding(op: OnnxNode, size: Shape, win: WindowGeometry)
     return sides, tuple(e + max(-n, 0) for e, n in zip(extra, total, strict=True))
 
 
-def add_matmul(r: GraphReader, a: Operand, b: Operand, learned: bool = True) -> SymbolicTensor:
+def add_matmul(reader: GraphReader, a: Operand, b: Operand, trainable: bool = True) -> SymbolicTensor:
     """Add layers to the imported network that compute `a @ b` with NumPy semantics.
 
-    One operand may be a constant. That constant becomes a trainable parameter if `learned` is true.
+    One operand may be a constant. That constant becomes a trainable parameter if `trainable` is true.
     """
-    if learned and isinstance(a, SymbolicTensor) and not isinstance(b, SymbolicTensor) and b.ndim == 2:
-        return _add_dense(r, a, b)
+    if trainable and isinstance(a, SymbolicTensor) and not isinstance(b, SymbolicTensor) and b.ndim == 2:
+        return _add_dense(reader, a, b)
     x = a if isinstance(a, SymbolicTensor) else b
     if not isinstance(x, SymbolicTensor):
         raise InvalidValueError(
             "both operands of the matrix product are constants; one must be computed from the model's input"
         )
-    left, right = (r.tensors.add_constant(m, x, learned) if not isinstance(m, SymbolicTensor) else m for m in (a, b))
+    left, right = (
+        reader.tensors.add_constant(m, x, trainable) if not isinstance(m, SymbolicTensor) else m for m in (a, b)
+    )
     added_axes = [-2] * (len(left.axes) == 1) + [-1] * (len(right.axes) == 1)
     left = left._replace(axes=((), *left.axes)) if len(left.axes) == 1 else left
     right = right._replace(axes=(*right.axes, ())) if len(right.axes) == 1 else right
-    y = r.tensors.add_merge_node("matmul", r.tensors.broadcast([left, right], own=(-2, -1)))
+    y = reader.tensors.add_merge_node("matmul", reader.tensors.broadcast([left, right], excluded_axes=(-2, -1)))
     kept = [i for i in range(-len(y.axes), 0) if i not in added_axes]
     return y._replace(axes=tuple(y.axes[i] for i in kept))
 
@@ -224,7 +226,7 @@ def _convert_gemm(reader: GraphReader, op: OnnxNode) -> None:
         y = reader.tensors.apply_layer(Affine(alpha), y)
     if isinstance(c, SymbolicTensor) and beta != 1:
         c = reader.tensors.apply_layer(Affine(beta), c)
-    reader.set_output(op, y if c is None else add_arithmetic(reader, "add", y, c, learned=True))
+    reader.set_output(op, y if c is None else add_arithmetic(reader, "add", y, c, trainable=True))
 
 
 def _transpose_matrix(m: Operand) -> Operand:

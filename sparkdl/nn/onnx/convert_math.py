@@ -30,30 +30,34 @@ LOWEST = float(np.finfo(np.float32).min)  # what PyTorch and early versions writ
 LINEAR = (Conv1D, Conv2D, Conv2DTranspose, Dense)
 
 
-def add_arithmetic(r: GraphReader, how: Merge, a: Operand, b: Operand, learned: bool = False) -> SymbolicTensor:
-    """Add layers to the imported network that add, subtract, multiply or divide a and b, as selected by `how`.
+def add_arithmetic(
+    reader: GraphReader, operation: Merge, a: Operand, b: Operand, trainable: bool = False
+) -> SymbolicTensor:
+    """Add layers to the imported network that add, subtract, multiply or divide a and b, as selected by `operation`.
 
-    The operands broadcast as in NumPy. One may be a constant array, which becomes trainable if `learned` is true and
+    The operands broadcast as in NumPy. One may be a constant array, which becomes trainable if `trainable` is true and
     the array has several elements.
     """
     if isinstance(a, SymbolicTensor) and isinstance(b, SymbolicTensor):
-        return r.tensors.add_merge_node(how, r.tensors.broadcast([a, b]))
+        return reader.tensors.add_merge_node(operation, reader.tensors.broadcast([a, b]))
     x, c = (a, b) if isinstance(a, SymbolicTensor) else (b, a)
     assert isinstance(x, SymbolicTensor)
     assert isinstance(c, np.ndarray)
     if c.size == 1:
         x = x._replace(axes=((),) * (c.ndim - len(x.axes)) + x.axes)
-        for layer in _build_scalar_arithmetic_layers(how, to_shortest_decimal(c.item()), isinstance(a, SymbolicTensor)):
-            x = r.tensors.apply_layer(layer, x)
+        for layer in _build_scalar_arithmetic_layers(
+            operation, to_shortest_decimal(c.item()), isinstance(a, SymbolicTensor)
+        ):
+            x = reader.tensors.apply_layer(layer, x)
         return x
-    wide = np.broadcast_shapes(c.shape, r.tensors.get_shape(x))
-    if wide != r.tensors.get_shape(x):
-        x = r.tensors.expand(x, wide)
-    c = r.tensors.align_constant_axes(c, x)
-    if how == "add" and learned and len(x.shape) == 2 and c.shape == x.shape:
-        return r.tensors.apply_layer(PositionalEncoding(learned=True), x, {"P": c})
-    y = r.tensors.add_broadcast_constant(c, x, learned)
-    return r.tensors.add_merge_node(how, [x, y] if isinstance(a, SymbolicTensor) else [y, x])
+    wide = np.broadcast_shapes(c.shape, reader.tensors.get_shape(x))
+    if wide != reader.tensors.get_shape(x):
+        x = reader.tensors.expand(x, wide)
+    c = reader.tensors.align_constant_axes(c, x)
+    if operation == "add" and trainable and len(x.shape) == 2 and c.shape == x.shape:
+        return reader.tensors.apply_layer(PositionalEncoding(learned=True), x, {"P": c})
+    y = reader.tensors.add_broadcast_constant(c, x, trainable)
+    return reader.tensors.add_merge_node(operation, [x, y] if isinstance(a, SymbolicTensor) else [y, x])
 
 
 def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_first: bool) -> list[Layer]:
@@ -196,7 +200,7 @@ def _convert_prelu(reader: GraphReader, op: OnnxNode) -> None:
         )
         return
     above = reader.tensors.apply_layer(ReLU(), x)
-    below = add_arithmetic(reader, "multiply", add_arithmetic(reader, "subtract", x, above), slope, learned=True)
+    below = add_arithmetic(reader, "multiply", add_arithmetic(reader, "subtract", x, above), slope, trainable=True)
     reader.set_output(op, add_arithmetic(reader, "add", above, below))
 
 

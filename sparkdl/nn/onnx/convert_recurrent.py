@@ -30,7 +30,7 @@ def _convert_recurrent(reader: GraphReader, op: OnnxNode) -> None:
         bool(op.get_attribute("layout")),
         2 if direction == "bidirectional" else 1,
     )
-    x = reader.tensors.move_axes_last(x, [1 if batch_first else 0, 2], alone=True)
+    x = reader.tensors.move_axes_last(x, [1 if batch_first else 0, 2], forbid_other_axes=True)
     _check_recurrent_options(reader, op, layout, x.shape[0], directions)
     W, U = reader.get_constant_input(op, 1), reader.get_constant_input(op, 2)
     hidden_size = U.shape[-1]

@@ -67,7 +67,7 @@ def _convert_resize(reader: GraphReader, op: OnnxNode) -> None:
             x = select_indices(reader, x, axis, M.argmax(axis=0).tolist())
             continue
         order = [*(i for i in range(len(x.axes)) if i != axis), axis]
-        y = add_matmul(reader, x._replace(axes=tuple(x.axes[i] for i in order)), M, learned=False)
+        y = add_matmul(reader, x._replace(axes=tuple(x.axes[i] for i in order)), M, trainable=False)
         y = add_arithmetic(reader, "add", y, shift) if shift.any() else y
         x = y._replace(axes=tuple(y.axes[order.index(i)] for i in range(len(order))))
     reader.set_output(op, x)

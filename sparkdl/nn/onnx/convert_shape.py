@@ -34,22 +34,22 @@ def _map_onnx_axis_to_array_axis(reader: GraphReader, x: SymbolicTensor, axis: i
     return x, x.axes[axis][0] - 1
 
 
-def select_indices(r: GraphReader, x: SymbolicTensor, axis: int, which: Sequence[int]) -> SymbolicTensor:
-    """Add a layer that selects the indices `which` along an axis. Evenly spaced indices use a Slice layer."""
-    n = r.tensors.get_shape(x)[axis]
-    if list(which) == list(range(n)):
+def select_indices(reader: GraphReader, x: SymbolicTensor, axis: int, indices: Sequence[int]) -> SymbolicTensor:
+    """Add a layer that selects `indices` along an axis. Evenly spaced indices use a Slice layer."""
+    n = reader.tensors.get_shape(x)[axis]
+    if list(indices) == list(range(n)):
         return x
-    if not len(which):
+    if not len(indices):
         raise InvalidValueError(f"the selection along axis {axis} is empty; empty tensors are not supported")
     if 0 in x.axes[axis]:
         raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this node slices the batch axis {axis}.")
-    x, place = _map_onnx_axis_to_array_axis(r, x, axis)
-    step = which[1] - which[0] if len(which) > 1 else 1
-    if step and list(which) == list(range(which[0], which[-1] + (1 if step > 0 else -1), step)):
-        stop = which[-1] + (1 if step > 0 else -1)
-        start = -1 if n > 1 and list(which) == [n - 1] else which[0] or None  # operator fusion looks for the -1
-        return r.tensors.apply_layer(Slice(place, start, None if stop in (n, -1) else stop, step), x)
-    return r.tensors.apply_layer(Take(place, which), x)
+    x, place = _map_onnx_axis_to_array_axis(reader, x, axis)
+    step = indices[1] - indices[0] if len(indices) > 1 else 1
+    if step and list(indices) == list(range(indices[0], indices[-1] + (1 if step > 0 else -1), step)):
+        stop = indices[-1] + (1 if step > 0 else -1)
+        start = -1 if n > 1 and list(indices) == [n - 1] else indices[0] or None  # operator fusion looks for the -1
+        return reader.tensors.apply_layer(Slice(place, start, None if stop in (n, -1) else stop, step), x)
+    return reader.tensors.apply_layer(Take(place, indices), x)
 
 
 def _convert_concat(reader: GraphReader, op: OnnxNode) -> None:
@@ -63,7 +63,7 @@ def _convert_concat(reader: GraphReader, op: OnnxNode) -> None:
     axis = op.get_attribute("axis")
     reader.set_output(
         op,
-        reader.tensors.add_merge_node("concat", reader.tensors.broadcast(parts, own=[axis]))
+        reader.tensors.add_merge_node("concat", reader.tensors.broadcast(parts, excluded_axes=[axis]))
         if len(parts) > 1
         else parts[0],
     )

@@ -35,12 +35,12 @@ PAD_MODES = {"reflect": "reflect", "replicate": "edge", "circular": "wrap"}
 
 
 def emit_padding(
-    w: GraphWriter, x: ExportedTensor, sides: dict[int, tuple[int, int]], mode: str = "constant"
+    writer: GraphWriter, x: ExportedTensor, sides: dict[int, tuple[int, int]], mode: str = "constant"
 ) -> ExportedTensor:
     """Add an ONNX Pad node. `sides` gives the padding (before, after) by axis of the channels-last batch."""
     pads = [[sides.get(axis, (0, 0))[end] for axis in x.order] for end in (0, 1)]
     shape = tuple(n + sum(sides.get(axis, (0, 0))) for axis, n in enumerate(x.shape, 1))
-    return w.add_node("Pad", [x.name, w.add_int_constant(*pads[0], *pads[1])], shape, x.order, mode=mode)
+    return writer.add_node("Pad", [x.name, writer.add_int_constant(*pads[0], *pads[1])], shape, x.order, mode=mode)
 
 
 def _to_onnx_pads(pads: Pads) -> list[int]:

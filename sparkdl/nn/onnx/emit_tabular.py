@@ -18,20 +18,20 @@ __all__ = ["TABLE_EMITTERS", "emit_tabular_input"]
 FLOAT, INT64 = 1, 7  # ONNX element types
 
 
-def emit_tabular_input(w: GraphWriter, shape: Inputs) -> ExportedTensor:
+def emit_tabular_input(writer: GraphWriter, shape: Inputs) -> ExportedTensor:
     """Emit nodes that concatenate the tabular features into one tensor (N, width).
 
     A graph input is added for each feature that the graph does not compute yet.
     """
     for part in shape.parts:
-        if part.name not in w.parts:
-            w.parts[part.name] = w.add_input(part.name, part.shape, INT64 if part.size else FLOAT)
+        if part.name not in writer.parts:
+            writer.parts[part.name] = writer.add_input(part.name, part.shape, INT64 if part.size else FLOAT)
     pieces = []
     for part in shape.parts:
-        x = w.parts[part.name]
-        x = w.add_node("Cast", [x.name], x.shape, to=FLOAT) if part.size else x
-        pieces.append(w.reshape(x, (part.width,)))
-    return w.concatenate(pieces) if len(pieces) > 1 else pieces[0]
+        x = writer.parts[part.name]
+        x = writer.add_node("Cast", [x.name], x.shape, to=FLOAT) if part.size else x
+        pieces.append(writer.reshape(x, (part.width,)))
+    return writer.concatenate(pieces) if len(pieces) > 1 else pieces[0]
 
 
 def _emit_embedding(

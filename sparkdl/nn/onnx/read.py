@@ -165,7 +165,9 @@ def _get_batch_first_output(reader: GraphReader, name: str, input_batch_axis: in
             raise InvalidValueError("no node produces this output, so the ONNX graph is incomplete. Export it again")
         y = reader.values[name]
         batch_axis = y.axes.index((0,)) if (0,) in y.axes else input_batch_axis
-        return reader.tensors.move_axes_last(y, [i for i in range(len(y.axes)) if i != batch_axis], alone=True)
+        return reader.tensors.move_axes_last(
+            y, [i for i in range(len(y.axes)) if i != batch_axis], forbid_other_axes=True
+        )
     except ValueError as e:
         raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 

@@ -27,10 +27,10 @@ class LoadedGraph(NamedTuple):
     rows: int
 
 
-def load_graph(source: Any, in_shape: Shape | None, rows: int | None) -> LoadedGraph:
+def load_graph(source: Any, in_shape: Shape | None, batch_axis: int | None) -> LoadedGraph:
     """Load a model from a path, bytes or a ModelProto. Raise ValueError if it is corrupt or too large.
 
-    `rows` is the batch axis of the ONNX inputs, or None if they have none.
+    `batch_axis` is the batch axis of the ONNX inputs, or None if they have none.
     """
     model = _load_model_proto(source)
     if len(model.graph.node) > MAX_NODES:
@@ -49,7 +49,8 @@ def load_graph(source: Any, in_shape: Shape | None, rows: int | None) -> LoadedG
         raise InvalidValueError(f"from_onnx: in_shape requires a model with one input; this one has {names}.")
     dims = {i.name: [d.dim_value for d in i.type.tensor_type.shape.dim] for i in inputs}
     counts = [
-        0 if in_shape is not None and not sizes else _pop_batch_size(name, sizes, rows) for name, sizes in dims.items()
+        0 if in_shape is not None and not sizes else _pop_batch_size(name, sizes, batch_axis)
+        for name, sizes in dims.items()
     ]
     shapes = {name: tuple(in_shape or sizes) for name, sizes in dims.items()}
     for name, shape in shapes.items():

@@ -67,30 +67,30 @@ class TensorOps:
         y = self.net.add_layer(layer, x.node_output, params)
         return SymbolicTensor(*y, x.axes)
 
-    def permute_and_merge_axes(self, x: SymbolicTensor, parts: Sequence[tuple[int, ...]]) -> SymbolicTensor:
+    def permute_and_merge_axes(self, x: SymbolicTensor, axis_groups: Sequence[tuple[int, ...]]) -> SymbolicTensor:
         """Permute and merge the axes of the array that stores an ONNX tensor, without changing its ONNX shape.
 
-        `parts` lists, for each new non-batch axis, the current axes to merge into it. For example, `[(3,), (1, 2)]`
-        turns (N, H, W, C) into (N, C, H * W). Every non-batch axis longer than 1 must be listed. An empty tuple adds
-        an axis of length 1.
+        `axis_groups` lists, for each new non-batch axis, the current axes to merge into it. For example,
+        `[(3,), (1, 2)]` turns (N, H, W, C) into (N, C, H * W). Every non-batch axis longer than 1 must be listed. An
+        empty tuple adds an axis of length 1.
         """
-        if list(parts) == [(axis,) for axis in range(1, len(x.shape) + 1)]:
+        if list(axis_groups) == [(axis,) for axis in range(1, len(x.shape) + 1)]:
             return x
-        order = [axis for part in parts for axis in part]
+        order = [axis for part in axis_groups for axis in part]
         moving = [axis for axis in order if x.shape[axis - 1] != 1]
         y = x.node_output
         if moving != sorted(moving):
             rest = [axis for axis in range(1, len(x.shape) + 1) if axis not in order]
             y = self.net.permute(y, [axis - 1 for axis in (*order, *rest)])
-        y = self.net.reshape(y, tuple(math.prod(x.shape[axis - 1] for axis in part) for part in parts))
-        place = {0: 0} | {axis: j for j, part in enumerate(parts, 1) for axis in part}
+        y = self.net.reshape(y, tuple(math.prod(x.shape[axis - 1] for axis in part) for part in axis_groups))
+        place = {0: 0} | {axis: j for j, part in enumerate(axis_groups, 1) for axis in part}
         axes = tuple(tuple(dict.fromkeys(place[axis] for axis in group if axis in place)) for group in x.axes)
         return SymbolicTensor(*y, axes)
 
-    def move_axes_last(self, x: SymbolicTensor, axes: Sequence[int], alone: bool = False) -> SymbolicTensor:
+    def move_axes_last(self, x: SymbolicTensor, axes: Sequence[int], forbid_other_axes: bool = False) -> SymbolicTensor:
         """Rearrange the array behind a tensor so that the given ONNX axes come last.
 
-        If `alone` is true, they must be the only axes besides the batch axis.
+        If `forbid_other_axes` is true, they must be the only axes besides the batch axis.
         """
         axes = [axis % len(x.axes) for axis in axes]
         parts = [x.axes[axis] for axis in axes]
@@ -100,7 +100,7 @@ class TensorOps:
                 f"{next(i for i in axes if 0 in x.axes[i])}."
             )
         others = [axis for axis in range(1, len(x.shape) + 1) if not any(axis in part for part in parts)]
-        if alone:
+        if forbid_other_axes:
             if any(x.shape[axis - 1] != 1 for axis in others):
                 raise InvalidValueError(
                     f"the operator's input must only have a batch axis and the axes {axes}; "
@@ -151,23 +151,30 @@ class TensorOps:
                 shape[group[0] - 1] = n
         return SymbolicTensor(*self._broadcast_to_sample_shape(x.node_output, tuple(shape)), x.axes)
 
-    def broadcast(self, xs: Sequence[SymbolicTensor], own: Sequence[int] = ()) -> list[SymbolicTensor]:
+    def broadcast(self, xs: Sequence[SymbolicTensor], excluded_axes: Sequence[int] = ()) -> list[SymbolicTensor]:
         """Broadcast tensors to a common shape and memory layout.
 
-        `own` lists the axes to exclude from broadcasting. These axes keep their lengths and are stored last.
+        `excluded_axes` lists the axes to exclude from broadcasting. These axes keep their lengths and are stored last.
         """
         rank = max(len(x.axes) for x in xs)
-        xs, own = [x._replace(axes=((),) * (rank - len(x.axes)) + x.axes) for x in xs], [axis % rank for axis in own]
+        xs, excluded_axes = (
+            [x._replace(axes=((),) * (rank - len(x.axes)) + x.axes) for x in xs],
+            [axis % rank for axis in excluded_axes],
+        )
         sizes = [self.get_shape(x) for x in xs]
         wide = [max(column) for column in zip(*sizes, strict=True)]
-        whole = [x for x, s in zip(xs, sizes, strict=True) if all(i in own or s[i] == n for i, n in enumerate(wide))]
+        whole = [
+            x
+            for x, s in zip(xs, sizes, strict=True)
+            if all(i in excluded_axes or s[i] == n for i, n in enumerate(wide))
+        ]
         if whole:
             most = Counter(x.axes for x in whole).most_common(1)[0][0]
             reference = next(x for x in whole if x.axes == most)
         else:
-            reference = self.expand(xs[0], [sizes[0][i] if i in own else n for i, n in enumerate(wide)])
-        reference = self.move_axes_last(reference, own)
-        return [self._broadcast_like(x, reference, own) for x in xs]
+            reference = self.expand(xs[0], [sizes[0][i] if i in excluded_axes else n for i, n in enumerate(wide)])
+        reference = self.move_axes_last(reference, excluded_axes)
+        return [self._broadcast_like(x, reference, excluded_axes) for x in xs]
 
     def as_tensor(self, x: SymbolicTensor | Array, other: SymbolicTensor) -> SymbolicTensor:
         """Convert a NumPy array to a non-trainable tensor that can be combined with the tensor `other`.

@@ -38,9 +38,9 @@ class GraphWriter:
         self._transposes: dict[tuple[str, Order], str] = {}  # (tensor, permutation) -> existing Transpose output
         self._names: Counter[str] = Counter()
 
-    def add_input(self, name: str, shape: Shape, kind: int = 1) -> ExportedTensor:
-        """Add a graph input of shape (N, *shape). `kind` is its ONNX element type, float32 by default."""
-        self.inputs.append(require_onnx_package().helper.make_tensor_value_info(name, kind, ["N", *shape]))
+    def add_input(self, name: str, shape: Shape, element_type: int = 1) -> ExportedTensor:
+        """Add a graph input of shape (N, *shape). `element_type` is its ONNX element type, float32 by default."""
+        self.inputs.append(require_onnx_package().helper.make_tensor_value_info(name, element_type, ["N", *shape]))
         return ExportedTensor(name, shape, identity_axis_order(shape))
 
     def add_node(
@@ -50,17 +50,17 @@ class GraphWriter:
         return self.add_multi_output_node(op, inputs, [(shape, order or identity_axis_order(shape))], **options)[0]
 
     def add_multi_output_node(
-        self, op: str, inputs: Sequence[str], kinds: Sequence[tuple[Shape, Order] | None], **options: Any
+        self, op: str, inputs: Sequence[str], output_layouts: Sequence[tuple[Shape, Order] | None], **options: Any
     ) -> list[ExportedTensor]:
         """Add an ONNX node with several outputs.
 
-        `kinds` has one entry per output: its (sample shape, axis order), or None if that output is not needed.
+        `output_layouts` has one entry per output: its (sample shape, axis order), or None if that output is not needed.
         """
         self._names[op] += 1
         base = f"{op}_{self._names[op]}"
-        names = [(f"{base}_{i}" if i else base) if kind else "" for i, kind in enumerate(kinds)]
+        names = [(f"{base}_{i}" if i else base) if kind else "" for i, kind in enumerate(output_layouts)]
         self.nodes.append(require_onnx_package().helper.make_node(op, list(inputs), names, name=base, **options))
-        return [ExportedTensor(name, *kind) for name, kind in zip(names, kinds, strict=True) if kind]
+        return [ExportedTensor(name, *kind) for name, kind in zip(names, output_layouts, strict=True) if kind]
 
     def add_function_call(
         self, name: str, inputs: Sequence[str], x: ExportedTensor, function: Any, **attributes: Any
@@ -69,13 +69,13 @@ class GraphWriter:
         self.functions.setdefault(name, function)
         return self.add_node(name, inputs, x.shape, x.order, domain=DOMAIN, **attributes)
 
-    def add_weight(self, name: str, array: Array, exact: bool = False) -> str:
+    def add_weight(self, name: str, array: Array, keep_dtype: bool = False) -> str:
         """Add a constant tensor (an ONNX initializer) to the graph and return its name.
 
-        An existing tensor of that name is reused. Values are cast to float32 or int64 unless `exact` is true.
+        An existing tensor of that name is reused. Values are cast to float32 or int64 unless `keep_dtype` is true.
         """
         if name not in self.weights:
-            if not exact:
+            if not keep_dtype:
                 array = array.astype(np.float32) if array.dtype.kind == "f" else array.astype(np.int64)
             self.weights[name] = require_onnx_package().numpy_helper.from_array(np.ascontiguousarray(array), name)
         return name
@@ -125,12 +125,12 @@ class GraphWriter:
         shape = (*xs[0].shape[:-1], sum(x.shape[-1] for x in xs))
         return self.add_node("Concat", names, shape, order, axis=order.index(len(shape)))
 
-    def build_model_proto(self, y: ExportedTensor, kind: int = 1) -> Any:
-        """Build and validate the ModelProto with the output y, whose ONNX element type is `kind`."""
+    def build_model_proto(self, y: ExportedTensor, element_type: int = 1) -> Any:
+        """Build and validate the ModelProto with the output y, whose ONNX element type is `element_type`."""
         onnx = require_onnx_package()
         name = "output_" if any(x.name == "output" for x in self.inputs) else "output"
         self.nodes.append(onnx.helper.make_node("Identity", [self.restore_axis_order(y).name], [name]))
-        info = onnx.helper.make_tensor_value_info(name, kind, ["N", *y.shape])
+        info = onnx.helper.make_tensor_value_info(name, element_type, ["N", *y.shape])
         nodes, used = self._prune_nodes(name)
         weights = [weight for name, weight in self.weights.items() if name in used]
         graph = onnx.helper.make_graph(nodes, "sparkdl", self.inputs, [info], weights)

@@ -166,7 +166,11 @@ class WeightLoadReport(NamedTuple):
 
 
 def copy_matching_weights(
-    layout: Layout, params: Array, tensors: Mapping[str, Array], leave: Sequence[str] = (), partial: bool = False
+    layout: Layout,
+    params: Array,
+    tensors: Mapping[str, Array],
+    skip_patterns: Sequence[str] = (),
+    partial: bool = False,
 ) -> WeightLoadReport:
     """Copy pretrained tensors with matching names and shapes into `params`, in place.
 
@@ -176,7 +180,7 @@ def copy_matching_weights(
         layout: Parameter names, shapes and offsets of the target model (`model.layout`).
         params: Its flat parameter vector.
         tensors: Arrays by parameter name, or the state dict of a torchvision ResNet or VGG.
-        leave: Glob patterns of parameters to skip, as in `freeze`.
+        skip_patterns: Glob patterns of parameters to skip, as in `freeze`.
         partial: Whether parameters outside the head may also be missing or mismatched.
 
     Returns:
@@ -187,7 +191,7 @@ def copy_matching_weights(
     """
     if is_torchvision_state_dict(tensors):
         tensors = from_torchvision(layout, tensors, strict=False)
-    skipped = set(match_parameters(layout.shapes(), leave))
+    skipped = set(match_parameters(layout.shapes(), skip_patterns))
     tensor_shapes = {name: tensors[name].shape for name in layout.shapes() if name in tensors and name not in skipped}
     report = WeightLoadReport(
         tuple(name for name, shape in layout.shapes().items() if tensor_shapes.get(name) == shape),

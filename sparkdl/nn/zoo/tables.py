@@ -208,10 +208,10 @@ def ft_transformer(
     return _build_graph(nodes, in_shape)
 
 
-def select_columns(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
-    """Build a layer that selects features from a row. `parts` lists all features, and `chosen` the ones to keep."""
+def select_columns(columns: Sequence[Input], chosen: Sequence[Input]) -> Layer:
+    """Build a layer that selects features from a row. `columns` lists all features, and `chosen` the ones to keep."""
     return Take(
-        0, [i for part, at in Inputs(parts).iter_column_slices() if part in chosen for i in range(at.start, at.stop)]
+        0, [i for part, at in Inputs(columns).iter_column_slices() if part in chosen for i in range(at.start, at.stop)]
     )
 
 

@@ -23,14 +23,14 @@ from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
 __all__ = ["VirtualWorkerSteps", "list_reduction_subtrees_by_rank"]
 
 
-def list_reduction_subtrees_by_rank(count: int, size: int) -> list[list[Subtree]]:
+def list_reduction_subtrees_by_rank(virtual_workers: int, size: int) -> list[list[Subtree]]:
     """List, for each of `size` ranks, the partial gradient sums that it can compute without communication.
 
-    For reproducibility, the gradients of `count` fixed parts of a minibatch are added along a binary tree. Each partial
-    sum is a subtree whose leaves are all on one rank.
+    For reproducibility, the gradients of `virtual_workers` fixed parts of a minibatch are added along a binary tree.
+    Each partial sum is a subtree whose leaves are all on one rank.
     """
-    placement = Placement.from_rank_count(size, ranges=count)
-    return [find_locally_summable_subtrees(count, placement.get_hash_ranges(rank)) for rank in range(size)]
+    placement = Placement.from_rank_count(size, ranges=virtual_workers)
+    return [find_locally_summable_subtrees(virtual_workers, placement.get_hash_ranges(rank)) for rank in range(size)]
 
 
 class VirtualWorkerSteps(WorkerSteps):

@@ -198,7 +198,9 @@ class _AllReduceSteps(WorkerSteps):
         if strategy.compressor != Uncompressed():
             summed = [(self._reducer, layout.trainable_segments)]
             self._compressed = CompressedGradientReducer(strategy.compressor, summed, dtype, task.training.seed)
-            restore_compressor_states(self._compressed.compressor_states, context, sums_of=task.rows_in_update(0))
+            restore_compressor_states(
+                self._compressed.compressor_states, context, legacy_residual_divisor=task.rows_in_update(0)
+            )
         elif strategy.shard_optimizer:
             self._sharded = ShardedOptimizerStep(task, context.run, context.comm, self.allreduce)
         else:

@@ -20,17 +20,17 @@ SPEED = 7e10  # assumed FLOP/s per core; real networks are within a factor of tw
 _Hosts = dict[str, tuple[int, int]]  # host name -> (free bytes, worker count)
 
 
-def estimate_step_seconds(division: Partitioning, mode: SimulatedStrategy) -> float:
+def estimate_step_seconds(partitioning: Partitioning, strategy: SimulatedStrategy) -> float:
     """Estimate the step time from FLOP counts and 10 Gbit/s links, to compare partitionings."""
-    task, workers, count = division.task, division.grid.size, division.microbatches_per_update
+    task, workers, count = partitioning.task, partitioning.grid.size, partitioning.microbatches_per_update
     layout, training, cost = task.model.layout, task.training, task.model.net.estimate_cost(task.model.in_shape)
     rows = training.batch_size * training.accumulate / workers
-    microbatches = count * (MICROBATCH + READ * cost.parameters / division.grid.pipeline)
+    microbatches = count * (MICROBATCH + READ * cost.parameters / partitioning.grid.pipeline)
     own_s = (TRAINED * rows * cost.work + microbatches) / SPEED
     itemsize = np.dtype(training.dtype).itemsize
     nbytes = layout.size * itemsize
     report = simulate(
-        mode, Cluster(workers), ComputeTimeModel(own_s), nbytes, rows, 1, 0, itemsize, layout.trainable_segments
+        strategy, Cluster(workers), ComputeTimeModel(own_s), nbytes, rows, 1, 0, itemsize, layout.trainable_segments
     )
     return report.throughput.step_s
 

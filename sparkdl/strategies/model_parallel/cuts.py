@@ -10,8 +10,8 @@ __all__ = ["find_balanced_stage_boundaries"]
 
 
 def find_balanced_stage_boundaries(
-    loads: Sequence[float],
-    sent: Sequence[float],
+    layer_times: Sequence[float],
+    transfer_times: Sequence[float],
     stages: int,
     fits: Callable[[int, int, int], bool] = lambda stage, start, stop: True,
 ) -> tuple[int, ...] | None:
@@ -20,21 +20,26 @@ def find_balanced_stage_boundaries(
     Uses dynamic programming: best[s][stop] = min over start of max(best[s - 1][start], time(start, stop)).
 
     Args:
-        loads: Compute time of each of the n layers.
-        sent: Time to transfer the activations at each of the n + 1 layer boundaries.
+        layer_times: Compute time of each of the n layers.
+        transfer_times: Time to transfer the activations at each of the n + 1 layer boundaries.
         stages: Number of stages.
         fits: Tests whether (stage, start, stop) fits in a worker's memory.
 
     Returns:
         The stages + 1 boundaries, or None if no partitioning fits.
     """
-    n, before = len(loads), (0.0, *accumulate(loads))
+    n, before = len(layer_times), (0.0, *accumulate(layer_times))
     best: list[list[tuple[float, int]]] = [[(0.0, 0)] + [(math.inf, 0)] * n]
     for stage in range(stages):
         row = [(math.inf, 0)] * (n + 1)
         for stop in range(stage + 1, n + 1):
             for start in range(stage, stop):
-                time = before[stop] - before[start] + (sent[start] if stage else 0) + (sent[stop] if stop < n else 0)
+                time = (
+                    before[stop]
+                    - before[start]
+                    + (transfer_times[start] if stage else 0)
+                    + (transfer_times[stop] if stop < n else 0)
+                )
                 slowest = max(best[-1][start][0], time)
                 if slowest < row[stop][0] and fits(stage, start, stop):
                     row[stop] = slowest, start

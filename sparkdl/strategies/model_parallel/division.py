@@ -60,12 +60,12 @@ class Partitioning:
     recompute: bool = False
     remembered: int = 0
 
-    def build_stage(self, stage: int, number: int = 0) -> Stage:
-        """Build the layers that one worker runs, given its pipeline stage and tensor-parallel rank (`number`)."""
+    def build_stage(self, stage: int, tensor_parallel_rank: int = 0) -> Stage:
+        """Build the layers that one worker runs, given its pipeline stage and tensor-parallel rank."""
         chunks, slices, sliced = list[tuple[LayerRange, Shape]](), dict[str, ParameterSlice](), False
         for at in range(stage, len(self._stage_boundaries) - 1, self.grid.pipeline):
             children = self._top_level_layers[self._stage_boundaries[at] : self._stage_boundaries[at + 1]]
-            splitter = TensorParallelBuilder(number, self.grid.tensor)
+            splitter = TensorParallelBuilder(tensor_parallel_rank, self.grid.tensor)
             splitter.add_layers(children, self._sharded_layer_names)
             sliced = (
                 at + 2 == len(self._stage_boundaries) and splitter.is_output_sharded and self._supports_sharded_logits

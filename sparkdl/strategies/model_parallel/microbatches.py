@@ -51,9 +51,12 @@ class MicrobatchSplitter:
                 microbatches += map(Microbatch, pieces[self._own], counts)
         return microbatches
 
-    def list_validation_batch_sizes(self, most: int) -> list[tuple[int, ...]]:
-        """Split the validation data into batches, and list each batch's row count per rank (up to `most`)."""
-        return [tuple(max(0, min(most, n - at)) for n in self._valid) for at in range(0, max(self._valid), most)]
+    def list_validation_batch_sizes(self, max_rows_per_rank: int) -> list[tuple[int, ...]]:
+        """Split the validation data into batches, and list each batch's row count per rank."""
+        return [
+            tuple(max(0, min(max_rows_per_rank, n - at)) for n in self._valid)
+            for at in range(0, max(self._valid), max_rows_per_rank)
+        ]
 
     def get_local_sample_count(self, counts: tuple[int, ...]) -> int:
         """Select this rank's entry from per-rank row counts."""

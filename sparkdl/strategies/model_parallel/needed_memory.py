@@ -44,16 +44,16 @@ class MemoryEstimator:
     parameters: Sequence[float]
     remembered: Sequence[float]
 
-    def estimate_stage_bytes(self, start: int, stop: int, kept: StageFootprint, chunks: int = 1) -> float:
+    def estimate_stage_bytes(self, start: int, stop: int, footprint: StageFootprint, chunks: int = 1) -> float:
         """Estimate the bytes that a pipeline stage needs to train the layers with indices [start, stop).
 
         With an interleaved schedule, the stage is assumed to hold `chunks` layer ranges of this size.
         """
         parameters, compressor_state, outputs = (sums[stop] - sums[start] for sums in self._size_prefix_sums)
-        activations = kept.rows * outputs
-        if kept.once is not None:
-            activations = min(activations, kept.rows * self._layer_input_sizes[start] + kept.once * outputs)
-        return self.itemsize * (chunks * (kept.vectors * parameters + compressor_state) + activations)
+        activations = footprint.rows * outputs
+        if footprint.once is not None:
+            activations = min(activations, footprint.rows * self._layer_input_sizes[start] + footprint.once * outputs)
+        return self.itemsize * (chunks * (footprint.vectors * parameters + compressor_state) + activations)
 
     @cached_property
     def _size_prefix_sums(self) -> tuple[list[float], ...]:

@@ -12,7 +12,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport
-from sparkdl.comm.compress import Compressor, Forgetful, Uncompressed, create_message_rng
+from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.strategies.parameter_server.factors import GradientFactors
@@ -82,7 +82,7 @@ class PullReply(NamedTuple):
 
 def uses_error_feedback(compressor: Compressor) -> bool:
     """Return whether a compressor uses error feedback."""
-    return compressor.error_feedback_policy != Forgetful()
+    return compressor.error_feedback_policy != NoErrorFeedback()
 
 
 class ServerClient(ABC):
@@ -136,10 +136,12 @@ class ServerClient(ABC):
         """Receive the shard of server k into `params`."""
 
     @abstractmethod
-    def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
-        """Gather the optimizer state from all servers. Entries named in `whole` are not sharded.
+    def fetch_optimizer_state(
+        self, dtypes: Dtypes, unsharded_names: Sequence[str], rows: Array | None = None
+    ) -> dict[str, Array]:
+        """Gather the optimizer state from all servers. Entries named in `unsharded_names` are not sharded.
 
-        `like` maps the name of each optimizer state entry to its dtype. If embedding row indices (`rows`) are given,
+        `dtypes` maps the name of each optimizer state entry to its dtype. If embedding row indices (`rows`) are given,
         all other embedding rows are returned as zeros.
         """
 
@@ -214,15 +216,17 @@ class ContiguousShardClient(ServerClient):
         if server_index == 0 and params.size > self._n:
             self.meter.recv(self._ranks[server_index], TAG, params[self._n :])
 
-    def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
-        shards: dict[str, list[Array]] = {name: [] for name in like}
+    def fetch_optimizer_state(
+        self, dtypes: Dtypes, unsharded_names: Sequence[str], rows: Array | None = None
+    ) -> dict[str, Array]:
+        shards: dict[str, list[Array]] = {name: [] for name in dtypes}
         for rank, part in zip(self._ranks, self._parts, strict=True):
             self.meter.isend(rank, TAG, Request(RequestKind.SLOTS).to_array()).wait()
-            for name in sorted(like):
-                size = 1 if name in whole else part.stop - part.start
-                self.meter.recv(rank, TAG, slot := np.empty(size, like[name]))
+            for name in sorted(dtypes):
+                size = 1 if name in unsharded_names else part.stop - part.start
+                self.meter.recv(rank, TAG, slot := np.empty(size, dtypes[name]))
                 shards[name].append(slot)
-        return {name: parts[0] if name in whole else np.concatenate(parts) for name, parts in shards.items()}
+        return {name: parts[0] if name in unsharded_names else np.concatenate(parts) for name, parts in shards.items()}
 
     def _fetch_gradient_normalizers(self, clock: int, sample_weight_sum: float) -> list[float]:
         """Get the sample weight by which to divide each server's gradient before compression.

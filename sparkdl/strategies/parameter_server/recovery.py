@@ -29,10 +29,10 @@ class _ShardCopy(NamedTuple):
     before: Mapping[str, Array]
 
 
-def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, servers: int, whole_clocks: bool) -> bool:
+def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, servers: int, synchronous: bool) -> bool:
     """Restore the training state from the parameter server shards that survived a failure, in place.
 
-    In synchronous training (`whole_clocks`), all shards roll back to the last update that every server completed. This
+    In `synchronous` training, all shards roll back to the last update that every server completed. This
     undoes at most one update. The metric sums roll back too and omit the lost workers. Otherwise each shard uses its
     newest version.
 
@@ -44,12 +44,12 @@ def restore_from_surviving_shards(run: TrainState, survivors: SurvivorStates, se
     if len(available) < servers:
         return False
     clock = min(part.version for part in available)
-    if whole_clocks and any(part.version > clock + 1 for part in available):
+    if synchronous and any(part.version > clock + 1 for part in available):
         return False
-    arrays = [part.before if whole_clocks and part.version > clock else part.now for part in available]
+    arrays = [part.before if synchronous and part.version > clock else part.now for part in available]
     epoch_start = run.step - run.step_in_epoch
     survivors.restore_training_progress(run)
-    if whole_clocks:
+    if synchronous:
         run.step = _get_step_at_weight_version(survivors, clock, run.step)
         run.step_in_epoch = run.step - epoch_start
         run.epoch_metrics = _get_metric_sums_at_weight_version(survivors, clock)

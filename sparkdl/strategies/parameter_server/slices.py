@@ -76,11 +76,18 @@ class ContiguousSharding:
         self._segments = [restrict_segments_to_range(layout, place) for place in self._places]
         self.memories = self._restore_compressor_states(group) if whole else []
 
-    def create_client(self, comm: Transport, first: int) -> ServerClient:
-        """Create a client for the servers whose ranks start at `first`."""
+    def create_client(self, comm: Transport, first_server_rank: int) -> ServerClient:
+        """Create a client for the servers whose ranks start at `first_server_rank`."""
         settings, seed = self._settings, self._context.task.training.seed
         return ContiguousShardClient(
-            comm, first, self._bounds, settings.compressor, self.memories, seed, self.factors, bool(settings.quorum)
+            comm,
+            first_server_rank,
+            self._bounds,
+            settings.compressor,
+            self.memories,
+            seed,
+            self.factors,
+            bool(settings.quorum),
         )
 
     def get_pull_buffer(self, params: Array) -> Array:
@@ -93,15 +100,20 @@ class ContiguousSharding:
             params[...] = pulled
 
     def create_server(
-        self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
+        self,
+        k: int,
+        clients: int,
+        shard: WeightShard,
+        neighbours: ReplicaNeighbours | None,
+        other_server_ranks: Sequence[int],
     ) -> Server:
         """Create the server for shard k, which serves the ranks 0..clients-1.
 
-        `neighbours` is its place in the replication ring, if any. `others` lists the ranks of the servers with which it
-        exchanges partial gradient norms.
+        `neighbours` is its place in the replication ring, if any. `other_server_ranks` lists the ranks of the servers
+        with which it exchanges partial gradient norms.
         """
         codec = self._settings.compressor if self.factors is None else self.factors.codecs[k]
-        return Server(clients, shard, codec, neighbours, others)
+        return Server(clients, shard, codec, neighbours, other_server_ranks)
 
     def extract_server_shard(self, k: int) -> ShardState:
         """Copy the weights and optimizer state that parameter server k will own out of the training state."""

@@ -53,8 +53,8 @@ class RowWiseSharding(ContiguousSharding):
         plain = settings.compressor == Uncompressed() and not settings.replicate
         return plain and context.task.sparse_embeddings is not None
 
-    def create_client(self, comm: Transport, first: int) -> ServerClient:
-        self._client = EmbeddingClient(comm, first, self._shards, self.whole)
+    def create_client(self, comm: Transport, first_server_rank: int) -> ServerClient:
+        self._client = EmbeddingClient(comm, first_server_rank, self._shards, self.whole)
         return self._client
 
     def fetch_embedding_rows(self, rows: Array, *into: Array) -> None:
@@ -81,9 +81,14 @@ class RowWiseSharding(ContiguousSharding):
         self.whole.set_dense_entries(params, pulled)
 
     def create_server(
-        self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
+        self,
+        k: int,
+        clients: int,
+        shard: WeightShard,
+        neighbours: ReplicaNeighbours | None,
+        other_server_ranks: Sequence[int],
     ) -> Server:
-        return EmbeddingServer(clients, shard, Uncompressed(), neighbours, others)
+        return EmbeddingServer(clients, shard, Uncompressed(), neighbours, other_server_ranks)
 
     def extract_server_shard(self, k: int) -> ShardState:
         run, part = self._context.run, self._shards.build_state_partitioning().parts[k]
@@ -135,25 +140,27 @@ class EmbeddingClient(ServerClient):
         for rank, values in zip(self._ranks, into, strict=True):
             self.meter.recv(rank, TAG, values)
 
-    def fetch_optimizer_state(self, like: Dtypes, whole: Sequence[str], rows: Array | None = None) -> dict[str, Array]:
+    def fetch_optimizer_state(
+        self, dtypes: Dtypes, unsharded_names: Sequence[str], rows: Array | None = None
+    ) -> dict[str, Array]:
         rows = self._whole.rows if rows is None else rows
         state = {}
-        for number, name in enumerate(sorted(like), 1):
-            size = 1 if name in whole else self._parts[0].whole.num_trainable
-            slot = state[name] = np.zeros(size, like[name])  # untouched pages use no memory
-            common = np.empty(0 if name in whole else self._common[0].whole.num_trainable, like[name])
+        for number, name in enumerate(sorted(dtypes), 1):
+            size = 1 if name in unsharded_names else self._parts[0].whole.num_trainable
+            slot = state[name] = np.zeros(size, dtypes[name])  # untouched pages use no memory
+            common = np.empty(0 if name in unsharded_names else self._common[0].whole.num_trainable, dtypes[name])
             for rank, part, (at, numbers) in zip(
                 self._ranks, self._common, self._shards.split_rows_by_rank(rows), strict=True
             ):
                 self._request_rows(rank, numbers, number)
-                if name in whole:
+                if name in unsharded_names:
                     self.meter.recv(rank, TAG, slot)
                     continue
                 n = part.own.num_trainable
                 self.meter.recv(rank, TAG, own := np.empty(n + self._whole.count_values_in_rows(rows[at]), slot.dtype))
                 part.write_into_full_vector(own[:n], common)
                 self._whole.set_row_values(slot, rows[at], own[n:])
-            if name not in whole:
+            if name not in unsharded_names:
                 self._whole.set_dense_entries(slot, common)
         return state
 

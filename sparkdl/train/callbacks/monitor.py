@@ -87,15 +87,15 @@ class BestEpochTracker:
     epoch: int = 0
     params: Array | None = None
 
-    def record_if_best(self, value: float, run: TrainState, min_delta: float = 0.0, keep: bool = True) -> bool:
+    def record_if_best(self, value: float, run: TrainState, min_delta: float = 0.0, keep_weights: bool = True) -> bool:
         """Store a metric value if it beats the best so far by more than `min_delta`, and return whether it did.
 
-        If `keep` is true, a copy of the current weights is stored with the new best value.
+        If `keep_weights` is true, a copy of the current weights is stored with the new best value.
         """
         if math.isnan(value) or (self.value is not None and self.sign * (value - self.value) <= min_delta):
             return False
         self.value, self.epoch = value, run.epoch
-        if keep:
+        if keep_weights:
             self.params = run.params.copy()
         return True
 

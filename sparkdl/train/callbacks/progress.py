@@ -296,8 +296,8 @@ class _PeriodicStatusRefresher:
         self._clear()
 
 
-def format_epoch_line(logs: Mapping[str, Any], epochs: int = 0, left: float | None = None) -> str:
-    """Format an epoch's metrics, throughput and duration as one line. `left` is the remaining time in seconds.
+def format_epoch_line(logs: Mapping[str, Any], epochs: int = 0, remaining_s: float | None = None) -> str:
+    """Format an epoch's metrics, throughput and duration as one line. `remaining_s` is the remaining time in seconds.
 
     Example: `epoch  3/20  loss 0.1234  accuracy 0.967  val_loss 0.1410  1,234 samples/s  12.3 s  eta 0:01:10`.
     """
@@ -315,8 +315,8 @@ def format_epoch_line(logs: Mapping[str, Any], epochs: int = 0, left: float | No
     waited = max(logs.get("waiting_s", [0.0])) / max(logs.get("seconds", 0.0), MIN_EPOCH_S)
     if waited > STRAGGLER_WAIT_FRACTION and "slowest_rank" in logs:
         parts.append(f"rank {logs['slowest_rank']} is slow: others wait {100 * waited:.0f} %")
-    if left is not None:
-        parts.append(f"eta {_format_duration(left)}")
+    if remaining_s is not None:
+        parts.append(f"eta {_format_duration(remaining_s)}")
     return "  ".join(parts)
 
 

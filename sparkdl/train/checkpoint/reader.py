@@ -49,9 +49,9 @@ class Checkpoint(NamedTuple):
         """Whether the checkpoint has the oldest format, which records neither the data nor the hyperparameters."""
         return "about" not in self.state
 
-    def get_run_metadata(self, part: str) -> Any:
-        """Return the stored information about the training run under the key `part`, such as "data", or None."""
-        return self.state.get("about", {}).get(part)
+    def get_run_metadata(self, key: str) -> Any:
+        """Return the stored information about the training run under `key`, such as "data", or None."""
+        return self.state.get("about", {}).get(key)
 
     @property
     def dataset_metadata(self) -> dict[str, Any] | None:

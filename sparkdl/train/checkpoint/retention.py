@@ -83,7 +83,7 @@ class CheckpointFolder:
         summary = self._summarize_checkpoint(state)
         while True:
             try:
-                publish_folder(self.files, self.path(name), contents, overwrite=True, alone=True)
+                publish_folder(self.files, self.path(name), contents, overwrite=True, skip_lock=True)
                 break
             except OSError as e:
                 missing = sum(map(len, contents.values())) + SLACK_BYTES - self.files.room(self.folder)

@@ -79,7 +79,7 @@ class SavedWeights(NamedTuple):
     net: dict[str, Any] | None = None
     encoders: dict[str, Array] | None = None
 
-    def copy_into_params(self, layout: Layout, params: Array, grown: VocabularyGrowth = NO_GROWTH) -> None:
+    def copy_into_params(self, layout: Layout, params: Array, vocabulary_growth: VocabularyGrowth = NO_GROWTH) -> None:
         """Copy the saved weights into the model's flat parameter vector `params`, in place.
 
         Entries for new classes and category values keep their initial values. So does the output layer if a standalone
@@ -89,7 +89,7 @@ class SavedWeights(NamedTuple):
             ModelFormatError: If the weights belong to a different network.
         """
         if self.data is not None:
-            copy_tensors_into(params, self.path, self.tensors, layout, grown)
+            copy_tensors_into(params, self.path, self.tensors, layout, vocabulary_growth)
             return
         _check_float_dtypes(self.path, {name: self.tensors[name] for name in layout.shapes() if name in self.tensors})
         try:
@@ -154,16 +154,23 @@ def load_weights(files: Files, path: str, layout: Layout, params: Array) -> None
 
 
 def copy_tensors_into(
-    params: Array, path: str, tensors: Mapping[str, Array], layout: Layout, grown: VocabularyGrowth = NO_GROWTH
+    params: Array,
+    path: str,
+    tensors: Mapping[str, Array],
+    layout: Layout,
+    vocabulary_growth: VocabularyGrowth = NO_GROWTH,
 ) -> None:
     """Check that saved tensors have the model's parameter names and shapes, then copy them into the flat `params`.
 
-    `path` names the tensors' source in error messages. `grown` allows larger shapes for new classes and categories.
+    `path` names the tensors' source in error messages. `vocabulary_growth` allows larger shapes for new classes and
+    categories.
     """
     shapes = {name: t.shape for name, t in tensors.items()}
     expected = {name: shape for name, shape in layout.shapes().items() if name in shapes}
     grown_shapes = shapes | {
-        name: shape for name, shape in expected.items() if grown.explains_shape_change(name, shapes[name], shape)
+        name: shape
+        for name, shape in expected.items()
+        if vocabulary_growth.explains_shape_change(name, shapes[name], shape)
     }
     names = [*layout.shapes(), *sorted(tensors)]
     check_parameter_shapes(path, {name: grown_shapes[name] for name in names if name in grown_shapes}, layout)

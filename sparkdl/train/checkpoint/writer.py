@@ -173,7 +173,7 @@ class CheckpointManager:
         data = to_safetensors(arrays)
         checksum = compute_checksum(data)
         state = {**state, "tensors": checksum}
-        self._retention.write(name, {TENSORS: data, STATE: encode_checksummed_json(state, nan=True)}, state)
+        self._retention.write(name, {TENSORS: data, STATE: encode_checksummed_json(state, allow_nan=True)}, state)
         return checksum
 
     def prepare_folder(self, run: TrainState) -> None:
@@ -199,14 +199,16 @@ class CheckpointManager:
         """Read the newest intact checkpoint in the folder, or return None if there is none."""
         return newest_checkpoint(self.files, self.folder)
 
-    def restore(self, run: TrainState, found: Checkpoint | None = None, same: bool = True) -> bool:
+    def restore(
+        self, run: TrainState, checkpoint: Checkpoint | None = None, require_same_optimizer: bool = True
+    ) -> bool:
         """Load a checkpoint into the training state, in place.
 
         Args:
             run: State to overwrite.
-            found: Checkpoint to load. Defaults to the newest intact one.
-            same: Whether the checkpoint must use the same optimizer and schedule. If false, state that belongs to a
-                different type of optimizer or schedule is discarded.
+            checkpoint: Checkpoint to load. Defaults to the newest intact one.
+            require_same_optimizer: Whether the checkpoint must use the same optimizer and schedule. If false, state
+                that belongs to a different type of optimizer or schedule is discarded.
 
         Returns:
             Whether there was a checkpoint to load.
@@ -214,20 +216,20 @@ class CheckpointManager:
         Raises:
             ModelFormatError: If the checkpoint's parameters or optimizer state do not match `run`.
         """
-        found = found or self.latest()
-        if found is None:
+        checkpoint = checkpoint or self.latest()
+        if checkpoint is None:
             return False
-        state, tensors = found.state, found.tensors
-        check_parameter_shapes(found.path, state["layout"], self.layout)
+        state, tensors = checkpoint.state, checkpoint.tensors
+        check_parameter_shapes(checkpoint.path, state["layout"], self.layout)
         opt_state = select_by_prefix("opt/", tensors)
-        if not same and opt_state.keys() != run.opt_state.keys():
+        if not require_same_optimizer and opt_state.keys() != run.opt_state.keys():
             opt_state = run.opt_state
         _check_shapes_and_dtypes_match(
-            found.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state
+            checkpoint.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state
         )
-        _warn_of_library_changes(found, run.params)
+        _warn_of_library_changes(checkpoint, run.params)
         others = {name: a for name, a in tensors.items() if not name.startswith("opt/")}
-        if not same and state["schedule"].keys() != run.schedule_state.keys():
+        if not require_same_optimizer and state["schedule"].keys() != run.schedule_state.keys():
             state = state | {"schedule": run.schedule_state}
         run.restore(StateSnapshot(others | {f"opt/{name}": slot for name, slot in opt_state.items()}, state))
         run.callback_state = {
@@ -235,9 +237,9 @@ class CheckpointManager:
         }
         run.history = History(state["history"])
         run.stop_reason = None
-        if posixpath.dirname(found.path) == self.folder:
+        if posixpath.dirname(checkpoint.path) == self.folder:
             self._last_saved = run.epoch, run.step
-        log.info("resuming from %s: epoch %d, step %d", found.path, run.epoch, run.step)
+        log.info("resuming from %s: epoch %d, step %d", checkpoint.path, run.epoch, run.step)
         return True
 
     def _is_step_checkpoint_due(self, run: TrainState, updates_in_step: int) -> bool:

@@ -56,8 +56,10 @@ class EmbeddingRowSelection:
                 result[name] = a
         return result
 
-    def merge_into_full_state(self, own: Mapping[str, Array], whole: Mapping[str, Array]) -> dict[str, Array]:
-        """Apply a partial training state (`own`) to an earlier full state (`whole`) in place, and return the arrays.
+    def merge_into_full_state(
+        self, partial_state: Mapping[str, Array], full_state: Mapping[str, Array]
+    ) -> dict[str, Array]:
+        """Apply a partial training state to an earlier full state in place, and return the arrays.
 
         The partial state holds the selected embedding rows and all non-embedding values.
 
@@ -65,10 +67,10 @@ class EmbeddingRowSelection:
             KeyError: If the earlier state lacks an array.
             ValueError: If shapes or dtypes do not match.
         """
-        result = {name: a for name, a in own.items() if name != ROWS and not name.endswith(CUT)}
-        for name, a in own.items():
+        result = {name: a for name, a in partial_state.items() if name != ROWS and not name.endswith(CUT)}
+        for name, a in partial_state.items():
             if name.endswith(CUT):
-                full = result[name.removesuffix(CUT)] = whole[name.removesuffix(CUT)]
+                full = result[name.removesuffix(CUT)] = full_state[name.removesuffix(CUT)]
                 if (a.dtype, a.shape[:-1]) != (full.dtype, full.shape[:-1]):
                     raise InvalidValueError(
                         f"Array {name} of an incremental checkpoint or state transfer must match the full state "

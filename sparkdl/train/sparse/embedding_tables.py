@@ -43,8 +43,8 @@ class SparseEmbeddings:
     tables: tuple[SparseEmbedding, ...]
 
     @classmethod
-    def find_in_model(cls, model: Model, rows: int) -> Self | None:
-        """Find the embedding tables worth updating sparsely at a global batch size of `rows`.
+    def find_in_model(cls, model: Model, batch_size: int) -> Self | None:
+        """Find the embedding tables worth updating sparsely at the given global batch size.
 
         Return None if they hold under half of the trainable parameters. The large token table of a text
         encoder always qualifies, since most of its lookups are padding or repeated words.
@@ -62,7 +62,7 @@ class SparseEmbeddings:
                 table = SparseEmbedding(tuple(names), entries, sizes.pop())
                 num_params = sum(math.prod(shapes[name]) for name in names if name in shapes)
                 if num_params >= LEAST and (
-                    names[0] in token_tables or rows * len(entries) <= MAX_LOOKUP_FRACTION * table.size
+                    names[0] in token_tables or batch_size * len(entries) <= MAX_LOOKUP_FRACTION * table.size
                 ):
                     candidates.append((table, num_params))
         share = 0 if any(table.names[0] in token_tables for table, _ in candidates) else SHARE

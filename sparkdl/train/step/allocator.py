@@ -17,11 +17,11 @@ LARGEST_IN_HEAP = 32 << 20  # glibc's maximum; larger arrays are mapped separate
 TRAINING_TRIM_BYTES, USUAL = (1 << 31) - 1, 64 << 20  # trim thresholds in bytes, during and outside training
 
 
-def retain_freed_memory(most: int = TRAINING_TRIM_BYTES) -> None:
-    """Make the allocator retain up to `most` bytes of freed memory. This has no effect without glibc."""
+def retain_freed_memory(max_bytes: int = TRAINING_TRIM_BYTES) -> None:
+    """Make the allocator retain up to `max_bytes` bytes of freed memory. This has no effect without glibc."""
     if (libc := _load_glibc()) is not None:
         libc.mallopt(M_MMAP_THRESHOLD, LARGEST_IN_HEAP)
-        libc.mallopt(M_TRIM_THRESHOLD, most)
+        libc.mallopt(M_TRIM_THRESHOLD, max_bytes)
 
 
 def release_freed_memory() -> None:

@@ -60,7 +60,7 @@ def test_shared_memory_synchronises_three_times_with_fewer_copies_than_a_ring():
     for size, seconds in inner.items():
         layout = RankPlacement.from_host_names([0] * size)
         assert shared_memory_allreduce_cost(layout, n, within, between) == pytest.approx(seconds)
-        assert shared_memory_allreduce_cost(layout, 100, within, between, short=True) == pytest.approx(
+        assert shared_memory_allreduce_cost(layout, 100, within, between, small_vector=True) == pytest.approx(
             5e-6 + 100 * (0.8e-10 + (size - 1) * 2e-10)
         )
     link = between._replace(gamma=between.gamma / 2)

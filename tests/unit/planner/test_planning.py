@@ -154,7 +154,7 @@ def test_timing_outliers_are_capped() -> None:
 def test_bottleneck_starts_where_it_doubles_the_step_time() -> None:
     """Compute T = 0.1 + 1 / n falls below communication (0.25) at n = 7. n T reaches twice 1.1 at n = 12."""
     rows = [scaling(n, 0.1 + 1 / n, 0.35 + 1 / n) for n in (1, 2, 4, 8, 16)]
-    result = find_bottlenecks({"allreduce": rows}, shared=True)
+    result = find_bottlenecks({"allreduce": rows}, fixed_global_batch=True)
     assert [(limit.name, limit.workers) for limit in result] == [
         ("exchange between workers", 8),
         ("small matrix products", 16),

@@ -286,7 +286,7 @@ def id_net(size: int, dim: int) -> Sequential:
 
 def test_sparse_partial_results_add_up() -> None:
     model = embedding()
-    known = SparseEmbeddings.find_in_model(model, rows=100)
+    known = SparseEmbeddings.find_in_model(model, batch_size=100)
     assert known is not None
     samples = [np.array([[3, 5], [5, 9]]), np.array([[9, 2]])]
     sets = [EmbeddingWorkingSet.from_samples(model, known, [x]) for x in samples]
@@ -308,7 +308,7 @@ def test_sparse_partial_results_add_up() -> None:
 
 @pytest.mark.parametrize("wrong", [-1.0, 1000.0, 2.5, np.nan])
 def test_invalid_index_is_reported(wrong: float) -> None:
-    known = SparseEmbeddings.find_in_model(embedding(), rows=100)
+    known = SparseEmbeddings.find_in_model(embedding(), batch_size=100)
     assert known is not None
     with pytest.raises(ValueError, match=rf"embedding_0/E has rows 0\.\.999; got index {wrong:g}"):
         known.find_used_rows([np.array([[1.0, 2.0], [3.0, wrong]])])
@@ -316,13 +316,13 @@ def test_invalid_index_is_reported(wrong: float) -> None:
 
 def test_only_large_tables_are_updated_sparsely(monkeypatch: pytest.MonkeyPatch) -> None:
     model = embedding()
-    assert SparseEmbeddings.find_in_model(model, rows=125) is not None
-    assert SparseEmbeddings.find_in_model(model, rows=126) is None  # 252 lookups in 1,000 rows
-    assert SparseEmbeddings.find_in_model(embedding(size=200), rows=1) is None  # too small
+    assert SparseEmbeddings.find_in_model(model, batch_size=125) is not None
+    assert SparseEmbeddings.find_in_model(model, batch_size=126) is None  # 252 lookups in 1,000 rows
+    assert SparseEmbeddings.find_in_model(embedding(size=200), batch_size=1) is None  # too small
     params = model.init(np.random.default_rng(0))
-    assert SparseEmbeddings.find_in_model(freeze(model, params, ["embedding_*"])[0], rows=10) is None
+    assert SparseEmbeddings.find_in_model(freeze(model, params, ["embedding_*"])[0], batch_size=10) is None
     monkeypatch.setattr(tables, "SHARE", 1.0)
-    assert SparseEmbeddings.find_in_model(model, rows=10) is None
+    assert SparseEmbeddings.find_in_model(model, batch_size=10) is None
 
 
 def test_out_of_range_index_error_names_the_table() -> None:
@@ -334,6 +334,8 @@ def test_out_of_range_index_error_names_the_table() -> None:
 def test_every_tabular_network_supports_sparse_updates() -> None:
     shape = Inputs([Input("n"), Input("city", size=5000)])
     for name in ("wide_deep", "deepfm", "dcn_v2", "dlrm"):
-        actual = SparseEmbeddings.find_in_model(Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), rows=100)
+        actual = SparseEmbeddings.find_in_model(
+            Model(ZOO[name](shape, 2), SoftmaxCrossEntropy(), shape), batch_size=100
+        )
         assert actual is not None, name
         assert actual.tables[0].size == 5000

@@ -75,14 +75,14 @@ class ConnectBroadcastValue(Generic[T]):
         self._data = None
 
 
-def broadcast_via_connect(spark: SparkSession, value: T, most: int = SMALL) -> ConnectBroadcastValue[T]:
+def broadcast_via_connect(spark: SparkSession, value: T, max_inline_bytes: int = SMALL) -> ConnectBroadcastValue[T]:
     """Broadcast a value to Spark Connect tasks, and return a reference to it.
 
-    A pickle of up to `most` bytes is embedded in the reference. A larger one is uploaded as a session artifact.
+    A pickle of up to `max_inline_bytes` is embedded in the reference. A larger one is uploaded as a session artifact.
     """
     data: bytes = cloudpickle.dumps(value)  # type: ignore[no-untyped-call]
     kept = not isinstance(value, np.ndarray)  # arrays are read once, and may be large
-    if len(data) <= most:
+    if len(data) <= max_inline_bytes:
         return ConnectBroadcastValue(kept, data)
     with tempfile.TemporaryDirectory() as folder:
         path = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")

@@ -87,7 +87,7 @@ def test_random_text_from_the_csv_module_round_trips(tmp_path, monkeypatch, seed
     rows = [{name: "".join(rng.choices('x é,;\t"\\\r\n', k=rng.randint(1, 6))) for name in "abc"} for _ in range(40)]
     with open(tmp_path / "data.csv", "w", newline="", encoding="utf-8") as file:
         csv.writer(file, delimiter=rng.choice(",;\t")).writerows(["abc", *(row.values() for row in rows)])
-    assert read_rows(tmp_path, text=tuple("abc")) == rows
+    assert read_rows(tmp_path, text_columns=tuple("abc")) == rows
 
 
 def test_json_keeps_strings_large_integers_and_lists(save):

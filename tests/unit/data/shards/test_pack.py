@@ -28,7 +28,7 @@ from sparkdl.data.shards.hashing import (
     mix64,
     validation_mask,
 )
-from sparkdl.data.shards.pack import convert_and_group_by_shard
+from sparkdl.data.shards.pack import encode_rows_and_group_by_shard
 from sparkdl.data.shards.records import parse_record_layout
 from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
 from sparkdl.data.stats.dataset import DatasetStats, format_row_errors
@@ -54,7 +54,7 @@ def pack(data, spec=SPEC, parts=1, **options):
     """Pack one or more batches and return (row blocks, statistics)."""
     batches = data if isinstance(data, list) else [data]
     blocks = list(
-        convert_and_group_by_shard(
+        encode_rows_and_group_by_shard(
             batches, resolve_column_storage(spec, batches[0].schema), to_placement(parts), **options
         )
     )
@@ -330,7 +330,7 @@ FAULTS = {
 @pytest.mark.parametrize("name", FAULTS)
 def test_invalid_rows_are_reported_and_dropped(name):
     values, kind, key, text = FAULTS[name]
-    blocks, stats = pack([batch(values, kind), batch(values[:1], kind)], place=3)
+    blocks, stats = pack([batch(values, kind), batch(values[:1], kind)], partition_index=3)
     assert list_problems(stats) == {key: 1}
     assert (stats.rows, stats.dropped) == (3, 1)
     assert stats.found[key][1:3] == (3, 1)  # partition, row
@@ -363,7 +363,7 @@ def test_minority_length_is_reported_even_in_the_first_row(name):
     for rows, odd in (([values[1]] + [values[0]] * 199, 0), ([values[0]] * 199 + [values[1]], 199)):
         data = batch(rows, kind)
         _, stats = pack(data.slice(0, 100), SPEC)
-        stats.merge(pack(data.slice(100), SPEC, place=1)[1])
+        stats.merge(pack(data.slice(100), SPEC, partition_index=1)[1])
         text = format_row_errors(DatasetStats.from_json(stats.to_json()), resolve_column_storage(SPEC, data.schema))
         place = f"partition {odd // 100}, row {odd % 100}"
         assert re.search(rf"^column 'x': 199 samples have \d elements?, but 1 has \d \(first: {place}\)\. ", text)
@@ -478,7 +478,7 @@ def test_large_values_are_valid_if_scaled_into_range():
 
 def test_error_has_counts_and_the_first_example():
     data = [batch([[1.0, 2.0], [1.0, math.nan]]), batch([None, [math.nan, 1.0]], pa.list_(pa.float64()))]
-    _, stats = pack(data, place=2)
+    _, stats = pack(data, partition_index=2)
     text = format_row_errors(stats, resolve_column_storage(SPEC, data[0].schema))
     assert text == (
         "3 of 4 rows cannot be used (column 'x': NaN in 2; column 'x': null in 1). First example: partition 2, row 1, "
@@ -760,7 +760,7 @@ def test_statistics_survive_json_and_add_up():
     first, second = batch([[1.0], None, [3.0]]), batch([[2.0], [math.nan]])
     _, whole = pack([first, second], spec)
     _, a = pack(first, spec)
-    _, b = pack(second, spec, place=1)
+    _, b = pack(second, spec, partition_index=1)
     a.merge(b)
     for stats in (a, DatasetStats.from_json(a.to_json())):
         assert (stats.rows, stats.dropped, stats.shapes) == (5, 2, {((1,), ())})

@@ -13,7 +13,7 @@ import pytest
 
 from sparkdl.data import DataSpec, Placement, Shard, ShardFile, ShardHandle, ShardMissing, resolve_column_storage
 from sparkdl.data.shards import shard as shard_module
-from sparkdl.data.shards.pack import ShardWriterMessage, convert_and_group_by_shard
+from sparkdl.data.shards.pack import ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.writer import ShardWriter, TrainValidWriter
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
@@ -37,7 +37,7 @@ def blocks(rows=ROWS, label="int", weight=True, seed=0, shape=(2, 3), block_rows
     spec = DataSpec(
         ("x",), "y", "w" if weight else None, shape=shape, target="values" if label == "vector" else "classes"
     )
-    packed = convert_and_group_by_shard(
+    packed = encode_rows_and_group_by_shard(
         table.to_batches(block_rows), resolve_column_storage(spec, table.schema), Placement.from_rank_count(1)
     )
     rows_only = [b.rows for b in packed if b.rows is not None]
@@ -204,7 +204,7 @@ def test_resident_memory_is_bounded(tmp_path, monkeypatch):
     rows, width = 8192, 4096
     x = np.random.default_rng(0).integers(0, 256, (rows, width), np.uint8)
     data = pa.RecordBatch.from_arrays([pa.array([r.tobytes() for r in x]), pa.array(np.arange(rows))], ["x", "y"])
-    packed = convert_and_group_by_shard(
+    packed = encode_rows_and_group_by_shard(
         [data], resolve_column_storage(DataSpec(("x",), "y", shape=(width,)), data.schema), Placement.from_rank_count(1)
     )
     piece = write(tmp_path / "big.arrow", [b.rows for b in packed if b.rows is not None], 1 << 20)

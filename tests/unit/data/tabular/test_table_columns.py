@@ -28,7 +28,7 @@ from sparkdl.data import (
     resolve_column_storage,
 )
 from sparkdl.data.shards.local import write_local_shards
-from sparkdl.data.shards.pack import convert_and_group_by_shard
+from sparkdl.data.shards.pack import encode_rows_and_group_by_shard
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.data.stats.quantiles import compute_bin_edges
 from sparkdl.data.tabular.encoder import TableEncoder
@@ -214,7 +214,9 @@ def test_encoder_is_independent_of_partitioning(monkeypatch: pytest.MonkeyPatch)
         for place, piece in enumerate(pieces):
             note = next(
                 b.note
-                for b in convert_and_group_by_shard(piece.to_batches(), packing, Placement.from_rank_count(2), place)
+                for b in encode_rows_and_group_by_shard(
+                    piece.to_batches(), packing, Placement.from_rank_count(2), place
+                )
                 if b.note
             )
             stats.merge(DatasetStats.from_json(note))
@@ -260,12 +262,16 @@ def test_growing_a_vocabulary_keeps_existing_indices() -> None:
         return actual.to_sorted_table()
 
     old = Vocabulary.fit(counts("b", "b", "a"))
-    new = Vocabulary.fit(counts("z", "z", "z", "a", "y"), known=old)
+    new = Vocabulary.fit(counts("z", "z", "z", "a", "y"), initial_vocabulary=old)
     assert new.values.to_pylist() == ["b", "a", "z", "y"]
-    assert Vocabulary.fit(counts("z", "z", "y"), size=3, known=old).values.to_pylist() == ["b", "a", "z"]
-    assert Vocabulary.fit(counts("z"), size=1, known=old).values.to_pylist() == ["b", "a"]
+    assert Vocabulary.fit(counts("z", "z", "y"), max_size=3, initial_vocabulary=old).values.to_pylist() == [
+        "b",
+        "a",
+        "z",
+    ]
+    assert Vocabulary.fit(counts("z"), max_size=1, initial_vocabulary=old).values.to_pylist() == ["b", "a"]
     with pytest.raises(TypeError, match=r"must have the type string .*; got int64"):
-        Vocabulary.fit(pa.table({"value": [1], "count": [1]}), known=old)
+        Vocabulary.fit(pa.table({"value": [1], "count": [1]}), initial_vocabulary=old)
 
 
 def test_distinct_strings_have_distinct_codes() -> None:

@@ -151,7 +151,9 @@ def test_holdout_excludes_rows_seen_by_either_version() -> None:
     assert (again.train, again.holdout, again.known) == (("2",), ("2",), ("2",))
     assert plan(lake("abcdef"), champion).known == ()
     window = TrainingWindowConfig(replay=0.0)
-    forced = plan_training_window(window, PromotionRulesConfig(2), lake("abcdef"), lake("ab"), rival=lake("abcde"))
+    forced = plan_training_window(
+        window, PromotionRulesConfig(2), lake("abcdef"), lake("ab"), production_manifest=lake("abcde")
+    )
     assert (forced.train, forced.holdout, forced.known) == (("3", "4"), ("5", "6"), ("5",))
     with pytest.raises(DataError, match=r"No unseen rows to evaluate on: partition 2"):
         plan_training_window(window, PromotionRulesConfig(1, holdout_fraction=0.0), lake("aXcd"), champion)

@@ -233,9 +233,9 @@ def test_matching_weights_are_loaded() -> None:
     del tensors["conv2d_0/b"]
     before = params.copy()
     with pytest.raises(ValueError, match=r"its output layer dense_9 is ignored: .*missing: conv2d_0/b"):
-        nn.copy_matching_weights(model.layout, params, tensors, leave=["dense_7/b"])
+        nn.copy_matching_weights(model.layout, params, tensors, skip_patterns=["dense_7/b"])
     assert np.array_equal(params, before)
-    report = nn.copy_matching_weights(model.layout, params, tensors, leave=["dense_7/b"], partial=True)
+    report = nn.copy_matching_weights(model.layout, params, tensors, skip_patterns=["dense_7/b"], partial=True)
     assert report.reshaped == (("dense_9/W", (6, 3), (6, 10)),)
     assert (report.missing, report.unused) == (("conv2d_0/b", "dense_7/b"), ("old",))
     assert set(report.taken) | set(report.unloaded_names) == set(NAMES)

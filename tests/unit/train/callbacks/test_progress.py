@@ -93,7 +93,7 @@ def test_epoch_line_formats_metrics() -> None:
     assert format_epoch_line({"epoch": 3, "loss": 1e-5, "mae": 12345.0, "r2": -2e5}) == (
         "epoch 3  loss 1.000e-05  mae 1.234e+04  r2 -2e+05"
     )
-    assert format_epoch_line({"epoch": 1}, left=36005) == "epoch 1  eta 10:00:05"
+    assert format_epoch_line({"epoch": 1}, remaining_s=36005) == "epoch 1  eta 10:00:05"
     assert format_epoch_line({"epoch": 1, "loss": float("nan")}).endswith("loss nan")
 
 
