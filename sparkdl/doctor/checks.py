@@ -172,10 +172,7 @@ def _check_driver_reachable(probes: Sequence[NetworkProbeResult]) -> CheckResult
 def _check_connections_between_tasks(probes: Sequence[NetworkProbeResult]) -> CheckResult:
     check, first = "connections", probes[0]
     if first.separated:
-        remedy = (
-            "open a port range and set strategy.network.port_range, or select the network with strategy.network.cidr"
-        )
-        return CheckResult(check, "error", first.separated, remedy)
+        return CheckResult(check, "error", first.separated, _choose_connection_remedy(probes))
     links = [("between hosts", first.between), ("within a host", first.within)]
     details = [f"{1e6 * x.alpha:.0f} us and {8e-9 / x.beta:.3g} Gbit/s {where}" for where, x in links if x is not None]
     value = ", ".join(details) or "not tested with a single task"
@@ -183,6 +180,15 @@ def _check_connections_between_tasks(probes: Sequence[NetworkProbeResult]) -> Ch
         return CheckResult(check, "ok", value)
     remedy = "run the executors of a host as one user, in one container, on x86-64"
     return CheckResult(check, "warning", f"{value}; tasks on one host cannot share memory and use TCP", remedy)
+
+
+def _choose_connection_remedy(probes: Sequence[NetworkProbeResult]) -> str:
+    """Suggest a fix for the earliest step that failed: reaching the driver, starting all tasks, or connecting them."""
+    if any(probe.unreached for probe in probes):
+        return "make the driver reachable first"
+    if not all(probe.all_started for probe in probes):
+        return f"add executors or stop other jobs so that {len(probes)} tasks can run at once"
+    return "open a port range and set strategy.network.port_range, or select the network with strategy.network.cidr"
 
 
 def _check_clock_skew(probes: Sequence[NetworkProbeResult]) -> CheckResult:

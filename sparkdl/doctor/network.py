@@ -63,6 +63,7 @@ class NetworkProbeResult(NamedTuple):
         between: Latency and bandwidth between hosts.
         within: Latency and bandwidth within a host.
         shares_memory: Whether tasks on the same host can use shared memory.
+        all_started: Whether all tasks reported to the driver in time. If not, no connections between them were tried.
     """
 
     host: str
@@ -73,6 +74,7 @@ class NetworkProbeResult(NamedTuple):
     between: LinkCost | None = None
     within: LinkCost | None = None
     shares_memory: bool = True
+    all_started: bool = True
 
 
 @contextmanager
@@ -126,7 +128,7 @@ def probe_network(setup: NetworkProbeConfig, numbers: Iterable[int]) -> Iterator
     try:
         _allgather_via_driver(setup, rank, "")  # so that all tasks compute at the same time
     except OSError as e:
-        yield result._replace(gflops=_measure_gflops(), separated=str(e))
+        yield result._replace(gflops=_measure_gflops(), separated=str(e), all_started=False)
     else:
         yield _measure_latency_and_bandwidth(setup, rank, result._replace(gflops=_measure_gflops()))
 
@@ -139,9 +141,7 @@ def _allgather_via_driver(setup: NetworkProbeConfig, rank: int, message: str) ->
         reply = stream.read()[TIME.size :]
     if not reply:
         raise ConnectionError(
-            f"fewer than {setup.size} tasks started and reached the driver within {setup.start_timeout_s:.0f} s; "
-            f"add executors or stop other jobs so that {setup.size} tasks can run at once, and check that every "
-            "executor can connect to the driver"
+            f"fewer than {setup.size} tasks started and reached the driver within {setup.start_timeout_s:.0f} s"
         )
     return list(json.loads(reply))
 

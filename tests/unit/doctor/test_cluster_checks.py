@@ -6,11 +6,12 @@ from typing import Any
 
 import pytest
 
+from sparkdl.comm import TransportOptions
 from sparkdl.comm.cost import LinkCost
 from sparkdl.doctor import CheckResult, Diagnosis
 from sparkdl.doctor.checks import HostInfo, check_hosts, check_network
 from sparkdl.doctor.host import PACKAGES
-from sparkdl.doctor.network import NetworkProbeResult
+from sparkdl.doctor.network import NetworkProbeResult, probe_network, run_network_test_server
 
 GB = 10**9
 HEALTHY = HostInfo(
@@ -74,6 +75,23 @@ def test_connection_check_reports_link_speed_or_error() -> None:
     cut = check_network([TRIAL._replace(separated="rank 1 cannot reach rank 0")])[1]
     assert (cut.status, cut.value) == ("error", "rank 1 cannot reach rank 0")
     assert check_network([TRIAL._replace(shares_memory=False)])[1].status == "warning"
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [({}, "open a port range"), ({"all_started": False}, "add executors"), ({"unreached": "timed out"}, "driver")],
+)
+def test_connection_remedy_fits_the_step_that_failed(changes: dict[str, Any], expected: str) -> None:
+    failed = TRIAL._replace(separated="failed")
+    assert expected in check_network([failed, failed._replace(**changes)])[1].remedy
+
+
+def test_tasks_that_do_not_start_are_not_blamed_on_ports() -> None:
+    with run_network_test_server(TransportOptions(cidr="127.0.0.0/8"), 2, start_timeout_s=0.01) as setup:
+        probes = [probe for rank in range(2) for probe in probe_network(setup, [rank])]  # one after the other
+    result = check_network(probes)[1]
+    assert "fewer than 2 tasks started" in result.value
+    assert result.remedy == "add executors or stop other jobs so that 2 tasks can run at once"
 
 
 def test_diagnosis_prints_one_line_per_check() -> None:
