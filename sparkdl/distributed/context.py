@@ -65,7 +65,10 @@ class WorkerContext:
     total_s: dict[str, float] = field(default_factory=lambda: dict.fromkeys(SPENT, 0.0))
 
     def record_time_breakdown(self, started: float, data_s: float, exposed_s: float) -> None:
-        """Split the time since `started` into data loading, communication and compute, and accumulate it."""
+        """Split the time since `started` into data loading, communication and compute, and accumulate it.
+
+        `data_s` is the time spent loading data, and `exposed_s` the communication time not overlapped with compute.
+        """
         compute_s = time.perf_counter() - started - data_s - exposed_s
         for name, seconds in (("data", data_s), ("compute", compute_s), ("exposed", exposed_s)):
             self.spent_s[name] += seconds
@@ -201,15 +204,16 @@ class WorkerStepsFactory(Protocol):
         """Create the training step implementation for one rank. All ranks call this together."""
 
 
-def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Array]:
+def gather_rank_state(comm: Transport, local_arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Gather every rank's named arrays into one dict on rank 0, for a checkpoint. Other ranks get {}.
 
+    `local_arrays` holds the calling rank's arrays.
     Arrays with the same shape on all ranks are stacked to (ranks, ...). The others are stored under one key per rank.
     """
-    specs = [(name, str(a.dtype), a.shape) for name, a in own.items()]
+    specs = [(name, str(a.dtype), a.shape) for name, a in local_arrays.items()]
     if comm.rank:
         text = np.frombuffer(json.dumps(specs).encode(), np.uint8)
-        for part in (np.array([len(text)]), text, *own.values()):
+        for part in (np.array([len(text)]), text, *local_arrays.values()):
             comm.isend(0, 0, np.ascontiguousarray(part).reshape(-1)).wait()
         return {}
     specs_by_rank = [specs, *(_receive_array_specs(comm, rank) for rank in range(1, comm.size))]
@@ -224,7 +228,7 @@ def gather_rank_state(comm: Transport, own: Mapping[str, Array]) -> dict[str, Ar
             if rank:
                 comm.recv(rank, 0, target.reshape(-1))
             else:
-                target[...] = own[name]
+                target[...] = local_arrays[name]
     return gathered
 
 

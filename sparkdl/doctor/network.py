@@ -63,6 +63,7 @@ class NetworkProbeResult(NamedTuple):
         between: Latency and bandwidth between hosts.
         within: Latency and bandwidth within a host.
         shares_memory: Whether tasks on the same host can use shared memory.
+        all_started: Whether all tasks reported to the driver in time. If not, no connections between them were tried.
     """
 
     host: str
@@ -73,6 +74,7 @@ class NetworkProbeResult(NamedTuple):
     between: LinkCost | None = None
     within: LinkCost | None = None
     shares_memory: bool = True
+    all_started: bool = True
 
 
 @contextmanager
@@ -126,7 +128,7 @@ def probe_network(setup: NetworkProbeConfig, numbers: Iterable[int]) -> Iterator
     try:
         _allgather_via_driver(setup, rank, "")  # so that all tasks compute at the same time
     except OSError as e:
-        yield result._replace(gflops=_measure_gflops(), separated=str(e))
+        yield result._replace(gflops=_measure_gflops(), separated=str(e), all_started=False)
     else:
         yield _measure_latency_and_bandwidth(setup, rank, result._replace(gflops=_measure_gflops()))
 

@@ -77,21 +77,21 @@ class CheckpointPlan:
             object.__setattr__(self, name, os.fspath(value))
 
     def create_writer(
-        self, backend: Backend, layout: Layout, about: Mapping[str, Any], lock: Lock | None
+        self, backend: Backend, layout: Layout, run_metadata: Mapping[str, Any], lock: Lock | None
     ) -> CheckpointManager:
         """Create the checkpoint writer for this configuration.
 
         Args:
             backend: Execution backend, which provides the file system of the checkpoint folder.
             layout: Names and shapes of the model's parameters.
-            about: JSON metadata about the run, stored in each checkpoint.
+            run_metadata: JSON metadata about the run, stored in each checkpoint.
             lock: Lock that keeps other jobs from writing to the folder, or None.
 
         Returns:
             The object that writes, prunes and restores the checkpoints.
         """
         policy = (self.every_steps, self.every_epochs, self.keep_last, self.keep_best, self.mode)
-        return CheckpointManager(backend.files(self.folder), self.folder, layout, *policy, about, lock)
+        return CheckpointManager(backend.files(self.folder), self.folder, layout, *policy, run_metadata, lock)
 
 
 @dataclass(frozen=True)
@@ -355,9 +355,9 @@ def _read_checkpoint_to_resume(folder: str, epochs: int | None, backend: Backend
     return checkpoint
 
 
-def _is_same_run(checkpoint: Checkpoint, resume: str, settings: Settings) -> bool:
+def _is_same_run(checkpoint: Checkpoint, resume_folder: str, settings: Settings) -> bool:
     """Return whether the checkpoint's run had the same resume folder and hyperparameters as this fit."""
-    return checkpoint.get_run_metadata("resume") == resume and not describe_differences(
+    return checkpoint.get_run_metadata("resume") == resume_folder and not describe_differences(
         checkpoint.get_run_metadata("settings"), settings
     )
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
-from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy, Forgetful
+from sparkdl.comm.compress.memory import CompressorState, ErrorFeedbackPolicy, NoErrorFeedback
 from sparkdl.comm.compress.packing import (
     concat_bytes,
     count_packed_bytes,
@@ -45,7 +45,7 @@ class QSGD(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return Forgetful()
+        return NoErrorFeedback()
 
     @property
     def bits(self) -> int:
@@ -88,7 +88,7 @@ class TernGrad(Compressor):
 
     @property
     def error_feedback_policy(self) -> ErrorFeedbackPolicy:
-        return Forgetful()
+        return NoErrorFeedback()
 
     def init_algorithm_state(self, size: int, dtype: np.dtype[Any], segments: Sequence[Segment]) -> CompressorState:
         return {}
@@ -115,19 +115,19 @@ def _count_message_bytes(size: int, itemsize: int, block: int, bits: int) -> int
 
 
 def _quantize_and_pack(
-    rows: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator
+    blocks: Array, scales: Array, levels: int, bits: int, size: int, rng: np.random.Generator
 ) -> Array:
     """Quantize each block by stochastic rounding, and serialize the block scales followed by the integer codes.
 
     A code is the signed quantization level plus `levels`, so it is never negative.
     """
     safe = np.where(scales > 0, scales, 1)[:, None]
-    level = np.abs(rows) / safe  # the scale may be subnormal: divide first
+    level = np.abs(blocks) / safe  # the scale may be subnormal: divide first
     level *= levels
-    level += rng.random(rows.shape, np.float32 if rows.dtype == np.float32 else np.float64)
+    level += rng.random(blocks.shape, np.float32 if blocks.dtype == np.float32 else np.float64)
     np.floor(level, out=level)
     np.minimum(level, levels, out=level)  # clipped values, or rounding in the addition
-    np.copysign(level, rows, out=level)
+    np.copysign(level, blocks, out=level)
     level += levels
     return concat_bytes(scales, pack_codes(level.astype(np.uint8).reshape(-1)[:size], bits))
 

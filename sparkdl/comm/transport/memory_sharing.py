@@ -25,7 +25,14 @@ from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["accept_memory", "host_id", "map_shared_memory", "offer_memory", "shared_zeros", "supports_shared_memory"]
+__all__ = [
+    "accept_shared_memory",
+    "host_id",
+    "map_shared_memory",
+    "offer_shared_memory",
+    "shared_zeros",
+    "supports_shared_memory",
+]
 
 Sharing = Generator[tuple[bytes, int], bytes, SharedMemoryChannel | None]
 
@@ -52,7 +59,7 @@ def host_id() -> str:
         return ""
 
 
-def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
+def offer_shared_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     """Create shared memory and offer it to a connecting peer.
 
     Yield the handshake messages, and return the shared-memory connection, or None if it cannot be set up.
@@ -76,7 +83,7 @@ def offer_memory(ring_bytes: int, wake_event: WakeEvent) -> Sharing:
     return channel
 
 
-def accept_memory(wake_event: WakeEvent) -> Sharing:
+def accept_shared_memory(wake_event: WakeEvent) -> Sharing:
     """Open the shared memory that a peer offers while connecting.
 
     Yield the handshake messages, and return the shared-memory connection, or None if it cannot be set up.
@@ -110,7 +117,8 @@ def map_shared_memory(
 ) -> mmap.mmap | None:
     """Create a memory mapping of `size` bytes that is shared by the ranks listed in `members`.
 
-    These ranks must call this together. If any of them fails, all get None.
+    These ranks must call this together. If any of them fails, all get None. If `on_disk` is true, the mapping is
+    backed by a file instead of anonymous memory.
     """
     first, *others = members
     record = struct.Struct(f"<{4096 if on_disk else 32}s{_TOKEN_BYTES}s")  # path of the file, token
@@ -162,8 +170,8 @@ def _create_memory_mapped_file(
     return "", None
 
 
-def _build_proc_fd_path(process: int, descriptor: int) -> str:
-    return f"/proc/{process}/fd/{descriptor}"
+def _build_proc_fd_path(pid: int, fd: int) -> str:
+    return f"/proc/{pid}/fd/{fd}"
 
 
 def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | None]:
@@ -183,13 +191,13 @@ def _create_anonymous_memory(size: int, token: bytes) -> tuple[int, mmap.mmap | 
 
 
 def _open_shared_memory_channel(
-    process: int, descriptor: int, size: int, token: bytes, peer_event: int
+    peer_pid: int, memory_fd: int, size: int, token: bytes, wake_fd: int
 ) -> SharedMemoryChannel | None:
-    memory = _map_peer_file(_build_proc_fd_path(process, descriptor), token, size)
+    memory = _map_peer_file(_build_proc_fd_path(peer_pid, memory_fd), token, size)
     return (
         None
         if memory is None
-        else SharedMemoryChannel(memory, 1, _open_peer_file(_build_proc_fd_path(process, peer_event), os.O_WRONLY))
+        else SharedMemoryChannel(memory, 1, _open_peer_file(_build_proc_fd_path(peer_pid, wake_fd), os.O_WRONLY))
     )
 
 

@@ -70,7 +70,7 @@ def hash_column(values: pa.Array) -> Array:
         values = values.cast(pa.int32() if kind.bit_width == 32 else pa.int64())
     elif not (pa.types.is_primitive(kind) or pa.types.is_decimal(kind)):
         coded = values.dictionary_encode()
-        digests = b"".join(blake2b(_to_bytes(v), digest_size=8).digest() for v in coded.dictionary)
+        digests = b"".join(blake2b(_arrow_scalar_to_bytes(v), digest_size=8).digest() for v in coded.dictionary)
         hashes: Array = np.frombuffer(digests, "<u8").astype(np.uint64)[coded.indices.to_numpy()]
         return hashes
     if pa.types.is_floating(kind) or pa.types.is_decimal(kind):
@@ -101,7 +101,7 @@ def _hash_integer_decimals(values: pa.Array) -> Array:
     return mix64(np.where(small, low, low ^ mix64(high.copy())))
 
 
-def _to_bytes(value: pa.Scalar) -> bytes:
+def _arrow_scalar_to_bytes(value: pa.Scalar) -> bytes:
     buffer = value.as_buffer()
     return b"" if buffer is None else buffer.to_pybytes()
 
@@ -138,13 +138,13 @@ def hash_for_validation_split(h: Array) -> Array:
     return mix64((h >> np.uint64(64 - KEY_BITS)) ^ SPLIT)
 
 
-def validation_mask(h: Array, fraction: float, before: Array | None = None) -> Array:
+def validation_mask(h: Array, fraction: float, earlier_duplicates: Array | None = None) -> Array:
     """Return a deterministic mask (N,) that selects about `fraction` of the rows or group keys for validation.
 
-    h (N,) holds the row hashes. If `before` (N,) gives the number of earlier duplicates of each row, duplicates are
-    split in the same proportion: of n identical rows, n * fraction are selected, rounded up or down.
+    h (N,) holds the row hashes. If `earlier_duplicates` (N,) gives the number of earlier duplicates of each row,
+    duplicates are split in the same proportion: of n identical rows, n * fraction are selected, rounded up or down.
     """
     position, share = hash_for_validation_split(h), np.uint64(int(fraction * 2.0**64))
-    if before is not None:
-        position -= before.astype(np.uint64) * share
+    if earlier_duplicates is not None:
+        position -= earlier_duplicates.astype(np.uint64) * share
     return np.asarray(position < share)

@@ -24,7 +24,7 @@ from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.train import PartialResult, StepResult, StepSums
 from sparkdl.train.update import learning_rate
 
-__all__ = ["AsyncSteps", "ServiceThread", "WorkQueueReply", "WorkerCommand", "serve_queue"]
+__all__ = ["AsyncSteps", "ServiceThread", "WorkQueueReply", "WorkerCommand", "serve_minibatch_queue"]
 
 TAG = 0
 
@@ -47,7 +47,7 @@ class WorkQueueReply(NamedTuple):
     assigned: int
 
 
-def serve_queue(t: Transport) -> None:
+def serve_minibatch_queue(t: Transport) -> None:
     """Hand out minibatches to asynchronous workers until all disconnect. Runs as the last rank of transport `t`.
 
     A request is (limit, stop request, need). `limit` caps the total number of assigned minibatches, and is negative
@@ -127,7 +127,7 @@ class AsyncSteps(WorkerSteps):
         comm, *own = context.new_group("queue", endpoints)
         ranks = (*group.clients, size)
         self._queue = Subgroup(comm, ranks) if group.is_parameter_server_client else comm
-        self._service = ServiceThread(serve_queue, Subgroup(own[0], ranks), "queue") if own else None
+        self._service = ServiceThread(serve_minibatch_queue, Subgroup(own[0], ranks), "queue") if own else None
         self._base = self._local_step = context.run.step
 
     @abstractmethod
@@ -179,8 +179,8 @@ class AsyncSteps(WorkerSteps):
         assignment, assigned = answer.tolist()
         return WorkQueueReply(WorkerCommand(assignment), assigned)
 
-    def _next_sync_step(self, index: int) -> int:
+    def _next_sync_step(self, step_in_epoch: int) -> int:
         """Return the step of the next synchronization: the end of the epoch or an earlier checkpoint."""
         step, every = self.context.run.step, self.context.every_steps
-        end = step - index + self.context.task.steps_per_epoch
+        end = step - step_in_epoch + self.context.task.steps_per_epoch
         return end if every is None else min(end, (step // every + 1) * every)

@@ -33,15 +33,15 @@ __all__ = [
 SPARK_TYPES = {"date": "date", "timestamp": "timestamp", "int": "bigint", "string": "string"}
 
 
-def cast_partition_column(values: Column, given: DataType, kind: PartitionType) -> Column:
+def cast_partition_column(values: Column, current_type: DataType, partition_type: PartitionType) -> Column:
     """Cast a table's partition column to the configured type, such as date. Invalid values become null.
 
-    `given` is the column's current Spark type, and `kind` is the target type.
+    `current_type` is the column's current Spark type, and `partition_type` is the target type.
     """
-    if kind == "timestamp" and isinstance(given, TimestampNTZType):
+    if partition_type == "timestamp" and isinstance(current_type, TimestampNTZType):
         return values  # the session's time zone may skip an hour that the data has
-    if kind != "date" or isinstance(given, DateType):
-        return try_cast(values, SPARK_TYPES[kind])
+    if partition_type != "date" or isinstance(current_type, DateType):
+        return try_cast(values, SPARK_TYPES[partition_type])
     text = values.cast("string")
     compact = F.when(text.rlike(r"^\d{8}$"), F.regexp_replace(text, r"^(\d{4})(\d\d)(\d\d)$", "$1-$2-$3"))
     return try_cast(F.coalesce(compact, text), "date")
@@ -65,9 +65,9 @@ def build_partition_filter(name: str, values: Collection[str], kind: PartitionTy
     return F.expr(f"{column} IN ({listed})")
 
 
-def _format_sql_literal(value: str, kind: PartitionType) -> str:
-    text = normalize_value(value, kind)
-    return f"{text}L" if kind == "int" else f"{kind.upper()}'{text}'"
+def _format_sql_literal(value: str, partition_type: PartitionType) -> str:
+    text = normalize_value(value, partition_type)
+    return f"{text}L" if partition_type == "int" else f"{partition_type.upper()}'{text}'"
 
 
 def content_hash(df: DataFrame, names: Iterable[str]) -> Column:
@@ -110,6 +110,6 @@ def hash_to_unit_interval(df: DataFrame, names: Iterable[str], salt: str = "") -
     return F.pmod(_hash_with_null_flags([*parts, F.lit(salt)]), F.lit(1 << 30)) / F.lit(float(1 << 30))
 
 
-def _hash_with_null_flags(parts: Sequence[Column]) -> Column:
+def _hash_with_null_flags(columns: Sequence[Column]) -> Column:
     """Hash columns together with their null flags, because xxhash64 alone skips nulls."""
-    return F.xxhash64(*(column for part in parts for column in (part, part.isNull())))
+    return F.xxhash64(*(column for part in columns for column in (part, part.isNull())))

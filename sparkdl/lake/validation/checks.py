@@ -88,29 +88,29 @@ class CheckReport:
 
 
 def run_data_quality_checks(
-    seen: DataProfile,
-    fresh: Sequence[str],
+    profile: DataProfile,
+    new_partitions: Sequence[str],
     label: str | tuple[str, ...] | None,
     config: DataQualityChecksConfig,
-    before: Mapping[str, Any] | None,
+    reference_statistics: Mapping[str, Any] | None,
 ) -> CheckReport:
     """Check summary statistics of new training rows against the configured data quality limits.
 
     Args:
-        seen: Profile of the new rows.
-        fresh: Partitions that are expected to have rows.
+        profile: Profile of the new rows.
+        new_partitions: Partitions that are expected to have rows.
         label: Label column or columns, which have their own drift limits.
         config: Thresholds at which each check warns or stops the run.
-        before: Stored statistics of the model version that training starts from, or None.
+        reference_statistics: Stored statistics of the model version that training starts from, or None.
     """
-    old = ReferenceStatistics() if before is None else ReferenceStatistics.from_json(before)
-    now = seen.build_histograms(old.columns)
-    rows = {value: seen.rows.get(value, 0) for value in fresh}
+    old = ReferenceStatistics() if reference_statistics is None else ReferenceStatistics.from_json(reference_statistics)
+    now = profile.build_histograms(old.columns)
+    rows = {value: profile.rows.get(value, 0) for value in new_partitions}
     compared = {name: _compare_histograms(old.columns[name], d) for name, d in now.items() if name in old.columns}
     drift = {name: c.stability for name, c in compared.items() if c is not None}
-    measurements = [*_measure_row_counts(rows, seen.duplicate_fraction, old.partitions, config)]
+    measurements = [*_measure_row_counts(rows, profile.duplicate_fraction, old.partitions, config)]
     for name, d in now.items():
-        measurements += _measure_column_quality(name, seen, d, old.columns.get(name), config)
+        measurements += _measure_column_quality(name, profile, d, old.columns.get(name), config)
     labels = label if isinstance(label, tuple) else (label,)
     drift_checks = {
         name: _measure_drift(name, v, old.drift.get(name, ()), config, name in labels) for name, v in drift.items()
@@ -148,30 +148,30 @@ def _measure_row_counts(
 def _measure_column_quality(
     name: str,
     profile: DataProfile,
-    now: ColumnHistogram,
-    before: ColumnHistogram | None,
+    current: ColumnHistogram,
+    reference: ColumnHistogram | None,
     config: DataQualityChecksConfig,
 ) -> Iterator[_DataQualityMeasurement]:
     """Measure a column's missing values, out-of-range numbers and unseen categories."""
-    total = max(1.0, now.total_row_count)
-    if before is not None:
-        previous_share, share = before.missing / max(1.0, before.total_row_count), now.missing / total
+    total = max(1.0, current.total_row_count)
+    if reference is not None:
+        previous_share, share = reference.missing / max(1.0, reference.total_row_count), current.missing / total
         yield _DataQualityMeasurement(
             share - previous_share,
             config.nulls,
             f"{name} is missing in {share:.1%} of the rows, up from {previous_share:.1%}.",
         )
-    if isinstance(now, NumericHistogram) and now.low is not None:
-        known = (before.low, before.high) if isinstance(before, NumericHistogram) else (None, None)
+    if isinstance(current, NumericHistogram) and current.low is not None:
+        known = (reference.low, reference.high) if isinstance(reference, NumericHistogram) else (None, None)
         low, high = config.ranges.get(name, known)
         if low is not None and high is not None:
             share = profile.estimate_out_of_range_fraction(name, low, high)
             where = f"{name} is outside {low:g} to {high:g} in {share:.2%} of the rows"
             yield _DataQualityMeasurement(
-                share, config.outside, f"{where}: it ranges from {now.low:g} to {now.high:g}."
+                share, config.outside, f"{where}: it ranges from {current.low:g} to {current.high:g}."
             )
-    elif isinstance(now, CategoryCounts) and isinstance(before, CategoryCounts):
-        new = before.count_unseen_categories(now)
+    elif isinstance(current, CategoryCounts) and isinstance(reference, CategoryCounts):
+        new = reference.count_unseen_categories(current)
         listed = ", ".join([*new][:MAX_LISTED]) + (", ..." if len(new) > MAX_LISTED else "")
         share = sum(new.values()) / total
         yield _DataQualityMeasurement(

@@ -208,19 +208,19 @@ def ft_transformer(
     return _build_graph(nodes, in_shape)
 
 
-def select_columns(parts: Sequence[Input], chosen: Sequence[Input]) -> Layer:
-    """Build a layer that selects features from a row. `parts` lists all features, and `chosen` the ones to keep."""
+def select_columns(columns: Sequence[Input], chosen: Sequence[Input]) -> Layer:
+    """Build a layer that selects features from a row. `columns` lists all features, and `chosen` the ones to keep."""
     return Take(
-        0, [i for part, at in Inputs(parts).iter_column_slices() if part in chosen for i in range(at.start, at.stop)]
+        0, [i for part, at in Inputs(columns).iter_column_slices() if part in chosen for i in range(at.start, at.stop)]
     )
 
 
-def _get_feature_columns(name: str, in_shape: Shape) -> tuple[Input, ...]:
+def _get_feature_columns(model_name: str, in_shape: Shape) -> tuple[Input, ...]:
     """Return the input columns, treating each entry of a plain vector as one numeric column."""
     if isinstance(in_shape, Inputs):
         return in_shape.parts
     if len(in_shape) != 1:
-        raise InvalidValueError(f"{name} needs tabular columns or flat vectors; got shape {tuple(in_shape)}.")
+        raise InvalidValueError(f"{model_name} needs tabular columns or flat vectors; got shape {tuple(in_shape)}.")
     return tuple(Input(f"x{i}", (1,)) for i in range(in_shape[0]))
 
 

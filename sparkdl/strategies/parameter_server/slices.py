@@ -76,11 +76,18 @@ class ContiguousSharding:
         self._segments = [restrict_segments_to_range(layout, place) for place in self._places]
         self.memories = self._restore_compressor_states(group) if whole else []
 
-    def create_client(self, comm: Transport, first: int) -> ServerClient:
-        """Create a client for the servers whose ranks start at `first`."""
+    def create_client(self, comm: Transport, first_server_rank: int) -> ServerClient:
+        """Create a client for the servers whose ranks start at `first_server_rank`."""
         settings, seed = self._settings, self._context.task.training.seed
         return ContiguousShardClient(
-            comm, first, self._bounds, settings.compressor, self.memories, seed, self.factors, bool(settings.quorum)
+            comm,
+            first_server_rank,
+            self._bounds,
+            settings.compressor,
+            self.memories,
+            seed,
+            self.factors,
+            bool(settings.quorum),
         )
 
     def get_pull_buffer(self, params: Array) -> Array:
@@ -93,11 +100,20 @@ class ContiguousSharding:
             params[...] = pulled
 
     def create_server(
-        self, k: int, clients: int, shard: WeightShard, neighbours: ReplicaNeighbours | None, others: Sequence[int]
+        self,
+        k: int,
+        clients: int,
+        shard: WeightShard,
+        neighbours: ReplicaNeighbours | None,
+        other_server_ranks: Sequence[int],
     ) -> Server:
-        """Create the server for shard k."""
+        """Create the server for shard k, which serves the ranks 0..clients-1.
+
+        `neighbours` is its place in the replication ring, if any. `other_server_ranks` lists the ranks of the servers
+        with which it exchanges partial gradient norms.
+        """
         codec = self._settings.compressor if self.factors is None else self.factors.codecs[k]
-        return Server(clients, shard, codec, neighbours, others)
+        return Server(clients, shard, codec, neighbours, other_server_ranks)
 
     def extract_server_shard(self, k: int) -> ShardState:
         """Copy the weights and optimizer state that parameter server k will own out of the training state."""
@@ -118,11 +134,11 @@ class ContiguousSharding:
         if self._settings.local:
             return _build_additive_update(params)
 
-        def apply_optimizer_step(grad: Array, factor: float, step: int) -> None:
+        def apply_optimizer_step(grad: Array, lr_scale: float, step: int) -> None:
             lr = learning_rate_at(
                 task, base + step, run.schedule_state
             )  # the schedule state changes only between epochs
-            task.optimizer.step(params, grad, optimizer_state, lr * factor, segments)
+            task.optimizer.step(params, grad, optimizer_state, lr * lr_scale, segments)
 
         return apply_optimizer_step
 
@@ -141,9 +157,9 @@ class ContiguousSharding:
 def _build_additive_update(params: Array) -> Update:
     """Build an update function that adds a weight change to `params`."""
 
-    def add_weight_change(change: Array, factor: float, step: int) -> None:
-        if factor != 1:
-            change *= factor
+    def add_weight_change(change: Array, scale: float, step: int) -> None:
+        if scale != 1:
+            change *= scale
         np.add(params, change, out=params)
 
     return add_weight_change
