@@ -20,7 +20,15 @@ from numpy.polynomial import chebyshev
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 
-__all__ = ["fit_erfc_coefficients", "gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad", "normal_cdf"]
+__all__ = [
+    "fit_erfc_coefficients",
+    "gelu",
+    "gelu_grad",
+    "gelu_tanh",
+    "gelu_tanh_grad",
+    "gelu_with_derivative",
+    "normal_cdf",
+]
 
 
 MAX_Z = 12.0  # P is fitted up to this z; beyond it erfc z < 1e-64, and only the order of magnitude is right
@@ -76,6 +84,13 @@ def gelu_grad(x: Array, cdf: Array, dy: Array) -> Array:
         out += cdf_block
         out *= d
     return dx
+
+
+@dispatch_to("sparkdl.ops.fast.gelu")
+def gelu_with_derivative(x: Array) -> tuple[Array, Array]:
+    """Return y = x cdf(x) and its derivative dy/dx. Training then keeps one array for the backward pass, not two."""
+    y, cdf = gelu(x)
+    return y, gelu_grad(x, cdf, np.ones_like(cdf))
 
 
 @dispatch_to("sparkdl.ops.fast.gelu")

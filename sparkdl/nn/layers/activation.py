@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import Any
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidValueError
@@ -11,7 +12,7 @@ from sparkdl.nn.cost import Cost, compute_reduction_depth
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, add_memory_cost
 from sparkdl.ops import activation as act
 from sparkdl.ops import softmax as soft
-from sparkdl.ops.gelu import gelu, gelu_grad, gelu_tanh, gelu_tanh_grad
+from sparkdl.ops.gelu import gelu, gelu_tanh, gelu_tanh_grad, gelu_with_derivative
 
 __all__ = [
     "ELU",
@@ -214,12 +215,18 @@ class GELU(Layer):
     def out_shape(self, in_shape: Shape) -> Shape:
         return in_shape
 
-    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Array]]:
-        y, cdf = (gelu_tanh if self.tanh else gelu)(x)
-        return y, (x, cdf)
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, Any]:
+        if self.tanh:
+            y, tanh = gelu_tanh(x)
+            return y, (x, tanh)
+        return gelu_with_derivative(x) if ctx.keep else (gelu(x)[0], None)
 
-    def backward(self, p: Params, cache: tuple[Array, Array], dy: Array, g: Grads, ctx: Ctx) -> Array:
-        return (gelu_tanh_grad if self.tanh else gelu_grad)(*cache, dy)
+    def backward(self, p: Params, cache: Any, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        if self.tanh:
+            x, tanh = cache
+            return gelu_tanh_grad(x, tanh, dy)
+        dx: Array = dy * cache
+        return dx
 
 
 @dataclass(frozen=True)

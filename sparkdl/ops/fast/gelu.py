@@ -9,14 +9,12 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Real, Real1, float32_kernel, kernel, supports_dtypes
-from sparkdl.compiled.simd import (
-    prefer_widest_vectors,
-)
+from sparkdl.compiled.simd import prefer_widest_vectors
 from sparkdl.ops.fast.elementary import HALF, ONE, TWO, exp, tanh
 from sparkdl.ops.gelu import CUBIC, FLOAT32_DEGREE, MIN_T, SLOPE, fit_erfc_coefficients
 from sparkdl.ops.scratch import allocate_aligned
 
-__all__ = ["gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad"]
+__all__ = ["gelu", "gelu_grad", "gelu_tanh", "gelu_tanh_grad", "gelu_with_derivative"]
 
 ROOT_HALF, DENSITY = np.float32(math.sqrt(0.5)), np.float32(1 / math.sqrt(2 * math.pi))
 T_FLOOR, SCALE = np.float32(MIN_T), np.float32(2 / (1 - MIN_T))
@@ -26,13 +24,12 @@ SHIFT = np.float32((1 + MIN_T) / (1 - MIN_T))
 
 def gelu(x: Array) -> Any:
     """Compiled GELU: return y = x cdf(x) and the standard normal cdf(x), which the gradient reuses."""
-    if x.dtype != np.float32:
-        return NotImplemented
-    y, cdf = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
-    _compute_gelu(
-        x.reshape(-1), np.array(fit_erfc_coefficients(FLOAT32_DEGREE), np.float32), y.reshape(-1), cdf.reshape(-1)
-    )
-    return y, cdf
+    return _call_gelu_kernel(x, derivative=False)
+
+
+def gelu_with_derivative(x: Array) -> Any:
+    """Return y = x cdf(x) and its derivative dy/dx, in one pass over memory."""
+    return _call_gelu_kernel(x, derivative=True)
 
 
 def gelu_grad(x: Array, cdf: Array, dy: Array) -> Any:
@@ -62,8 +59,19 @@ def gelu_tanh_grad(x: Array, t: Array, dy: Array) -> Any:
     return dx
 
 
+def _call_gelu_kernel(x: Array, derivative: bool) -> Any:
+    if x.dtype != np.float32:
+        return NotImplemented
+    y, saved = allocate_aligned(x.shape, x.dtype), allocate_aligned(x.shape, x.dtype)
+    coefficients = np.array(fit_erfc_coefficients(FLOAT32_DEGREE), np.float32)
+    _compute_gelu(x.reshape(-1), coefficients, int(derivative), y.reshape(-1), saved.reshape(-1))
+    return y, saved
+
+
 @float32_kernel
-def _compute_gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
+def _compute_gelu(x: Real1, coefficients: Real1, derivative: int, y: Real1, saved: Real1) -> None:
+    """Write GELU(x) to y. Write its derivative to `saved` if `derivative` is set, and otherwise the normal CDF."""
+    p = coefficients
     prefer_widest_vectors(x)
     p0, p1, p2, p3, p4, p5, p6, p7, p8, p9 = p[0], p[1], p[2], p[3], p[4], p[5], p[6], p[7], p[8], p[9]
     for i in range(x.size):
@@ -75,7 +83,7 @@ def _compute_gelu(x: Real1, p: Real1, y: Real1, cdf: Real1) -> None:
         e = ((((e * u + p5) * u + p6) * u + p7) * u + p8) * u + p9
         tail = exp(e - z * z) * t * HALF
         probability = tail if v < 0 else ONE - tail
-        cdf[i] = probability
+        saved[i] = probability + v * exp(-HALF * v * v) * DENSITY if derivative else probability
         y[i] = v * probability
 
 
