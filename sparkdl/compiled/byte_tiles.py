@@ -43,12 +43,12 @@ def build_int8_tile_intrinsic(rows: int) -> Callable[..., None]:
     from numba import types
     from numba.extending import intrinsic
 
-    def infer_types(context: Any, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> Any:
+    def infer_types(context: Any, a: Any, b: Any, c: Any, row_params: Any, column_params: Any, num_groups: Any) -> Any:
         def generate_ir(context: Any, builder: Any, signature: Any, args: Any) -> Any:
             _TileEmitter(context, builder, signature, rows).emit_tile(*args)
             return context.get_dummy_value()
 
-        return types.void(a, b, c, d, e, count), generate_ir
+        return types.void(a, b, c, row_params, column_params, num_groups), generate_ir
 
     operation: Callable[..., None] = intrinsic(infer_types)
     return operation
@@ -75,7 +75,7 @@ class _TileEmitter:
             ir.VectorType(kind, self.bytes // size) for kind, size in ((self.byte, 1), (self.short, 2), (self.int, 4))
         )
 
-    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, e: Any, count: Any) -> None:
+    def emit_tile(self, a: Any, b: Any, c: Any, row_params: Any, column_params: Any, num_groups: Any) -> None:
         """Emit the multiply-add loop, which keeps all accumulators in registers."""
         from numba.core import cgutils
 
@@ -85,7 +85,7 @@ class _TileEmitter:
         sums = {place: cgutils.alloca_once(builder, self.ints_of) for place in places}
         for place in sums.values():
             builder.store(ir.Constant(self.ints_of, [0] * self.ints_of.count), place)
-        with cgutils.for_range(builder, count) as group:
+        with cgutils.for_range(builder, num_groups) as group:
             fours = [self._emit_element_offset(a0, group.index, GROUP, k) for k in range(0, GROUP, 4)]
             factors = [
                 [
@@ -103,12 +103,12 @@ class _TileEmitter:
                 xs = [self._broadcast_scalar(self._emit_load(pa, builder.add(place, row), self.int)) for place in fours]
                 for q, others in enumerate(factors):
                     self._add_products(sums[t, q], xs, others)
-        self._dequantize(sums, c, d, e)
+        self._dequantize(sums, c, row_params, column_params)
 
-    def _dequantize(self, sums: dict[tuple[int, int], Any], c: Any, d: Any, e: Any) -> None:
+    def _dequantize(self, sums: dict[tuple[int, int], Any], out: Any, row_params: Any, column_params: Any) -> None:
         """Dequantize the integer accumulators, add the bias and store the results."""
         (pc, c0, ct), (steps, zeros, t0), (pe, f0, line) = (
-            self._unpack_operand(place, value) for place, value in ((2, c), (3, d), (4, e))
+            self._unpack_operand(place, value) for place, value in ((2, out), (3, row_params), (4, column_params))
         )
         builder, number = self.builder, self.context.get_value_type(self.signature.args[2][0].dtype)
         numbers_of = self.ir.VectorType(number, self.bytes // 4)
@@ -125,47 +125,54 @@ class _TileEmitter:
             where = builder.gep(pc, [builder.add(builder.add(c0, builder.mul(self.index(t), ct)), f)])
             builder.store(output, builder.bitcast(where, numbers_of.as_pointer()), align=1)
 
-    def _add_products(self, place: Any, xs: list[Any], factors: list[Any]) -> None:
+    def _add_products(self, accumulator: Any, inputs: list[Any], weights: list[Any]) -> None:
         """Emit IR that multiplies a group of int8 operands and adds the products to one accumulator."""
         builder = self.builder
         pairs = [
             self._multiply_add_pairs(0, self.shorts_of, *(builder.bitcast(v, self.bytes_of) for v in operands))
-            for operands in zip(xs, factors, strict=True)
+            for operands in zip(inputs, weights, strict=True)
         ]
         ones = self.ir.Constant(self.shorts_of, [1] * self.shorts_of.count)
         group = self._multiply_add_pairs(1, self.ints_of, functools.reduce(builder.add, pairs), ones)
-        builder.store(builder.add(builder.load(place), group), place)
+        builder.store(builder.add(builder.load(accumulator), group), accumulator)
 
-    def _multiply_add_pairs(self, which: int, result: Any, a: Any, b: Any) -> Any:
+    def _multiply_add_pairs(self, instruction_index: int, result_type: Any, a: Any, b: Any) -> Any:
         """Emit a[2i] b[2i] + a[2i + 1] b[2i + 1], as one instruction if available and as portable IR otherwise."""
         from numba.core import cgutils
 
         if self.instructions:
-            kind = self.ir.FunctionType(result, [a.type, b.type])
-            function = cgutils.get_or_insert_function(self.builder.module, kind, self.instructions[which])
+            kind = self.ir.FunctionType(result_type, [a.type, b.type])
+            function = cgutils.get_or_insert_function(self.builder.module, kind, self.instructions[instruction_index])
             return self.builder.call(function, [a, b])
-        wide, lanes = self.ir.VectorType(result.element, a.type.count), self.ir.VectorType(self.int, result.count)
-        extend = self.builder.sext if which else self.builder.zext
+        wide, lanes = (
+            self.ir.VectorType(result_type.element, a.type.count),
+            self.ir.VectorType(self.int, result_type.count),
+        )
+        extend = self.builder.sext if instruction_index else self.builder.zext
         products = self.builder.mul(extend(a, wide), self.builder.sext(b, wide))
         unset = self.ir.Constant(wide, self.ir.Undefined)
         places = (self.ir.Constant(lanes, list(range(first, a.type.count, 2))) for first in (0, 1))
         return self.builder.add(*(self.builder.shuffle_vector(products, unset, each) for each in places))
 
-    def _unpack_operand(self, place: int, value: Any) -> list[Any]:
+    def _unpack_operand(self, argument_index: int, value: Any) -> list[Any]:
         """Unpack an operand tuple, replacing each array by its data pointer."""
         from numba.core import cgutils
 
-        kinds, members = self.signature.args[place], cgutils.unpack_tuple(self.builder, value)
+        kinds, members = self.signature.args[argument_index], cgutils.unpack_tuple(self.builder, value)
         return [
             self.context.make_array(kind)(self.context, self.builder, member).data if hasattr(kind, "ndim") else member
             for kind, member in zip(kinds, members, strict=True)
         ]
 
-    def _emit_element_offset(self, start: Any, count: Any, step: int, more: int) -> Any:
-        return self.builder.add(start, self.builder.add(self.builder.mul(count, self.index(step)), self.index(more)))
+    def _emit_element_offset(self, start: Any, count: Any, step: int, extra_offset: int) -> Any:
+        return self.builder.add(
+            start, self.builder.add(self.builder.mul(count, self.index(step)), self.index(extra_offset))
+        )
 
-    def _emit_load(self, memory: Any, place: Any, kind: Any) -> Any:
-        return self.builder.load(self.builder.bitcast(self.builder.gep(memory, [place]), kind.as_pointer()), align=1)
+    def _emit_load(self, pointer: Any, offset: Any, llvm_type: Any) -> Any:
+        return self.builder.load(
+            self.builder.bitcast(self.builder.gep(pointer, [offset]), llvm_type.as_pointer()), align=1
+        )
 
     def _broadcast_scalar(self, value: Any) -> Any:
         """Broadcast a scalar to all lanes of a vector."""

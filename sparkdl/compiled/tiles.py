@@ -64,7 +64,15 @@ def build_row_loop_intrinsic(
     from numba.core import cgutils
 
     def emit_row_loops(
-        emitter: VectorEmitter, a: Any, b: Any, c: Any, d: Any, size: Any, rows: Any, width: Any, queue: Any = None
+        emitter: VectorEmitter,
+        a: Any,
+        b: Any,
+        c: Any,
+        d: Any,
+        inner_shape: Any,
+        rows: Any,
+        width: Any,
+        queue: Any = None,
     ) -> None:
         builder, done = emitter.builder, emitter.index(0)
         for height in heights:
@@ -72,7 +80,9 @@ def build_row_loop_intrinsic(
             with cgutils.for_range_slice(builder, done, stop, emitter.index(height)) as (t, _):
                 left, out, addend = ([emitter.advance_pointer(x[0], t, x[2]), *x[1:]] for x in (a, c, d))
                 tile = _TileEmitter(emitter, height, vectors, whole, lanewise)
-                tile.emit_tile(left, b, out, addend, size, width, queue if height >= MIN_PREFETCHING_ROWS else None)
+                tile.emit_tile(
+                    left, b, out, addend, inner_shape, width, queue if height >= MIN_PREFETCHING_ROWS else None
+                )
             done = stop
 
     return _create_intrinsic(emit_row_loops, operands=4)
@@ -201,12 +211,12 @@ class _TileEmitter(VectorEmitter):
         self.sums = {position: cgutils.alloca_once_value(self.builder, self.zero) for position in positions}
         self.counts: list[Any] = [None] * vectors  # the number of columns in use, for each SIMD vector of a row
 
-    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, size: Any, width: Any, queue: Any = None) -> None:
+    def emit_tile(self, a: Any, b: Any, c: Any, d: Any, inner_shape: Any, width: Any, queue: Any = None) -> None:
         """Emit the multiply-add loops of one output block of `c = a @ b + d`, and the stores of the results."""
         from numba.core import cgutils
 
         (pa, a0, at, ai, ak), (pb, b0, bi, bk), advance, builder = a, b, self.advance_pointer, self.builder
-        count_i, count_k = cgutils.unpack_tuple(builder, size)
+        count_i, count_k = cgutils.unpack_tuple(builder, inner_shape)
         if not self.whole:
             self.counts = [builder.sub(width, self.index(q * self.lanes)) for q in range(self.vectors)]
         for t, q in self.sums:

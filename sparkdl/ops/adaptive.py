@@ -51,23 +51,23 @@ def adaptive_max_pool(x: Array, out: Pair) -> tuple[Array, Array]:
 
 
 def adaptive_max_pool_grad(dy: Array, at: Array, size: Pair) -> Array:
-    """Compute the input gradient (N, *size, C) of adaptive max pooling from dy and the argmax indices."""
+    """Compute the input gradient (N, *size, C) of adaptive max pooling from dy and the argmax indices `at`."""
     rows, cols = (_list_window_positions(n, o) for n, o in zip(size, dy.shape[1:3], strict=True))
     dx = max_pool_grad(dy, at, (rows.size, cols.size), _build_pooling_window(rows, cols))
     return _scatter_add(_scatter_add(dx, 1, rows, size[0]), 2, cols, size[1])
 
 
-def _build_averaging_matrix(size: int, out: int, like: Array) -> Array:
-    """Build the (out, size) matrix that averages each window, in the dtype of `like`."""
-    (start, stop), at = compute_window_bounds(size, out), np.arange(size)
+def _build_averaging_matrix(size: int, out_size: int, like: Array) -> Array:
+    """Build the (out_size, size) matrix that averages each window, in the dtype of `like`."""
+    (start, stop), at = compute_window_bounds(size, out_size), np.arange(size)
     inside = (at >= start[:, None]) & (at < stop[:, None])
     weights: Array = inside / inside.sum(axis=1, keepdims=True)
     return weights.astype(like.dtype)
 
 
-def _list_window_positions(size: int, out: int) -> Array:
-    """Return each window's input positions (out, K), padded to the length K of the longest window."""
-    start, stop = compute_window_bounds(size, out)
+def _list_window_positions(size: int, out_size: int) -> Array:
+    """Return each window's input positions (out_size, K), padded to the length K of the longest window."""
+    start, stop = compute_window_bounds(size, out_size)
     positions: Array = np.minimum(start[:, None] + np.arange((stop - start).max()), stop[:, None] - 1)
     return positions
 
@@ -77,13 +77,13 @@ def _build_pooling_window(rows: Array, cols: Array) -> Window:
     return Window(kernel, kernel)
 
 
-def _scatter_add(d: Array, axis: int, positions: Array, size: int) -> Array:
+def _scatter_add(grad: Array, axis: int, positions: Array, size: int) -> Array:
     """Scatter-add per-window gradients back to the `size` input positions along `axis`."""
     if positions.size == size:
-        return d
-    d = np.moveaxis(d, axis, 0)
-    total, k = np.zeros((size, *d.shape[1:]), d.dtype), positions.shape[1]
+        return grad
+    grad = np.moveaxis(grad, axis, 0)
+    total, k = np.zeros((size, *grad.shape[1:]), grad.dtype), positions.shape[1]
     for i, window in enumerate(positions):  # the padding repeats of a window have zero gradient
         length = window[-1] - window[0] + 1
-        total[window[0] : window[0] + length] += d[i * k : i * k + length]
+        total[window[0] : window[0] + length] += grad[i * k : i * k + length]
     return np.moveaxis(total, 0, axis)

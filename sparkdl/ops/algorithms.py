@@ -85,12 +85,12 @@ class ConvAlgorithm(NamedTuple):
     coarse: bool = False
 
 
-def _build_winograd_algorithm(m: int, coarse: bool) -> ConvAlgorithm:
+def _build_winograd_algorithm(tile_size: int, coarse: bool) -> ConvAlgorithm:
     return ConvAlgorithm(
         winograd.supports_convolution,
-        lambda x, W, win, groups, b: winograd.winograd_conv2d(x, W, win, b, m),
-        lambda x, dy, win, groups, buffer=None: winograd.winograd_grad_weights(x, dy, win, m, buffer=buffer),
-        lambda dy, W, size, win, groups: winograd.winograd_grad_data(dy, W, size, win, m),
+        lambda x, W, win, groups, b: winograd.winograd_conv2d(x, W, win, b, tile_size),
+        lambda x, dy, win, groups, buffer=None: winograd.winograd_grad_weights(x, dy, win, tile_size, buffer=buffer),
+        lambda dy, W, size, win, groups: winograd.winograd_grad_data(dy, W, size, win, tile_size),
         coarse,
     )
 
@@ -221,12 +221,14 @@ def _is_direct_efficient(problem: ConvProblem) -> bool:
     return direct.supports_convolution(win, problem.groups) and taps > 1 and win.dilation[1] == 1 and fits_cache
 
 
-def _estimate_winograd_cost(problem: ConvProblem, m: int, compiled: bool) -> float:
+def _estimate_winograd_cost(problem: ConvProblem, tile_size: int, compiled: bool) -> float:
     """Estimate the cost of Winograd convolution per output pixel in multiply-adds, including transforms."""
-    c, f, a = problem.x[3], problem.filters, m + 2
+    c, f, a = problem.x[3], problem.filters, tile_size + 2
     oh, ow = problem.win.out_size((problem.x[1], problem.x[2]))
-    tiles = problem.x[0] * -(-oh // m) * -(-ow // m)
-    transform_cost = (TRANSFORM_COST if has_avx512() else TRANSFORM_COST_AVX2)[m] if compiled else TRANSFORM_COST_NUMPY
+    tiles = problem.x[0] * -(-oh // tile_size) * -(-ow // tile_size)
+    transform_cost = (
+        (TRANSFORM_COST if has_avx512() else TRANSFORM_COST_AVX2)[tile_size] if compiled else TRANSFORM_COST_NUMPY
+    )
     return (tiles * a * a * (c * f + transform_cost * (c + f)) + 30 * a * a * c * f) / problem.output_pixel_count
 
 

@@ -108,11 +108,11 @@ def conv2d_grad_data(dy: Array, W: Array, size: Pair, win: Window, groups: int =
     return dx
 
 
-def _is_scatter_add_cheaper(out: Shape, filters: Shape, size: Pair, win: Window) -> bool:
+def _is_scatter_add_cheaper(out_shape: Shape, filter_shape: Shape, size: Pair, win: Window) -> bool:
     """Return whether the input gradient takes less memory traffic by scatter-add (row2im) than by convolution."""
-    n, c, f = 1 if is_batch_invariant() else max(1, out[0]), filters[2], filters[3]
+    n, c, f = 1 if is_batch_invariant() else max(1, out_shape[0]), filter_shape[2], filter_shape[3]
     gathered = math.prod(size) // math.prod(win.stride) * f + 2 * c * f // n  # includes flipping the filters
-    return win.kernel != (1, 1) and min(map(min, win.pads)) >= 0 and out[1] * out[2] * c < gathered
+    return win.kernel != (1, 1) and min(map(min, win.pads)) >= 0 and out_shape[1] * out_shape[2] * c < gathered
 
 
 def _compute_input_grad_by_scatter_add(dy: Array, W: Array, size: Pair, win: Window) -> Array:
@@ -139,10 +139,12 @@ def fold_windows(rows: Array, shape: Shape, win: Window) -> Array:
     return dx
 
 
-def _compute_stride_phase_grad(dy: Array, W: Array, groups: int, r: StridePhase, c: StridePhase) -> Array:
-    kh, kw, channels, f = (taps := W[r.taps, c.taps]).shape
+def _compute_stride_phase_grad(
+    dy: Array, W: Array, groups: int, row_phase: StridePhase, col_phase: StridePhase
+) -> Array:
+    kh, kw, channels, f = (taps := W[row_phase.taps, col_phase.taps]).shape
     flipped = taps[::-1, ::-1].reshape(kh, kw, channels, groups, f // groups).transpose(0, 1, 4, 3, 2)
-    win = Window((kh, kw), (1, 1), (r.dilation, c.dilation), (r.pads, c.pads))
+    win = Window((kh, kw), (1, 1), (row_phase.dilation, col_phase.dilation), (row_phase.pads, col_phase.pads))
     return conv2d(dy, flipped.reshape(kh, kw, f // groups, groups * channels), win, groups)
 
 
@@ -184,7 +186,7 @@ def _iter_im2row_matrices(x: Array, out_shape: Shape, win: Window, groups: int) 
 
 @dispatch_to("sparkdl.ops.fast.conv")
 def unfold_windows(seen: Array, win: Window, groups: int, buffer: Array) -> Array:
-    """Unfold an image region (n, h, w, C) into one matrix row per sliding window (im2row).
+    """Unfold the image region `seen` (n, h, w, C) into one matrix row per sliding window (im2row).
 
     The result has the shape (groups, T, kh*kw*C/groups) for T windows. If a copy is needed, it is made in `buffer`.
     """

@@ -104,12 +104,12 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Array:
     return dW.reshape(*win.kernel, c, f)
 
 
-def _compute_output_grid_shape(inputs: Array, out: Shape, win: Window) -> Shape:
+def _compute_output_grid_shape(inputs: Array, out_shape: Shape, win: Window) -> Shape:
     """Return the (n, rows, columns) of the outputs to compute. At stride 1 this includes discarded edge outputs."""
-    return inputs.shape[:3] if win.stride == (1, 1) else out[:3]
+    return inputs.shape[:3] if win.stride == (1, 1) else out_shape[:3]
 
 
-def _iter_inputs_per_kernel_position(inputs: Array, out: Shape, win: Window) -> Iterator[Array]:
+def _iter_inputs_per_kernel_position(inputs: Array, out_shape: Shape, win: Window) -> Iterator[Array]:
     """For each kernel position, yield the shifted input pixels (T, C) that its weights multiply."""
     (kh, kw), (sh, sw), (dh, dw) = win.kernel, win.stride, win.dilation
     flat, width = inputs.reshape(-1, inputs.shape[3]), inputs.shape[2]
@@ -121,7 +121,7 @@ def _iter_inputs_per_kernel_position(inputs: Array, out: Shape, win: Window) -> 
                 yield flat[start : start + count]
             else:
                 strided = inputs[:, i * dh :: sh, j * dw :: sw]
-                yield strided[:, : out[1], : out[2]].reshape(-1, inputs.shape[3])
+                yield strided[:, : out_shape[1], : out_shape[2]].reshape(-1, inputs.shape[3])
 
 
 def _iter_patches(x: Array, out_shape: Shape, win: Window) -> Iterator[tuple[Block, Array]]:

@@ -42,6 +42,8 @@ def layer_norm_grad(x: Array, dy: Array, gamma: Array, mean: Array, inv: Array) 
     """Return the layer norm gradients dx, dgamma and dbeta. With h = (x - mean) inv and d = gamma dy:
 
     dx = inv (d - <d> - h <d h>), <> the mean over the row (Ba et al. 2016).
+
+    `mean` and `inv` = 1 / std are those that the forward pass returned.
     """
     dx, dgamma, dbeta = np.empty_like(x), np.zeros_like(gamma), np.zeros_like(gamma)
     weights = gamma[:, None] / x.shape[1]
@@ -77,7 +79,10 @@ def group_norm(x: Array, groups: int, gamma: Array, beta: Array, eps: float) -> 
 def group_norm_grad(
     x: Array, dy: Array, groups: int, gamma: Array, mean: Array, inv: Array
 ) -> tuple[Array, Array, Array]:
-    """Return the group norm gradients dx (N, P, C), dgamma (C,) and dbeta (C,) (Wu & He 2018)."""
+    """Return the group norm gradients dx (N, P, C), dgamma (C,) and dbeta (C,) (Wu & He 2018).
+
+    `mean` and `inv` = 1 / std are those that the forward pass returned.
+    """
     dx, dgamma, dbeta = np.empty_like(x), np.zeros_like(gamma), np.zeros_like(gamma)
     for rows in _iter_cache_blocks(x):
         h, d, out = (x[rows] - mean[rows]) * inv[rows], dy[rows], dx[rows]

@@ -127,9 +127,9 @@ def batch_norm_grad(
     return dx.reshape(x.shape)
 
 
-def _mask_relu_grad(d: Array, centered: Array, gate: list[Array] | None) -> Array:
-    """Zero the gradient `d` where the fused ReLU was inactive. `gate` is (scale, shift), or None for no ReLU."""
-    return d if gate is None else d * (centered * gate[0] + gate[1] > 0)
+def _mask_relu_grad(dy: Array, centered: Array, scale_and_shift: list[Array] | None) -> Array:
+    """Zero the gradient `dy` where the fused ReLU was inactive. `scale_and_shift` is None if there is no ReLU."""
+    return dy if scale_and_shift is None else dy * (centered * scale_and_shift[0] + scale_and_shift[1] > 0)
 
 
 def merge_pixels_into_rows(x: Array) -> Array:
@@ -143,7 +143,7 @@ def merge_pixels_into_rows(x: Array) -> Array:
 def tile_channels(v: Array, wide: Array) -> Array:
     """Repeat a per-channel vector (C,) so that it broadcasts against rows that hold r pixels each (..., r C).
 
-    The result has the dtype of the rows.
+    `v` is the vector, and `wide` holds the rows. The result has the dtype of the rows.
     """
     row = np.empty((wide.shape[-1] // len(v), len(v)), wide.dtype)
     row[...] = v  # three times faster than np.tile, which matters for small layers
@@ -151,7 +151,10 @@ def tile_channels(v: Array, wide: Array) -> Array:
 
 
 def sum_per_channel(rows: Array, c: int) -> Array:
-    """Sum rows that hold r pixels each (..., r C) over their pixels, giving (..., C)."""
+    """Sum rows that hold r pixels each (..., r C) over their pixels, giving (..., C).
+
+    `c` is the number of channels C.
+    """
     total: Array = rows.reshape(*rows.shape[:-1], -1, c).sum(axis=-2)
     return total
 

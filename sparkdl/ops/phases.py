@@ -36,7 +36,7 @@ def list_stride_phases(size: Pair, out: Pair, win: Window) -> tuple[list[StrideP
 
 
 def _list_axis_stride_phases(
-    size: int, out: int, kernel: int, stride: int, dilation: int, pads: Pair
+    size: int, out_size: int, kernel: int, stride: int, dilation: int, pads: Pair
 ) -> list[StridePhase]:
     """Split a strided convolution's input gradient along one axis into non-empty stride-1 convolutions.
 
@@ -53,6 +53,6 @@ def _list_axis_stride_phases(
         shift = (start + pads[0] - first * dilation) // stride
         reach = (len(range(first, kernel, step)) - 1) * spread
         if start < size:
-            padding = (reach - shift, len(range(start, size, stride)) + shift - out)
+            padding = (reach - shift, len(range(start, size, stride)) + shift - out_size)
             result.append(StridePhase(start, slice(first, kernel, step), spread, padding))
     return result

@@ -25,6 +25,13 @@ def piecewise_linear_embed(position: Array, z: Array, w: Array, v: Array, l: Arr
 
     Each feature is given as a standardized value and as a position: its bin index plus the fraction within that bin.
     Both arrays have the shape (N, J).
+
+    Args:
+        position: Bin positions, or -1 for missing values.
+        z: Standardized values.
+        w: Weights (J, M + 1, D) of the M bins, followed by those of a missing value.
+        v: Bias (J, D).
+        l: Weights (J, D) of the term that is linear in z.
     """
     features, rows, dim = w.shape
     at, f = _locate_bins(position, rows, w.dtype)

@@ -125,9 +125,9 @@ def count_window_elements(size: Pair, win: Window, margin: Pads = ((0, 0), (0, 0
 
 
 def _count_axis_elements(
-    size: int, out: int, kernel: int, stride: int, dilation: int, pads: Pair, margin: Pair
+    size: int, out_size: int, kernel: int, stride: int, dilation: int, pads: Pair, margin: Pair
 ) -> Array:
-    at = np.arange(out)[:, None] * stride - pads[0] + np.arange(kernel) * dilation
+    at = np.arange(out_size)[:, None] * stride - pads[0] + np.arange(kernel) * dilation
     count: Array = ((at >= -margin[0]) & (at < size + margin[1])).sum(axis=1)
     return count
 

@@ -105,6 +105,8 @@ def lstm_grad(
     """Backpropagate dy (T, N, H) and the final states' gradients through an LSTM. Return dG, dh_0 and dc_0.
 
     dG is the gradient of the input projections x_t W + b. The suffix _0 marks an initial state.
+
+    `squashed` (T, N, H) is tanh(c_t), as returned by `lstm`.
     """
     dG, U_transposed = np.empty(gates.shape, gates.dtype), np.ascontiguousarray(U.T)
     dh, dc = dh.copy(), dc.copy()
@@ -124,6 +126,8 @@ def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array
 
     Write the gradient of the gates' pre-activations to dG (N, 4 H). Replace the cell state's gradient dc (N, H) by the
     gradient of the previous cell state.
+
+    `c` is the previous cell state, and `squashed` is tanh of the new cell state.
     """
     units = dh.shape[1]
     dc_from_h = squashed * squashed  # dh/dc = o (1 - tanh(c)^2)
@@ -161,6 +165,8 @@ def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> 
     """Run one GRU time step in place, replacing the input projections G (N, 3 H) by the gate values.
 
     Write the next hidden state to `new_h` (N, H), and the candidate gate's recurrent term to `q` (N, H).
+
+    `a` (N, 3 H) is the recurrent projection h U, and `b` (H,) the recurrent bias of the candidate gate.
     """
     units = h.shape[1]
     sigmoids = G[:, : 2 * units]
@@ -182,6 +188,8 @@ def gru_grad(
     """Backpropagate dy (T, N, H) and the final state's gradient through a GRU. Return dG, dq and dh_0.
 
     The gradient of the recurrent projection is dG (T, N, 3 H) with its third slice replaced by dq (T, N, H).
+
+    `q` is the recurrent term of the candidate gate, as returned by `gru`.
     """
     units = dh.shape[1]
     dG, dq = np.empty(gates.shape, gates.dtype), np.empty(q.shape, q.dtype)
@@ -201,6 +209,8 @@ def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Ar
 
     Writes dG (N, 3 H), dq (N, H) and the recurrent projection's gradient d (N, 3 H), and multiplies dh by the update
     gate.
+
+    `h` is the previous hidden state, and `q` the recurrent term of the candidate gate.
     """
     units = dh.shape[1]
     r, z, n = _split_gates(gates, units)
@@ -222,29 +232,29 @@ def gru_step_grad(gates: Array, h: Array, q: Array, dh: Array, dG: Array, dq: Ar
     dh *= z
 
 
-def _allocate_states(G: Array, first: Array) -> Array:
-    states = allocate_aligned((len(G) + 1, *first.shape), first.dtype)
-    states[0] = first
+def _allocate_states(projections: Array, initial_state: Array) -> Array:
+    states = allocate_aligned((len(projections) + 1, *initial_state.shape), initial_state.dtype)
+    states[0] = initial_state
     return states
 
 
-def _split_gates(a: Array, units: int) -> list[Array]:
+def _split_gates(gates: Array, units: int) -> list[Array]:
     """Split an array (..., K H) into K views, one per gate."""
-    return [a[..., k : k + units] for k in range(0, a.shape[-1], units)]
+    return [gates[..., k : k + units] for k in range(0, gates.shape[-1], units)]
 
 
-def _lstm_gate_derivatives(gates: Array, c: Array, squashed: Array, out: Array) -> None:
+def _lstm_gate_derivatives(gates: Array, c: Array, tanh_c: Array, out: Array) -> None:
     """Write the derivatives with respect to the LSTM gates' pre-activations to `out` (N, 4 H).
 
     The output gate gets the derivative of the hidden state h. The other gates get the derivative of the cell state c.
     """
-    units = squashed.shape[1]
+    units = tanh_c.shape[1]
     _, i, _, g = _split_gates(gates, units)
     sigmoids = out[:, : 3 * units]
     np.subtract(1, gates[:, : 3 * units], out=sigmoids)
     sigmoids *= gates[:, : 3 * units]
     to_o, to_i, to_f, to_g = _split_gates(out, units)
-    to_o *= squashed
+    to_o *= tanh_c
     to_i *= g
     to_f *= c
     np.multiply(g, g, out=to_g)
@@ -261,21 +271,21 @@ def _sigmoid(a: Array) -> None:
     np.divide(1, a, out=a)
 
 
-def _carry_masked_state(keep: Array | None, t: int, states: Array) -> None:
+def _carry_masked_state(mask: Array | None, t: int, states: Array) -> None:
     """Carry the previous state forward for samples whose step t is masked, in place."""
-    if keep is not None:
-        np.copyto(states[t + 1], states[t], where=~keep[t])
+    if mask is not None:
+        np.copyto(states[t + 1], states[t], where=~mask[t])
 
 
-def _remove_grad_of_masked_samples(keep: Array | None, t: int, d: Array) -> Array | None:
-    """Zero the gradient `d` in place for samples whose step t is masked, and return the removed values."""
-    if keep is None:
+def _remove_grad_of_masked_samples(mask: Array | None, t: int, grad: Array) -> Array | None:
+    """Zero the gradient `grad` in place for samples whose step t is masked, and return the removed values."""
+    if mask is None:
         return None
-    carried: Array = np.where(keep[t], 0, d)
-    d *= keep[t]
+    carried: Array = np.where(mask[t], 0, grad)
+    grad *= mask[t]
     return carried
 
 
-def _restore_masked_grad(carried: Array | None, d: Array) -> None:
-    if carried is not None:
-        d += carried
+def _restore_masked_grad(removed_grad: Array | None, grad: Array) -> None:
+    if removed_grad is not None:
+        grad += removed_grad

@@ -7,7 +7,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import dispatch_to
 
-__all__ = ["cross_entropy", "log_softmax", "log_softmax_grad", "logsumexp", "softmax", "softmax_grad"]
+__all__ = ["cross_entropy_and_grad", "log_softmax", "log_softmax_grad", "logsumexp", "softmax", "softmax_grad"]
 
 
 def logsumexp(z: Array) -> Array:
@@ -49,7 +49,7 @@ def log_softmax_grad(y: Array, dy: Array) -> Array:
 
 
 @dispatch_to("sparkdl.ops.fast.softmax")
-def cross_entropy(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> tuple[float, Array]:
+def cross_entropy_and_grad(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> tuple[float, Array]:
     """Return the summed softmax cross-entropy and its gradient dz (N, K).
 
     The target is q_nk = a_n 1(k = y_n) + w_n u_k. With p = softmax(z), the loss is -sum q log p and dz = p sum_k q - q.

@@ -92,6 +92,7 @@ def resolve_padding(padding: Padding, size: Pair, kernel: Pair, stride: Pair, di
 
     "valid": none. "same": OH = ceil(H / stride), the odd element goes to the bottom and right (SAME_UPPER of ONNX,
     "SAME" of TensorFlow). p: on every side. (ph, pw): top and bottom, left and right.
+    ((top, bottom), (left, right)): each side separately.
     """
     if padding == "valid":
         return (0, 0), (0, 0)
@@ -152,7 +153,7 @@ def _clip_range(start: int, stop: int, size: int) -> Pair:
 
 
 def view_sliding_windows(seen: Array, win: Window) -> Array:
-    """Return a read-only sliding-window view (n, oh, ow, kh, kw, C) of a padded patch (n, h, w, C)."""
+    """Return a read-only sliding-window view (n, oh, ow, kh, kw, C) of the padded patch `seen` (n, h, w, C)."""
     n, h, w, c = seen.shape
     (sh, sw), (dh, dw), (eh, ew) = win.stride, win.dilation, win.dilated_kernel_size
     sn, sr, sc, se = seen.strides
@@ -169,12 +170,12 @@ def iter_kernel_taps(size: Pair, out_size: Pair, win: Window) -> Iterator[Kernel
             yield KernelTap(i * win.kernel[1] + j, (row_out, col_out), (row_in, col_in))
 
 
-def _find_unpadded_slices(size: int, out: int, offset: int, stride: int) -> tuple[slice, slice]:
+def _find_unpadded_slices(size: int, out_size: int, offset: int, stride: int) -> tuple[slice, slice]:
     """Return the matching output and input slices along one axis, leaving out positions in the padding.
 
     Output h reads input h * stride + offset.
     """
-    first = min(max(0, -(offset // stride)), out)
-    count = max(0, min(out, (size - 1 - offset) // stride + 1) - first)
+    first = min(max(0, -(offset // stride)), out_size)
+    count = max(0, min(out_size, (size - 1 - offset) // stride + 1) - first)
     start = first * stride + offset
     return slice(first, first + count), slice(start, start + count * stride, stride)

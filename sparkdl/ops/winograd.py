@@ -78,8 +78,8 @@ def winograd_conv2d(x: Array, W: Array, win: Window, b: Array | None, m: int) ->
     """Convolve x (N, H, W, C) with W (3, 3, C, F) to y (N, OH, OW, F), using output tiles of size m = 2 or 4."""
     matrix = G[m].astype(W.dtype)
 
-    def transform_filter_chunk(part: slice) -> Array:
-        return transform_filters(W[..., part], matrix)
+    def transform_filter_chunk(channels: slice) -> Array:
+        return transform_filters(W[..., channels], matrix)
 
     bias = np.zeros(W.shape[3], W.dtype) if b is None else b
     return _convolve(x, transform_filter_chunk, win.out_size((x.shape[1], x.shape[2])), win.pads, bias, m)
@@ -87,11 +87,14 @@ def winograd_conv2d(x: Array, W: Array, win: Window, b: Array | None, m: int) ->
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> Array:
-    """Compute the input gradient: dy (N, OH, OW, F), W (3, 3, C, F), size = (H, W) -> dx (N, H, W, C)."""
+    """Compute the input gradient: dy (N, OH, OW, F), W (3, 3, C, F), size = (H, W) -> dx (N, H, W, C).
+
+    m is the size of the output tiles, 2 or 4.
+    """
     matrix = G[m].astype(W.dtype)
 
-    def transform_flipped_filter_chunk(part: slice) -> Array:
-        return transform_filters(W[::-1, ::-1, part], matrix).transpose(0, 2, 1)
+    def transform_flipped_filter_chunk(channels: slice) -> Array:
+        return transform_filters(W[::-1, ::-1, channels], matrix).transpose(0, 2, 1)
 
     return _convolve(
         dy,
@@ -105,7 +108,10 @@ def winograd_grad_data(dy: Array, W: Array, size: Pair, win: Window, m: int) -> 
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def winograd_grad_weights(x: Array, dy: Array, win: Window, m: int, *, buffer: Array | None = None) -> Array:
-    """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (3, 3, C, F), possibly in `buffer`."""
+    """Compute the filter gradient: x (N, H, W, C), dy (N, OH, OW, F) -> dW (3, 3, C, F), possibly in `buffer`.
+
+    m is the size of the output tiles, 2 or 4.
+    """
     c, f = x.shape[3], dy.shape[3]
     matrix, planes = G[m].astype(dy.dtype), _TileBuffers(dy.shape, m, dy.dtype, (c, f))
     tile_blocks = list(planes.iter_tile_blocks())
@@ -129,7 +135,7 @@ def compute_input_grad_pads(size: Pair, out_shape: tuple[int, ...], win: Window)
     return rows, cols
 
 
-def _compute_filter_grad_in_chunks(V: Array, dM: Array, matrix: Array, buffer: Array | None) -> Array:
+def _compute_filter_grad_in_chunks(V: Array, dM: Array, filter_transform: Array, buffer: Array | None) -> Array:
     """Compute the filter gradient (3, 3, C, F) of a Winograd convolution, a few channels at a time.
 
     dW = G^T (V^T dM) G, where V (a^2, T, C) holds the T transformed input tiles of size a x a, dM (a^2, T, F) the
@@ -140,29 +146,31 @@ def _compute_filter_grad_in_chunks(V: Array, dM: Array, matrix: Array, buffer: A
     dW = allocate_aligned((3, 3, c, f), dM.dtype) if buffer is None else buffer
     for part in _iter_channel_chunks(c, planes * f, tiles):
         dU = get_scratch_buffer("winograd_dU", (planes, part.stop - part.start, f), dM.dtype)
-        dW[:, :, part] = transform_filter_grads(matmul(V[:, :, part].transpose(0, 2, 1), dM, dU), matrix)
+        dW[:, :, part] = transform_filter_grads(matmul(V[:, :, part].transpose(0, 2, 1), dM, dU), filter_transform)
     return dW
 
 
-def _convolve(x: Array, filters: Callable[[slice], Array], size: Pair, pads: Pads, b: Array, m: int) -> Array:
-    """Run a Winograd convolution from x (N, H, W, C) to (N, *size, F).
+def _convolve(
+    x: Array, filters: Callable[[slice], Array], out_size: Pair, pads: Pads, b: Array, tile_size: int
+) -> Array:
+    """Run a Winograd convolution from x (N, H, W, C) to (N, *out_size, F).
 
     `filters` is a function that returns the Winograd-transformed filters for a slice of channels.
     """
     c, f = x.shape[3], len(b)
-    y = allocate_aligned((len(x), *size, f), b.dtype)
-    planes, win = _TileBuffers(y.shape, m, b.dtype, (c, f)), Window((3, 3), pads=pads)
+    y = allocate_aligned((len(x), *out_size, f), b.dtype)
+    planes, win = _TileBuffers(y.shape, tile_size, b.dtype, (c, f)), Window((3, 3), pads=pads)
     tile_blocks = list(planes.iter_tile_blocks())
     whole = filters(slice(0, f)) if len(tile_blocks) > 1 else None
     for block, tiles in tile_blocks:
         V, M = planes.get_buffer_views(tiles)
-        transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], m)
+        transform_inputs(x, block, win, planes.tiles[1], planes.buffers[0], tile_size)
         if whole is not None:
             matmul(V, whole, M)
         else:  # with a single block U is used once, so compute it in chunks
             for part in _iter_channel_chunks(f, len(V) * c, tiles):
                 matmul(V, filters(part), M[:, :, part])
-        transform_outputs(planes.buffers[1], _view_output_block(y, block, m), b, m)
+        transform_outputs(planes.buffers[1], _view_output_block(y, block, tile_size), b, tile_size)
     return y
 
 
@@ -265,10 +273,10 @@ class _TileBuffers:
         return [buffer[:, : tiles * width].reshape(len(buffer), tiles, width) for buffer, width in pairs]
 
 
-def _view_output_block(y: Array, block: Block, m: int) -> Array:
-    """Return the view of the convolution output y (N, OH, OW, F) that a block of m x m Winograd tiles covers."""
+def _view_output_block(y: Array, block: Block, tile_size: int) -> Array:
+    """Return the view of the convolution output y (N, OH, OW, F) that a block of Winograd tiles covers."""
     images, rows = block
-    return y[images, rows.start * m : rows.stop * m]
+    return y[images, rows.start * tile_size : rows.stop * tile_size]
 
 
 def _transform_2d(T: Array, d: Array) -> Array:

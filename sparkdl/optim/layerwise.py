@@ -118,8 +118,8 @@ def _compute_trust_ratio(w: Array, r: Array) -> float:
     return w_norm / r_norm if w_norm > 0 and r_norm > 0 else 1.0
 
 
-def _add_scaled(y: Array, x: Array, a: float, scratch: Array) -> None:
-    """Compute `y += a * x` in place, using `scratch` as a temporary buffer."""
-    if a:
-        np.multiply(x, a, out=scratch)
+def _add_scaled(y: Array, x: Array, alpha: float, scratch: Array) -> None:
+    """Compute `y += alpha * x` in place, using `scratch` as a temporary buffer."""
+    if alpha:
+        np.multiply(x, alpha, out=scratch)
         y += scratch

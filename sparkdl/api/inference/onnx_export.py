@@ -182,7 +182,11 @@ class _NumericColumnExporter:
         )
 
     def encode_number(self, feature: NumberFeature) -> ExportedTensor:
-        """Add ONNX nodes that fill in the missing values of a scalar column and then scale or bin the column."""
+        """Add ONNX nodes that encode a scalar column.
+
+        Missing values are filled in before scaling. A binned column instead gives a bin position and a standardized
+        value, which are filled in last, with -1 and 0.
+        """
         scale = cast(Number, feature.column.kind).scale
         if scale == "bins":
             z = self._emit_operator("Clip", self._emit_standardization(self.x, feature), *feature.clip_bounds)

@@ -340,8 +340,8 @@ class Scorer:
     def _run_network(self, x: Array) -> Array:
         return _get_thread_pool().compute_model_outputs(self.model, self.params, x)
 
-    def _compute_output_columns(self, x: Array, valid: Array, schema: pa.Schema) -> dict[str, pa.Array]:
-        z, valid = _drop_nan_rows(self._run_network(x), valid)
+    def _compute_output_columns(self, x: Array, valid_mask: Array, schema: pa.Schema) -> dict[str, pa.Array]:
+        z, valid_mask = _drop_nan_rows(self._run_network(x), valid_mask)
         y = self.model.loss.to_predictions(z)
         values = {"prediction": y}
         if self.predicts_probabilities:
@@ -362,19 +362,21 @@ class Scorer:
                 if name in schema.names:
                     values[name] = _scatter_columns(values[name], np.array(self.classes, np.int64), fill)
         return {
-            f.name: _insert_nulls_for_invalid_rows(_to_arrow(values[f.name], f.type), valid)
+            f.name: _insert_nulls_for_invalid_rows(_to_arrow(values[f.name], f.type), valid_mask)
             for f in schema
             if f.name in values
         }
 
-    def _compute_attributions(self, explainer: FeatureAttributionMethod, x: Array, valid: Array) -> dict[str, pa.Array]:
-        result, valid = _drop_nan_rows(explainer.explain(self, x), valid)
+    def _compute_attributions(
+        self, explainer: FeatureAttributionMethod, x: Array, valid_mask: Array
+    ) -> dict[str, pa.Array]:
+        result, valid_mask = _drop_nan_rows(explainer.explain(self, x), valid_mask)
         count = len(explainer.features)
         keys = pa.array(list(explainer.features)).take(np.tile(np.arange(count), len(result)))
         maps = pa.MapArray.from_arrays(np.arange(len(result) + 1, dtype=np.int32) * count, keys, result[:, :-1].ravel())
         return {
-            "attributions": _insert_nulls_for_invalid_rows(maps, valid),
-            "baseline": _insert_nulls_for_invalid_rows(pa.array(result[:, -1]), valid),
+            "attributions": _insert_nulls_for_invalid_rows(maps, valid_mask),
+            "baseline": _insert_nulls_for_invalid_rows(pa.array(result[:, -1]), valid_mask),
         }
 
     def _check_top_k(self, k: int) -> None:
@@ -423,13 +425,13 @@ class Scorer:
         return LABEL_TYPES[labels.type]
 
 
-def log_unseen_categories(counts: dict[str, int], rows: int) -> None:
+def log_unseen_categories(counts: dict[str, int], total_rows: int) -> None:
     """Log each column's fraction of rows with a category not seen in training. Warn if the fraction is high."""
-    if shares := {name: count / rows for name, count in counts.items() if count}:
+    if shares := {name: count / total_rows for name, count in counts.items() if count}:
         log.log(
             logging.WARNING if max(shares.values()) >= UNSEEN_WARNING_SHARE else logging.INFO,
             "Categories outside the training vocabulary were scored as unknown. Share of %s rows: %s",
-            f"{rows:,}",
+            f"{total_rows:,}",
             ", ".join(f"{name!r} {share:.1%}" for name, share in shares.items()),
         )
 
@@ -470,15 +472,15 @@ def _scatter_columns(values: Array, positions: Array, fill: float) -> Array:
     return wide
 
 
-def _drop_nan_rows(z: Array, valid: Array) -> tuple[Array, Array]:
+def _drop_nan_rows(z: Array, valid_mask: Array) -> tuple[Array, Array]:
     """Remove the rows that contain NaN from the network outputs `z`.
 
-    Return the remaining outputs, and a copy of the mask `valid` in which the removed rows are False.
+    Return the remaining outputs, and a copy of the mask `valid_mask` in which the removed rows are False.
     """
     keep = ~np.isnan(z).any(axis=tuple(range(1, z.ndim)))
-    valid = valid.copy()
-    valid[valid] = keep
-    return z[keep], valid
+    valid_mask = valid_mask.copy()
+    valid_mask[valid_mask] = keep
+    return z[keep], valid_mask
 
 
 def _list_flagged_names_per_row(masks: dict[str, Array], rows: int) -> pa.Array:
@@ -495,6 +497,6 @@ def _to_arrow(values: Array, dtype: pa.DataType) -> pa.Array:
     return pa.array(values.ravel().astype(np.float64) if dtype == pa.float64() else values, dtype)
 
 
-def _insert_nulls_for_invalid_rows(column: pa.Array, valid: Array) -> pa.Array:
-    """Expand an Arrow column that covers only the valid rows to all rows, with null where `valid` is False."""
-    return column if valid.all() else column.take(pa.array(np.cumsum(valid) - 1, mask=~valid))
+def _insert_nulls_for_invalid_rows(column: pa.Array, valid_mask: Array) -> pa.Array:
+    """Expand an Arrow column that covers only the valid rows to all rows, with null where `valid_mask` is False."""
+    return column if valid_mask.all() else column.take(pa.array(np.cumsum(valid_mask) - 1, mask=~valid_mask))

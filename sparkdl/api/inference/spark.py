@@ -92,10 +92,10 @@ def is_case_sensitive(spark: SparkSession) -> bool:
     return str(spark.conf.get("spark.sql.caseSensitive")).lower() == "true"
 
 
-def match_column_name_case(columns: Sequence[str], wanted: Iterable[str], case_sensitive: bool) -> list[str]:
-    """Return `columns`, with each name changed to its letter case in `wanted` unless `case_sensitive` is set."""
+def match_column_name_case(columns: Sequence[str], reference_names: Iterable[str], case_sensitive: bool) -> list[str]:
+    """Return `columns`, each in the letter case that it has in `reference_names`, unless `case_sensitive` is set."""
     present = set(columns)
-    spellings = {} if case_sensitive else {name.lower(): name for name in wanted if name not in present}
+    spellings = {} if case_sensitive else {name.lower(): name for name in reference_names if name not in present}
     return [spellings.get(column.lower(), column) for column in columns]
 
 

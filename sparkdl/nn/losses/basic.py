@@ -16,7 +16,7 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.nn.layer import check_interface_implemented
 from sparkdl.nn.losses.class_weights import BALANCED, ClassWeights, resolve_class_weights, validate_class_weights
 from sparkdl.ops.activation import sigmoid
-from sparkdl.ops.softmax import cross_entropy, softmax
+from sparkdl.ops.softmax import cross_entropy_and_grad, softmax
 
 __all__ = [
     "MAE",
@@ -210,7 +210,7 @@ class SoftmaxCrossEntropy(Loss):
         classes, smooth, c = z.shape[1], self.label_smoothing, self.build_class_weights(z.shape[1])
         weight = w * c[y]
         uniform = c * (smooth / classes) if smooth else None
-        loss, dz = cross_entropy(z, y, (1 - smooth) * weight, w, uniform)
+        loss, dz = cross_entropy_and_grad(z, y, (1 - smooth) * weight, w, uniform)
         return loss, float(weight.sum()), dz
 
 

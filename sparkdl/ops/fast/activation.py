@@ -211,16 +211,16 @@ def _compute_elu_grad(y: Real1, dy: Real1, alpha: Real, dx: Real1) -> None:
 
 
 @float32_kernel
-def _compute_silu(x: Real1, y: Real1, s: Real1) -> None:
+def _compute_silu(x: Real1, y: Real1, sigmoid_x: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
         gate = elementary.sigmoid(x[i])
-        s[i] = gate
+        sigmoid_x[i] = gate
         y[i] = x[i] * gate
 
 
 @float32_kernel
-def _compute_silu_grad(x: Real1, s: Real1, dy: Real1, dx: Real1) -> None:
+def _compute_silu_grad(x: Real1, sigmoid_x: Real1, dy: Real1, dx: Real1) -> None:
     prefer_widest_vectors(x)
     for i in range(x.size):
-        dx[i] = dy[i] * s[i] * (ONE + x[i] * (ONE - s[i]))
+        dx[i] = dy[i] * sigmoid_x[i] * (ONE + x[i] * (ONE - sigmoid_x[i]))

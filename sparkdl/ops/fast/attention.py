@@ -107,36 +107,36 @@ def _compute_attention(
 
 
 @inline
-def _mask_and_subtract_max(row: Any, keys: int, visible: Any, limit: int) -> None:
+def _mask_and_subtract_max(row: Any, num_keys: int, visible: Any, limit: int) -> None:
     """Subtract the largest unmasked attention score from a row, in place, and set masked scores to -inf.
 
     A score is masked if its byte in `visible` is 0, or if its index is `limit` or more.
     """
     masked = top = fill_vector(row, -np.inf)
     zero = fill_vector(row, 0)
-    for j in range(0, keys, count_lanes(row)):
+    for j in range(0, num_keys, count_lanes(row)):
         v = select_if_greater(
-            load_bytes_as_vector(row, visible + j, limit - j), zero, load_vector(row + j, keys - j), masked
+            load_bytes_as_vector(row, visible + j, limit - j), zero, load_vector(row + j, num_keys - j), masked
         )
         top = select_if_greater(v, top, v, top)
     largest = max_of_elements(top)
     shift = fill_vector(row, largest if largest > -np.inf else ZERO)
-    for j in range(0, keys, count_lanes(row)):
-        v = load_vector(row + j, keys - j) - shift
+    for j in range(0, num_keys, count_lanes(row)):
+        v = load_vector(row + j, num_keys - j) - shift
         store_vector(
-            row + j, select_if_greater(load_bytes_as_vector(row, visible + j, limit - j), zero, v, masked), keys - j
+            row + j, select_if_greater(load_bytes_as_vector(row, visible + j, limit - j), zero, v, masked), num_keys - j
         )
 
 
 @inline
-def _divide_by_row_sum(row: Any, keys: int) -> None:
+def _divide_by_row_sum(row: Any, num_keys: int) -> None:
     partial = fill_vector(row, 0)
-    for j in range(0, keys, count_lanes(row)):
-        partial += load_vector(row + j, keys - j)
+    for j in range(0, num_keys, count_lanes(row)):
+        partial += load_vector(row + j, num_keys - j)
     total = sum_of_elements(partial)
     factor = fill_vector(row, ONE / total if total != ZERO else ONE)  # a fully masked row stays zero
-    for j in range(0, keys, count_lanes(row)):
-        store_vector(row + j, load_vector(row + j, keys - j) * factor, keys - j)
+    for j in range(0, num_keys, count_lanes(row)):
+        store_vector(row + j, load_vector(row + j, num_keys - j) * factor, num_keys - j)
 
 
 @float32_kernel
@@ -187,11 +187,13 @@ def _compute_attention_grad(
 
 
 @inline
-def _backpropagate_softmax_row(grad: Any, probabilities: Any, keys: int, scale: Any) -> None:
+def _backpropagate_softmax_row(grad: Any, probabilities: Any, num_keys: int, scale: Any) -> None:
     partial = fill_vector(grad, 0)
-    for j in range(0, keys, count_lanes(grad)):
-        partial = multiply_add(load_vector(grad + j, keys - j), load_vector(probabilities + j, keys - j), partial)
+    for j in range(0, num_keys, count_lanes(grad)):
+        partial = multiply_add(
+            load_vector(grad + j, num_keys - j), load_vector(probabilities + j, num_keys - j), partial
+        )
     dot, factor = fill_vector(grad, sum_of_elements(partial)), fill_vector(grad, scale)
-    for j in range(0, keys, count_lanes(grad)):
-        centered = load_vector(grad + j, keys - j) - dot
-        store_vector(grad + j, centered * load_vector(probabilities + j, keys - j) * factor, keys - j)
+    for j in range(0, num_keys, count_lanes(grad)):
+        centered = load_vector(grad + j, num_keys - j) - dot
+        store_vector(grad + j, centered * load_vector(probabilities + j, num_keys - j) * factor, num_keys - j)

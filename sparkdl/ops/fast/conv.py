@@ -22,7 +22,7 @@ SHORT_RUN = 16  # window rows with fewer contiguous elements are gathered one fi
 
 
 def unfold_windows(seen: Array, win: Window, groups: int, buffer: Array) -> Any:
-    """Unfold an image region (n, h, w, C) into one matrix row per sliding window (im2row)."""
+    """Unfold the image region `seen` (n, h, w, C) into one matrix row per sliding window (im2row)."""
     if groups > 1 or win.kernel == (1, 1) or not supports_dtypes(seen, buffer):
         return NotImplemented
     (kh, kw), (sh, sw), (dh, dw), (eh, ew) = win.kernel, win.stride, win.dilation, win.dilated_kernel_size
@@ -53,41 +53,51 @@ def fold_windows(rows: Array, shape: Shape, win: Window) -> Any:
     return padded.reshape(n, height + top + bottom, width + left + right, c)[:, top : top + height, left : left + width]
 
 
-def _measure_contiguous_ranges(win: Window, c: int) -> tuple[int, int]:
+def _measure_contiguous_ranges(win: Window, channels: int) -> tuple[int, int]:
     """Return the length and count of the contiguous memory ranges that one row of a convolution window reads."""
     kw, dw = win.kernel[1], win.dilation[1]
-    return (kw * c, 1) if dw == 1 else (c, kw)
+    return (kw * channels, 1) if dw == 1 else (channels, kw)
 
 
 @kernel
 def _unfold_windows_to_rows(
-    lines: Real3, oh: int, ow: int, kh: int, taps: int, run: int, sh: int, step: int, dh: int, dc: int, rows: Real2
+    images: Real3,
+    oh: int,
+    ow: int,
+    kh: int,
+    num_runs: int,
+    run_length: int,
+    sh: int,
+    window_stride: int,
+    dh: int,
+    run_stride: int,
+    window_rows: Real2,
 ) -> None:
     r = 0
-    for n in range(len(lines)):
+    for n in range(len(images)):
         for h in range(oh):
             for w in range(ow):
-                row, at = rows[r], 0
+                row, at = window_rows[r], 0
                 for i in range(kh):
-                    line = lines[n, h * sh + i * dh]
-                    for j in range(taps):
-                        part, start = row[at : at + run], w * step + j * dc
-                        source = line[start : start + run]
-                        for k in range(run):
+                    line = images[n, h * sh + i * dh]
+                    for j in range(num_runs):
+                        part, start = row[at : at + run_length], w * window_stride + j * run_stride
+                        source = line[start : start + run_length]
+                        for k in range(run_length):
                             part[k] = source[k]
-                        at += run
+                        at += run_length
                 r += 1
 
 
 @kernel
-def _unfold_windows_to_columns(seen: Real4, columns: Real6, sh: int, sw: int, dh: int, dw: int) -> None:
+def _unfold_windows_to_columns(images: Real4, columns: Real6, sh: int, sw: int, dh: int, dw: int) -> None:
     kh, kw, c, _, oh, ow = columns.shape
-    n, height, width = seen.shape[:3]
-    planes = np.empty((c, height, width), seen.dtype)
+    n, height, width = images.shape[:3]
+    planes = np.empty((c, height, width), images.dtype)
     for image in range(n):
         for k in range(c):
             for h in range(height):
-                plane, line = planes[k, h], seen[image, h]
+                plane, line = planes[k, h], images[image, h]
                 for w in range(width):
                     plane[w] = line[w, k]
         for i in range(kh):
@@ -105,17 +115,29 @@ def _unfold_windows_to_columns(seen: Real4, columns: Real6, sh: int, sw: int, dh
 
 @kernel
 def _add_window_rows_to_images(
-    rows: Real2, oh: int, ow: int, kh: int, taps: int, run: int, sh: int, step: int, dh: int, dc: int, lines: Real3
+    window_rows: Real2,
+    oh: int,
+    ow: int,
+    kh: int,
+    num_runs: int,
+    run_length: int,
+    sh: int,
+    window_stride: int,
+    dh: int,
+    run_stride: int,
+    images: Real3,
 ) -> None:
-    n, height, line = lines.shape
+    n, height, line = images.shape
     for image in range(n):
         for w in range(ow):  # overlapping stores stall the next load, so neighbors in a row are added far apart in time
             for h in range(oh):
-                source = get_pointer(rows) + ((image * oh + h) * ow + w) * rows.shape[1]
+                source = get_pointer(window_rows) + ((image * oh + h) * ow + w) * window_rows.shape[1]
                 for i in range(kh):
-                    for j in range(taps):
-                        target = get_pointer(lines) + ((image * height + h * sh + i * dh) * line + w * step + j * dc)
-                        for k in range(0, run, count_lanes(rows)):
-                            total = load_vector(target + k, run - k) + load_vector(source + k, run - k)
-                            store_vector(target + k, total, run - k)
-                        source += run
+                    for j in range(num_runs):
+                        target = get_pointer(images) + (
+                            (image * height + h * sh + i * dh) * line + w * window_stride + j * run_stride
+                        )
+                        for k in range(0, run_length, count_lanes(window_rows)):
+                            total = load_vector(target + k, run_length - k) + load_vector(source + k, run_length - k)
+                            store_vector(target + k, total, run_length - k)
+                        source += run_length

@@ -79,17 +79,17 @@ def _list_operand_indices_per_output(size: Pair, win: Window, axis: int, roles: 
 
 @kernel
 def _sum_channelwise_products(
-    a: Real4, b: Real4, rows: Index2, cols: Index2, over_batch: int, zeros: Real1, out: Real4
+    a: Real4, b: Real4, row_terms: Index2, col_terms: Index2, over_batch: int, zeros: Real1, out: Real4
 ) -> None:
     (n, a_height, a_width, c), (_, b_height, b_width, _), lanes = a.shape, b.shape, count_lanes(a)
     for image in range(n):  # one partial sum per image limits the rounding error of the filter gradient
-        result = get_pointer(out) + (0 if over_batch else image * len(rows) * len(cols) * c)
-        for h in range(len(rows)):
-            row = get_pointer(rows) + 5 * h
+        result = get_pointer(out) + (0 if over_batch else image * len(row_terms) * len(col_terms) * c)
+        for h in range(len(row_terms)):
+            row = get_pointer(row_terms) + 5 * h
             a_row = get_pointer(a) + (image * a_height + row[1]) * a_width * c
             b_row = get_pointer(b) + (image * over_batch * b_height + row[2]) * b_width * c
-            for w in range(len(cols)):
-                col, addend, k = get_pointer(cols) + 5 * w, result if over_batch else get_pointer(zeros), 0
+            for w in range(len(col_terms)):
+                col, addend, k = get_pointer(col_terms) + 5 * w, result if over_batch else get_pointer(zeros), 0
                 while k < c:
                     left = (a_row, col[1] * c + k, 0, row[3] * a_width * c, col[3] * c)
                     right, terms = (b_row, col[2] * c + k, row[4] * b_width * c, col[4] * c), (row[0], col[0])

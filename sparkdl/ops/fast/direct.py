@@ -87,32 +87,41 @@ def _allocate_padded_image(x: Array, win: Window, out_size: Pair) -> Array:
 
 @kernel
 def _convolve_images(
-    x: Real4, W: Real4, b: Real1, sh: int, sw: int, dh: int, top: int, left: int, y: Real4,
-    h0: int, w0: int, hs: int, ws: int, oh: int, ow: int, padded: Real2, workspace: Real1,
+    x: Real4, W: Real4, b: Real1, sh: int, sw: int, dh: int, pad_top: int, pad_left: int, y: Real4,
+    first_row: int, first_col: int, row_step: int, col_step: int, oh: int, ow: int, padded: Real2, workspace: Real1,
 ) -> None:  # fmt: skip
     (kh, kw, c, f), (n, rows, cols, _), line, queue = W.shape, y.shape, padded.shape[1], get_pointer(workspace)
     filters, bias, image_size = (get_pointer(W), kw * c * f, f), (get_pointer(b), 0), x.shape[1] * x.shape[2] * c
     for image in range(n):
-        copy_padded(x[image], padded, top, left)
+        copy_padded(x[image], padded, pad_top, pad_left)
         clear_prefetch_queue(queue)
         queue_prefetches(queue, get_pointer(x) + (image + 1) * image_size, 0, 1, image_size)
         for h in range(oh):
             windows = (get_pointer(padded) + h * sh * line, sw * c, dh * line, 1)
-            out = (get_pointer(y) + ((image * rows + h0 + h * hs) * cols + w0) * f, ws * f)
+            out = (get_pointer(y) + ((image * rows + first_row + h * row_step) * cols + first_col) * f, col_step * f)
             multiply_in_tiles(windows, filters, out, bias, kh, kw * c, ow, f, queue)
 
 
 @kernel
 def _accumulate_filter_grad(
-    x: Real4, dy: Real4, sh: int, sw: int, dh: int, top: int, left: int, total: Real4, padded: Real2, workspace: Real1
+    x: Real4,
+    dy: Real4,
+    sh: int,
+    sw: int,
+    dh: int,
+    pad_top: int,
+    pad_left: int,
+    dW: Real4,
+    padded: Real2,
+    workspace: Real1,
 ) -> None:
-    (n, oh, ow, f), (kh, kw, c, _), line, queue = dy.shape, total.shape, padded.shape[1], get_pointer(workspace)
+    (n, oh, ow, f), (kh, kw, c, _), line, queue = dy.shape, dW.shape, padded.shape[1], get_pointer(workspace)
     for image in range(n):  # one partial sum per image limits the rounding error
-        copy_padded(x[image], padded, top, left)
+        copy_padded(x[image], padded, pad_top, pad_left)
         grads = get_pointer(dy) + image * oh * ow * f
         clear_prefetch_queue(queue)
         queue_prefetches(queue, grads + oh * ow * f, 0, 1, oh * ow * f)
         for i in range(kh):
             windows = (get_pointer(padded) + i * dh * line, 1, sh * line, sw * c)
-            out = (get_pointer(total) + i * kw * c * f, f)
+            out = (get_pointer(dW) + i * kw * c * f, f)
             multiply_in_tiles(windows, (grads, ow * f, f), out, out, oh, ow, kw * c, f, queue)

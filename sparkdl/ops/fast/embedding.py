@@ -21,8 +21,8 @@ def embed_grad(dtable: Array, at: Array, drows: Array) -> Any:
 
 
 @kernel
-def _accumulate_embedding_grad(dtable: Real2, at: Index1, drows: Real2) -> None:
-    for m in range(len(at)):
-        target, row = dtable[at[m]], drows[m]
+def _accumulate_embedding_grad(dtable: Real2, indices: Index1, drows: Real2) -> None:
+    for m in range(len(indices)):
+        target, row = dtable[indices[m]], drows[m]
         for k in range(len(row)):
             target[k] += row[k]

@@ -60,11 +60,22 @@ def _find_row_min_max(signed: Any, unsigned: Any, out: Any, out_unsigned: Any) -
 
 @kernel_without_fastmath  # a rounding difference could change a quantized input by a whole step
 def _quantize_and_multiply(
-    x: Real2, steps: Real, w: Byte2, column_params: Real2, y: Real2, q: Byte2, row_params: Real2
+    x: Real2,
+    quantization_steps: Real,
+    weight_strips: Byte2,
+    column_params: Real2,
+    y: Real2,
+    x_quantized: Byte2,
+    row_params: Real2,
 ) -> None:
     rows, columns = y.shape
-    size, strip = q.shape[1], w.shape[1]
-    flat_q, flat_w, flat_y, flat_params = q.reshape(-1), w.reshape(-1), y.reshape(-1), column_params.reshape(-1)
+    size, strip = x_quantized.shape[1], weight_strips.shape[1]
+    flat_q, flat_w, flat_y, flat_params = (
+        x_quantized.reshape(-1),
+        weight_strips.reshape(-1),
+        y.reshape(-1),
+        column_params.reshape(-1),
+    )
     step, zero, ends = row_params
     for start in range(0, rows, ROWS):
         count = min(ROWS, rows - start)
@@ -75,12 +86,12 @@ def _quantize_and_multiply(
             else:
                 _find_row_min_max(row.view(np.int64), row.view(np.uint64), ends.view(np.int64), ends.view(np.uint64))
             span = ends[0] - ends[1]
-            rate = steps / span if 0 < span < np.inf else x.dtype.type(0)
-            offset, into = np.rint(-ends[1] * rate), q[t]
-            step[t], zero[t] = span / steps if span < np.inf else np.nan, offset
+            rate = quantization_steps / span if 0 < span < np.inf else x.dtype.type(0)
+            offset, into = np.rint(-ends[1] * rate), x_quantized[t]
+            step[t], zero[t] = span / quantization_steps if span < np.inf else np.nan, offset
             for k in range(len(row)):
                 into[k] = np.uint8(np.int32(np.rint(row[k] * rate) + offset))
-        for s in range(len(w)):
+        for s in range(len(weight_strips)):
             t, right, params = 0, (flat_w, s * strip), (flat_params, s * COLUMNS, columns)
             while t < count:
                 left, out = (flat_q, t * size, size), (flat_y, (start + t) * columns + s * COLUMNS, columns)

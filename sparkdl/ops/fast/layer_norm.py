@@ -69,7 +69,7 @@ def _merge_pixels_for_simd(x: Array) -> Array:
 
 
 @kernel
-def _compute_layer_norm(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2, mean: Real2, inv: Real2) -> None:
+def _compute_layer_norm(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2, mean: Real2, inv_std: Real2) -> None:
     rows, width = x.shape
     zero, inv_count = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
     for r in range(rows):
@@ -82,14 +82,14 @@ def _compute_layer_norm(x: Real2, gamma: Real1, beta: Real1, eps: Real, y: Real2
             d = row[c] - m
             square += d * d
         scale = x.dtype.type(1) / np.sqrt(square * inv_count + eps)
-        mean[r, 0], inv[r, 0] = m, scale
+        mean[r, 0], inv_std[r, 0] = m, scale
         for c in range(width):
             out[c] = (row[c] - m) * scale * gamma[c] + beta[c]
 
 
 @kernel
 def _compute_layer_norm_grad(
-    x: Real2, dy: Real2, gamma: Real1, mean: Real2, inv: Real2, dx: Real2, sums: Double2
+    x: Real2, dy: Real2, gamma: Real1, mean: Real2, inv_std: Real2, dx: Real2, param_grads: Double2
 ) -> None:
     rows, width = x.shape
     zero, inv_count = x.dtype.type(0), x.dtype.type(1) / x.dtype.type(max(1, width))
@@ -99,7 +99,7 @@ def _compute_layer_norm_grad(
         dbeta[:] = 0
         for r in range(start, min(start + ROWS, rows)):
             row, d, out = x[r], dy[r], dx[r]
-            m, scale, mean_d, mean_dh = mean[r, 0], inv[r, 0], zero, zero
+            m, scale, mean_d, mean_dh = mean[r, 0], inv_std[r, 0], zero, zero
             for c in range(width):
                 h[c] = (row[c] - m) * scale
             for c in range(width):
@@ -112,27 +112,27 @@ def _compute_layer_norm_grad(
             for c in range(width):
                 out[c] = (d[c] * gamma[c] - mean_d - h[c] * mean_dh) * scale
         for c in range(width):
-            sums[0, c] += dgamma[c]
-            sums[1, c] += dbeta[c]
+            param_grads[0, c] += dgamma[c]
+            param_grads[1, c] += dbeta[c]
 
 
 @inline
-def _convert_sums_to_group_means(s: Any, channels: int, groups: int, inv_count: Any) -> None:
-    """Replace each per-channel sum in `s` by `inv_count` times the total of its channel group, in place."""
+def _convert_sums_to_group_means(sums: Any, channels: int, groups: int, inv_count: Any) -> None:
+    """Replace each per-channel sum in `sums` by `inv_count` times the total of its channel group, in place."""
     size = channels // groups
     for group in range(groups):
         total = inv_count * 0
-        for start in range(group * size, s.size, channels):
+        for start in range(group * size, sums.size, channels):
             for c in range(start, start + size):
-                total += s[c]
-        for start in range(group * size, s.size, channels):
+                total += sums[c]
+        for start in range(group * size, sums.size, channels):
             for c in range(start, start + size):
-                s[c] = total * inv_count
+                sums[c] = total * inv_count
 
 
 @kernel
 def _compute_group_norm(
-    x: Real3, groups: int, gamma: Real1, beta: Real1, eps: Real, y: Real3, mean: Real2, inv: Real2
+    x: Real3, groups: int, gamma: Real1, beta: Real1, eps: Real, y: Real3, mean: Real2, inv_std: Real2
 ) -> None:
     n, rows, width = x.shape
     channels = mean.shape[1]
@@ -155,7 +155,7 @@ def _compute_group_norm(
         for k in range(width):
             q[k] = one / np.sqrt(q[k] + eps)
         for c in range(channels):
-            mean[image, c], inv[image, c] = m[c], q[c]
+            mean[image, c], inv_std[image, c] = m[c], q[c]
         for r in range(rows):
             row, out = x[image, r], y[image, r]
             for k in range(width):
@@ -164,14 +164,14 @@ def _compute_group_norm(
 
 @kernel
 def _compute_group_norm_grad(
-    x: Real3, dy: Real3, groups: int, gamma: Real1, mean: Real2, inv: Real2, dx: Real3, sums: Double2
+    x: Real3, dy: Real3, groups: int, gamma: Real1, mean: Real2, inv_std: Real2, dx: Real3, param_grads: Double2
 ) -> None:
     n, rows, width = x.shape
     channels, inv_count = mean.shape[1], x.dtype.type(groups) / x.dtype.type(max(1, rows * width))
     m, a, s, q = np.empty(width, x.dtype), np.empty(width, x.dtype), np.empty(width, x.dtype), np.empty(width, x.dtype)
     for image in range(n):
         for k in range(width):
-            m[k], a[k] = mean[image, k % channels], inv[image, k % channels]
+            m[k], a[k] = mean[image, k % channels], inv_std[image, k % channels]
         s[:] = 0
         q[:] = 0
         for r in range(rows):
@@ -181,13 +181,13 @@ def _compute_group_norm_grad(
                 q[k] += d[k] * (row[k] - m[k])
         for k in range(width):
             q[k] *= a[k]
-            sums[0, k] += q[k]
-            sums[1, k] += s[k]
+            param_grads[0, k] += q[k]
+            param_grads[1, k] += s[k]
             q[k] *= gamma[k]
             s[k] *= gamma[k]
         _convert_sums_to_group_means(s, channels, groups, inv_count)
         _convert_sums_to_group_means(q, channels, groups, inv_count)
-        for k in range(width):  # dx = d (gamma inv) - (x - mean) (inv^2 <d h>) - inv <d>
+        for k in range(width):  # dx = d (gamma inv_std) - (x - mean) (inv_std^2 <d h>) - inv_std <d>
             q[k] *= a[k] * a[k]
             s[k] *= a[k]
             a[k] *= gamma[k]

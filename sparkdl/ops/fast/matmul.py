@@ -107,10 +107,10 @@ def _get_element_strides(x: Any) -> tuple[int, int, int]:
 
 
 @kernel
-def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, d: Strided3, workspace: Real1) -> bool:
-    """Compute c = a @ b + d for stacks of matrices. Return False, without computing, if the strides are unsupported."""
+def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, addends: Strided3, workspace: Real1) -> bool:
+    """Compute c = a @ b + addends for stacks of matrices. Return False, without computing, for unsupported strides."""
     (sa, at, ak), (sb, bk, bj) = _get_element_strides(a), _get_element_strides(b)
-    (sc, ct, cj), (sd, dt, _) = _get_element_strides(c), _get_element_strides(d)
+    (sc, ct, cj), (sd, dt, _) = _get_element_strides(c), _get_element_strides(addends)
     all_strides = 0
     for axis in range(3):
         all_strides |= a.strides[axis] | b.strides[axis] | c.strides[axis]
@@ -125,7 +125,7 @@ def _multiply_batches(a: Strided3, b: Strided3, c: Strided3, d: Strided3, worksp
     count, rows, inner = a.shape
     for s in range(count):
         left, right = (get_pointer(a) + s * sa, at, ak), (get_pointer(b) + s * sb, bk, bj)
-        out, addend = (get_pointer(c) + s * sc, ct), (get_pointer(d) + s * sd, dt)
+        out, addend = (get_pointer(c) + s * sc, ct), (get_pointer(addends) + s * sd, dt)
         multiply_matrices(
             left, right, out, addend, rows, inner, b.shape[2], sa, sb * (s + 1 < count), get_pointer(workspace)
         )
@@ -148,14 +148,14 @@ def multiply_matrices(
     rows: int,
     inner: int,
     cols: int,
-    next_a: int,
-    next_b: int,
+    next_a_offset: int,
+    next_b_offset: int,
     workspace: Pointer,
 ) -> None:
     """Compute c = a @ b + d for non-empty matrices a (rows, inner) and b (inner, cols) of any size.
 
     a and b are (pointer, row stride, column stride), where one stride of b is 1. c and d are (pointer, row stride).
-    `next_a` and `next_b` are the offsets of the operands of the caller's next product, which are prefetched, or 0.
+    `next_a_offset` and `next_b_offset` locate the operands of the caller's next product for prefetching, or are 0.
     """
     pb, bk, bj = b
     terms = _choose_block_size(inner, MAX_TERMS, count_lanes(pb))
@@ -165,28 +165,28 @@ def multiply_matrices(
             nk, nj = min(terms, inner - k), min(width, cols - j)
             pack_panels((pb + (k * bk + j * bj), bk, bj), nk, nj, workspace + PACKED_B)
             k2, j2 = (k + terms, j) if k + terms < inner else (0, j + width if j + width < cols else 0)
-            offset = k2 * bk + j2 * bj if k2 + j2 else next_b
+            offset = k2 * bk + j2 * bj if k2 + j2 else next_b_offset
             nk2, nj2 = (min(terms, inner - k2), min(width, cols - j2)) if offset else (0, 0)
             upcoming = (pb + offset, bk, nk2, nj2) if bj == 1 else (pb + offset, bj, nj2, nk2)
             out = (c[0] + j, c[1])
             addend = out if k else (d[0] + j, d[1])
-            left = (a[0] + k * a[2], a[1], a[2], a[0] + (k2 * a[2] if k2 + j2 else next_a))
+            left = (a[0] + k * a[2], a[1], a[2], a[0] + (k2 * a[2] if k2 + j2 else next_a_offset))
             _multiply_packed_block(left, out, addend, rows, nk, nj, upcoming, workspace)
 
 
 @inline
 def _multiply_packed_block(
-    a: Any, c: Any, d: Any, rows: int, terms: int, cols: int, upcoming: Any, workspace: Any
+    a: Any, c: Any, d: Any, rows: int, terms: int, cols: int, next_b_block: Any, workspace: Any
 ) -> None:
     """Compute c = a @ b + d for the block of b that is packed in the workspace.
 
-    a is (pointer, row stride, column stride, pointer to its next block). `upcoming` is the memory to prefetch for
+    a is (pointer, row stride, column stride, pointer to its next block). `next_b_block` is the memory to prefetch for
     the next block of b, as (pointer, stride, number of runs, run length).
     """
     (pa, at, ak, next_block), panel = a, TILE_VECTORS * count_lanes(workspace)
     transposed = at == 1 and ak > PACKED_ROWS
     height = PACKED_ROWS if at == 1 or cols < panel else 2 * TILE_ROWS
-    share = -(-upcoming[2] // min(-(-rows // height), 24))  # runs of the next block to prefetch per group of rows
+    share = -(-next_b_block[2] // min(-(-rows // height), 24))  # runs of the next block to prefetch per group of rows
     for i in range(0, rows, height):
         count, following = min(height, rows - i), max(0, min(height, rows - i - height))
         left = (pa + i * at, at, 0, ak)
@@ -200,7 +200,11 @@ def _multiply_packed_block(
         queue_prefetches(workspace, c[0] + (i + height) * c[1], c[1], following, cols)
         first = (rows - 1 - i) // height * share
         queue_prefetches(
-            workspace, upcoming[0] + first * upcoming[1], upcoming[1], min(share, upcoming[2] - first), upcoming[3]
+            workspace,
+            next_b_block[0] + first * next_b_block[1],
+            next_b_block[1],
+            min(share, next_b_block[2] - first),
+            next_b_block[3],
         )
         for j in range(0, cols, panel):
             right = (workspace + (PACKED_B + j * terms), 0, panel)

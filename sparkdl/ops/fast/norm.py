@@ -105,9 +105,9 @@ def _stack_channel_vectors(x: Array, *vectors: Array | float) -> Array:
 
 
 @inline
-def _load_simd_vector(matrix: Any, row: int, first: int) -> Any:
-    """Load one SIMD vector from a matrix row, starting at column `first`. Columns beyond the row's end are zero."""
-    return load_vector(get_pointer(matrix) + (row * matrix.shape[1] + first), matrix.shape[1] - first)
+def _load_simd_vector(matrix: Any, row: int, first_col: int) -> Any:
+    """Load one SIMD vector from a matrix row, starting at column `first_col`. Columns beyond the row's end are zero."""
+    return load_vector(get_pointer(matrix) + (row * matrix.shape[1] + first_col), matrix.shape[1] - first_col)
 
 
 @kernel
@@ -146,28 +146,28 @@ def _sum_values_and_squares(x: Real2, pivots: Real2, sums: Double2) -> None:
 
 
 @kernel
-def _normalize_channels(x: Real2, vectors: Real2, relu: int, y: Real2) -> None:
-    """Compute y = (x - mean) scale + shift and optionally ReLU. The rows of `vectors` are mean, scale and shift."""
+def _normalize_channels(x: Real2, coefficients: Real2, relu: int, y: Real2) -> None:
+    """Compute y = (x - mean) scale + shift and optionally ReLU. `coefficients` stacks mean, scale and shift."""
     (rows, c), floor = x.shape, fill_vector(x, 0.0 if relu else -np.inf)
     for r in range(rows):
         for k in range(0, c, count_lanes(x)):
             prefetch(get_pointer(x) + (r * c + k + AHEAD))
             prefetch(get_pointer(y) + (r * c + k + AHEAD))
-            centered = _load_simd_vector(x, r, k) - _load_simd_vector(vectors, 0, k)
-            v = multiply_add(centered, _load_simd_vector(vectors, 1, k), _load_simd_vector(vectors, 2, k))
+            centered = _load_simd_vector(x, r, k) - _load_simd_vector(coefficients, 0, k)
+            v = multiply_add(centered, _load_simd_vector(coefficients, 1, k), _load_simd_vector(coefficients, 2, k))
             store_vector(get_pointer(y) + (r * c + k), select_if_greater(floor, v, floor, v), c - k)  # propagates NaN
 
 
 @kernel
-def _sum_output_gradients(x: Real2, dy: Real2, vectors: Real2, relu: int, sums: Double2) -> None:
-    """Sum dy and dy (x - mean) per channel for BatchNorm. The rows of `vectors` are mean, scale and shift."""
+def _sum_output_gradients(x: Real2, dy: Real2, coefficients: Real2, relu: int, sums: Double2) -> None:
+    """Sum dy and dy (x - mean) per channel for BatchNorm. The rows of `coefficients` are mean, scale and shift."""
     (rows, c), zero = x.shape, fill_vector(x, 0)
     for stop in range(rows, 0, -ROWS):
         for k in range(0, c, count_lanes(x)):
             mean, scale, shift = (
-                _load_simd_vector(vectors, 0, k),
-                _load_simd_vector(vectors, 1, k),
-                _load_simd_vector(vectors, 2, k),
+                _load_simd_vector(coefficients, 0, k),
+                _load_simd_vector(coefficients, 1, k),
+                _load_simd_vector(coefficients, 2, k),
             )
             total, weighted = zero, zero
             for r in range(max(0, stop - ROWS), stop):
@@ -183,10 +183,10 @@ def _sum_output_gradients(x: Real2, dy: Real2, vectors: Real2, relu: int, sums: 
 
 
 @kernel
-def _compute_input_gradient(x: Real2, dy: Real2, vectors: Real2, relu: int, dx: Real2) -> None:
+def _compute_input_gradient(x: Real2, dy: Real2, coefficients: Real2, relu: int, dx: Real2) -> None:
     """Compute BatchNorm's input gradient dx = dy scale + (x - mean) slope + offset.
 
-    The rows of `vectors` are the per-channel mean, scale, shift, slope and offset.
+    The rows of `coefficients` are the per-channel mean, scale, shift, slope and offset.
     """
     (rows, c), zero = x.shape, fill_vector(x, 0)
     for r in range(rows):
@@ -194,9 +194,13 @@ def _compute_input_gradient(x: Real2, dy: Real2, vectors: Real2, relu: int, dx: 
             prefetch(get_pointer(x) + (r * c + k + AHEAD))
             prefetch(get_pointer(dy) + (r * c + k + AHEAD))
             prefetch(get_pointer(dx) + (r * c + k + AHEAD))
-            centered = _load_simd_vector(x, r, k) - _load_simd_vector(vectors, 0, k)
-            d, scale = _load_simd_vector(dy, r, k), _load_simd_vector(vectors, 1, k)
+            centered = _load_simd_vector(x, r, k) - _load_simd_vector(coefficients, 0, k)
+            d, scale = _load_simd_vector(dy, r, k), _load_simd_vector(coefficients, 1, k)
             if relu:
-                d = select_if_greater(multiply_add(centered, scale, _load_simd_vector(vectors, 2, k)), zero, d, zero)
-            correction = multiply_add(centered, _load_simd_vector(vectors, 3, k), _load_simd_vector(vectors, 4, k))
+                d = select_if_greater(
+                    multiply_add(centered, scale, _load_simd_vector(coefficients, 2, k)), zero, d, zero
+                )
+            correction = multiply_add(
+                centered, _load_simd_vector(coefficients, 3, k), _load_simd_vector(coefficients, 4, k)
+            )
             store_vector(get_pointer(dx) + (r * c + k), multiply_add(d, scale, correction), c - k)

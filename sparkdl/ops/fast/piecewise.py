@@ -13,7 +13,10 @@ __all__ = ["piecewise_linear_embed", "piecewise_linear_embed_grad"]
 
 
 def piecewise_linear_embed(position: Array, z: Array, w: Array, v: Array, l: Array) -> Any:  # noqa: E741  # as in the formula
-    """Compute the piecewise-linear embeddings (N, J, D) of J numeric features."""
+    """Compute the piecewise-linear embeddings (N, J, D) of J numeric features.
+
+    z holds the standardized values, w the bins' weights, v the bias and l the weights of the term that is linear in z.
+    """
     if not supports_dtypes(z, w, v, l):
         return NotImplemented
     b, f, z, w, v, l = map(np.ascontiguousarray, (*_split_bin_and_fraction(position, w.dtype), z, w, v, l))  # noqa: E741
@@ -43,19 +46,28 @@ def _split_bin_and_fraction(position: Array, dtype: Any) -> tuple[Array, Array]:
 
 
 @kernel
-def _compute_embeddings(b: Index2, f: Real2, z: Real2, w: Real3, v: Real2, l: Real2, prefix: Real3, y: Real3) -> None:  # noqa: E741
-    features, rows, dim = w.shape
-    for j in range(features):  # prefix[j, b] = v + sum_{m<b} w_m
+def _compute_embeddings(
+    bin_indices: Index2,
+    fractions: Real2,
+    z: Real2,
+    bin_weights: Real3,
+    bias: Real2,
+    linear_weights: Real2,
+    prefix_sums: Real3,
+    y: Real3,
+) -> None:
+    features, rows, dim = bin_weights.shape
+    for j in range(features):  # prefix_sums[j, b] = bias + sum_{m<b} bin_weights[j, m]
         for k in range(dim):
-            prefix[j, 0, k] = v[j, k]
+            prefix_sums[j, 0, k] = bias[j, k]
         for m in range(1, rows):
-            below, before, here = prefix[j, m - 1], w[j, m - 1], prefix[j, m]
+            below, before, here = prefix_sums[j, m - 1], bin_weights[j, m - 1], prefix_sums[j, m]
             for k in range(dim):
                 here[k] = below[k] + before[k]
-    for n in range(len(b)):
+    for n in range(len(bin_indices)):
         for j in range(features):
-            out, at, fraction, value, line = y[n, j], b[n, j], f[n, j], z[n, j], l[j]
-            start, slope = (v[j], w[j, rows - 1]) if at < 0 else (prefix[j, at], w[j, at])
+            out, at, fraction, value, line = y[n, j], bin_indices[n, j], fractions[n, j], z[n, j], linear_weights[j]
+            start, slope = (bias[j], bin_weights[j, rows - 1]) if at < 0 else (prefix_sums[j, at], bin_weights[j, at])
             if at < 0:
                 for k in range(dim):
                     out[k] = start[k] + slope[k]
@@ -68,27 +80,41 @@ def _compute_embeddings(b: Index2, f: Real2, z: Real2, w: Real3, v: Real2, l: Re
 
 @kernel
 def _compute_parameter_grads(
-    b: Index2, f: Real2, z: Real2, dy: Real3, prefix: Real3, dw: Real3, dv: Real2, dl: Real2
+    bin_indices: Index2,
+    fractions: Real2,
+    z: Real2,
+    dy: Real3,
+    dprefix_sums: Real3,
+    dbin_weights: Real3,
+    dbias: Real2,
+    dlinear_weights: Real2,
 ) -> None:
-    features, rows, dim = dw.shape
-    for n in range(len(b)):
+    features, rows, dim = dbin_weights.shape
+    for n in range(len(bin_indices)):
         for j in range(features):
-            d, at, fraction, value, to_v, to_l = dy[n, j], b[n, j], f[n, j], z[n, j], dv[j], dl[j]
+            d, at, fraction, value, to_v, to_l = (
+                dy[n, j],
+                bin_indices[n, j],
+                fractions[n, j],
+                z[n, j],
+                dbias[j],
+                dlinear_weights[j],
+            )
             for k in range(dim):
                 to_v[k] += d[k]
                 to_l[k] += value * d[k]
             if at < 0:
-                missing = dw[j, rows - 1]
+                missing = dbin_weights[j, rows - 1]
                 for k in range(dim):
                     missing[k] += d[k]
             else:
-                here, after = dw[j, at], prefix[j, at]
+                here, after = dbin_weights[j, at], dprefix_sums[j, at]
                 for k in range(dim):
                     here[k] += fraction * d[k]
                     after[k] += d[k]
-    for j in range(features):  # w_m contributes to all later bins
+    for j in range(features):  # the weights of bin m contribute to all later bins
         for m in range(rows - 2, -1, -1):
-            above, to_w, here = prefix[j, m + 1], dw[j, m], prefix[j, m]
+            above, to_w, here = dprefix_sums[j, m + 1], dbin_weights[j, m], dprefix_sums[j, m]
             for k in range(dim):
                 to_w[k] += above[k]
                 here[k] += above[k]

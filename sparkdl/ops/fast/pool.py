@@ -142,41 +142,50 @@ def _flatten_to_image_rows(x: Array) -> Array:
 
 @functools.lru_cache(64)
 def _build_window_gather_indices(
-    width: int, out: int, channels: int, kernel: int, stride: int, left: int
+    width: int, out_width: int, channels: int, kernel: int, stride: int, pad_left: int
 ) -> _RowGatherIndices:
     order = np.argsort(np.arange(width) % stride, kind="stable")
-    place, at = np.argsort(order), np.arange(kernel) - left
+    place, at = np.argsort(order), np.arange(kernel) - pad_left
     first = np.maximum(0, -(at // stride))
-    count = np.maximum(0, np.minimum(out, (width - 1 - at) // stride + 1) - first)
+    count = np.maximum(0, np.minimum(out_width, (width - 1 - at) // stride + 1) - first)
     start = place[np.clip(first * stride + at, 0, width - 1)]
-    runs = np.vstack((np.where(count > 0, (start, first, count), 0), np.minimum(first, out))).T * channels
+    runs = np.vstack((np.where(count > 0, (start, first, count), 0), np.minimum(first, out_width))).T * channels
     there, back = (compute_channel_block_offsets(v[: width if stride > 1 else 0], channels) for v in (order, place))
     return _RowGatherIndices(there, back, np.ascontiguousarray(runs))
 
 
 @kernel
 def _max_pool_with_argmax(
-    x: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2, at: Byte2
+    x: Real2,
+    height: int,
+    out_height: int,
+    kh: int,
+    sh: int,
+    pad_top: int,
+    gather_order: Index1,
+    column_runs: Index2,
+    y: Real2,
+    argmax: Byte2,
 ) -> None:
     line, place = np.empty(x.shape[1], x.dtype), np.empty(y.shape[1], x.dtype)
     for r in range(len(y)):
-        h = r % out * sh - top
-        first_row, best, taken = r // out * height + h, y[r], at[r]
+        h = r % out_height * sh - pad_top
+        first_row, best, taken = r // out_height * height + h, y[r], argmax[r]
         best[:] = -np.inf
         top_row = max(0, -h)
-        place[:] = top_row * len(runs)  # default to the first unpadded element, in case all inputs are -inf
-        for j in range(len(runs)):
-            for k in range(runs[j, 3]):
-                place[k] = top_row * len(runs) + j + 1
+        place[:] = top_row * len(column_runs)  # default to the first unpadded element, in case all inputs are -inf
+        for j in range(len(column_runs)):
+            for k in range(column_runs[j, 3]):
+                place[k] = top_row * len(column_runs) + j + 1
         for i in range(top_row, min(kh, height - h)):
             row = x[first_row + i]
-            if order.size:
-                gather_channel_blocks(row, order, line)
+            if gather_order.size:
+                gather_channel_blocks(row, gather_order, line)
                 row = line
-            for j in range(len(runs)):
-                start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
+            for j in range(len(column_runs)):
+                start, first, count = column_runs[j, 0], column_runs[j, 1], column_runs[j, 2]
                 value, b, p = row[start : start + count], best[first : first + count], place[first : first + count]
-                tap = x.dtype.type(i * len(runs) + j)
+                tap = x.dtype.type(i * len(column_runs) + j)
                 for k in range(count):
                     v, w = value[k], b[k]
                     p[k] = tap if v > w else p[k]
@@ -187,22 +196,30 @@ def _max_pool_with_argmax(
 
 @kernel
 def _max_pool_without_argmax(
-    x: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2
+    x: Real2,
+    height: int,
+    out_height: int,
+    kh: int,
+    sh: int,
+    pad_top: int,
+    gather_order: Index1,
+    column_runs: Index2,
+    y: Real2,
 ) -> None:
     best, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
     for r in range(len(y)):
-        image, h = r // out, r % out * sh - top
+        image, h = r // out_height, r % out_height * sh - pad_top
         best[:] = -np.inf
         for i in range(max(0, -h), min(kh, height - h)):
             row = x[image * height + h + i]
             for k in range(len(row)):
                 v, w = row[k], best[k]
                 best[k] = w if (v <= w) | (w != w) else v
-        gather_channel_blocks(best, order, line)
-        row, maxima = line if order.size else best, y[r]
+        gather_channel_blocks(best, gather_order, line)
+        row, maxima = line if gather_order.size else best, y[r]
         maxima[:] = -np.inf
-        for j in range(len(runs)):
-            start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
+        for j in range(len(column_runs)):
+            start, first, count = column_runs[j, 0], column_runs[j, 1], column_runs[j, 2]
             part, target = row[start : start + count], maxima[first : first + count]
             for k in range(count):
                 v, w = part[k], target[k]
@@ -211,45 +228,63 @@ def _max_pool_without_argmax(
 
 @kernel
 def _compute_max_pool_grad(
-    dy: Real2, at: Byte2, height: int, out: int, kh: int, sh: int, top: int, back: Index1, runs: Index2, dx: Real2
+    dy: Real2,
+    argmax: Byte2,
+    height: int,
+    out_height: int,
+    kh: int,
+    sh: int,
+    pad_top: int,
+    inverse_order: Index1,
+    column_runs: Index2,
+    dx: Real2,
 ) -> None:
     zero, line = dx.dtype.type(0), np.empty(dx.shape[1], dx.dtype)
     for r in range(len(dx)):
-        image, h = r // height, r % height + top
+        image, h = r // height, r % height + pad_top
         source = h // sh  # the last output row whose window can cover this input row
         i = h - source * sh
-        row = line if back.size else dx[r]
+        row = line if inverse_order.size else dx[r]
         row[:] = 0
         while i < kh:
-            if 0 <= source < out:
-                d, taken = dy[image * out + source], at[image * out + source]
-                for j in range(len(runs)):
-                    start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
+            if 0 <= source < out_height:
+                d, taken = dy[image * out_height + source], argmax[image * out_height + source]
+                for j in range(len(column_runs)):
+                    start, first, count = column_runs[j, 0], column_runs[j, 1], column_runs[j, 2]
                     part, p, target = d[first : first + count], taken[first : first + count], row[start : start + count]
-                    tap = np.uint8(i * len(runs) + j)
+                    tap = np.uint8(i * len(column_runs) + j)
                     for k in range(count):
                         target[k] += part[k] if p[k] == tap else zero
             i, source = i + sh, source - 1
-        gather_channel_blocks(line, back, dx[r])
+        gather_channel_blocks(line, inverse_order, dx[r])
 
 
 @kernel
 def _compute_avg_pool(
-    x: Real2, weights: Real2, height: int, out: int, kh: int, sh: int, top: int, order: Index1, runs: Index2, y: Real2
+    x: Real2,
+    weights: Real2,
+    height: int,
+    out_height: int,
+    kh: int,
+    sh: int,
+    pad_top: int,
+    gather_order: Index1,
+    column_runs: Index2,
+    y: Real2,
 ) -> None:
     total, line = np.empty(x.shape[1], x.dtype), np.empty(x.shape[1], x.dtype)
     for r in range(len(y)):
-        image, h = r // out, r % out
+        image, h = r // out_height, r % out_height
         total[:] = 0
-        for i in range(max(0, top - h * sh), min(kh, height + top - h * sh)):
-            row = x[image * height + h * sh - top + i]
+        for i in range(max(0, pad_top - h * sh), min(kh, height + pad_top - h * sh)):
+            row = x[image * height + h * sh - pad_top + i]
             for k in range(len(row)):
                 total[k] += row[k]
-        gather_channel_blocks(total, order, line)
-        row, mean, scale = line if order.size else total, y[r], weights[h]
+        gather_channel_blocks(total, gather_order, line)
+        row, mean, scale = line if gather_order.size else total, y[r], weights[h]
         mean[:] = 0
-        for j in range(len(runs)):
-            start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
+        for j in range(len(column_runs)):
+            start, first, count = column_runs[j, 0], column_runs[j, 1], column_runs[j, 2]
             part, target = row[start : start + count], mean[first : first + count]
             for k in range(count):
                 target[k] += part[k]
@@ -259,25 +294,34 @@ def _compute_avg_pool(
 
 @kernel
 def _compute_avg_pool_grad(
-    dy: Real2, weights: Real2, height: int, out: int, kh: int, sh: int, top: int, back: Index1, runs: Index2, dx: Real2
+    dy: Real2,
+    weights: Real2,
+    height: int,
+    out_height: int,
+    kh: int,
+    sh: int,
+    pad_top: int,
+    inverse_order: Index1,
+    column_runs: Index2,
+    dx: Real2,
 ) -> None:
     total, line = np.empty(dy.shape[1], dx.dtype), np.empty(dx.shape[1], dx.dtype)
     for r in range(len(dx)):
-        image, h = r // height, r % height + top
+        image, h = r // height, r % height + pad_top
         source = h // sh  # the last output row whose window can cover this input row
         i = h - source * sh
         total[:] = 0
         while i < kh:
-            if 0 <= source < out:
-                d, scale = dy[image * out + source], weights[source]
+            if 0 <= source < out_height:
+                d, scale = dy[image * out_height + source], weights[source]
                 for k in range(len(d)):
                     total[k] += d[k] * scale[k]
             i, source = i + sh, source - 1
-        row = line if back.size else dx[r]
+        row = line if inverse_order.size else dx[r]
         row[:] = 0
-        for j in range(len(runs)):
-            start, first, count = runs[j, 0], runs[j, 1], runs[j, 2]
+        for j in range(len(column_runs)):
+            start, first, count = column_runs[j, 0], column_runs[j, 1], column_runs[j, 2]
             part, target = total[first : first + count], row[start : start + count]
             for k in range(count):
                 target[k] += part[k]
-        gather_channel_blocks(line, back, dx[r])
+        gather_channel_blocks(line, inverse_order, dx[r])

@@ -76,36 +76,36 @@ def _update_maximum(best: Any, argmax: Any, candidate: Any, position: int) -> tu
 
 
 @kernel
-def _find_window_maxima(x: Real2, height: int, c: int, y: Real2, at: Byte2) -> None:
+def _find_window_maxima(x: Real2, height: int, channels: int, y: Real2, argmax_indices: Byte2) -> None:
     out, line = height // 2, x.shape[1]
     for r in range(len(y)):
         top = get_pointer(x) + (r // out * height + r % out * 2) * line
-        for w in range(0, y.shape[1], c):
-            for k in range(0, c, count_lanes(x)):
-                corner, count, position = top + (2 * w + k), c - k, r * y.shape[1] + w + k
+        for w in range(0, y.shape[1], channels):
+            for k in range(0, channels, count_lanes(x)):
+                corner, count, position = top + (2 * w + k), channels - k, r * y.shape[1] + w + k
                 for row in range(2, 4):  # the next pair of image rows
                     prefetch(corner + row * line)
-                    prefetch(corner + (row * line + c))
+                    prefetch(corner + (row * line + channels))
                 best, argmax = load_vector(corner, count), fill_vector(x, 0)
                 for tap in range(1, 4):
-                    candidate = load_vector(corner + (tap // 2 * line + tap % 2 * c), count)
+                    candidate = load_vector(corner + (tap // 2 * line + tap % 2 * channels), count)
                     best, argmax = _update_maximum(best, argmax, candidate, tap)
                 store_vector(get_pointer(y) + position, best, count)
-                if at.size:
-                    store_vector_as_bytes(argmax, get_pointer(at) + position, count)
+                if argmax_indices.size:
+                    store_vector_as_bytes(argmax, get_pointer(argmax_indices) + position, count)
 
 
 @kernel
-def _route_grad_to_maxima(dy: Real2, at: Byte2, height: int, c: int, dx: Real2) -> None:
+def _route_grad_to_maxima(dy: Real2, argmax_indices: Byte2, height: int, channels: int, dx: Real2) -> None:
     out, line = height // 2, dx.shape[1]
     for r in range(len(dy)):
         top = get_pointer(dx) + (r // out * height + r % out * 2) * line
-        for w in range(0, dy.shape[1], c):
-            for k in range(0, c, count_lanes(dy)):
-                corner, count, position = top + (2 * w + k), c - k, r * dy.shape[1] + w + k
+        for w in range(0, dy.shape[1], channels):
+            for k in range(0, channels, count_lanes(dy)):
+                corner, count, position = top + (2 * w + k), channels - k, r * dy.shape[1] + w + k
                 grad = load_vector(get_pointer(dy) + position, count)
-                argmax = load_bytes_as_vector(dy, get_pointer(at) + position, count)
+                argmax = load_bytes_as_vector(dy, get_pointer(argmax_indices) + position, count)
                 for tap in range(4):
-                    prefetch(corner + ((2 + tap // 2) * line + tap % 2 * c))
+                    prefetch(corner + ((2 + tap // 2) * line + tap % 2 * channels))
                     routed = select_if_equal(argmax, fill_vector(dy, tap), grad, fill_vector(dy, 0))
-                    store_vector(corner + (tap // 2 * line + tap % 2 * c), routed, count)
+                    store_vector(corner + (tap // 2 * line + tap % 2 * channels), routed, count)

@@ -59,15 +59,29 @@ _multiply_lanewise = build_row_loop_intrinsic((4, 3, 2, 1), 1, lanewise=True)
 
 @subroutine
 def multiply_in_tiles(
-    a: Operand3, b: Operand2, c: Operand1, d: Operand1, runs: int, terms: int, rows: int, cols: int, queue: Pointer
+    a: Operand3,
+    b: Operand2,
+    c: Operand1,
+    d: Operand1,
+    num_runs: int,
+    terms_per_run: int,
+    rows: int,
+    cols: int,
+    queue: Pointer,
 ) -> None:
     """Compute the strided matrix product c = a @ b + d of shape (rows, cols), for operands that are in the cache.
 
-    The inner dimension consists of `runs` runs of `terms` terms, such as the rows of a convolution window. Each operand
-    is a pointer followed by strides: (row, run, term) for a, (run, term) for b, and (row,) for c and d. Columns are
-    contiguous. The output c may equal d, but must not overlap a or b. The addresses in `queue` are prefetched.
+    The inner dimension consists of `num_runs` runs of `terms_per_run` terms, such as the rows of a convolution window.
+    Each operand is a pointer followed by strides: (row, run, term) for a, (run, term) for b, and (row,) for c and d.
+    Columns are contiguous. The output c may equal d, but must not overlap a or b. The addresses in `queue` are
+    prefetched.
     """
-    lanes, entries, left, size = count_lanes(a[0]), as_index_pointer(queue), (a[0], 0, a[1], a[2], a[3]), (runs, terms)
+    lanes, entries, left, size = (
+        count_lanes(a[0]),
+        as_index_pointer(queue),
+        (a[0], 0, a[1], a[2], a[3]),
+        (num_runs, terms_per_run),
+    )
     f = 0
     while f < cols:
         right, out, addend = (b[0], f, b[1], b[2]), (c[0], f, c[1]), (d[0], f, d[1])

@@ -46,7 +46,10 @@ def lstm(G: Array, U: Array, h0: Array, c0: Array, keep: Array | None) -> Any:
 def lstm_grad(
     gates: Array, U: Array, c: Array, squashed: Array, dy: Array, dh: Array, dc: Array, keep: Array | None
 ) -> Any:
-    """Backpropagate through a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs."""
+    """Backpropagate through a small LSTM without a mask in one kernel. Return NotImplemented for other LSTMs.
+
+    `squashed` (T, N, H) is tanh(c_t), as returned by `lstm`.
+    """
     if (
         keep is not None
         or len(U) > MAX_FUSED_UNITS
@@ -72,14 +75,20 @@ def lstm_step(G: Array, a: Array, c: Array, new_c: Array, squashed: Array, h: Ar
 
 
 def lstm_step_grad(gates: Array, c: Array, squashed: Array, dh: Array, dc: Array, dG: Array) -> Any:
-    """Backpropagate through one LSTM time step, in place."""
+    """Backpropagate through one LSTM time step, in place.
+
+    `c` is the previous cell state, and `squashed` is tanh of the new cell state.
+    """
     if not _can_use_recurrent_kernel(gates, c, squashed, dh, dc, dG):
         return NotImplemented
     return _backpropagate_lstm_step(gates, c, squashed, dh, dc, dG)
 
 
 def gru_step(G: Array, a: Array, b: Array, h: Array, q: Array, new_h: Array) -> Any:
-    """Run one GRU time step in place, replacing the input projections G (N, 3 H) by the gate values."""
+    """Run one GRU time step in place, replacing the input projections G (N, 3 H) by the gate values.
+
+    `a` (N, 3 H) is the recurrent projection h U, and `b` (H,) the recurrent bias of the candidate gate.
+    """
     if not _can_use_recurrent_kernel(G, a, b, h, q, new_h):
         return NotImplemented
     return _run_gru_step(G, a, b, h, q, new_h)
@@ -102,41 +111,41 @@ def _get_weight_scratch_buffer(U: Array) -> Array:
 
 @float32_kernel
 def _run_lstm_sequence(
-    G: Real3, U: Real2, h: Real3, c: Real3, squashed: Real3, packed: Real1, workspace: Real1
+    projections: Real3, U: Real2, h: Real3, c: Real3, tanh_c: Real3, packed_U: Real1, workspace: Real1
 ) -> None:
-    prefer_widest_vectors(G)
-    (steps, rows, width), units, queue = G.shape, len(U), get_pointer(workspace)
-    pack_panels((get_pointer(U), width, 1), units, width, get_pointer(packed))
+    prefer_widest_vectors(projections)
+    (steps, rows, width), units, queue = projections.shape, len(U), get_pointer(workspace)
+    pack_panels((get_pointer(U), width, 1), units, width, get_pointer(packed_U))
     for t in range(steps):
-        gates, size = get_pointer(G) + t * rows * width, rows * units
+        gates, size = get_pointer(projections) + t * rows * width, rows * units
         clear_prefetch_queue(queue)
-        for state in (get_pointer(h) + size, get_pointer(c) + size, get_pointer(squashed)):
+        for state in (get_pointer(h) + size, get_pointer(c) + size, get_pointer(tanh_c)):
             queue_prefetches(queue, state + t * size, 0, 1, size)
         queue_prefetches(queue, gates + rows * width, 0, 1, rows * width)
         for j in range(0, width, PANEL):
             left, right, out = (
                 (get_pointer(h[t]), units, 0, 1),
-                (get_pointer(packed) + j * units, 0, PANEL),
+                (get_pointer(packed_U) + j * units, 0, PANEL),
                 (gates + j, width),
             )
             multiply_in_tiles(left, right, out, out, 1, units, rows, min(PANEL, width - j), queue)
-        _apply_lstm_gates(G[t], c[t], c[t + 1], squashed[t], h[t + 1])
+        _apply_lstm_gates(projections[t], c[t], c[t + 1], tanh_c[t], h[t + 1])
 
 
 @float32_kernel
 def _backpropagate_lstm_sequence(
-    gates: Real3, U: Real2, c: Real3, squashed: Real3, dy: Real3, dh: Real2, dc: Real2, dG: Real3,
-    zeros: Real1, packed: Real1, workspace: Real1,
+    gates: Real3, U: Real2, c: Real3, tanh_c: Real3, dy: Real3, dh: Real2, dc: Real2, dG: Real3,
+    zeros: Real1, packed_U: Real1, workspace: Real1,
 ) -> None:  # fmt: skip
     (steps, rows, width), units, queue = gates.shape, len(U), get_pointer(workspace)
-    pack_panels((get_pointer(U), 1, width), width, units, get_pointer(packed))
+    pack_panels((get_pointer(U), 1, width), width, units, get_pointer(packed_U))
     for t in range(steps - 1, -1, -1):
-        _backpropagate_lstm_gates(gates[t], c[t], squashed[t], dh, dc, dG[t])
+        _backpropagate_lstm_gates(gates[t], c[t], tanh_c[t], dh, dc, dG[t])
         clear_prefetch_queue(queue)
         for sequence in (get_pointer(gates), get_pointer(dG)):
             queue_prefetches(queue, sequence + (t - 1) * rows * width, 0, 1, rows * width)
         for j in range(0, units, PANEL):
-            left, right = (get_pointer(dG[t]), width, 0, 1), (get_pointer(packed) + j * width, 0, PANEL)
+            left, right = (get_pointer(dG[t]), width, 0, 1), (get_pointer(packed_U) + j * width, 0, PANEL)
             addend = (get_pointer(dy[t - 1]) + j, units) if t else (get_pointer(zeros), 0)
             multiply_in_tiles(
                 left, right, (get_pointer(dh) + j, units), addend, 1, width, rows, min(PANEL, units - j), queue
@@ -144,27 +153,29 @@ def _backpropagate_lstm_sequence(
 
 
 @float32_kernel
-def _run_lstm_step(G: Real2, c: Real2, new_c: Real2, squashed: Real2, h: Real2) -> None:
-    prefer_widest_vectors(G)
-    _apply_lstm_gates(G, c, new_c, squashed, h)
+def _run_lstm_step(preactivations: Real2, c: Real2, new_c: Real2, tanh_c: Real2, h: Real2) -> None:
+    prefer_widest_vectors(preactivations)
+    _apply_lstm_gates(preactivations, c, new_c, tanh_c, h)
 
 
 @float32_kernel
-def _backpropagate_lstm_step(gates: Real2, c: Real2, squashed: Real2, dh: Real2, dc: Real2, dG: Real2) -> None:
-    _backpropagate_lstm_gates(gates, c, squashed, dh, dc, dG)
+def _backpropagate_lstm_step(
+    gates: Real2, c: Real2, tanh_c: Real2, dh: Real2, dc: Real2, dpreactivations: Real2
+) -> None:
+    _backpropagate_lstm_gates(gates, c, tanh_c, dh, dc, dpreactivations)
 
 
 @inline
-def _apply_lstm_gates(G: Any, c: Any, new_c: Any, squashed: Any, h: Any) -> None:
-    prefer_widest_vectors(G)
+def _apply_lstm_gates(preactivations: Any, c: Any, new_c: Any, tanh_c: Any, h: Any) -> None:
+    prefer_widest_vectors(preactivations)
     rows, units = c.shape
     for n in range(rows):
-        o, start = get_pointer(G) + 4 * n * units, n * units
+        o, start = get_pointer(preactivations) + 4 * n * units, n * units
         i, f, g = o + units, o + 2 * units, o + 3 * units
         old, new, s, out = (
             get_pointer(c) + start,
             get_pointer(new_c) + start,
-            get_pointer(squashed) + start,
+            get_pointer(tanh_c) + start,
             get_pointer(h) + start,
         )
         for k in range(3 * units):
@@ -180,15 +191,15 @@ def _apply_lstm_gates(G: Any, c: Any, new_c: Any, squashed: Any, h: Any) -> None
 
 
 @inline
-def _backpropagate_lstm_gates(gates: Any, c: Any, squashed: Any, dh: Any, dc: Any, dG: Any) -> None:
+def _backpropagate_lstm_gates(gates: Any, c: Any, tanh_c: Any, dh: Any, dc: Any, dpreactivations: Any) -> None:
     (rows, units), one = c.shape, fill_vector(c, 1)
     for row in range(rows):
         for k in range(0, units, count_lanes(c)):
             at, n = row * units + k, units - k
-            gate, out = get_pointer(gates) + (4 * row * units + k), get_pointer(dG) + (4 * row * units + k)
+            gate, out = get_pointer(gates) + (4 * row * units + k), get_pointer(dpreactivations) + (4 * row * units + k)
             o, i = load_vector(gate, n), load_vector(gate + units, n)
             f, g = load_vector(gate + 2 * units, n), load_vector(gate + 3 * units, n)
-            s, d = load_vector(get_pointer(squashed) + at, n), load_vector(get_pointer(dh) + at, n)
+            s, d = load_vector(get_pointer(tanh_c) + at, n), load_vector(get_pointer(dh) + at, n)
             dcell = load_vector(get_pointer(dc) + at, n) + d * o * (one - s * s)
             store_vector(out, d * s * o * (one - o), n)
             store_vector(out + units, dcell * g * i * (one - i), n)
@@ -198,10 +209,12 @@ def _backpropagate_lstm_gates(gates: Any, c: Any, squashed: Any, dh: Any, dc: An
 
 
 @float32_kernel
-def _run_gru_step(G: Real2, a: Real2, b: Real1, h: Real2, q: Real2, new_h: Real2) -> None:
+def _run_gru_step(
+    input_proj: Real2, hidden_proj: Real2, b: Real1, h: Real2, candidate_proj: Real2, new_h: Real2
+) -> None:
     rows, units = h.shape
     for m in range(rows):
-        gates, part, inner, old, out = G[m], a[m], q[m], h[m], new_h[m]
+        gates, part, inner, old, out = input_proj[m], hidden_proj[m], candidate_proj[m], h[m], new_h[m]
         r, z, n, more = gates[:units], gates[units : 2 * units], gates[2 * units :], part[2 * units :]
         for k in range(2 * units):
             gates[k] = sigmoid(gates[k] + part[k])
@@ -214,11 +227,27 @@ def _run_gru_step(G: Real2, a: Real2, b: Real1, h: Real2, q: Real2, new_h: Real2
 
 
 @float32_kernel
-def _backpropagate_gru_step(gates: Real2, h: Real2, q: Real2, dh: Real2, dG: Real2, dq: Real2, d: Real2) -> None:
+def _backpropagate_gru_step(
+    gates: Real2,
+    h: Real2,
+    candidate_proj: Real2,
+    dh: Real2,
+    dinput_proj: Real2,
+    dcandidate_proj: Real2,
+    dhidden_proj: Real2,
+) -> None:
     rows, units = h.shape
     one = gates.dtype.type(1)
     for m in range(rows):
-        row, out, to_u, old, inner, e, di = gates[m], dG[m], d[m], h[m], q[m], dh[m], dq[m]
+        row, out, to_u, old, inner, e, di = (
+            gates[m],
+            dinput_proj[m],
+            dhidden_proj[m],
+            h[m],
+            candidate_proj[m],
+            dh[m],
+            dcandidate_proj[m],
+        )
         r, z, n = row[:units], row[units : 2 * units], row[2 * units :]
         dr, dz, dn, to_inner = out[:units], out[units : 2 * units], out[2 * units :], to_u[2 * units :]
         for k in range(units):

@@ -47,19 +47,19 @@ def _list_nonzeros_per_row(matrix: Array) -> tuple[Array, Array]:
 
 @kernel
 def _resample_images(
-    x: Real2, height: int, row: Index2, row_weight: Real2, starts: Index2, weight: Real2, y: Real2
+    x: Real2, height: int, source_rows: Index2, row_weights: Real2, col_offsets: Index2, col_weights: Real2, y: Real2
 ) -> None:
-    out, line, moved = len(row), np.empty(x.shape[1], x.dtype), np.empty(y.shape[1], x.dtype)
+    out, line, moved = len(source_rows), np.empty(x.shape[1], x.dtype), np.empty(y.shape[1], x.dtype)
     for r in range(len(y)):
         image, h, target = r // out, r % out, y[r]
         line[:] = 0
-        for t in range(row.shape[1]):
-            source, s = x[image * height + row[h, t]], row_weight[h, t]
+        for t in range(source_rows.shape[1]):
+            source, s = x[image * height + source_rows[h, t]], row_weights[h, t]
             for k in range(len(line)):
                 line[k] += s * source[k]
         target[:] = 0
-        for t in range(len(starts)):
-            gather_channel_blocks(line, starts[t], moved)
-            w = weight[t]
+        for t in range(len(col_offsets)):
+            gather_channel_blocks(line, col_offsets[t], moved)
+            w = col_weights[t]
             for k in range(len(target)):
                 target[k] += w[k] * moved[k]

@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import Double1, Index1, Real, Real1, Real2, float32_kernel, inline
 from sparkdl.ops.fast.elementary import ONE, ZERO, exp
 
-__all__ = ["cross_entropy", "log_softmax", "softmax", "softmax_grad_in_place", "softmax_in_place"]
+__all__ = ["cross_entropy_and_grad", "log_softmax", "softmax", "softmax_grad_in_place", "softmax_in_place"]
 
 
 def softmax(z: Array) -> Any:
@@ -34,8 +34,12 @@ def log_softmax(z: Array) -> Any:
     return y
 
 
-def cross_entropy(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> Any:
-    """Return the summed softmax cross-entropy and its gradient dz (N, K)."""
+def cross_entropy_and_grad(z: Array, y: Array, a: Array, w: Array, u: Array | None) -> Any:
+    """Return the summed softmax cross-entropy and its gradient dz (N, K).
+
+    z holds the logits and y the class indices. `a` and `w` weight the true class and the label smoothing term of each
+    row. `u` is the label smoothing mass per class, or None.
+    """
     if z.dtype != np.float32:
         return NotImplemented
     dz, u = np.empty(z.shape, z.dtype), np.zeros(0) if u is None else u
@@ -64,11 +68,11 @@ def _flatten_leading_axes(a: Array) -> Array:
 
 
 @float32_kernel
-def _apply_softmax_in_place(S: Real2, scale: Real, top: Real1) -> None:
-    rows, width = S.shape
+def _apply_softmax_in_place(scores: Real2, scale: Real, row_max: Real1) -> None:
+    rows, width = scores.shape
     for r in range(rows):
-        row, total = S[r], ZERO
-        shift = top[r] if top[r] > -np.inf else ZERO  # a fully masked row has maximum -inf
+        row, total = scores[r], ZERO
+        shift = row_max[r] if row_max[r] > -np.inf else ZERO  # a fully masked row has maximum -inf
         for k in range(width):
             row[k] = exp((row[k] - shift) * scale)
         for k in range(width):
@@ -79,12 +83,12 @@ def _apply_softmax_in_place(S: Real2, scale: Real, top: Real1) -> None:
 
 
 @float32_kernel
-def _compute_log_softmax(z: Real2, top: Real1) -> None:
+def _compute_log_softmax(z: Real2, row_max: Real1) -> None:
     rows, width = z.shape
     for r in range(rows):
         row, total = z[r], ZERO
         for k in range(width):
-            row[k] -= top[r]
+            row[k] -= row_max[r]
         for k in range(width):
             total += exp(row[k])
         log_sum = np.log(total)
@@ -93,11 +97,13 @@ def _compute_log_softmax(z: Real2, top: Real1) -> None:
 
 
 @float32_kernel
-def _compute_cross_entropy_and_grad(z: Real2, y: Index1, a: Double1, w: Double1, u: Double1, dz: Real2) -> float:
+def _compute_cross_entropy_and_grad(
+    z: Real2, y: Index1, target_weights: Double1, smoothing_weights: Double1, smoothing_mass: Double1, dz: Real2
+) -> float:
     rows, width = z.shape
     loss, smooth = 0.0, 0.0
-    for k in range(u.size):  # with u.sum(), loading this kernel would make numba import SciPy
-        smooth += u[k]
+    for k in range(smoothing_mass.size):  # with .sum(), loading this kernel would make numba import SciPy
+        smooth += smoothing_mass[k]
     for r in range(rows):
         row, out, total, dot = z[r], dz[r], ZERO, 0.0
         top = _find_row_max(row, out)
@@ -105,39 +111,39 @@ def _compute_cross_entropy_and_grad(z: Real2, y: Index1, a: Double1, w: Double1,
             out[k] = exp(row[k] - top)
         for k in range(width):
             total += out[k]
-        for k in range(u.size):
-            dot += u[k] * (row[k] - top)
-        scale, log_sum = a[r] + w[r] * smooth, np.log(np.float64(total))
-        loss += scale * log_sum - a[r] * (row[y[r]] - top) - w[r] * dot
-        factor, part = np.float32(scale / total), np.float32(w[r])
+        for k in range(smoothing_mass.size):
+            dot += smoothing_mass[k] * (row[k] - top)
+        scale, log_sum = target_weights[r] + smoothing_weights[r] * smooth, np.log(np.float64(total))
+        loss += scale * log_sum - target_weights[r] * (row[y[r]] - top) - smoothing_weights[r] * dot
+        factor, part = np.float32(scale / total), np.float32(smoothing_weights[r])
         for k in range(width):
             out[k] *= factor
-        for k in range(u.size):
-            out[k] -= part * np.float32(u[k])
-        out[y[r]] -= np.float32(a[r])
+        for k in range(smoothing_mass.size):
+            out[k] -= part * np.float32(smoothing_mass[k])
+        out[y[r]] -= np.float32(target_weights[r])
     return loss
 
 
 @inline
-def _find_row_max(row: Any, work: Any) -> Any:
-    """Compute a row's maximum by pairwise halving in the buffer `work`. May ignore NaN."""
+def _find_row_max(row: Any, scratch: Any) -> Any:
+    """Compute a row's maximum by pairwise halving in the buffer `scratch`. May ignore NaN."""
     for k in range(row.size):
-        work[k] = row[k]
+        scratch[k] = row[k]
     n = row.size
     while n > 1:
         half = n // 2
-        low, high = work[:half], work[n - half : n]
+        low, high = scratch[:half], scratch[n - half : n]
         for k in range(half):
             low[k] = high[k] if high[k] > low[k] else low[k]
         n -= half
-    return work[0]
+    return scratch[0]
 
 
 @float32_kernel
-def _compute_softmax_grad(S: Real2, P: Real2, scale: Real) -> None:
-    rows, width = S.shape
+def _compute_softmax_grad(grad: Real2, probabilities: Real2, scale: Real) -> None:
+    rows, width = grad.shape
     for r in range(rows):
-        row, p, dot = S[r], P[r], ZERO
+        row, p, dot = grad[r], probabilities[r], ZERO
         for k in range(width):
             dot += row[k] * p[k]
         for k in range(width):

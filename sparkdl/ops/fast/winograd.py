@@ -137,9 +137,9 @@ def _get_transform_buffer(name: str, planes: int, elements: int, dtype: np.dtype
 
 
 @inline
-def _count_output_tiles(y: Any, m: int) -> tuple[int, int, int]:
-    """Return how many m x m tiles cover the images y (N, H, W, F): in total, per column and per row."""
-    rows, cols = -(-y.shape[1] // m), -(-y.shape[2] // m)
+def _count_output_tiles(y: Any, tile_size: int) -> tuple[int, int, int]:
+    """Return how many square tiles cover the images y (N, H, W, F): in total, per column and per row."""
+    rows, cols = -(-y.shape[1] // tile_size), -(-y.shape[2] // tile_size)
     return len(y) * rows * cols, rows, cols
 
 
@@ -148,37 +148,42 @@ def _convolve_in_cache(
     x: Real4,
     U: Real2,
     bias: Real1,
-    m: int,
-    top: int,
-    left: int,
+    tile_size: int,
+    pad_top: int,
+    pad_left: int,
     y: Real4,
     planes: Real2,
     zeros: Real1,
     workspace: Real1,
 ) -> None:
-    (tiles, rows, cols), c, f = _count_output_tiles(y, m), x.shape[3], y.shape[3]
+    (tiles, rows, cols), c, f = _count_output_tiles(y, tile_size), x.shape[3], y.shape[3]
     stride, queue = planes.shape[1], get_pointer(workspace)
     for first in range(0, tiles, FUSED_TILES):
         count = min(FUSED_TILES, tiles - first)
-        _transform_input_tiles(x, m, rows, cols, top, left, first, count, planes[1:])
+        _transform_input_tiles(x, tile_size, rows, cols, pad_top, pad_left, first, count, planes[1:])
         for p in range(len(U)):  # each product overwrites the input of the previous one, which is still in the cache
             filters, out = get_pointer(U) + p * U.shape[1], get_pointer(planes) + p * stride
             _prefetch_next_operands(queue, U, p, x, first + count, y, first, tiles)
             multiply_in_tiles(
                 (out + stride, c, 0, 1), (filters, 0, f), (out, f), (get_pointer(zeros), 0), 1, c, count, f, queue
             )
-        _transform_output_tiles(planes, bias, m, first, count, y)
+        _transform_output_tiles(planes, bias, tile_size, first, count, y)
 
 
 @kernel
 def _accumulate_filter_grad_in_cache(
-    x: Real4, dy: Real4, m: int, top: int, left: int, dU: Real2, V: Real2, dM: Real2, workspace: Real1
+    x: Real4, dy: Real4, tile_size: int, pad_top: int, pad_left: int, dU: Real2, V: Real2, dM: Real2, workspace: Real1
 ) -> None:
-    (tiles, rows, cols), c, f, queue = _count_output_tiles(dy, m), x.shape[3], dy.shape[3], get_pointer(workspace)
+    (tiles, rows, cols), c, f, queue = (
+        _count_output_tiles(dy, tile_size),
+        x.shape[3],
+        dy.shape[3],
+        get_pointer(workspace),
+    )
     for first in range(0, tiles, FUSED_TILES):
         count = min(FUSED_TILES, tiles - first)
-        _transform_input_tiles(x, m, rows, cols, top, left, first, count, V)
-        _transform_output_grad_tiles(dy, m, first, count, dM)
+        _transform_input_tiles(x, tile_size, rows, cols, pad_top, pad_left, first, count, V)
+        _transform_output_grad_tiles(dy, tile_size, first, count, dM)
         for p in range(len(dU)):
             inputs, grads = get_pointer(V) + p * V.shape[1], get_pointer(dM) + p * dM.shape[1]
             total = (get_pointer(dU) + p * dU.shape[1], f)
@@ -187,97 +192,112 @@ def _accumulate_filter_grad_in_cache(
 
 
 @inline
-def _prefetch_next_operands(queue: Any, U: Any, p: int, x: Any, x_tile: int, y: Any, y_tile: int, tiles: int) -> None:
-    """Queue prefetches for the p-th matrix product of a block of Winograd tiles.
+def _prefetch_next_operands(
+    queue: Any, U: Any, plane_index: int, x: Any, x_tile: int, y: Any, y_tile: int, num_tiles: int
+) -> None:
+    """Queue prefetches for matrix product number `plane_index` of a block of Winograd tiles.
 
     They cover the next plane of the transformed filters U, and this product's share of the pixels that the next
     transforms access: those from tile `x_tile` on in the images x, and from `y_tile` on in y.
     """
     clear_prefetch_queue(queue)
     if U.shape[1] > 2048:
-        queue_prefetches(queue, get_pointer(U) + (p + 1) * U.shape[1], 0, 1, U.shape[1])
-    for start, per_tile, tile in ((get_pointer(x), x.size // tiles, x_tile), (get_pointer(y), y.size // tiles, y_tile)):
+        queue_prefetches(queue, get_pointer(U) + (plane_index + 1) * U.shape[1], 0, 1, U.shape[1])
+    for start, per_tile, tile in (
+        (get_pointer(x), x.size // num_tiles, x_tile),
+        (get_pointer(y), y.size // num_tiles, y_tile),
+    ):
         share = per_tile * FUSED_TILES // len(U)
-        queue_prefetches(queue, start + (tile * per_tile + p * share), 0, 1, share)
+        queue_prefetches(queue, start + (tile * per_tile + plane_index * share), 0, 1, share)
 
 
 @inline
-def _locate_tile(images: Any, tile: int, m: int, rows: int, cols: int, top: int, left: int) -> Any:
-    """Return the pointer, strides and image bounds of a Winograd tile, for images with `rows` x `cols` tiles each."""
+def _locate_tile(
+    images: Any, tile: int, tile_size: int, tile_rows: int, tile_cols: int, pad_top: int, pad_left: int
+) -> Any:
+    """Return the pointer, strides and image bounds of a Winograd tile. An image has `tile_rows` x `tile_cols` tiles."""
     _, height, width, c = images.shape
-    row = tile // cols
-    image = row // rows
-    h, w = (row - image * rows) * m - top, (tile - row * cols) * m - left
+    row = tile // tile_cols
+    image = row // tile_rows
+    h, w = (row - image * tile_rows) * tile_size - pad_top, (tile - row * tile_cols) * tile_size - pad_left
     return get_pointer(images) + ((image * height + h) * width + w) * c, (width * c, c, h, w, height, width)
 
 
 @subroutine
 def _transform_input_tiles(
-    x: Real4, m: int, rows: int, cols: int, top: int, left: int, first: int, count: int, planes: Real2
+    x: Real4,
+    tile_size: int,
+    tile_rows: int,
+    tile_cols: int,
+    pad_top: int,
+    pad_left: int,
+    first_tile: int,
+    count: int,
+    planes: Real2,
 ) -> None:
     c, stride = x.shape[3], planes.shape[1]
     vectors = -(-c // count_lanes(x))
     for i in range(count * vectors):  # with nested loops, LLVM spills the addresses of all pixels for every tile
         t = i // vectors
         k = (i - t * vectors) * count_lanes(x)
-        corner, geometry = _locate_tile(x, first + t, m, rows, cols, top, left)
-        patch, out = (corner + k, *geometry), (get_pointer(planes) + (t * c + k), (m + 2) * stride, stride)
-        if m == 2:
+        corner, geometry = _locate_tile(x, first_tile + t, tile_size, tile_rows, tile_cols, pad_top, pad_left)
+        patch, out = (corner + k, *geometry), (get_pointer(planes) + (t * c + k), (tile_size + 2) * stride, stride)
+        if tile_size == 2:
             _transform_input2(patch, out, fill_vector(x, 0), c - k)
         else:
             _transform_input4(patch, out, fill_vector(x, 0), c - k)
 
 
 @subroutine
-def _transform_output_tiles(planes: Real2, bias: Real1, m: int, first: int, count: int, y: Real4) -> None:
-    (_, rows, cols), f, stride = _count_output_tiles(y, m), y.shape[3], planes.shape[1]
+def _transform_output_tiles(planes: Real2, bias: Real1, tile_size: int, first_tile: int, count: int, y: Real4) -> None:
+    (_, rows, cols), f, stride = _count_output_tiles(y, tile_size), y.shape[3], planes.shape[1]
     vectors = -(-f // count_lanes(y))
     for i in range(count * vectors):
         t = i // vectors
         k = (i - t * vectors) * count_lanes(y)
-        corner, geometry = _locate_tile(y, first + t, m, rows, cols, 0, 0)
-        patch, sums = (corner + k, *geometry), (get_pointer(planes) + (t * f + k), (m + 2) * stride, stride)
-        if m == 2:
+        corner, geometry = _locate_tile(y, first_tile + t, tile_size, rows, cols, 0, 0)
+        patch, sums = (corner + k, *geometry), (get_pointer(planes) + (t * f + k), (tile_size + 2) * stride, stride)
+        if tile_size == 2:
             _transform_output2(sums, patch, load_vector(get_pointer(bias) + k, f - k), f - k)
         else:
             _transform_output4(sums, patch, load_vector(get_pointer(bias) + k, f - k), f - k)
 
 
 @subroutine
-def _transform_output_grad_tiles(dy: Real4, m: int, first: int, count: int, planes: Real2) -> None:
-    (_, rows, cols), f, stride = _count_output_tiles(dy, m), dy.shape[3], planes.shape[1]
+def _transform_output_grad_tiles(dy: Real4, tile_size: int, first_tile: int, count: int, planes: Real2) -> None:
+    (_, rows, cols), f, stride = _count_output_tiles(dy, tile_size), dy.shape[3], planes.shape[1]
     vectors = -(-f // count_lanes(dy))
     for i in range(count * vectors):
         t = i // vectors
         k = (i - t * vectors) * count_lanes(dy)
-        corner, geometry = _locate_tile(dy, first + t, m, rows, cols, 0, 0)
-        patch, out = (corner + k, *geometry), (get_pointer(planes) + (t * f + k), (m + 2) * stride, stride)
-        if m == 2:
+        corner, geometry = _locate_tile(dy, first_tile + t, tile_size, rows, cols, 0, 0)
+        patch, out = (corner + k, *geometry), (get_pointer(planes) + (t * f + k), (tile_size + 2) * stride, stride)
+        if tile_size == 2:
             _transform_output_grad2(patch, out, fill_vector(dy, 0), f - k)
         else:
             _transform_output_grad4(patch, out, fill_vector(dy, 0), f - k)
 
 
 @kernel
-def _transform_filter_planes(W: Strided4, m: int, U: Real2) -> None:
+def _transform_filter_planes(W: Strided4, tile_size: int, U: Real2) -> None:
     f, stride, size = W.shape[3], U.shape[1], W.itemsize
     row_stride, col_stride, channel_stride = W.strides[0] // size, W.strides[1] // size, W.strides[2] // size
     for c in range(W.shape[2]):
         for k in range(0, f, count_lanes(W)):
             taps = (get_pointer(W) + (c * channel_stride + k), row_stride, col_stride)
-            out = (get_pointer(U) + (c * f + k), (m + 2) * stride, stride)
-            if m == 2:
+            out = (get_pointer(U) + (c * f + k), (tile_size + 2) * stride, stride)
+            if tile_size == 2:
                 _transform_filter2(taps, out, fill_vector(W, 0), f - k)
             else:
                 _transform_filter4(taps, out, fill_vector(W, 0), f - k)
 
 
 @kernel
-def _transform_filter_grad_planes(dU: Strided3, m: int, dW: Real4) -> None:
+def _transform_filter_grad_planes(dU: Strided3, tile_size: int, dW: Real4) -> None:
     size, stride = dU.shape[1] * dU.shape[2], dU.strides[0] // dU.itemsize
     for k in range(0, size, count_lanes(dU)):
-        sums, out = (get_pointer(dU) + k, (m + 2) * stride, stride), (get_pointer(dW) + k, 3 * size, size)
-        if m == 2:
+        sums, out = (get_pointer(dU) + k, (tile_size + 2) * stride, stride), (get_pointer(dW) + k, 3 * size, size)
+        if tile_size == 2:
             _transform_filter_grad2(sums, out, fill_vector(dU, 0), size - k)
         else:
             _transform_filter_grad4(sums, out, fill_vector(dU, 0), size - k)
