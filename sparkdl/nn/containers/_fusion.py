@@ -17,10 +17,11 @@ from sparkdl.nn.layers.pooling import MaxPool2D
 from sparkdl.nn.layers.shape import Flatten, Reshape
 from sparkdl.ops.activation import relu, relu_grad
 
-__all__ = ["EXACT", "NEW_OUTPUT_LAYERS", "fuse_layers"]
+__all__ = ["EXACT", "NEW_OUTPUT_LAYERS", "fuse_convolutions_with_pooling", "fuse_layers"]
 
 NEW_OUTPUT_LAYERS = (Conv2D, Conv3D, Dense, MaxPool2D)  # y and dx are new arrays that only the adjacent layer sees
 VIEWS = (Flatten, Reshape)  # y is x in another shape
+MAX_POOL_2X2 = MaxPool2D()
 
 
 @dataclass(frozen=True)
@@ -57,6 +58,24 @@ class _ReLUInPlace(Layer):
         return relu_grad(cache, dy, overwrite=self.overwrite_grad)
 
 
+@dataclass(frozen=True)
+class _ConvMaxPool(Layer):
+    """Fused Conv2D and 2x2 MaxPool2D, for forward passes that no backward pass follows."""
+
+    conv: Conv2D
+
+    def out_shape(self, in_shape: Shape) -> Shape:
+        return MAX_POOL_2X2.out_shape(self.conv.out_shape(in_shape))
+
+    def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, None]:
+        self.out_shape(x.shape[1:])
+        y = self.conv.convolve_and_max_pool(p, x)
+        return MAX_POOL_2X2.forward({}, self.conv.forward(p, x, ctx)[0], ctx)[0] if y is None else y, None
+
+    def backward(self, p: Params, cache: None, dy: Array, g: Grads, ctx: Ctx) -> Array:
+        raise AssertionError("A convolution that is fused with max pooling saves nothing for the backward pass.")
+
+
 EXACT = (ReLU, _ReLUInPlace, MaxPool2D, *VIEWS)  # outputs are input values or zeros, so nothing is rounded
 
 
@@ -82,6 +101,17 @@ def fuse_layers(
         else:
             fused.append((name, layer))
         before = before if isinstance(layer, VIEWS) else layer
+    return fused
+
+
+def fuse_convolutions_with_pooling(named_layers: Sequence[tuple[str, Layer]]) -> list[tuple[str, Layer]]:
+    """Replace each Conv2D and the 2x2 max pooling after it by one layer, which supports only inference."""
+    fused: list[tuple[str, Layer]] = []
+    for name, layer in named_layers:
+        if fused and type(conv := fused[-1][1]) is Conv2D and layer in (MAX_POOL_2X2, MaxPool2D(2, 2)):
+            fused[-1] = fused[-1][0], _ConvMaxPool(conv)
+        else:
+            fused.append((name, layer))
     return fused
 
 

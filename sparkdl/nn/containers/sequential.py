@@ -17,7 +17,7 @@ from typing_extensions import Self
 
 from sparkdl._typing import Array, Shape
 from sparkdl.errors import InvalidTypeError, InvalidValueError
-from sparkdl.nn.containers._fusion import NEW_OUTPUT_LAYERS, fuse_layers
+from sparkdl.nn.containers._fusion import NEW_OUTPUT_LAYERS, fuse_convolutions_with_pooling, fuse_layers
 from sparkdl.nn.cost import Cost
 from sparkdl.nn.gradients import needs_gradient, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Grads, Layer, Params, ParamSpec, config_name_of
@@ -129,11 +129,12 @@ class FusedLayerChain:
 
     def __init__(self, named: Sequence[tuple[str, Layer]]) -> None:
         self.named = fuse_layers(named, (*NEW_OUTPUT_LAYERS, Residual))
+        self._inference_layers = fuse_convolutions_with_pooling(self.named)
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, list[Any]]:
         """Run the layers in order. Return the output and the values that each layer saved for the backward pass."""
         caches = list[Any]()
-        for name, layer in self.named:
+        for name, layer in self.named if ctx.keep else self._inference_layers:
             x, cache = run_forward(layer, p.get(name, {}), x, ctx.for_sublayer(name))
             if ctx.keep:
                 caches.append(cache)

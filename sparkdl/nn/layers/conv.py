@@ -30,11 +30,13 @@ from sparkdl.nn.layers._window import (
 )
 from sparkdl.ops.algorithms import (
     ALGORITHM_CHOICES,
+    ALGORITHMS,
     ConvAlgorithm,
     ConvProblem,
     choose_algorithm_name,
     choose_conv_algorithm,
 )
+from sparkdl.ops.conv_pool import direct_conv2d_and_max_pool
 from sparkdl.ops.conv_transpose import conv2d_transpose, conv2d_transpose_grad_data, conv2d_transpose_grad_weights
 from sparkdl.ops.norm import channel_sum
 from sparkdl.ops.pad import MODES, PaddingMode, pad2d, pad2d_grad
@@ -109,7 +111,28 @@ class Conv2D(Layer):
         return specs
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, tuple[Array, Pair]]:
-        W, win = p["W"], self._build_sliding_window(x.shape[1:])
+        padded, win = self._check_and_pad_input(p["W"], x)
+        y = self._choose_algorithm(padded, win).forward(padded, p["W"], win, self.groups, p["b"] if self.bias else None)
+        return y, (padded, (x.shape[1], x.shape[2]))
+
+    def convolve_and_max_pool(self, p: Params, x: Array) -> Array | None:
+        """Run inference through this layer and 2x2 max pooling in one kernel.
+
+        Args:
+            p: The layer's parameter arrays, by name.
+            x: Images (N, H, W, C).
+
+        Returns:
+            The pooled output (N, OH // 2, OW // 2, filters), or None unless the layer uses the "direct" algorithm.
+        """
+        x, win = self._check_and_pad_input(p["W"], x)
+        if self._choose_algorithm(x, win) is not ALGORITHMS["direct"]:
+            return None
+        return direct_conv2d_and_max_pool(x, p["W"], win, p["b"] if self.bias else None)
+
+    def _check_and_pad_input(self, W: Array, x: Array) -> tuple[Array, Window]:
+        """Return x in the dtype of the weights and its sliding window. Padding with zeros is left to the window."""
+        win = self._build_sliding_window(x.shape[1:])
         if x.shape[3] != W.shape[2] * self.groups:
             raise InvalidValueError(
                 f"Conv2D(filters={self.filters}, groups={self.groups}) expects x of shape (N, H, W, "
@@ -117,11 +140,10 @@ class Conv2D(Layer):
                 "axis."
             )
         self.out_shape(x.shape[1:])
-        x, size = np.ascontiguousarray(x, W.dtype), (x.shape[1], x.shape[2])
-        if self.padding_mode != "zeros":
-            x, win = pad2d(x, win.pads, self.padding_mode), win._replace(pads=NO_PADDING)
-        algorithm = self._choose_algorithm(x, win)
-        return algorithm.forward(x, W, win, self.groups, p["b"] if self.bias else None), (x, size)
+        x = np.ascontiguousarray(x, W.dtype)
+        if self.padding_mode == "zeros":
+            return x, win
+        return pad2d(x, win.pads, self.padding_mode), win._replace(pads=NO_PADDING)
 
     def backward(self, p: Params, cache: tuple[Array, Pair], dy: Array, g: Grads, ctx: Ctx) -> Array:
         (x, size), dy = cache, np.ascontiguousarray(dy)

@@ -26,7 +26,7 @@ from sparkdl.ops.fast.products import clear_prefetch_queue, multiply_in_tiles, q
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["cross_correlate_into", "direct_grad_weights"]
+__all__ = ["allocate_padded_image", "cross_correlate_into", "direct_grad_weights"]
 
 
 def cross_correlate_into(
@@ -48,7 +48,7 @@ def cross_correlate_into(
     _convolve_images(
         np.ascontiguousarray(x), filters, bias, sh, sw * merged, win.dilation[0], top, left,
         _merge_pixels_into_channels(y, merged), *first, *step, size[0], size[1] // merged,
-        _allocate_padded_image(x, win, size), get_matmul_workspace(W.dtype),
+        allocate_padded_image(x, win, size), get_matmul_workspace(W.dtype),
     )  # fmt: skip
     return y
 
@@ -62,7 +62,7 @@ def direct_grad_weights(x: Array, dy: Array, win: Window) -> Any:
     total = np.zeros((kh, kw + (merged - 1) * sw, x.shape[3], merged * f), dy.dtype)
     _accumulate_filter_grad(
         np.ascontiguousarray(x), _merge_pixels_into_channels(np.ascontiguousarray(dy), merged), sh, sw * merged,
-        win.dilation[0], top, left, total, _allocate_padded_image(x, win, (oh, ow)), get_matmul_workspace(x.dtype),
+        win.dilation[0], top, left, total, allocate_padded_image(x, win, (oh, ow)), get_matmul_workspace(x.dtype),
     )  # fmt: skip
     return sum(total[:, i * sw : i * sw + kw, :, i * f : (i + 1) * f] for i in range(merged))
 
@@ -78,7 +78,8 @@ def _merge_pixels_into_channels(y: Array, count: int) -> Array:
     return y.reshape(*y.shape[:2], y.shape[2] // count, count * y.shape[3])
 
 
-def _allocate_padded_image(x: Array, win: Window, out_size: Pair) -> Array:
+def allocate_padded_image(x: Array, win: Window, out_size: Pair) -> Array:
+    """Allocate zeros (height, width * C) for one padded image of x, from which `out_size` pixels are computed."""
     height, width = (
         (n - 1) * s + extent for n, s, extent in zip(out_size, win.stride, win.dilated_kernel_size, strict=True)
     )

@@ -26,7 +26,7 @@ from sparkdl.compiled.simd import (
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["max_pool_2x2", "max_pool_2x2_grad", "max_values_2x2", "supports_2x2"]
+__all__ = ["max_pool_2x2", "max_pool_2x2_grad", "max_values_2x2", "supports_2x2", "update_maximum"]
 
 WINDOW_2X2, MIN_CHANNELS = Window((2, 2), (2, 2)), 4  # with fewer channels, most of a SIMD vector is unused
 
@@ -69,7 +69,7 @@ def _flatten_to_image_rows(x: Array) -> Array:
 
 
 @inline
-def _update_maximum(best: Any, argmax: Any, candidate: Any, position: int) -> tuple[Any, Any]:
+def update_maximum(best: Any, argmax: Any, candidate: Any, position: int) -> tuple[Any, Any]:
     """Update a running maximum and its argmax, both SIMD vectors. Ties keep the first position, and NaN propagates."""
     larger = select_if_equal(candidate, candidate, select_if_greater(candidate, best, candidate, best), candidate)
     return larger, select_if_greater(candidate, best, fill_vector(best, position), argmax)
@@ -89,7 +89,7 @@ def _find_window_maxima(x: Real2, height: int, channels: int, y: Real2, argmax_i
                 best, argmax = load_vector(corner, count), fill_vector(x, 0)
                 for tap in range(1, 4):
                     candidate = load_vector(corner + (tap // 2 * line + tap % 2 * channels), count)
-                    best, argmax = _update_maximum(best, argmax, candidate, tap)
+                    best, argmax = update_maximum(best, argmax, candidate, tap)
                 store_vector(get_pointer(y) + position, best, count)
                 if argmax_indices.size:
                     store_vector_as_bytes(argmax, get_pointer(argmax_indices) + position, count)
