@@ -98,6 +98,7 @@ TICK_S = 1.0  # time between status updates during a preparation phase
 MAX_EPOCH_LINES = 20  # slow fits also write a line whenever one is due
 NOT_SHOWN = {"epoch", "step", "lr", "rows", "seconds", "samples_per_s", "slowest_rank"}
 STRAGGLER_WAIT_FRACTION = 0.3  # report a straggler if other workers wait for this fraction of an epoch
+MAX_WARM_UP_S = 30.0  # in the first epoch, a worker may take this long to import modules and compile kernels
 MIN_EPOCH_S = 1.0  # shorter epochs count as this long when looking for stragglers
 
 
@@ -312,8 +313,10 @@ def format_epoch_line(logs: Mapping[str, Any], epochs: int = 0, remaining_s: flo
         parts.append(f"{logs['samples_per_s']:,.0f} samples/s")
     if "seconds" in logs:
         parts.append(f"{logs['seconds']:.1f} s")
-    waited = max(logs.get("waiting_s", [0.0])) / max(logs.get("seconds", 0.0), MIN_EPOCH_S)
-    if waited > STRAGGLER_WAIT_FRACTION and "slowest_rank" in logs:
+    waiting_s = max(logs.get("waiting_s", [0.0]))
+    waited = waiting_s / max(logs.get("seconds", 0.0), MIN_EPOCH_S)
+    is_warm_up = logs["epoch"] == 1 and waiting_s < MAX_WARM_UP_S
+    if waited > STRAGGLER_WAIT_FRACTION and "slowest_rank" in logs and not is_warm_up:
         parts.append(f"rank {logs['slowest_rank']} is slow: others wait {100 * waited:.0f} %")
     if remaining_s is not None:
         parts.append(f"eta {_format_duration(remaining_s)}")

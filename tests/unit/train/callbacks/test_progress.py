@@ -301,3 +301,9 @@ def test_slow_phase_is_reported_in_logs(monkeypatch: pytest.MonkeyPatch) -> None
         assert out.written.wait(60)
     assert out.getvalue() == "starting the workers  0:00:03\n"
     assert threading.active_count() == threads
+
+
+@pytest.mark.parametrize(("epoch", "seconds", "warns"), [(1, 8.0, False), (2, 8.0, True), (1, 800.0, True)])
+def test_warm_up_is_not_reported_as_a_straggler(epoch, seconds, warns):
+    line = format_epoch_line({"epoch": epoch, "seconds": seconds, "waiting_s": [seconds / 2, 0.0], "slowest_rank": 1})
+    assert ("rank 1 is slow: others wait 50 %" in line) is warns
