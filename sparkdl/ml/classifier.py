@@ -180,7 +180,10 @@ class NeuralNetworkClassificationModel(NetworkModel, _ClassifierParams, Probabil
 
     @property
     def labels(self) -> tuple[Any, ...]:
-        """Labels in the order of the probability vector. With `indexByLabel`, integers run from 0 to the maximum."""
+        """The class labels, or a multi-label model's tags, in the order of the probability vector.
+
+        With `indexByLabel`, small non-negative integer labels run from 0 to the largest, including absent ones.
+        """
         if self.trained.targets:
             return self.trained.targets
         classes = self._classes

@@ -18,7 +18,7 @@ from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.arguments import match_column_case_to_params
 from sparkdl.ml.objects import SOURCE
 from sparkdl.ml.params import NameOrDict, add_param_getters, add_param_setters, declare_param
-from sparkdl.ml.stages import NetworkEstimator, PersistentStage
+from sparkdl.ml.stages import NetworkEstimator, NetworkModel, PersistentStage
 from sparkdl.samplers import Sampler, Space
 from sparkdl.tuning import search
 
@@ -158,7 +158,9 @@ class NeuralNetworkSearchModel(_SearchParams, PersistentStage, Model):
 
     nested = ("bestModel",)
 
-    def __init__(self, bestModel: Any = None, trials: Sequence[Mapping[str, Any]] = (), bestSettings: str = "") -> None:
+    def __init__(
+        self, bestModel: NetworkModel | None = None, trials: Sequence[Mapping[str, Any]] = (), bestSettings: str = ""
+    ) -> None:
         super().__init__()
         self.bestModel, self.trials, self.bestSettings = bestModel, list(trials), str(bestSettings)
 

@@ -51,7 +51,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
     """Base class of the classifier and the regressor. Several threads may call `fit` concurrently."""
 
     @abstractmethod
-    def create_model_and_default_loss(self) -> tuple[Any, Loss | None]:
+    def create_model_and_default_loss(self) -> tuple[NetworkModel, Loss | None]:
         """Return an empty Spark ML model of the matching class, and the default loss (None for classification)."""
 
     def _fit(self, dataset: DataFrame) -> Any:
@@ -75,7 +75,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
         with open_initial_model(get_param_values(self).get("initialModel", arguments["weights"])) as weights:
             yield arguments | {"weights": weights}
 
-    def wrap_model(self, trained: TrainedModel, seconds: Mapping[str, float]) -> Any:
+    def wrap_model(self, trained: TrainedModel, seconds: Mapping[str, float]) -> NetworkModel:
         """Wrap a trained model as a pipeline stage.
 
         Args:

@@ -111,7 +111,10 @@ def gelu_tanh(x: Array) -> tuple[Array, Array]:
 
 @dispatch_to("sparkdl.ops.fast.gelu")
 def gelu_tanh_grad(x: Array, t: Array, dy: Array) -> Array:
-    """Compute the gradient dx = dy (1 + t + x (1 - t^2) sqrt(2 / pi) (1 + 3 * 0.044715 x^2)) / 2."""
+    """Compute the input gradient of tanh-approximated GELU from the tanh term `t` that `gelu_tanh` returned.
+
+    dx = dy (1 + t + x (1 - t^2) sqrt(2 / pi) (1 + 3 * 0.044715 x^2)) / 2.
+    """
     dx = np.empty(x.shape, x.dtype)
     for x_block, tanh, d, out in _iter_cache_blocks(x, t, dy, dx):
         np.multiply(x_block, x_block, out=out)

@@ -208,10 +208,10 @@ def transform_filter_grads(dU: Array, G: Array) -> Array:
 
 @dispatch_to("sparkdl.ops.fast.winograd")
 def transform_inputs(x: Array, block: Block, win: Window, cols: int, planes: Array, m: int) -> None:
-    """Apply the Winograd input transform B^T d B to each a x a tile d of a block of images.
+    """Apply the Winograd input transform to each tile of a block of images, writing to `planes`.
 
-    `cols` is the number of tiles per row. The results are written to `planes` (a^2, T C + ...), where the T tiles are
-    ordered by image, row and column.
+    A tile has m + 2 pixels per side, where `m` is the output tile size, and `cols` tiles make up a row. Row i of
+    `planes` starts with element i of every transformed tile, ordered by image, row, column and channel.
     """
     a, c = m + 2, x.shape[3]
     tiled = Window((a, a), (m, m), (1, 1), win.pads)

@@ -76,10 +76,10 @@ class Hogwild(PeerStrategy):
         Returns:
             The object that runs this rank's training steps.
         """
-        return _HogwildSteps(context)
+        return _HogwildTrainer(context)
 
 
-class _HogwildSteps(AsyncSteps):
+class _HogwildTrainer(AsyncSteps):
     """Runs lock-free SGD on one rank. The weights and each worker's update count are in shared memory."""
 
     def __init__(self, context: WorkerContext) -> None:

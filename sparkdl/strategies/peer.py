@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Literal
 
 from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
@@ -146,7 +146,7 @@ class PeerStrategy(ABC):
         """
         return Placement.from_rank_count(workers)
 
-    def create_fallback(self) -> Any:
+    def create_fallback(self) -> Strategy:
         """Return the strategy that trains through the driver when the workers cannot run together."""
         return TreeAggregate()
 

@@ -126,7 +126,7 @@ class TreeAggregate:
         depth = self.depth or choose_tree_depth(parts, nbytes, backend.max_result_bytes)
         with backend.share(task) as shared:
             paces = AdaptiveTimeout(self.timeout_s), AdaptiveTimeout(self.timeout_s)
-            loop.run_remaining_epochs(_TreeAggregateSteps(loop, shards, backend, shared, depth, *paces))
+            loop.run_remaining_epochs(_TreeAggregateTrainer(loop, shards, backend, shared, depth, *paces))
 
 
 class JobOverheadMonitor:
@@ -154,7 +154,7 @@ class JobOverheadMonitor:
 
 
 @dataclass(frozen=True)
-class _TreeAggregateSteps(StepRunner):
+class _TreeAggregateTrainer(StepRunner):
     loop: TrainingLoop
     shards: Shards
     backend: Backend

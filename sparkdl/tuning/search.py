@@ -16,6 +16,7 @@ from typing import Any
 from pyspark import InheritableThread
 from pyspark.sql import DataFrame
 
+from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, create_backend, expand_vector_features_in_spec
 from sparkdl.api.training.presets import TabularModelPreset
@@ -62,7 +63,7 @@ def search(
     data: TrainingData,
     net: Layer | list[Layer] | Build | str | Mapping[str, Any] | ModelConfig | TabularModelPreset,
     spec: DataSpec | Mapping[str, Any],
-    space: Mapping[str, Distribution | Sequence[Any]],
+    space: Mapping[str, Distribution | Sequence[object]],
     *,
     sampler: Sampler | str | Mapping[str, Any] | None = None,
     monitor: str | None = None,
@@ -74,7 +75,7 @@ def search(
     folder: str | os.PathLike[str] | None = None,
     ensemble: int = 1,
     valid: TrainingData | None = None,
-    classes: Sequence[Any] | None = None,
+    classes: Sequence[Label] | None = None,
     weights: str | os.PathLike[str] | None = None,
     freeze: Sequence[str] = (),
     on_trial: Callable[[TrialRecord], None] | None = None,
@@ -190,7 +191,7 @@ def run_search(
     data: TrainingData,
     *,
     valid: TrainingData | None = None,
-    classes: Sequence[Any] | None = None,
+    classes: Sequence[Label] | None = None,
     weights: str | os.PathLike[str] | None = None,
     freeze: Sequence[str] = (),
     master: Master = "threads",

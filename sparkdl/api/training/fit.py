@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 import numpy as np
 
 from sparkdl import nn
+from sparkdl._typing import Label
 from sparkdl.api.model import TrainedModel
 from sparkdl.api.sources import Master, Refine, create_backend, expand_vector_features_in_spec, materialize_shards
 from sparkdl.api.training import finetune
@@ -113,7 +114,7 @@ def fit(
     spec: DataSpec | Mapping[str, Any],
     *,
     valid: DataFrame | pd.DataFrame | pa.Table | str | os.PathLike[str] | None = None,
-    classes: Sequence[Any] | None = None,
+    classes: Sequence[Label] | None = None,
     loss: Loss | str | Mapping[str, Any] | None = None,
     optimizer: Optimizer | str | Mapping[str, Any] | None = None,
     schedule: Schedule | str | Mapping[str, Any] | None = None,
@@ -319,7 +320,10 @@ def _log_training_setup(task: FitSpec, workers: int) -> None:
 
 
 def _warn_of_idle_workers(training: Training, workers: int) -> None:
-    """Warn if `training.virtual_workers`, a fixed number of pieces per minibatch, leaves workers without rows."""
+    """Warn if `training.virtual_workers`, the number of pieces per minibatch, is too small or too large.
+
+    Fewer pieces than workers leave workers idle, and more pieces than the batch size leave pieces empty.
+    """
     virtual = training.virtual_workers or workers
     if virtual < workers:
         log.warning("only %d of %d workers train, since training.virtual_workers = %d", virtual, workers, virtual)

@@ -278,7 +278,7 @@ def feature_to_json(feature: Feature) -> dict[str, Any]:
 
 
 def feature_from_json(data: Mapping[str, Any]) -> Feature:
-    """Rebuild a column's fitted encoder from the output of `feature_to_json`."""
+    """Rebuild the fitted encoder of a numeric, categorical or other plain column from `feature_to_json`'s output."""
     kind, state = kind_from_json(data["kind"]), data["learnt"]
     if not isinstance(data["name"], str) or data["source"] not in get_args(ColumnSource):
         raise InvalidValueError(

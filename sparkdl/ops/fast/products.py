@@ -69,12 +69,11 @@ def multiply_in_tiles(
     cols: int,
     queue: Pointer,
 ) -> None:
-    """Compute the strided matrix product c = a @ b + d of shape (rows, cols), for operands that are in the cache.
+    """Compute c = a @ b + d of shape (rows, cols), for matrices that are small enough for the CPU cache.
 
-    The inner dimension consists of `num_runs` runs of `terms_per_run` terms, such as the rows of a convolution window.
-    Each operand is a pointer followed by strides: (row, run, term) for a, (run, term) for b, and (row,) for c and d.
-    Columns are contiguous. The output c may equal d, but must not overlap a or b. The addresses in `queue` are
-    prefetched.
+    c[i, j] = d[i, j] + the sum of a[i, r, t] * b[r, t, j] over r < num_runs and t < terms_per_run. In a convolution, r
+    is a row of the window. Each operand is a pointer followed by one stride per index, except j, which is contiguous.
+    c may equal d, but must not overlap a or b. `queue` holds addresses to prefetch meanwhile; see `queue_prefetches`.
     """
     lanes, entries, left, size = (
         count_lanes(a[0]),

@@ -27,7 +27,7 @@ from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 __all__ = ["ShardedEmbeddingSteps", "SparseEmbeddingSteps"]
 
 
-class _BaseEmbeddingSteps(WorkerSteps):
+class _BaseEmbeddingTrainer(WorkerSteps):
     """Base class of training steps with sparse embedding updates. Sets up allreduce and synchronized BatchNorm."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
@@ -42,7 +42,7 @@ class _BaseEmbeddingSteps(WorkerSteps):
         self.context.worker.exchange = CommunicationHooks()
 
 
-class SparseEmbeddingSteps(_BaseEmbeddingSteps):
+class SparseEmbeddingSteps(_BaseEmbeddingTrainer):
     """Runs training steps in which every rank holds a full copy of the embedding tables.
 
     Only the embedding rows that some rank's minibatch looks up are allreduced and updated.
@@ -73,7 +73,7 @@ class SparseEmbeddingSteps(_BaseEmbeddingSteps):
         return self.context.run.changed_rows()
 
 
-class ShardedEmbeddingSteps(_BaseEmbeddingSteps):
+class ShardedEmbeddingSteps(_BaseEmbeddingTrainer):
     """Runs training steps in which each rank stores only some embedding rows and their optimizer state."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:

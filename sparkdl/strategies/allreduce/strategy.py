@@ -156,7 +156,7 @@ class AllReduce(PeerStrategy):
             return (ShardedEmbeddingSteps if self.shard_tables else SparseEmbeddingSteps)(
                 self.algorithm, self.sync_batch_norm, context
             )
-        return _AllReduceSteps(self, context)
+        return _AllReduceTrainer(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe allreduce to the performance simulator. A sharded optimizer is modeled as a ring allreduce.
@@ -173,7 +173,7 @@ class AllReduce(PeerStrategy):
         return simulate.SimulatedAllReduce(self.algorithm, bucket_bytes, self.compressor)
 
 
-class _AllReduceSteps(WorkerSteps):
+class _AllReduceTrainer(WorkerSteps):
     """Runs data-parallel training steps on one rank, exchanging the gradients of all parameters.
 
     Gradients are allreduced in buckets, compressed, or reduce-scattered for a sharded optimizer.

@@ -120,7 +120,7 @@ class ModelAveraging(PeerStrategy):
         Returns:
             The object that runs this rank's training steps.
         """
-        return _AveragingSteps(self, context)
+        return _AveragingTrainer(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Return the performance simulator's model of periodic averaging, without the synchronous warm-up.
@@ -137,7 +137,7 @@ class ModelAveraging(PeerStrategy):
         return simulate.SimulatedAveraging(self.period, self.algorithm, self.compressor, slots=averaged)
 
 
-class _AveragingSteps(WorkerSteps):
+class _AveragingTrainer(WorkerSteps):
     """Local SGD with periodic parameter averaging, on one rank.
 
     `_shared` holds the last averaged parameters. `_weight` is the weighted count of the samples trained on since then.

@@ -138,11 +138,11 @@ class Gossip(PeerStrategy):
         return (
             AsyncGossipSteps(self.period, BipartitePairing(self.seed), context)
             if self.asynchronous
-            else _GossipSteps(self, context)
+            else _GossipTrainer(self, context)
         )
 
 
-class _GossipSteps(WorkerSteps):
+class _GossipTrainer(WorkerSteps):
     """Runs synchronous decentralized SGD on one rank, averaging its parameters with those of its neighbors.
 
     With the push-sum algorithm, each rank also tracks a scalar that corrects the bias of uneven averaging. `run.params`

@@ -120,7 +120,7 @@ class LBFGS(PeerStrategy):
             backend: Runs the workers, as threads, processes or Spark tasks.
         """
         with backend.share(loop.task) as task:
-            loop.run_remaining_epochs(_DriverLbfgsSteps(self, loop, shards, backend, task))
+            loop.run_remaining_epochs(_DriverLbfgsTrainer(self, loop, shards, backend, task))
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the object that runs L-BFGS iterations on one rank, with gradients summed by allreduce.
@@ -131,7 +131,7 @@ class LBFGS(PeerStrategy):
         Returns:
             The object that runs this rank's training steps.
         """
-        return _AllReduceLbfgsSteps(self, context)
+        return _AllReduceLbfgsTrainer(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:
         """Describe the reduction of one gradient to the performance simulator. See `Strategy.simulated`.
@@ -172,7 +172,7 @@ class _StopOnConvergence(Callback):
             run.stop(f"L-BFGS converged after {run.epoch} iterations")
 
 
-class _AllReduceLbfgsSteps(WorkerSteps):
+class _AllReduceLbfgsTrainer(WorkerSteps):
     """Runs the same solver on every rank, with gradients summed by allreduce."""
 
     def __init__(self, options: LBFGS, context: WorkerContext) -> None:
@@ -200,7 +200,7 @@ class _AllReduceLbfgsSteps(WorkerSteps):
         return part
 
 
-class _DriverLbfgsSteps(StepRunner):
+class _DriverLbfgsTrainer(StepRunner):
     """Runs the solver on the driver, with one backend job per evaluation of the objective."""
 
     def __init__(
