@@ -18,7 +18,7 @@ from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.arguments import match_column_case_to_params
 from sparkdl.ml.objects import SOURCE
 from sparkdl.ml.params import NameOrDict, add_param_getters, add_param_setters, declare_param
-from sparkdl.ml.stages import NetworkEstimator, NetworkModel, PersistentStage
+from sparkdl.ml.stages import NetworkEstimator, PersistentStage
 from sparkdl.samplers import Sampler, Space
 from sparkdl.tuning import search
 
@@ -141,6 +141,7 @@ class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetwo
         with estimator.prepare_fit(dataset) as arguments:
             result = search(dataset, **{**arguments, "workers": arguments["workers"] or 1}, **options)
         best = estimator.wrap_model(result.model, {"searching": time.monotonic() - started})
+        assert isinstance(best, Model)
         model = NeuralNetworkSearchModel(best, result.results.to_dict("records"), result.to_toml())
         return self._copyValues(model._resetUid(self.uid))
 
@@ -159,7 +160,7 @@ class NeuralNetworkSearchModel(_SearchParams, PersistentStage, Model):
     nested = ("bestModel",)
 
     def __init__(
-        self, bestModel: NetworkModel | None = None, trials: Sequence[Mapping[str, Any]] = (), bestSettings: str = ""
+        self, bestModel: Model | None = None, trials: Sequence[Mapping[str, Any]] = (), bestSettings: str = ""
     ) -> None:
         super().__init__()
         self.bestModel, self.trials, self.bestSettings = bestModel, list(trials), str(bestSettings)
@@ -175,5 +176,5 @@ class NeuralNetworkSearchModel(_SearchParams, PersistentStage, Model):
         return new
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        scored: DataFrame = self.bestModel.transform(dataset)
-        return scored
+        assert self.bestModel is not None  # None only until a saved model is loaded
+        return self.bestModel.transform(dataset)

@@ -43,8 +43,8 @@ def decay_and_update_weights(
         momentum, nesterov = cast(optimizer.momentum), int(optimizer.nesterov)
         return _run_momentum_step(params, grad, slots["velocity"], *schedule, momentum, nesterov)
     beta1, beta2, c = optimizer.beta1, optimizer.beta2, math.sqrt(1.0 - optimizer.beta2**t)
-    factors = map(cast, (beta1, 1.0 - beta1, beta2, 1.0 - beta2, optimizer.eps * c))
-    return _run_adam_step(params, grad, slots["m"], slots["v"], *schedule, *factors, c, 1.0 - beta1**t)
+    factors = *map(cast, (beta1, 1.0 - beta1, beta2, 1.0 - beta2, optimizer.eps * c)), c, 1.0 - beta1**t
+    return _run_adam_step(params, grad, slots["m"], slots["v"], *schedule, *factors)
 
 
 def divide_and_compute_norm(vec: Array, divisor: float) -> Any:

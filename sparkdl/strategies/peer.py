@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Literal
+from typing import Literal, Protocol
 
 from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
@@ -45,6 +45,13 @@ NETWORK_ADVICE = (
 )
 MARGIN_BYTES = 1 << 20  # allowance in a report beyond the arrays of the training state
 OWN_VECTORS = 3  # extra parameter-sized vectors per rank: local weights, and two residuals or gossip copies
+
+
+class FallbackStrategy(Strategy, Protocol):
+    """A strategy that can take over a fit whose workers cannot run at the same time."""
+
+    def continue_training(self, loop: TrainingLoop, shards: Shards, backend: Backend) -> None:
+        """Run the remaining epochs through the driver, without restarting callbacks."""
 
 
 @dataclass(frozen=True)
@@ -146,7 +153,7 @@ class PeerStrategy(ABC):
         """
         return Placement.from_rank_count(workers)
 
-    def create_fallback(self) -> Strategy:
+    def create_fallback(self) -> FallbackStrategy:
         """Return the strategy that trains through the driver when the workers cannot run together."""
         return TreeAggregate()
 
