@@ -251,9 +251,11 @@ class TrainedModel:
     ) -> DataFrame | Array:
         """Compute each row's embedding, which is the flattened input of the network's final dense layer.
 
+        `column` names the output column. The inputs are always the model's feature columns.
+
         Args:
             data: A Spark DataFrame, or local rows in any form that `predict` accepts.
-            column: Name of the new column of a Spark DataFrame.
+            column: Name of the output column that is added to a Spark DataFrame.
             output_types: "ml" gives a vector column and "plain" gives `array<double>`.
 
         Returns:

@@ -141,7 +141,8 @@ def _allgather_via_driver(setup: NetworkProbeConfig, rank: int, message: str) ->
         reply = stream.read()[TIME.size :]
     if not reply:
         raise ConnectionError(
-            f"fewer than {setup.size} tasks started and reached the driver within {setup.start_timeout_s:.0f} s"
+            f"fewer than {setup.size} tasks started and reached the driver within {setup.start_timeout_s:.0f} s. The "
+            "network check runs all its tasks at once, so it needs that many free task slots"
         )
     return list(json.loads(reply))
 

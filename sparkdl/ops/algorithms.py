@@ -130,7 +130,9 @@ def use_conv_algorithm(algorithm: str = "rule", strict: bool = False) -> Iterato
     """Set the default convolution algorithm inside a `with` block, for all threads.
 
     Args:
-        algorithm: "rule", "tuned" or an algorithm's name. Layers that the algorithm does not support use "rule".
+        algorithm: "rule" picks the algorithm with the lowest cost estimated from the shapes. "tuned" times the
+            candidates on this machine and picks the fastest. An algorithm's name, such as "im2row", selects that
+            algorithm, and layers that it does not support use "rule".
         strict: Exclude the less accurate algorithms from automatic selection.
 
     Raises:

@@ -83,7 +83,9 @@ def to_height_width(name: str, value: Any, least: int = 1) -> Pair:
     except (TypeError, ValueError):
         result = (least - 1, least - 1)
     if min(result) < least:
-        raise InvalidValueError(f"{name} must be an integer >= {least} or two of them, (height, width); got {value!r}")
+        raise InvalidValueError(
+            f"{name} must be an integer >= {least} or a pair of such integers, (height, width); got {value!r}"
+        )
     return result
 
 

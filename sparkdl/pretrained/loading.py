@@ -149,7 +149,10 @@ def _read_tokenizer(
         normalizer["lowercase"] = options.get("do_lower_case", normalizer["lowercase"])  # as transformers does
     tokenizer = Tokenizer(json.dumps(definition), max_length, bool(sentence.get("do_lower_case")))
     if (size := tokenizer.vocabulary_size) > net.vocabulary:
-        raise InvalidValueError(f"the tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}")
+        raise InvalidValueError(
+            f"the tokenizer has {size:,} tokens, but the model embeds only {net.vocabulary:,}. The tokenizer and the "
+            "weights must come from the same model"
+        )
     return tokenizer
 
 

@@ -28,14 +28,17 @@ def from_transformers(
         if missing := [source for source in sources if source not in tensors]:
             raise InvalidValueError(
                 f"the weights have no floating-point tensor {missing[0]}, which the architecture in config.json "
-                "requires"
+                "requires. The weights and config.json must come from the same model"
             )
         parts = [tensors.pop(source) for source in sources]
         padding_row = [np.zeros_like(parts[0][:1])] if name == TOKEN_TABLE else []
         value = np.concatenate([*padding_row, *parts])
         value = value.transpose(axes) if axes else value
         if value.shape != (shape or specs[name].shape):
-            raise InvalidValueError(f"the shape {parts[0].shape} of {sources[0]} does not match config.json")
+            raise InvalidValueError(
+                f"the shape {parts[0].shape} of {sources[0]} does not match config.json. The weights and config.json "
+                "must come from the same model"
+            )
         weights[name] = np.ascontiguousarray(value).reshape(specs[name].shape)
     return weights
 

@@ -133,6 +133,7 @@ def map_features_to_input_slices(info: DataInfo, purpose: str) -> dict[str, slic
 def _draw_feature_permutations(features: int, permutations: int) -> Array:
     """Return up to `permutations` orderings of the features, one per row of the result.
 
+    Each row holds each feature's position: entry [p, f] is the position of feature f in ordering p.
     All orderings are used if there are few enough. Otherwise, random ones are paired with their reverses.
     """
     if math.factorial(features) <= permutations:
@@ -169,7 +170,10 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
     try:
         x = np.asarray_chkfinite([[values.get(name, mean) for name, mean in zip(names, means, strict=True)]], float)
     except (TypeError, ValueError) as e:
-        raise ConfigError(f"The baseline of this model must hold finite numbers; got {values}.") from e
+        raise ConfigError(
+            f"The baseline of this model must hold finite numbers; got {values}. Give each feature in `baseline` a "
+            "number, or omit the feature to use its default."
+        ) from e
     return fitted(x)
 
 

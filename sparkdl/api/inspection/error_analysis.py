@@ -80,7 +80,10 @@ def analyze_errors(scorer: Scorer, table: pa.Table) -> dict[str, Any]:
     info = scorer.data
     rows = scorer.convert_labelled_batch_to_arrays(batch)
     if rows is None:
-        raise DataError("The report requires valid rows, but every row has an invalid feature, label or weight.")
+        raise DataError(
+            "The report requires valid rows, but every row has an invalid feature, label or weight. Check that the "
+            "columns have the same types and labels as in training."
+        )
     x, y = rows.rows.x, rows.rows.y
     predicted = scorer.model.loss.to_predictions(scorer.forward(x))
     analysis: dict[str, Any] = {"rows": len(x)}

@@ -86,8 +86,9 @@ def copy_pretrained_encoder_weights(model: Model, params: Array, encoders: Seque
     prefixes, views = find_encoders(model.net, model.in_shape), model.layout.view_by_name(params)
     if encoders and len(prefixes) != len(encoders):
         raise ConfigError(
-            "The network must have one encoder per fine-tuned column. "
-            f"{len(encoders)} columns are fine-tuned, but the network has {len(prefixes)} encoders."
+            f"The network must have one encoder per fine-tuned column. {len(encoders)} columns are fine-tuned, but the "
+            f"network has {len(prefixes)} encoders. Pass each fine-tuned column to its own nn.TextEncoder or "
+            "nn.ImageEncoder, or use the 'tabular' model."
         )
     for prefix, encoder in zip(prefixes, encoders, strict=False):
         for name, value in encoder.weights.items():

@@ -120,8 +120,9 @@ def _parse_and_validate_greeting(identity: RankCredentials, greeting: bytes) -> 
     magic, version, stream, attempt, source, target, job, _ = _GREETING.unpack(greeting)
     if magic != _MAGIC or version != HANDSHAKE_VERSION:
         raise HandshakeRejected(
-            "invalid first message on a new connection: "
-            f"expected a sparkdl greeting of version {HANDSHAKE_VERSION}; got {greeting[:8].hex()}..."
+            f"invalid first message on a new connection: expected a sparkdl greeting of version {HANDSHAKE_VERSION}; "
+            f"got {greeting[:8].hex()}... The client is another program, such as a port scanner, or runs another "
+            "sparkdl release."
         )
     if job != identity.job:
         raise HandshakeRejected("the client belongs to another job; only ranks with the same job id may connect")

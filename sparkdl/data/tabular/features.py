@@ -295,12 +295,13 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
             ranks = np.empty(0)
         if not (np.diff(knots) >= 0).all():  # also catches NaN
             raise InvalidValueError(
-                f"the saved preprocessing is corrupt: the bin edges (knots) of column {column.name!r} must be ascending"
+                f"the saved preprocessing is corrupt: the bin edges (knots) of column {column.name!r} must be "
+                "ascending. Restore the model from a copy, or train it again"
             )
         if kind.scale == "quantile" and not (len(ranks) == len(knots) and np.isfinite(ranks).all()):
             raise InvalidValueError(
                 f"the saved quantile transform is corrupt: column {column.name!r} must store one finite rank per bin "
-                "edge"
+                "edge. Restore the model from a copy, or train it again"
             )
         return NumberFeature(column, **{**state, "knots": knots, "ranks": ranks})
     if isinstance(kind, Category):

@@ -88,7 +88,10 @@ class Manifest:
         ordered = sorted(normalized, key=lambda p: self.to_sort_key(p.value))
         for a, b in pairwise(ordered):
             if a.value == b.value:
-                raise DataError(f"Partition values must be unique, but {a.value} appears twice in the manifest.")
+                raise DataError(
+                    f"Partition values must be unique, but {a.value} appears twice in the manifest. The manifest lists "
+                    "the partitions of the lake. Check for two spellings of one value, such as 1 and 01."
+                )
         object.__setattr__(self, "partitions", tuple(ordered))
 
     @property

@@ -263,7 +263,8 @@ class RetrainRun:
         verdict = evaluate_candidate(trained.model, production, rows.holdout, rows.older, self.config.evaluation)
         if lock.lost:
             raise TrainingError(
-                f"The lock on {self.registry.root} expired and another run took over. Nothing was saved."
+                f"The lock on {self.registry.root} expired and another run took over. Nothing was saved. Check the "
+                "result of that run before retraining again."
             )
 
         def write_version_files(folder: str) -> None:

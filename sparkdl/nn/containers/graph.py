@@ -386,7 +386,7 @@ class Graph(Container):
                         )
                     shape = layers[owner].out_shape(shape)
             except ValueError as e:
-                raise InvalidValueError(f"Node {node.name!r}: {e}") from e
+                raise InvalidValueError(f"Graph node {node.name!r}: {e}") from e
             shapes[node.name] = shape
         return shapes
 

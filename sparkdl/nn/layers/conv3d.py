@@ -255,7 +255,10 @@ def _to_depth_height_width(layer_name: str, option_name: str, value: Any) -> Tri
     """Expand one or three positive integers to (depth, height, width)."""
     values = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
     if len(values) != 3 or not all(isinstance(n, int | np.integer) and n > 0 for n in values):
-        raise InvalidValueError(f"{layer_name}: {option_name} must be an integer >= 1 or three of them; got {value!r}.")
+        raise InvalidValueError(
+            f"{layer_name}: {option_name} must be an integer >= 1 or three such integers, (depth, height, width); got "
+            f"{value!r}."
+        )
     return values
 
 

@@ -51,7 +51,7 @@ class EmbeddingBag(Layer):
         if tuple(in_shape) != (1,):
             raise InvalidValueError(
                 "EmbeddingBag takes one bag per sample (a text or sparse vector column), of shape (1,); got "
-                f"{tuple(in_shape)}."
+                f"{tuple(in_shape)}. For a list of token ids, use Embedding instead."
             )
         return (self.dim,)
 

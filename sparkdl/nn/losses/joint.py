@@ -42,7 +42,8 @@ class Reconstruction(Loss):
         self.check_shapes(z.shape[1:], target_shape=y.shape[1:])
         if len(y) != len(z):
             raise InvalidValueError(
-                f"Reconstruction needs one placeholder target for each of the {len(z)} rows; got {len(y)}."
+                f"Reconstruction needs one placeholder target for each of the {len(z)} rows; got {len(y)}. The targets "
+                "are ignored, so pass zeros."
             )
         half = z.shape[1] // 2
         # The second half of z serves as the target, so it gets no gradient.

@@ -177,7 +177,8 @@ def check_placeholder_target(loss: str, target_shape: Shape | None) -> None:
     """Raise ValueError unless the placeholder target of an unsupervised loss is one number per row."""
     if target_shape:
         raise InvalidValueError(
-            f"{loss} ignores its targets, but needs a scalar placeholder label; got shape {tuple(target_shape)}."
+            f"{loss} ignores its targets, but needs a scalar placeholder label; got shape {tuple(target_shape)}. Use "
+            "one label column with any number, such as 0, in each row."
         )
 
 

@@ -74,7 +74,10 @@ def _check_recurrent_options(
 ) -> None:
     """Raise ValueError for variable sequence lengths, nonzero initial states or non-default activations."""
     if op.has_input(LENGTHS) and (reader.get_constant_input(op, LENGTHS) != time_steps).any():
-        raise InvalidValueError(f"variable sequence lengths are not supported; all must be {time_steps}")
+        raise InvalidValueError(
+            f"variable sequence lengths are not supported; all must be {time_steps}. Export the model with padded "
+            "sequences, without pack_padded_sequence or sequence_lens"
+        )
     for i in STATES:
         if op.has_input(i) and np.any(reader.get_constant_input(op, i)):
             raise InvalidValueError(

@@ -131,7 +131,8 @@ def _compute_resize_matrix(mode: str, attributes: dict[str, Any], axis_resize: _
         )
     if n * max(n, m) > MAX_MATRIX_ELEMENTS:
         raise InvalidValueError(
-            f"resizing {n} pixels to {m} exceeds the limit of {MAX_MATRIX_ELEMENTS} interpolation weights"
+            f"resizing {n} pixels to {m} exceeds the limit of {MAX_MATRIX_ELEMENTS} interpolation weights. Use smaller "
+            "images, or resize them outside the model"
         )
     onnx = require_onnx_package()
     options = {name: value for name, value in attributes.items() if value is not None}

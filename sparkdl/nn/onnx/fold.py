@@ -49,14 +49,18 @@ class ConstantFolder:
         inputs = {name: constants[name] for name in op.inputs if name}
         out_shapes = [shapes.get(name) for name in op.outputs if name]
         if any(shape is None for shape in out_shapes):
-            raise InvalidValueError("constant folding requires known output shapes, but shape inference failed")
+            raise InvalidValueError(
+                "constant folding requires known output shapes, but shape inference failed, so the node's constant "
+                "output cannot be precomputed. Export the model with fixed shapes and constant folding enabled"
+            )
         self.entries += sum(math.prod(shape) for shape in out_shapes if shape)
         if op.kind == "MatMul":
             self.products += math.prod(out_shapes[0] or ()) * next(iter(inputs.values())).shape[-1]
         if self.entries > MAX_ELEMENTS or self.products > MAX_MULTIPLY_ADDS:
             raise InvalidValueError(
                 f"constant folding needs {self.entries} elements and {self.products} multiply-adds; the limits are "
-                f"{MAX_ELEMENTS} and {MAX_MULTIPLY_ADDS}"
+                f"{MAX_ELEMENTS} and {MAX_MULTIPLY_ADDS}. Nodes with only constant inputs are precomputed on import. "
+                "Export the model with constant folding enabled"
             )
         names = [name for name in op.outputs if name]
         return dict(zip(names, evaluate_node(op.proto, inputs, names, self.opset), strict=True))

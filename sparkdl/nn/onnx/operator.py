@@ -29,11 +29,16 @@ class OnnxNode:
         if self.domain == DOMAIN:
             return
         if self.domain not in STANDARD:
-            raise self.build_import_error(f"operators of the domain {self.domain!r} are not supported")
+            raise self.build_import_error(
+                f"operators of the domain {self.domain!r} are not supported. Export the model with standard ONNX "
+                "operators only"
+            )
         try:
             self.schema = onnx.defs.get_schema(self.kind, opset, "")
         except onnx.defs.SchemaError:
-            raise self.build_import_error(f"the operator does not exist in opset {opset}") from None
+            raise self.build_import_error(
+                f"the operator does not exist in opset {opset}. Export the model again with an opset that has it"
+            ) from None
         self.places = {spec.name: i for i, spec in enumerate(self.schema.inputs)}
         for name, spec in self.schema.attributes.items():
             if spec.default_value.type:

@@ -84,7 +84,10 @@ class GraphReader:
         for i, name in enumerate(op.outputs):
             sizes = self.tensors.get_shape(self.values[name]) if name in self.values else None
             if sizes and shapes[name] not in (None, sizes):
-                raise InvalidValueError(f"the converted output has shape {sizes}, but ONNX infers {shapes[name]}")
+                raise InvalidValueError(
+                    f"the converted output has shape {sizes}, but ONNX infers {shapes[name]}. sparkdl cannot import "
+                    "this use of the operator"
+                )
             self._check_output_size(sizes)
             if name and self.uses.get(name) and name not in self.values and name not in self.constants:
                 raise InvalidValueError(

@@ -116,7 +116,10 @@ class TensorOps:
     def to_onnx_order(self, x: SymbolicTensor) -> SymbolicTensor:
         """Rearrange the array behind a tensor to batch-first, with the remaining axes in ONNX order."""
         if any(0 in group[1:-1] for group in x.axes):
-            raise InvalidValueError(f"{INDEPENDENCE_RULE}, but the batch axis is merged between two other axes.")
+            raise InvalidValueError(
+                f"{INDEPENDENCE_RULE}, but the batch axis is merged between two other axes. Keep the batch axis "
+                "separate in the model's reshapes."
+            )
         kept = [i for i, group in enumerate(x.axes) if group != (0,)]
         y = self.permute_and_merge_axes(x, [tuple(axis for axis in x.axes[i] if axis) for i in kept])
         groups = list(y.axes)

@@ -60,7 +60,10 @@ def split_int8_tensors(tensors: Mapping[str, Array]) -> tuple[dict[str, Array], 
     for name, w in integers.items():
         scale = tensors.get(name + SCALE_SUFFIX)
         if w.ndim != 2 or scale is None or scale.dtype.kind != "f" or scale.shape != w.shape[1:]:
-            raise InvalidValueError(f"the saved weight matrix {name} is int8 and lacks a scale for each of its columns")
+            raise InvalidValueError(
+                f"the saved weight matrix {name} is int8 and lacks a scale for each of its columns. Quantize the "
+                "original model and save it again"
+            )
         matrices[name] = Int8Matrix.from_quantized(w, scale)
     floats = {
         name: t

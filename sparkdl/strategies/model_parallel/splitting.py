@@ -90,7 +90,9 @@ def select_layers_to_shard(children: Sequence[NamedSublayer], patterns: Sequence
 class TensorParallelBuilder:
     """Builds one worker's tensor-parallel layers, and records which slice of each parameter the worker holds.
 
-    Call `gather_sharded_output` last, so that the output has all features of this worker's samples, like the input.
+    Each worker starts with its own samples and all features. A sharded (column-parallel) layer switches to the samples
+    of all workers in the tensor-parallel group and a slice of the features. A row-parallel layer or
+    `gather_sharded_output` switches back. Call that method last, so that the output is laid out like the input.
     """
 
     number: int

@@ -121,7 +121,10 @@ class ParameterServer(PeerStrategy):
             workers: Total number of ranks.
         """
         if self.servers > workers:
-            raise ConfigError(f"strategy.servers must not exceed the {workers} workers; got {self.servers}.")
+            raise ConfigError(
+                f"strategy.servers must not exceed the {workers} workers; got {self.servers}. Lower strategy.servers "
+                "or raise training.workers."
+            )
         if self.replicate and (self.servers or workers) < 2:
             raise ConfigError("strategy.replicate requires at least two servers; got 1. Raise strategy.servers.")
         groups, unit = (
@@ -130,7 +133,8 @@ class ParameterServer(PeerStrategy):
         )
         if self.backup >= groups:
             raise ConfigError(
-                f"strategy.backup must be less than the {groups} {unit} that push gradients; got {self.backup}."
+                f"strategy.backup must be less than the {groups} {unit} that push gradients; got {self.backup}. It is "
+                "the number of slowest ones that an update does not wait for. Lower it or raise training.workers."
             )
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:

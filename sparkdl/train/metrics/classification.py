@@ -322,7 +322,8 @@ class AUC(Metric):
     def accumulator_size(self, out_shape: Shape) -> int:
         if _count_classes(self, out_shape) != 2:
             raise InvalidValueError(
-                f"AUC is for two classes and requires outputs of shape (1,) or (2,); got {out_shape}."
+                f"AUC is for two classes and requires outputs of shape (1,) or (2,); got {out_shape}. For more "
+                "classes, use a metric such as accuracy."
             )
         return 2 * self.bins
 

@@ -114,9 +114,10 @@ class SparkBackend(BaseSparkBackend):
         return Counter(None if each.isEmpty() else each.head().rpartition("_")[2] for each in copies)
 
     def _needs_shard_rewrite(self, shards: Shards, rdd: RDD[ShardHandle]) -> bool:
-        """Rebuild lost data shards, then return whether the workers must rewrite their shards on other executors.
+        """Return whether each training task must write its data shard again from Spark's shuffle files.
 
-        That is necessary if an executor stores more shards than it can run tasks concurrently.
+        That is necessary if an executor holds more shards than it has task slots, because some tasks then run on
+        executors that lack their shard. Lost shards are rebuilt first.
         """
         try:
             if None in (counts := self._count_shards_by_executor(rdd)):  # an idle executor was released

@@ -264,18 +264,18 @@ def test_graphs_are_checked(make: Any, message: str) -> None:
         (
             Graph([D3, Node("y", ("a", "input"), merge="add")], "y"),
             (4,),
-            r"Node 'y': .*shapes must agree; got \(3,\), \(4,\)",
+            r"Graph node 'y': .*shapes must agree; got \(3,\), \(4,\)",
         ),
         (
             Graph([Node("a", "input", Flatten()), Node("y", ("a", "input"))], "y"),
             (2, 2),
-            "Node 'y': .*other axes must agree",
+            "Graph node 'y': .*other axes must agree",
         ),
-        (Graph([D3], "a"), (4, 4, 4), r"Node 'a': Dense\(units=3\) expects samples"),
+        (Graph([D3], "a"), (4, 4, 4), r"Graph node 'a': Dense\(units=3\) expects samples"),
         (
             Graph([D3, Node("b", "a", shares="a")], "b"),
             (4,),
-            r"Node 'b': the shared layer has .*'W': \(4, 3\).*but this node needs .*\(3, 3\)",
+            r"Graph node 'b': the shared layer has .*'W': \(4, 3\).*but this node needs .*\(3, 3\)",
         ),
         (Graph(SHARED, "y", PAIR), (3,), r"its inputs take samples of shape \(2,\); got \(3,\)"),
     ],

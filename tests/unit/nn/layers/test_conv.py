@@ -218,7 +218,7 @@ def test_multiply_adds_and_parameters() -> None:
         ({"filters": 2.5}, "filters must be an integer of at least 1"),
         ({"groups": 0}, "groups must be an integer of at least 1"),
         ({"groups": 3}, r"filters=4, groups=3\): filters must be a multiple of groups"),
-        ({"kernel": 0}, "kernel must be an integer >= 1 or two of them"),
+        ({"kernel": 0}, "kernel must be an integer >= 1 or a pair of such integers"),
         ({"kernel": (3, 3, 3)}, r"kernel must be .*got \(3, 3, 3\)"),
         ({"kernel": "3"}, "kernel must be .*got '3'"),
         ({"stride": 1.5}, "stride must be an integer >= 1"),

@@ -114,8 +114,11 @@ def test_volumes_have_four_axes(layer: Layer) -> None:
     ("make", "message"),
     [
         (lambda: Conv3D(3, 3, groups=2), "filters must be a multiple of groups"),
-        (lambda: Conv3D(3, (3, 3)), r"Conv3D: kernel must be an integer >= 1 or three of them; got \(3, 3\)"),
-        (lambda: MaxPool3D(0), "MaxPool3D: size must be an integer >= 1 or three of them"),
+        (
+            lambda: Conv3D(3, (3, 3)),
+            r"Conv3D: kernel must be an integer >= 1 or three such integers, \(depth, height, width\); got \(3, 3\)",
+        ),
+        (lambda: MaxPool3D(0), "MaxPool3D: size must be an integer >= 1 or three such integers"),
         (lambda: Conv3D(3, 3, padding=(1, 1)), "Conv3D: padding must be .* three integers or .* pairs"),
         (lambda: AvgPool3D(2, padding=2), "AvgPool3D: padding must be at most half the size"),
         (lambda: Conv3D(2, 3, groups=2).out_shape((4, 4, 4, 3)), "channels must be a multiple of groups"),
