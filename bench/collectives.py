@@ -145,7 +145,7 @@ def _work(args: argparse.Namespace, place: Place) -> None:
         for nbytes in args.nbytes:
             laps = _time_rounds(sync, contestants, nbytes, args.seconds, throttled=place.channel not in LOOPBACK)
             if place.rank == 0:
-                chosen = reducer.select_algorithm(nbytes).algorithm
+                chosen = reducer.get_algorithm_for_size(nbytes).algorithm
                 seconds = {name: median(of) for name, of in laps.items()}
                 print(json.dumps(Report(nbytes, chosen, tuned_s, seconds, *_best(laps, chosen))), flush=True)
 

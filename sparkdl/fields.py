@@ -20,14 +20,14 @@ from sparkdl.errors import InvalidValueError
 PATH = "path"  # marks a string as a file or directory path: `Annotated[str, PATH]`
 
 
-class DefaultInt(int):
+class OverridableDefaultInt(int):
     """Marks an integer as a default value rather than one that the user set.
 
     A model's recommended settings (its preset) may replace such defaults.
     """
 
 
-class DefaultFloat(float):
+class OverridableDefaultFloat(float):
     """Marks a float as a default value rather than one that the user set.
 
     A model's recommended settings (its preset) may replace such defaults.
@@ -135,7 +135,7 @@ def check_fields(obj: Any) -> None:
         if within is None or (value is None and f.default is None):
             continue
         word = f.metadata.get("word")
-        if isinstance(value, DefaultInt | DefaultFloat) or (word is not None and value == word):
+        if isinstance(value, OverridableDefaultInt | OverridableDefaultFloat) or (word is not None and value == word):
             continue
         if value not in within:
             other = "" if word is None else f', or "{word}"'

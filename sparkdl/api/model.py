@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from sparkdl.api.inspection.report import ModelReport
     from sparkdl.pretrained import Encoder
 
-__all__ = ["TrainedModel", "holds_unrelated_files", "load", "parse_data_info", "write_model_folder"]
+__all__ = ["TrainedModel", "is_occupied_by_non_model", "load", "parse_data_info", "write_model_folder"]
 
 log = logging.getLogger(__name__)
 
@@ -103,9 +103,9 @@ class TrainedModel:
         """
         row = x[0] if isinstance(x, list) and len(x) == 1 else x
         if isinstance(row, Mapping) and (encoded := self._row_encoder.encode(row)) is not None:
-            return self._scorer.predict_encoded(encoded)
+            return self._scorer.predict_preprocessed(encoded)
         return self._scorer.apply_to_preprocessed_rows(
-            self._scorer.predict_encoded, convert_prediction_input(x, self.data)
+            self._scorer.predict_preprocessed, convert_prediction_input(x, self.data)
         )
 
     def predict_labels(self, x: Features) -> Array:
@@ -442,7 +442,7 @@ class TrainedModel:
             ConfigError: If the path exists and `overwrite` is false, or if it holds other files and no model.
         """
         path = os.fspath(path)
-        if overwrite and holds_unrelated_files(path):
+        if overwrite and is_occupied_by_non_model(path):
             raise ConfigError(
                 f"{path} exists and is not a model, so saving there would delete other files. Choose another path."
             )
@@ -560,7 +560,7 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
     return info
 
 
-def holds_unrelated_files(path: str, allowed_names: Collection[str] = ()) -> bool:
+def is_occupied_by_non_model(path: str, allowed_names: Collection[str] = ()) -> bool:
     """Return whether `path` is a file, or a folder with no model but with entries other than `allowed_names`."""
     files = resolve_filesystem(path)
     try:
@@ -575,5 +575,5 @@ def holds_unrelated_files(path: str, allowed_names: Collection[str] = ()) -> boo
 
 
 def write_model_folder(model: TrainedModel, path: str, overwrite: bool) -> None:
-    """Save a model. With `overwrite` this replaces anything at `path`, so check `holds_unrelated_files` first."""
+    """Save a model. With `overwrite` this replaces anything at `path`, so check `is_occupied_by_non_model` first."""
     save_model(resolve_filesystem(path), path, model._serializable_state, overwrite)

@@ -16,7 +16,7 @@ import pyarrow as pa
 from sparkdl.backends import Backend, LocalBackend, ProcessBackend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.data import DataInfo, DataSpec, LabelMap, LocalShards, Placement, Preparation, write_local_shards
-from sparkdl.data.io.files import FileDataset, open_files
+from sparkdl.data.io.files import FileDataset, open_file_dataset
 from sparkdl.data.stats.grouped_split import write_with_nonempty_splits
 from sparkdl.data.tabular.column_types import Kind, PretrainedKind
 from sparkdl.data.text.detection import SAMPLE_ROWS, detect_text_or_sparse_vector, may_be_text_or_sparse_vector
@@ -74,9 +74,9 @@ def expand_vector_features_in_spec(data: object, spec: DataSpec) -> DataSpec:
     """Return a `DataSpec` in which each element of a Spark vector or array column is a separate tabular feature."""
     if not is_spark_frame(data):
         return spec
-    from sparkdl.data.spark.vector_metadata import expand_vector_columns
+    from sparkdl.data.spark.vector_metadata import add_vector_elements_to_spec
 
-    return expand_vector_columns(data, spec)
+    return add_vector_elements_to_spec(data, spec)
 
 
 @contextmanager
@@ -117,14 +117,14 @@ def materialize_shards(
     if is_spark_frame(data):
         from sparkdl.backends.spark.broadcast import broadcast_cached
         from sparkdl.data.spark.materialize import write_shards
-        from sparkdl.data.spark.sampling import detect_column_kinds
+        from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
         from sparkdl.data.spark.session import get_default_parallelism
         from sparkdl.data.spark.vector_metadata import check_ml_attributes, record_ml_attributes
 
         if info is not None:
             check_ml_attributes(data, info, spec.required_columns)
         ranks = placement(workers or get_default_parallelism(data.sparkSession))
-        spec = spec if refine is None else refine(spec, partial(detect_column_kinds, data))
+        spec = spec if refine is None else refine(spec, partial(detect_text_and_sparse_columns, data))
         has_encoder = any(isinstance(kind, PretrainedKind) and kind.encoder for kind in spec.columns.values())
         share = partial(broadcast_cached, data.sparkSession) if has_encoder else None
         options: dict[str, Any] = {"valid_df": valid, "labels": labels, "preprocess": preprocess, "share": share}
@@ -213,7 +213,7 @@ def _open_local_data(
 ) -> FileDataset | pa.Table:
     if not isinstance(data, str | os.PathLike):
         return to_arrow_table(data, spec.required_columns)
-    files = open_files(data, spec=spec, info=info, like=like, columns=spec.required_columns)
+    files = open_file_dataset(data, spec=spec, info=info, like=like, columns=spec.required_columns)
     files.require_columns(spec.required_columns, data)
     return files
 

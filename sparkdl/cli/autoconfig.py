@@ -22,9 +22,9 @@ from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.credentials import redact
 from sparkdl.data import DataFiles
-from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_number, is_text, is_vector
-from sparkdl.data.io.files import open_files
-from sparkdl.data.schema import check_columns
+from sparkdl.data.io.arrow import fits_int64, get_logical_type, is_list, is_ml_vector_type, is_number, is_text
+from sparkdl.data.io.files import open_file_dataset
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
@@ -98,7 +98,7 @@ def infer_config(args: argparse.Namespace, spark: SparkSession | None, data: Dat
     """
     sample, labels = _read_sample_rows_and_labels(spark, data)
     label, spec = data.spec.label_name, data.spec
-    check_columns([*args.features, *args.exclude], sample.column_names)
+    require_columns_exactly_once([*args.features, *args.exclude], sample.column_names)
     excluded = {*spec.label_columns, spec.weight, spec.valid_column, *args.exclude}
     names = [name for name in args.features or sample.column_names if name not in excluded]
     features, skipped = {}, {}
@@ -144,13 +144,13 @@ def _read_sample_rows_and_labels(
 
     path, labels = str(data.train), data.spec.label_columns
     if spark is None:
-        source = open_files(DataFiles(path, data.format, data.options), expected_columns=labels)
-        check_columns(labels, source.schema.names)
+        source = open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels)
+        require_columns_exactly_once(labels, source.schema.names)
         first = next((batch for batch in source.batches() if batch.num_rows), None)
         sample = source.schema.empty_table() if first is None else pa.Table.from_batches([first[:SAMPLE_ROWS]])
         return sample, (pc.unique(batch[label]).to_pylist() for batch in source.batches() for label in labels)
     rows = read_files(spark, to_spark_url(path, spark), data.format, data.options, expected_columns=labels)
-    check_columns(labels, rows.columns)
+    require_columns_exactly_once(labels, rows.columns)
 
     def collect_distinct_labels() -> Iterable[Sequence[Any]]:
         for label in labels:
@@ -169,7 +169,7 @@ def _infer_column_type(name: str, values: pa.ChunkedArray, *, is_only_feature: b
     if detected := detect_text_or_sparse_vector(values):
         return {"kind": kind_to_json(detected)["kind"]}
     dtype = get_logical_type(values.type)
-    if is_only_feature and is_vector(dtype):
+    if is_only_feature and is_ml_vector_type(dtype):
         return {"kind": "array"}
     if is_list(dtype) and (is_number(element := get_logical_type(dtype.value_type)) or is_text(element)):
         lengths = pc.min_max(pc.list_value_length(values)).as_py()
@@ -186,7 +186,7 @@ def _infer_column_type(name: str, values: pa.ChunkedArray, *, is_only_feature: b
 def _is_regression(label: str, dtype: pa.DataType, batches: Iterable[Sequence[Any]]) -> bool:
     """Return whether a label is an array, has fractional values, or has too many integer values to be classes."""
     if not is_number(dtype):
-        return is_list(dtype) or is_vector(dtype)
+        return is_list(dtype) or is_ml_vector_type(dtype)
     distinct: set[Any] = set()
     for batch in batches:
         distinct.update(value for value in batch if value is not None and math.isfinite(value))

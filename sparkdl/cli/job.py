@@ -42,7 +42,7 @@ from sparkdl.train.checkpoint.warm_start import read_weights
 from sparkdl.versions import create_dataframe
 
 __all__ = [
-    "JobOutcome",
+    "TrainingJobResult",
     "create_trackers",
     "format_config",
     "format_layer_summary",
@@ -54,7 +54,7 @@ __all__ = [
 ]
 
 
-class JobOutcome(NamedTuple):
+class TrainingJobResult(NamedTuple):
     """Result of a training job: the model, metrics keyed like `test.accuracy`, and the output paths."""
 
     model: TrainedModel
@@ -98,7 +98,9 @@ def format_layer_summary(task: FitSpec, parameters: bool = False) -> str:
     return summary(task.model) + (f"\n\n{format_parameter_table(task.model)}" if parameters else "")
 
 
-def train(config: Config, spark: SparkSession | None, on_start: Callable[[FitSpec], None] | None = None) -> JobOutcome:
+def train(
+    config: Config, spark: SparkSession | None, on_start: Callable[[FitSpec], None] | None = None
+) -> TrainingJobResult:
     """Train, save and test a model. An interrupted run leaves only its checkpoint.
 
     Args:
@@ -144,7 +146,7 @@ def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
     return trackers
 
 
-def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> JobOutcome:
+def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> TrainingJobResult:
     """Save a trained model, evaluate it on `test`, and write its metrics and report.
 
     Nothing is written if training was interrupted.
@@ -160,7 +162,7 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> JobOu
         f"valid.{n.removeprefix('val_')}": v for n, v in _get_last_epoch_metrics(model).items() if n.startswith("val_")
     }
     if model.stop_reason == INTERRUPTED:  # the cluster may be gone, and the model is unfinished
-        return JobOutcome(model, metrics, None, None, checkpoints)
+        return TrainingJobResult(model, metrics, None, None, checkpoints)
     metrics_path = output.metrics
     if output.model is not None:  # save first, so that invalid test data cannot lose the model
         save(model, output.model, output.overwrite)
@@ -177,7 +179,7 @@ def save_and_test_model(config: Config, model: TrainedModel, test: Any) -> JobOu
         for path in filter(None, (metrics_path, find_legacy_metrics_file(output))):
             write_json(resolve_filesystem(path), path, metrics)
     report_path = None if output.model is None else save_report(model, output.model, test)
-    return JobOutcome(model, metrics, output.model, metrics_path, checkpoints, report_path)
+    return TrainingJobResult(model, metrics, output.model, metrics_path, checkpoints, report_path)
 
 
 def open_dataset(

@@ -18,14 +18,14 @@ from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.data import DataInfo
 from sparkdl.data.io.options import merge_options
-from sparkdl.data.schema import check_columns
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
 from sparkdl.errors import ConfigError
 from sparkdl.storage.files import Files, make_temporary_path
 from sparkdl.storage.folders import replace_folder
 
-__all__ = ["PredictionOutput", "read_with_training_schema", "write_predictions"]
+__all__ = ["PredictionOutputOptions", "read_with_training_schema", "write_predictions"]
 
 FILES = ("parquet", "csv", "json", "orc", "avro", "text", "xml")  # other formats are tables with a transaction log
 # By default Spark escapes quotes with a backslash and trims values, unlike RFC 4180.
@@ -35,7 +35,7 @@ FORMULA = r"^(?![+-][\d.,]*(?:[eE][+-]?\d+)?$)(?=\s*[=+@-])"
 
 
 @dataclass(frozen=True)
-class PredictionOutput:
+class PredictionOutputOptions:
     """Destination and format of predictions.
 
     Args:
@@ -81,7 +81,7 @@ def read_with_training_schema(
     return read_files(spark, to_spark_url(path, spark), file_format, options, info=info)
 
 
-def write_predictions(scored: DataFrame, inputs: Sequence[str], output: PredictionOutput) -> None:
+def write_predictions(scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions) -> None:
     """Write predictions. Existing output is replaced only after the new output is complete.
 
     Vectors are written as arrays. In CSV files, nested values are written as JSON.
@@ -96,7 +96,7 @@ def write_predictions(scored: DataFrame, inputs: Sequence[str], output: Predicti
     """
     output.check_can_write()
     kept = inputs if output.keep is None else output.keep
-    check_columns(kept, inputs)
+    require_columns_exactly_once(kept, inputs)
     names = [*kept, *(name for name in scored.columns if name not in inputs)]
     for name in output.partition_by:
         if name not in names:
@@ -118,7 +118,9 @@ def write_predictions(scored: DataFrame, inputs: Sequence[str], output: Predicti
                 writer.save(draft)
 
 
-def _create_dataframe_writer(scored: DataFrame, names: Sequence[str], output: PredictionOutput) -> DataFrameWriter:
+def _create_dataframe_writer(
+    scored: DataFrame, names: Sequence[str], output: PredictionOutputOptions
+) -> DataFrameWriter:
     is_csv = output.format == "csv"
     options = {
         key.lower(): value for key, value in merge_options(STANDARD_CSV if is_csv else {}, output.options).items()
@@ -157,7 +159,7 @@ def _write_single_file(writer: DataFrameWriter, files: Files, path: str) -> None
     files.delete(draft)
 
 
-def _check_partition_folders(entries: Sequence[str], output: PredictionOutput) -> None:
+def _check_partition_folders(entries: Sequence[str], output: PredictionOutputOptions) -> None:
     """Raise ConfigError if the output folder holds data that is not partitioned by the first partition column."""
     first = output.partition_by[0]
     for entry in entries:

@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 
 from sparkdl.api._filesystem import resolve_filesystem
-from sparkdl.api.model import TrainedModel, holds_unrelated_files, write_model_folder
+from sparkdl.api.model import TrainedModel, is_occupied_by_non_model, write_model_folder
 from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn.codec import encode
 from sparkdl.train import FitSpec
-from sparkdl.train.checkpoint.model_io import model_exists
+from sparkdl.train.checkpoint.model_io import is_model_path_taken
 
 __all__ = ["check_model_can_be_saved", "check_output_paths", "find_legacy_metrics_file", "save", "save_report"]
 
@@ -39,7 +39,7 @@ def check_output_paths(output: OutputConfig, *, checkpoints: str | None = None) 
             "Choose another path."
         )
     existing = {
-        "model": output.model is not None and model_exists(resolve_filesystem(output.model), output.model),
+        "model": output.model is not None and is_model_path_taken(resolve_filesystem(output.model), output.model),
         "metrics": output.metrics is not None and resolve_filesystem(output.metrics).exists(output.metrics),
     }
     for name, exists in existing.items():
@@ -52,7 +52,7 @@ def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str 
     own = {posixpath.basename(file) for file in (output.history, output.metrics, METRICS, REPORT) if file}
     if checkpoints:
         own.add(posixpath.relpath(checkpoints, path))
-    return holds_unrelated_files(path, own)
+    return is_occupied_by_non_model(path, own)
 
 
 def check_model_can_be_saved(task: FitSpec, path: str) -> None:

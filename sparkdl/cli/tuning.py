@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from pyspark.sql import SparkSession
 
-from sparkdl.cli.job import JobOutcome, open_splits, save_and_test_model
+from sparkdl.cli.job import TrainingJobResult, open_splits, save_and_test_model
 from sparkdl.cli.saving import check_output_paths
 from sparkdl.config import Config
 from sparkdl.train import INTERRUPTED
@@ -21,7 +21,7 @@ class TuneOutcome(NamedTuple):
     """Result of `sparkdl tune`. `job` is None if the search was interrupted and no model was saved."""
 
     search: SearchResult
-    job: JobOutcome | None
+    job: TrainingJobResult | None
 
     def report(self) -> str:
         """Format the trials, the best hyperparameters, and the metrics and paths of the best model."""

@@ -8,7 +8,7 @@ from sparkdl.codec.annotations import (
     split_annotated,
     split_union,
 )
-from sparkdl.codec.location import ConfigLocation, SectionOverride, format_value, resolve_path
+from sparkdl.codec.location import ConfigLocation, OverriddenConfigSection, format_value, resolve_path
 from sparkdl.codec.schema import ClassRegistry, Codec, NotSerializableError, Schema
 
 __all__ = [
@@ -18,8 +18,8 @@ __all__ = [
     "ConfigLocation",
     "FlattenKeysMarker",
     "NotSerializableError",
+    "OverriddenConfigSection",
     "Schema",
-    "SectionOverride",
     "describe_type",
     "format_value",
     "list_config_keys",

@@ -22,7 +22,7 @@ MAX_SHOWN_CHARS = 80
 SUGGESTION_CUTOFF = 0.5  # minimum similarity for a "did you mean" hint
 
 
-class SectionOverride(NamedTuple):
+class OverriddenConfigSection(NamedTuple):
     """A configuration section as written in the file, and the keys in it that command-line `--set` options changed."""
 
     file: Mapping[str, Any]
@@ -45,7 +45,7 @@ class ConfigLocation(NamedTuple):
     key: str = ""
     folder: str = ""
     allow_code: Collection[str] = ()
-    overridden: Mapping[str, SectionOverride] = MappingProxyType({})
+    overridden: Mapping[str, OverriddenConfigSection] = MappingProxyType({})
     python: bool = False
 
     @property

@@ -39,7 +39,7 @@ from sparkdl.comm.transport.arena import (
     SLOTS,
     TAKEN,
     SharedMemoryArena,
-    compute_shared_memory_bytes,
+    compute_arena_bytes,
     compute_shared_vectors_bytes,
 )
 from sparkdl.comm.transport.base import CommError, Op, Transport
@@ -115,9 +115,7 @@ def group_ranks_by_shared_memory(t: Transport, tag: int = 0) -> RankPlacement:
         slot_bytes = _choose_shared_buffer_bytes(int(rows.sum(axis=1).max()))
         memory = None
         if agreed and len(arena.members) > 1:
-            memory = map_shared_memory(
-                t, arena.members, compute_shared_memory_bytes(len(arena.members), slot_bytes), tag
-            )
+            memory = map_shared_memory(t, arena.members, compute_arena_bytes(len(arena.members), slot_bytes), tag)
         arena.attach_memory(memory, slot_bytes)
         firsts = np.zeros((t.size, 1), np.int64)
         firsts[t.rank] = arena.members[0]
@@ -176,7 +174,7 @@ def _allreduce_small_vector(arena: SharedMemoryArena, vec: Array, op: Op, tag: i
     arena.publish_header(round_index, tag, vec)
     arena.mark_stage_done(COPIED, round_index)
     arena.wait_for_stage(COPIED, round_index, tag, vec)
-    arena.verify_headers(round_index, tag, vec)
+    arena.verify_headers_and_get_vectors(round_index, tag, vec)
     _reduce_arrays(slots, vec, op)
     arena.mark_stage_done(TAKEN, round_index)
 
@@ -263,7 +261,7 @@ class _PipelinedAllreduce:
         round_index = self.first + chunk
         self.arena.wait_for_stage(COPIED, round_index, self.tag, self.vec)
         if chunk == 0:
-            self.vectors = self.arena.verify_headers(round_index, self.tag, self.vec)
+            self.vectors = self.arena.verify_headers_and_get_vectors(round_index, self.tag, self.vec)
 
     def _reduce_local_slice(self, chunk: int) -> None:
         self._wait_for_copies(chunk)

@@ -252,7 +252,7 @@ class AllReducer:
             self.table = self._benchmark_algorithms(budget_s, reproducible)
         self._limits = [choice.limit for choice in self.table]
 
-    def select_algorithm(self, nbytes: int) -> AlgorithmChoice:
+    def get_algorithm_for_size(self, nbytes: int) -> AlgorithmChoice:
         """Look up the allreduce algorithm that was selected for a vector size.
 
         Args:
@@ -274,7 +274,7 @@ class AllReducer:
         Raises:
             CommError: If communication fails.
         """
-        _, name, segment_bytes = self.select_algorithm(vec.nbytes)
+        _, name, segment_bytes = self.get_algorithm_for_size(vec.nbytes)
         if self._automatic and not is_small_vector(self.transport.size, vec.nbytes) and self._is_in_shared_memory(vec):
             name = "shared"
         allreduce(self.transport, vec, op, self.schedules[name], segment_bytes, tag)

@@ -16,7 +16,7 @@ from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.base import CommError, RendezvousError, Transport
 from sparkdl.comm.transport.channel import Channel
 from sparkdl.comm.transport.connector import Connector
-from sparkdl.comm.transport.memory_sharing import host_id, supports_shared_memory
+from sparkdl.comm.transport.memory_sharing import get_host_and_container_id, supports_shared_memory
 from sparkdl.comm.transport.mesh import FullMeshTransport
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Stream
@@ -84,7 +84,7 @@ def connect(
     options = options or TransportOptions()
     identity = RankCredentials.from_job_credentials(rank, size, job_id, attempt, secret)
     if size == 1:
-        return FullMeshTransport(rank, (host_id(),), {}, {}, WakeEvent(), options, 0.0)
+        return FullMeshTransport(rank, (get_host_and_container_id(),), {}, {}, WakeEvent(), options, 0.0)
     listener, infos = _exchange_addresses(rank, size, allgather, options, peers)
     with listener, ExitStack() as cleanup:
         wake_event = WakeEvent()
@@ -123,7 +123,7 @@ def _exchange_addresses(
             rank,
             address=address,
             port=port,
-            host=host_id() or address,
+            host=get_host_and_container_id() or address,
             process=os.getpid(),
             memory=options.shared_memory and supports_shared_memory(),
             streams=options.streams,

@@ -16,7 +16,7 @@ __all__ = [
     "batch_invariant_matmul",
     "is_batch_invariant",
     "is_blas_single_threaded",
-    "limit_blas_threads",
+    "make_blas_single_threaded",
     "single_threaded_blas",
     "warm_up_blas",
 ]
@@ -58,7 +58,7 @@ def is_blas_single_threaded() -> bool:
 
 
 @functools.cache
-def limit_blas_threads() -> None:
+def make_blas_single_threaded() -> None:
     """Limit the BLAS to one thread for the rest of this process. Requires threadpoolctl."""
     _limit.__enter__()  # deliberately never exited
 

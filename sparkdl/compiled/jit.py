@@ -39,7 +39,7 @@ def create_dispatcher(
     load_or_compile = dispatcher.compile
     if cache is not None:
         dispatcher._cache = cache
-        load_or_compile = functools.partial(_compile_once, load_or_compile, cache)
+        load_or_compile = functools.partial(_load_or_compile_with_lock, load_or_compile, cache)
 
     def prepare_and_compile(signature: tuple[Any, ...]) -> Any:
         if prepare is not None:
@@ -50,7 +50,9 @@ def create_dispatcher(
     return dispatcher
 
 
-def _compile_once(load_or_compile: Callable[[Any], Any], cache: KernelCache, signature: tuple[Any, ...]) -> Any:
+def _load_or_compile_with_lock(
+    load_or_compile: Callable[[Any], Any], cache: KernelCache, signature: tuple[Any, ...]
+) -> Any:
     """Load a kernel. On a cache miss one process compiles it, while the others wait and then load the result."""
     start, cached = time.perf_counter(), cache.read(signature) is not None
     try:

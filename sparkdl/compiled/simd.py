@@ -30,7 +30,7 @@ __all__ = [
     "PointerType",
     "VectorType",
     "add_to_float64",
-    "as_index_pointer",
+    "as_int64_pointer",
     "count_lanes",
     "fill_vector",
     "get_address",
@@ -123,7 +123,7 @@ def get_pointer(emitter: _IntrinsicCallEmitter, array: Any) -> Any:
 
 
 @_define_intrinsic(lambda _: PointerType(types.int64))
-def as_index_pointer(emitter: _IntrinsicCallEmitter, pointer: Any) -> Any:
+def as_int64_pointer(emitter: _IntrinsicCallEmitter, pointer: Any) -> Any:
     """Reinterpret a pointer as a pointer to int64 values."""
     return emitter.builder.bitcast(pointer, emitter.index.as_pointer())
 

@@ -13,7 +13,14 @@ from pathlib import Path
 from typing import Annotated, Any, get_type_hints
 
 from sparkdl._compat import check_format_version, translate_deprecated_key, upgrade_keys
-from sparkdl.codec import ConfigLocation, SectionOverride, format_value, list_config_keys, split_annotated, split_union
+from sparkdl.codec import (
+    ConfigLocation,
+    OverriddenConfigSection,
+    format_value,
+    list_config_keys,
+    split_annotated,
+    split_union,
+)
 from sparkdl.config.choices import SCHEMA
 from sparkdl.config.sections import Config, MeasuredNetworkSpeeds
 from sparkdl.credentials import redact
@@ -58,7 +65,7 @@ def load(
         ConfigError: If the file is unreadable or invalid. The message names the file and the key.
     """
     table = upgrade_keys(copy.deepcopy(defaults or {}) if path is None else _parse_file(path))
-    overridden: dict[str, SectionOverride] = {}
+    overridden: dict[str, OverriddenConfigSection] = {}
     for text in overrides:
         _apply_override(table, text, overridden, os.getcwd())
     folder = os.getcwd() if path is None else os.path.dirname(os.path.abspath(path))
@@ -226,7 +233,7 @@ def _check_nesting_depth(text: str, where: ConfigLocation) -> None:
 
 
 def _apply_override(
-    table: dict[str, Any], assignment: str, overridden: dict[str, SectionOverride], base_folder: str
+    table: dict[str, Any], assignment: str, overridden: dict[str, OverriddenConfigSection], base_folder: str
 ) -> None:
     """Apply one `section.key=value` assignment to the configuration dict in place, and note it in `overridden`.
 
@@ -248,7 +255,7 @@ def _apply_override(
             raise ConfigLocation(f"--set {path}", ".".join(sections[: i + 1])).build_value_error(
                 "a table to have nested keys", table
             )
-    record = overridden.setdefault(".".join(sections), SectionOverride(dict(table), set()))
+    record = overridden.setdefault(".".join(sections), OverriddenConfigSection(dict(table), set()))
     record.keys.add(key)
     name, parsed = ".".join((*sections, key)), _parse_override_value(value.strip())
     kind = _list_path_valued_keys().get(name)

@@ -27,7 +27,7 @@ from sparkdl.samplers import Sampler, Space, SuccessiveHalving
 from sparkdl.simulate import ComputeTimeModel
 from sparkdl.strategies import Auto, Strategy, check_compatibility
 from sparkdl.train.callbacks.base import BestModel, Callback, EarlyStopping, StopAtValue, TimeBudget
-from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
+from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.config import Training
 from sparkdl.train.metrics import Metric
 
@@ -149,7 +149,7 @@ class CheckpointConfig:
 
     def __post_init__(self) -> None:
         if self.keep_best is not None:
-            improvement_sign(self.keep_best, self.mode)
+            get_metric_direction(self.keep_best, self.mode)
 
 
 @dataclass(frozen=True)
@@ -276,7 +276,7 @@ class TuneConfig:
         check_limit("tune.slots", self.slots, MAX_WORKERS)
         check_limit("tune.workers", self.workers, MAX_WORKERS)
         if self.monitor is not None:
-            improvement_sign(self.monitor, self.mode)
+            get_metric_direction(self.monitor, self.mode)
 
 
 @dataclass(frozen=True)

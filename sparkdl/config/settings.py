@@ -19,7 +19,7 @@ from sparkdl.nn.layer import config_name_of
 from sparkdl.optim import SCHEDULES
 from sparkdl.train import Training
 
-__all__ = ["Settings", "describe_differences", "flatten_settings"]
+__all__ = ["Settings", "describe_hyperparameter_changes", "flatten_settings"]
 
 Settings = dict[str, Any]
 
@@ -87,7 +87,7 @@ def flatten_settings(**sections: Any) -> Settings:
     }
 
 
-def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
+def describe_hyperparameter_changes(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> list[str]:
     """List the first few differences between a checkpoint's hyperparameters (`old`) and the current ones (`new`).
 
     Each message reads "KEY was OLD, is NEW". If a class changed, such as the optimizer, its arguments are not compared.
@@ -103,13 +103,13 @@ def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) 
     for key in [*new, *(key for key in old if key not in new)]:
         before, after = old.get(key), new.get(key)
         if before == after or any(
-            key.startswith(f"{object_}.") for object_ in map(_strip_name_or_kind_suffix, messages)
+            key.startswith(f"{object_}.") for object_ in map(_get_parent_of_class_selector_key, messages)
         ):
             continue
         asynchronous = any(settings.get("strategy.asynchronous") for settings in (old, new))
         if key == "strategy.name" and {before, after} <= {*EXACT_STRATEGIES} and not asynchronous:
             continue
-        if _strip_name_or_kind_suffix(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
+        if _get_parent_of_class_selector_key(key) or (key in old and key in new) or key.partition(".")[0] in overrides:
             messages[key] = f"{key} was {_format_value(before)}, is {_format_value(after)}"
     lines = list(messages.values())
     return (
@@ -119,7 +119,7 @@ def describe_differences(old: Mapping[str, Any] | None, new: Mapping[str, Any]) 
     )
 
 
-def _strip_name_or_kind_suffix(key: str) -> str:
+def _get_parent_of_class_selector_key(key: str) -> str:
     """Return the parent of a key that selects a class, such as "optimizer" for "optimizer.name", or else ""."""
     rest, _, last = key.rpartition(".")
     return rest if last in ("name", "kind") else ""

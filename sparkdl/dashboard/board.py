@@ -12,7 +12,7 @@ from typing import Any
 
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
-from sparkdl.dashboard.server import PageServer, ResponseBody
+from sparkdl.dashboard.server import DashboardHttpServer, ResponseBody
 
 __all__ = ["DashboardRegistry", "board"]
 
@@ -29,7 +29,7 @@ class DashboardRegistry:
 
     def __init__(self) -> None:
         self.fits: dict[int, Collector] = {}
-        self._servers: dict[tuple[str, int], PageServer | None] = {}
+        self._servers: dict[tuple[str, int], DashboardHttpServer | None] = {}
         self._lock = threading.Lock()
         self._cached: tuple[Any, float, bytes] | None = None
 
@@ -59,10 +59,10 @@ class DashboardRegistry:
             server = self._servers[host, port]
         return "" if server is None else server.url, new
 
-    def _start_server(self, host: str, port: int) -> PageServer | None:
+    def _start_server(self, host: str, port: int) -> DashboardHttpServer | None:
         for candidate in dict.fromkeys((port, 0)):
             try:
-                return PageServer(host, candidate, self._route_request)
+                return DashboardHttpServer(host, candidate, self._route_request)
             except OSError as e:
                 log.warning("the dashboard cannot listen on %s port %d: %s", host, candidate, e)
         return None

@@ -18,7 +18,7 @@ from sparkdl.credentials import redact_text
 from sparkdl.dashboard.diagnostics import diagnose_performance
 from sparkdl.dashboard.log_capture import LogEntry, listener
 from sparkdl.dashboard.metadata import describe_fit
-from sparkdl.dashboard.series import EpochSeries, StepSeries, round_for_display
+from sparkdl.dashboard.series import EpochMetricSeries, StepMetricSeries, round_for_display
 from sparkdl.dashboard.workers import WorkerTimeline
 from sparkdl.train import Callback, FitSpec, History, TrainState
 from sparkdl.train.callbacks.base import Logs
@@ -74,7 +74,7 @@ class Collector(Callback):
         self._ended: float | None = None
         self._phase, self._reason = "", ""
         self._lock = threading.Lock()
-        self._updates, self._epochs, self._workers = StepSeries(), EpochSeries(), WorkerTimeline()
+        self._updates, self._epochs, self._workers = StepMetricSeries(), EpochMetricSeries(), WorkerTimeline()
         self._about: dict[str, Any] | None = None
         self._layers: dict[str, dict[str, float]] = {}
         self._kernels: list[dict[str, Any] | None] = []

@@ -9,14 +9,14 @@ from collections.abc import Callable
 
 from sparkdl.credentials import redact_text
 
-__all__ = ["LogEntry", "WarningHandler", "listener"]
+__all__ = ["LogEntry", "WarningForwardingHandler", "listener"]
 
 PACKAGE = "sparkdl"
 LogEntry = tuple[float, str, str]
 """Unix time, level name and message of a log record."""
 
 
-class WarningHandler(logging.Handler):
+class WarningForwardingHandler(logging.Handler):
     """A logging handler that forwards warnings to the dashboard.
 
     A warning goes to the training run on the thread that logged it. Warnings from sparkdl's background threads go to
@@ -49,5 +49,5 @@ class WarningHandler(logging.Handler):
             logging.lastResort.handle(record)
 
 
-listener = WarningHandler()
+listener = WarningForwardingHandler()
 """The handler shared by all fits in this process."""

@@ -6,12 +6,12 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-__all__ = ["EpochSeries", "StepSeries", "round_for_display"]
+__all__ = ["EpochMetricSeries", "StepMetricSeries", "round_for_display"]
 
 DIGITS = 5  # significant digits
 
 
-class StepSeries:
+class StepMetricSeries:
     """Per-step metrics in at most `capacity` points, which must be an even number.
 
     Each point covers `stride` steps. When the series is full, adjacent points merge and the stride doubles. A point
@@ -68,7 +68,7 @@ class StepSeries:
         return {name: list(column) for name, column in zip(self.COLUMNS, columns, strict=True)}
 
 
-class EpochSeries:
+class EpochMetricSeries:
     """Per-epoch metrics for the dashboard, thinned to at most `capacity` epochs: evenly spaced ones plus the latest."""
 
     def __init__(self, capacity: int = 400) -> None:

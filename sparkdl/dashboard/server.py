@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 from urllib.parse import parse_qs, urlsplit
 
-__all__ = ["PageServer", "ResponseBody"]
+__all__ = ["DashboardHttpServer", "ResponseBody"]
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class ResponseBody(NamedTuple):
 Find = Callable[[str, dict[str, str]], ResponseBody | None]  # (path, query) -> content, or None for 404
 
 
-class PageServer:
+class DashboardHttpServer:
     """The dashboard's HTTP server, which answers GET requests on a daemon thread.
 
     The callback `find(path, query)` supplies the body of each response.

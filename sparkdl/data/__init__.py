@@ -11,7 +11,7 @@ from sparkdl.data.shards.local import LocalShards, write_local_shards
 from sparkdl.data.shards.pack import features_to_array
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.reader import ShardReader
-from sparkdl.data.shards.shard import Shard, ShardFile, ShardHandle, ShardMissing
+from sparkdl.data.shards.shard import Shard, ShardFileInfo, ShardHandle, ShardMissing
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.synthetic import synthetic
 from sparkdl.data.tabular.column_types import (
@@ -54,7 +54,7 @@ __all__ = [
     "RowStorageSpec",
     "Sequence",
     "Shard",
-    "ShardFile",
+    "ShardFileInfo",
     "ShardHandle",
     "ShardMissing",
     "ShardReader",

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 
 from sparkdl._text import find_closest_choice
 from sparkdl._typing import Array, Label
-from sparkdl.data.io.normalize import normalize_text
+from sparkdl.data.io.normalize import normalize_string_array
 from sparkdl.errors import DataError
 
 __all__ = ["Label", "LabelMap", "find_label_typos"]
@@ -187,7 +187,9 @@ class LabelMap:
         labels, classes = pa.array(raw_labels, pa.string()), pa.array(self.classes, pa.string())
         position = pc.index_in(labels, classes)
         if position.null_count:  # labels from text files are normalized, but those from other sources are not
-            position = pc.coalesce(position, pc.index_in(normalize_text(labels), normalize_text(classes)))
+            position = pc.coalesce(
+                position, pc.index_in(normalize_string_array(labels), normalize_string_array(classes))
+            )
         return np.array(position.fill_null(-1).to_numpy(zero_copy_only=False), np.int64)
 
     def _encode_numeric_labels(self, raw_labels: Array) -> Array:

@@ -16,13 +16,13 @@ from sparkdl._typing import Shape
 from sparkdl.data.io.arrow import (
     fits_int64,
     get_logical_type,
-    is_bytes,
-    is_image,
+    is_binary_type,
     is_integral_type,
     is_list,
+    is_ml_vector_type,
     is_number,
+    is_spark_image_type,
     is_text,
-    is_vector,
 )
 from sparkdl.data.shards.records import format_column_dtypes, parse_record_layout
 from sparkdl.data.spec import DataSpec
@@ -34,8 +34,8 @@ __all__ = [
     "RowStorageSpec",
     "Shape",
     "StorageField",
-    "check_columns",
     "match_training_storage_types",
+    "require_columns_exactly_once",
     "resolve_column_storage",
 ]
 
@@ -137,7 +137,7 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
     Raises:
         DataError: If a column is missing, duplicated or has an unsupported type.
     """
-    check_columns(spec.required_columns, schema.names)
+    require_columns_exactly_once(spec.required_columns, schema.names)
     features = _choose_feature_storage(spec, _add_column_per_vector_element(spec, schema))
     label = None if spec.label is None else _choose_target_storage(spec, schema)
     if spec.weight is not None and not is_number(get_logical_type(schema.field(spec.weight).type)):
@@ -161,7 +161,7 @@ def resolve_column_storage(spec: DataSpec, schema: pa.Schema) -> RowStorageSpec:
     return RowStorageSpec(spec, features, label)
 
 
-def check_columns(wanted: Iterable[str], names: Sequence[str]) -> None:
+def require_columns_exactly_once(wanted: Iterable[str], names: Sequence[str]) -> None:
     """Raise DataError unless each `wanted` column occurs exactly once in `names`."""
     counts = Counter(names)
     for name in wanted:
@@ -212,7 +212,7 @@ def _match_training_storage_dtype(validation_field: StorageField, training_field
 
 def _add_column_per_vector_element(spec: DataSpec, schema: pa.Schema) -> pa.Schema:
     """Extend an Arrow schema with a float64 column for each vector element that is used as a separate feature."""
-    check_columns(spec.entries, schema.names)
+    require_columns_exactly_once(spec.entries, schema.names)
     for name, entries in spec.entries.items():
         if not _is_single_array_column([get_logical_type(schema.field(name).type)]):
             raise _build_type_error(name, schema, "it must be a vector or an array of numbers, as in training")
@@ -224,9 +224,9 @@ def _add_column_per_vector_element(spec: DataSpec, schema: pa.Schema) -> pa.Sche
 def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     kinds = [get_logical_type(schema.field(name).type) for name in spec.features]
     kind, keep = kinds[0], spec.handle_invalid == "keep"
-    if spec.image == "encoded" and not (len(kinds) == 1 and is_bytes(kind)):
+    if spec.image == "encoded" and not (len(kinds) == 1 and is_binary_type(kind)):
         raise _build_type_error(spec.features[0], schema, "encoded images must be one column of bytes")
-    if spec.image == "spark" and not (len(kinds) == 1 and is_image(kind)):
+    if spec.image == "spark" and not (len(kinds) == 1 and is_spark_image_type(kind)):
         raise _build_type_error(
             spec.features[0], schema, 'image="spark" needs one struct column from the image data source'
         )
@@ -245,7 +245,7 @@ def _choose_feature_storage(spec: DataSpec, schema: pa.Schema) -> StorageField:
     if spec.image != "none":
         channels = spec.channels or (spec.shape or (0, 0, None))[2]
         return StorageField(spec.features, "image", "uint8", spec.shape, channels=channels, resize=spec.resize)
-    if is_bytes(kind):
+    if is_binary_type(kind):
         return StorageField(spec.features, "binary", "uint8", spec.shape)
     field = _choose_array_column_storage(spec.features, kind, spec.shape, spec.dtype)
     # NaN in place of a null needs a float.
@@ -258,7 +258,9 @@ def _is_single_array_column(arrow_types: list[pa.DataType]) -> bool:
     while is_list(element):
         element = get_logical_type(element.value_type)
     return len(arrow_types) == 1 and (
-        is_vector(arrow_types[0]) or is_bytes(arrow_types[0]) or (is_list(arrow_types[0]) and is_number(element))
+        is_ml_vector_type(arrow_types[0])
+        or is_binary_type(arrow_types[0])
+        or (is_list(arrow_types[0]) and is_number(element))
     )
 
 
@@ -309,7 +311,7 @@ def _choose_array_column_storage(
     columns: tuple[str, ...], arrow_type: pa.DataType, shape: Shape | None, training_dtype: str
 ) -> StorageField:
     """Choose the storage dtype and shape of a list or vector column. `training_dtype` is the training dtype."""
-    if is_vector(arrow_type):
+    if is_ml_vector_type(arrow_type):
         return StorageField(columns, "vector", training_dtype, shape)
     depth, element = 0, arrow_type
     while is_list(element):
@@ -366,7 +368,7 @@ def _choose_single_label_storage(name: str, target_kind: str, training_dtype: st
     if target_kind == "values":
         if is_number(kind):
             return StorageField((name,), "float", "float64", largest=_max_float(training_dtype))
-        if not (is_list(kind) or is_vector(kind)):
+        if not (is_list(kind) or is_ml_vector_type(kind)):
             classes = "For classification, use the loss softmax_cross_entropy."
             remedy = classes if is_text(kind) else _suggest_numeric_conversion(kind)
             raise _build_type_error(name, schema, "a regression target must be numeric", remedy)
@@ -379,7 +381,7 @@ def _choose_single_label_storage(name: str, target_kind: str, training_dtype: st
         return StorageField((name,), "string", "str")
     if not is_number(kind):
         remedy = "Cast it to a string or a number."
-        if is_list(kind) or is_vector(kind):
+        if is_list(kind) or is_ml_vector_type(kind):
             remedy = 'For array targets, use a regression loss, such as "mse".'
         raise _build_type_error(name, schema, "a class label must be a number, a boolean or a string", remedy)
     if pa.types.is_boolean(kind):

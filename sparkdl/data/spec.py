@@ -13,7 +13,7 @@ import numpy as np
 from sparkdl.codec import Schema
 from sparkdl.data.tabular.column_types import Kind, Number, parse_column_kind
 from sparkdl.errors import ConfigError
-from sparkdl.fields import DefaultFloat, DefaultInt
+from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl.limits import MAX_SAMPLE_VALUES, check_limit
 
 __all__ = ["DataSpec"]
@@ -105,7 +105,7 @@ class DataSpec:
     channels: int | None = None
     handle_invalid: Literal["error", "skip", "keep"] = "error"
     dtype: Literal["float32", "float64"] = "float32"
-    valid_fraction: float = DefaultFloat(0.0)
+    valid_fraction: float = OverridableDefaultFloat(0.0)
     valid_column: str | None = None
     scale: float = 1.0
     standardize: bool = False
@@ -115,8 +115,8 @@ class DataSpec:
     target_mean: tuple[float, ...] | None = field(default=None, kw_only=True)
     target_std: tuple[float, ...] | None = field(default=None, kw_only=True)
     unlabelled: int | None = field(default=None, kw_only=True)
-    min_category_count: int = field(default=DefaultInt(1), kw_only=True)
-    category_dropout: float = field(default=DefaultFloat(0.0), kw_only=True)
+    min_category_count: int = field(default=OverridableDefaultInt(1), kw_only=True)
+    category_dropout: float = field(default=OverridableDefaultFloat(0.0), kw_only=True)
     defaults_version: int = field(default=2, kw_only=True)
     task: Literal["classification", "regression"] | None = field(default=None, kw_only=True, compare=False, repr=False)
 

@@ -12,9 +12,9 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.columns import get_decoded_column, null_mask
-from sparkdl.data.io.normalize import normalize_text
+from sparkdl.data.io.normalize import normalize_string_array
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.invalid_rows import InvalidRows
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.errors import ConfigError
 
 __all__ = ["encode_multi_hot_labels", "reuse_multilabel_classes"]
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 def encode_multi_hot_labels(
-    batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: InvalidRows
+    batch: pa.RecordBatch, name: str, tags: Sequence[int | str], problems: InvalidRowCollector
 ) -> Array:
     """Convert a column of label lists to a multi-hot matrix (N, len(tags)).
 
@@ -33,7 +33,7 @@ def encode_multi_hot_labels(
     problems.add(name, "null", np.flatnonzero(null_mask(lists)), "null")
     values = lists.flatten().cast(known.type)
     if isinstance(tags[0], str):
-        values, known = normalize_text(values), normalize_text(known)
+        values, known = normalize_string_array(values), normalize_string_array(known)
     index = pc.index_in(values, known).fill_null(-1).to_numpy()
     rows = np.repeat(np.arange(len(lists)), pc.list_value_length(lists).fill_null(0).to_numpy())
     y = np.zeros((len(lists), len(tags)), np.uint8)

@@ -22,7 +22,13 @@ from sparkdl.nn import Layout
 from sparkdl.storage.mapped import allocate_spillable_zeros
 from sparkdl.train import TrainState
 
-__all__ = ["ModelPart", "ParameterSlice", "StatePartitionCollector", "StatePartitioning", "is_partitioned_state_key"]
+__all__ = [
+    "ModelPartition",
+    "ParameterSlice",
+    "StatePartitionCollector",
+    "StatePartitioning",
+    "is_partitioned_state_key",
+]
 
 STATES = (MessageKind.STATE, MessageKind.EPOCH)
 MEMORIES = f"strategy/{BY_RANK}{MEMORY}"
@@ -53,7 +59,7 @@ WHOLE = ParameterSlice(())
 
 
 @dataclass(frozen=True)
-class ModelPart:
+class ModelPartition:
     """The subset of the model's parameters that one rank stores.
 
     Attributes:
@@ -112,7 +118,7 @@ class StatePartitioning:
             share a row write to different columns.
     """
 
-    parts: tuple[ModelPart, ...]
+    parts: tuple[ModelPartition, ...]
     of_rank: tuple[int, ...]
     rows: tuple[int, ...] = ()
 

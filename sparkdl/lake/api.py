@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 from sparkdl.config import Config, load
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.dataset import LakeTable
-from sparkdl.lake.partitions.values import normalize_value, parse_value
+from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.run.runner import RetrainResult, RetrainRun
 
@@ -106,12 +106,12 @@ def retrain_range(
         raise ConfigError("Retraining requires a [lake] section in the configuration. See docs/retraining.md.")
     spark, kind = spark or SparkSession.builder.getOrCreate(), config.lake.type
     start, end = (
-        parse_value(_parse_partition_argument(first, config, "the first partition"), kind),
+        parse_partition_value(_parse_partition_argument(first, config, "the first partition"), kind),
         _parse_partition_argument(last, config, "the last partition"),
     )
     with LakeTable(config, spark) as lake:
         seen = lake.list_partitions(end)
-    partitions = [value for value in seen.partition_values if parse_value(value, kind) >= start]  # type: ignore[operator]
+    partitions = [value for value in seen.partition_values if parse_partition_value(value, kind) >= start]  # type: ignore[operator]
     if not partitions:
         raise DataError(f"The lake has no partitions from {first} to {last}. Check the range and lake.path.")
     for value in partitions:
@@ -125,6 +125,6 @@ def _parse_partition_argument(text: str, config: Config, argument_name: str) -> 
     """Normalize a partition value given by the caller, raising ConfigError if it is invalid."""
     assert config.lake is not None
     try:
-        return normalize_value(str(text), config.lake.type, argument_name)
+        return normalize_partition_value(str(text), config.lake.type, argument_name)
     except DataError as e:  # here the argument is at fault, not the data
         raise ConfigError(str(e)) from None

@@ -20,7 +20,7 @@ from sparkdl.credentials import SQL_MASK, is_masked, redact
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.delta_output import DeltaOutput
-from sparkdl.lake.partitions.values import normalize_value
+from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.sources import open_source
 from sparkdl.storage.filesystems import is_remote, is_within
@@ -127,7 +127,10 @@ def score_partition(
     config = _restore_lake_config(stored if lake_sql is None else {**stored, "sql": lake_sql}, lake, lake_options or {})
     if config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out)):
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
-    spark, value = spark or SparkSession.builder.getOrCreate(), normalize_value(str(as_of), config.type, "as_of")
+    spark, value = (
+        spark or SparkSession.builder.getOrCreate(),
+        normalize_partition_value(str(as_of), config.type, "as_of"),
+    )
     with closing(open_source(spark, config, info=model.data)) as source:
         manifest = source.list_partitions(value)
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)

@@ -20,8 +20,8 @@ from sparkdl.api import TrainedModel, load
 from sparkdl.api.inference.spark import is_case_sensitive, match_column_name_case
 from sparkdl.config import SCHEMA, ConfigLocation, ModelConfig, TrainingConfig, apply_overrides
 from sparkdl.data import DataSpec
-from sparkdl.data.spark.sampling import detect_column_kinds
-from sparkdl.data.spark.vector_metadata import expand_vector_columns, list_string_indexer_classes
+from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
+from sparkdl.data.spark.vector_metadata import add_vector_elements_to_spec, list_string_indexer_classes
 from sparkdl.errors import ConfigError
 from sparkdl.ml.objects import OBJECTS, SOURCE, build_param_object
 from sparkdl.ml.params import get_param_values, list_feature_columns
@@ -29,7 +29,7 @@ from sparkdl.nn import Dense, Flatten, Layer, Loss, Sequential, Sigmoid
 from sparkdl.optim import Optimizer
 from sparkdl.strategies import LBFGS
 
-__all__ = ["build_fit_arguments", "match_column_case_to_params", "open_initial_model"]
+__all__ = ["build_fit_arguments", "initial_model_as_path", "match_column_case_to_params"]
 
 IMAGE_FIELDS = {"height", "width", "nChannels", "data"}
 COLUMN_PARAMS = {"label": "labelCol", "weight": "weightCol", "valid_column": "validationIndicatorCol"}
@@ -49,7 +49,7 @@ def match_column_case_to_params(params: Params, df: DataFrame) -> DataFrame:
 
 
 def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None) -> dict[str, Any]:
-    """Build the keyword arguments of `fit`. `initialModel` is handled by `open_initial_model`."""
+    """Build the keyword arguments of `fit`. `initialModel` is handled by `initial_model_as_path`."""
     values = {
         name: build_param_object(name, v) if name in OBJECTS else v for name, v in get_param_values(params).items()
     }
@@ -88,7 +88,7 @@ def build_fit_arguments(params: Params, df: DataFrame, default_loss: Loss | None
 
 
 @contextmanager
-def open_initial_model(model: Any) -> Iterator[str | None]:
+def initial_model_as_path(model: Any) -> Iterator[str | None]:
     """Yield the path of the model to warm-start from. An in-memory model is saved to a temporary folder."""
     if model is None or isinstance(model, str):
         yield model
@@ -166,7 +166,7 @@ def _choose_network(
     if not full_batch:  # the presets use dropout, which L-BFGS does not support
         if spec.image != "none" or len(spec.shape or ()) == 3:
             return spec, "cnn"
-        tabular = expand_vector_columns(df, spec)
+        tabular = add_vector_elements_to_spec(df, spec)
         if (
             tabular.entries
             or spec.columns
@@ -184,7 +184,13 @@ def _has_sparse_vector_feature(df: DataFrame, spec: DataSpec, initial_model: Any
 
     When fine-tuning the model `initial_model`, the result is False if that model read the vectors as dense arrays.
     """
-    if spec.shape or spec.standardize or spec.mean or spec.scale != 1.0 or not detect_column_kinds(df, spec.features):
+    if (
+        spec.shape
+        or spec.standardize
+        or spec.mean
+        or spec.scale != 1.0
+        or not detect_text_and_sparse_columns(df, spec.features)
+    ):
         return False
     model = load(initial_model) if isinstance(initial_model, str) else getattr(initial_model, "trained", initial_model)
     return model is None or bool(model.data.spec.columns)

@@ -25,7 +25,7 @@ from sparkdl.api.inference.arrow_function import create_udf
 from sparkdl.api.inference.spark import is_case_sensitive, match_column_name_case
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
-from sparkdl.data.schema import check_columns
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError, DataError, ModelFormatError
 from sparkdl.ml.persistence import StageReader, StageWriter
@@ -122,7 +122,7 @@ class PretrainedEncoder(Transformer, HasInputCol, HasOutputCol, MLWritable, MLRe
             raise ConfigError("PretrainedEncoder needs a column to embed. Set inputCol.")
         spark, source, output = dataset.sparkSession, self.getInputCol(), self.getOutputCol()
         columns = match_column_name_case(dataset.columns, [source, output], is_case_sensitive(spark))
-        check_columns([source], columns)
+        require_columns_exactly_once([source], columns)
         if output in columns:
             raise DataError(f"Output column {output!r} already exists. Drop it, or choose another outputCol.")
         encoder, actual = self._load_encoder(), dataset.schema[columns.index(source)].dataType

@@ -94,7 +94,7 @@ def _normalize_dict_param(
 ) -> dict[str, Any]:
     """Validate a dict that sets some fields of a dataclass, and convert its values to plain data."""
     if isinstance(value, Training):
-        # Compare types too: an explicit epochs=10 must override a preset, unlike the default DefaultInt(10).
+        # Compare types too: an explicit epochs=10 must override a preset, unlike the default OverridableDefaultInt(10).
         defaults, items = SCHEMA.dump(TrainingConfig()), SCHEMA.dump(TrainingConfig(value)).items()
         value = {k: v for k, v in items if v != defaults.get(k) or type(v) is not type(defaults[k])}
     if not isinstance(value, Mapping):

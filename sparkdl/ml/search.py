@@ -18,7 +18,7 @@ from sparkdl.errors import ConfigError, InvalidTypeError
 from sparkdl.ml.arguments import match_column_case_to_params
 from sparkdl.ml.objects import SOURCE
 from sparkdl.ml.params import NameOrDict, add_param_getters, add_param_setters, declare_param
-from sparkdl.ml.stages import NetworkEstimator, PersistentStage
+from sparkdl.ml.stages import NetworkEstimator, StagePersistenceMixin
 from sparkdl.samplers import Sampler, Space
 from sparkdl.tuning import search
 
@@ -69,7 +69,7 @@ add_param_getters(_SearchParams)
 
 
 @add_param_setters
-class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetworkSearchModel"]):
+class NeuralNetworkSearch(_SearchParams, StagePersistenceMixin, Estimator["NeuralNetworkSearchModel"]):
     """Tune a `NeuralNetworkClassifier` or `NeuralNetworkRegressor` and keep the best model.
 
     The data is prepared once for all trials. Trials run concurrently, each with one worker unless the estimator sets
@@ -146,7 +146,7 @@ class NeuralNetworkSearch(_SearchParams, PersistentStage, Estimator["NeuralNetwo
         return self._copyValues(model._resetUid(self.uid))
 
 
-class NeuralNetworkSearchModel(_SearchParams, PersistentStage, Model):
+class NeuralNetworkSearchModel(_SearchParams, StagePersistenceMixin, Model):
     """Model fitted by `NeuralNetworkSearch`.
 
     Attributes:

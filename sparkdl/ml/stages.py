@@ -23,16 +23,16 @@ from sparkdl.api.inspection.attributions import Explainer
 from sparkdl.api.sources import is_spark_frame
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
-from sparkdl.ml.arguments import build_fit_arguments, match_column_case_to_params, open_initial_model
+from sparkdl.ml.arguments import build_fit_arguments, initial_model_as_path, match_column_case_to_params
 from sparkdl.ml.params import FitParams, NetworkParams, get_param_values, list_feature_columns
 from sparkdl.ml.persistence import StageReader, StageWriter
 from sparkdl.ml.summary import Stopwatch, TrainingSummary
 from sparkdl.nn import Loss
 
-__all__ = ["NetworkEstimator", "NetworkModel", "PersistentStage"]
+__all__ = ["NetworkEstimator", "NetworkModel", "StagePersistenceMixin"]
 
 
-class PersistentStage(MLReadable[Any], MLWritable):
+class StagePersistenceMixin(MLReadable[Any], MLWritable):
     """Mixin for Spark ML persistence. `nested` names the attributes that hold other stages."""
 
     nested: ClassVar[tuple[str, ...]] = ()
@@ -47,7 +47,7 @@ class PersistentStage(MLReadable[Any], MLWritable):
         return StageReader(cls)
 
 
-class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
+class NetworkEstimator(NetworkParams, FitParams, StagePersistenceMixin):
     """Base class of the classifier and the regressor. Several threads may call `fit` concurrently."""
 
     @abstractmethod
@@ -72,7 +72,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
             Keyword arguments. They may refer to temporary files that exist until the context exits.
         """
         arguments = build_fit_arguments(self, dataset, self.create_model_and_default_loss()[1])
-        with open_initial_model(get_param_values(self).get("initialModel", arguments["weights"])) as weights:
+        with initial_model_as_path(get_param_values(self).get("initialModel", arguments["weights"])) as weights:
             yield arguments | {"weights": weights}
 
     def wrap_model(self, trained: TrainedModel, seconds: Mapping[str, float]) -> NetworkModel:
@@ -90,7 +90,7 @@ class NetworkEstimator(NetworkParams, FitParams, PersistentStage):
         return self._copyValues(model._resetUid(self.uid))
 
 
-class NetworkModel(NetworkParams, PersistentStage):
+class NetworkModel(NetworkParams, StagePersistenceMixin):
     """Base class of the fitted classification and regression models.
 
     Attributes:

@@ -91,7 +91,7 @@ from sparkdl.nn.losses.margin import BinaryHinge, Hinge, Triplet
 from sparkdl.nn.losses.regression import Poisson, Quantile, Tweedie
 from sparkdl.nn.losses.standardized import Standardized, adapt_to_target_scale, has_affine_output, unwrap_loss
 from sparkdl.nn.losses.vector import CosineDistance, KLDivergence
-from sparkdl.nn.model import BatchTotals, Model
+from sparkdl.nn.model import BatchLossTotals, Model
 from sparkdl.nn.summary import format_parameter_table, summary
 from sparkdl.nn.testing import check_layer
 from sparkdl.nn.transforms.fold import fuse_for_inference
@@ -116,8 +116,8 @@ __all__ = [
     "AvgPool1D",
     "AvgPool2D",
     "AvgPool3D",
+    "BatchLossTotals",
     "BatchNorm",
-    "BatchTotals",
     "BinaryCrossEntropy",
     "BinaryHinge",
     "Checkpointed",

@@ -19,9 +19,9 @@ from sparkdl.nn.layer import Grads
 from sparkdl.ops.matmul import add_matmul, matmul
 
 __all__ = [
-    "FrozenAccumulator",
+    "FrozenGradientPlaceholder",
     "Gradients",
-    "LazyAccumulator",
+    "LazilyZeroedGradient",
     "add_gradient",
     "add_product_to_gradient",
     "create_lazily_zeroed_gradients",
@@ -32,7 +32,7 @@ __all__ = [
 ]
 
 
-class LazyAccumulator:
+class LazilyZeroedGradient:
     """A gradient accumulator whose memory is uninitialized until its first use."""
 
     __slots__ = ("array", "empty")
@@ -53,7 +53,7 @@ class LazyAccumulator:
         return self.array
 
 
-class FrozenAccumulator:
+class FrozenGradientPlaceholder:
     """Placeholder for the gradient of a frozen parameter. Anything that a layer adds to it is discarded."""
 
     __slots__ = ("like",)
@@ -83,7 +83,7 @@ class Gradients(MutableMapping[str, Any]):
         accumulator = self.places[name]
         return (
             accumulator.get_initialized_array()
-            if isinstance(accumulator, (LazyAccumulator, FrozenAccumulator))
+            if isinstance(accumulator, (LazilyZeroedGradient, FrozenGradientPlaceholder))
             else accumulator
         )
 
@@ -92,7 +92,7 @@ class Gradients(MutableMapping[str, Any]):
 
     def __setitem__(self, name: str, value: Any) -> None:
         """Allow `g[name] += value`. Raise ValueError if a different array is assigned."""
-        if not isinstance(self.places[name], FrozenAccumulator) and value is not self[name]:
+        if not isinstance(self.places[name], FrozenGradientPlaceholder) and value is not self[name]:
             raise InvalidValueError(
                 "A layer must accumulate its gradients in place, but it assigned a new array to "
                 f'g["{name}"]. Write g["{name}"] += value.'
@@ -117,7 +117,7 @@ def zero_untouched_gradients(g: Grads) -> None:
     """Zero, in place, the gradient arrays that are still uninitialized because the backward pass never wrote them."""
     if isinstance(g, Gradients):
         for accumulator in g.places.values():
-            if isinstance(accumulator, LazyAccumulator):
+            if isinstance(accumulator, LazilyZeroedGradient):
                 if accumulator.empty:
                     accumulator.get_initialized_array()
             elif isinstance(accumulator, Gradients):
@@ -142,16 +142,16 @@ def needs_gradient(g: Grads, *names: str) -> bool:
         if isinstance(accumulator, Gradients):
             if needs_gradient(accumulator):
                 return True
-        elif not isinstance(accumulator, FrozenAccumulator):
+        elif not isinstance(accumulator, FrozenGradientPlaceholder):
             return True
     return False
 
 
 def add_gradient(into: Any, value: Array) -> None:
     """Add `value` to the gradient accumulator `into`, in place."""
-    if isinstance(into, FrozenAccumulator):
+    if isinstance(into, FrozenGradientPlaceholder):
         return
-    if isinstance(into, LazyAccumulator) and into.empty:
+    if isinstance(into, LazilyZeroedGradient) and into.empty:
         np.copyto(into.get_array_to_overwrite(), value)
     else:
         _get_gradient_array(into)[...] += value
@@ -162,21 +162,21 @@ def get_unwritten_array(accumulator: Any) -> Array | None:
 
     A layer can compute its gradient directly into this array. Passing the array to `add_gradient` then copies nothing.
     """
-    return accumulator.array if isinstance(accumulator, LazyAccumulator) and accumulator.empty else None
+    return accumulator.array if isinstance(accumulator, LazilyZeroedGradient) and accumulator.empty else None
 
 
 def add_product_to_gradient(into: Any, a: Array, b: Array) -> None:
     """Add the matrix product `a @ b` to a parameter's gradient `into`, in place. The gradient must be contiguous."""
-    if isinstance(into, FrozenAccumulator):
+    if isinstance(into, FrozenGradientPlaceholder):
         return
-    if isinstance(into, LazyAccumulator) and into.empty:
+    if isinstance(into, LazilyZeroedGradient) and into.empty:
         matmul(a, b, into.get_array_to_overwrite().reshape(len(a), b.shape[1]))
     else:
         add_matmul(a, b, _get_gradient_array(into).reshape(len(a), b.shape[1]))
 
 
 def _get_gradient_array(accumulator: Any) -> Array:
-    array: Array = accumulator.get_initialized_array() if isinstance(accumulator, LazyAccumulator) else accumulator
+    array: Array = accumulator.get_initialized_array() if isinstance(accumulator, LazilyZeroedGradient) else accumulator
     return array
 
 
@@ -184,5 +184,5 @@ def _create_gradient_accumulator(value: Any, uninitialized: bool) -> Any:
     if not isinstance(value, np.ndarray):
         return Gradients(value, uninitialized)
     if not value.flags.writeable:
-        return FrozenAccumulator(value)
-    return LazyAccumulator(value) if uninitialized else value
+        return FrozenGradientPlaceholder(value)
+    return LazilyZeroedGradient(value) if uninitialized else value

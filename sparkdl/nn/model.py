@@ -24,7 +24,7 @@ from sparkdl.nn.layers.activation import Sigmoid, Softmax
 from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.losses.basic import Loss
 
-__all__ = ["BatchTotals", "Model", "Objective"]
+__all__ = ["BatchLossTotals", "Model", "Objective"]
 
 Objective = Callable[[Array, Array, Array | None], tuple[float, float, Array]]  # the signature of Loss.__call__
 # Inference runs in chunks small enough that a layer's output is still in the CPU cache when the next layer reads it.
@@ -36,7 +36,7 @@ NON_AVX512_FACTOR = (
 )
 
 
-class BatchTotals(NamedTuple):
+class BatchLossTotals(NamedTuple):
     """Sums over one batch. The mean loss is computed after these sums are added up over all workers.
 
     Args:
@@ -206,7 +206,7 @@ class Model:
         ctx: Ctx,
         objective: Objective | None = None,
         first: bool = False,
-    ) -> tuple[BatchTotals, Array]:
+    ) -> tuple[BatchLossTotals, Array]:
         """Run a forward and a backward pass on one batch, adding the summed gradients to `grad` in place.
 
         An empty batch is skipped, unless layers communicate with other workers during the pass.
@@ -228,12 +228,12 @@ class Model:
         if len(x) == 0 and ctx.exchange.allreduce is None:
             if first:
                 grad[: self.layout.size] = 0
-            return BatchTotals(0.0, 0.0, 0), np.zeros((0, *self.out_shape), params.dtype)
+            return BatchLossTotals(0.0, 0.0, 0), np.zeros((0, *self.out_shape), params.dtype)
         z, cache = self.forward(params, x, ctx)
         with ctx.profile_span("loss"):
             loss, weight, dz = (objective or self.loss)(z, y, w)
         self.backward(params, cache, dz, grad, replace(ctx, dx=False), first)  # no input gradient is needed
-        return BatchTotals(loss, weight, len(x)), z
+        return BatchLossTotals(loss, weight, len(x)), z
 
     def forward(self, params: Array, x: Array, ctx: Ctx) -> tuple[Array, Any]:
         """Run the network's forward pass on one batch.

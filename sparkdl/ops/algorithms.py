@@ -210,7 +210,7 @@ def _choose_cheapest_algorithm(problem: ConvProblem, strict: bool, compiled: boo
         work |= {f"winograd{m}": _estimate_winograd_cost(problem, m, compiled) for m in (2, 4) if m == 2 or not strict}
     pixels = math.prod(win.out_size((problem.x[1], problem.x[2])))
     if problem.groups == 1 and 0 < pixels <= MAX_UNPADDED_PIXELS and min(c, f) >= MIN_UNPADDED_CHANNELS:
-        products = small_images.count_unpadded_products((problem.x[1], problem.x[2]), win)
+        products = small_images.count_non_padding_kernel_reads((problem.x[1], problem.x[2]), win)
         work["unpadded"] = products / pixels * (c * f + 2 * GATHER_COST * (c + f))
     return min(work, key=lambda name: work[name])
 

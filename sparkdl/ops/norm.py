@@ -19,10 +19,10 @@ __all__ = [
     "batch_norm_grad",
     "batch_norm_grad_sums",
     "channel_sum",
+    "channel_sums_and_square_sums",
     "compute_mean_var",
     "merge_pixels_into_rows",
-    "moment_sums",
-    "sum_per_channel",
+    "sum_merged_pixels",
     "tile_channels",
 ]
 
@@ -36,11 +36,11 @@ BLOCK_ELEMENTS = 1 << 17  # a block and its temporaries stay in the cache
 @dispatch_to("sparkdl.ops.fast.norm")
 def channel_sum(x: Array) -> Array:
     """Sum x (N, ..., C) over all but the channel axis, in the dtype of x."""
-    return sum_per_channel(merge_pixels_into_rows(x).sum(axis=0), x.shape[-1])
+    return sum_merged_pixels(merge_pixels_into_rows(x).sum(axis=0), x.shape[-1])
 
 
 @dispatch_to("sparkdl.ops.fast.norm")
-def moment_sums(x: Array) -> Array:
+def channel_sums_and_square_sums(x: Array) -> Array:
     """Return the per-channel sums of x and x^2, shape (2, C), for x (N, ..., C).
 
     To avoid cancellation when the variance is small relative to the mean, the differences d = x - p from a pivot p are
@@ -53,7 +53,7 @@ def moment_sums(x: Array) -> Array:
     for (block,) in _iter_cache_blocks(wide):
         d = block - pivot
         sums += d.sum(axis=0), np.einsum("rc,rc->c", d, d)
-    d1, d2 = sum_per_channel(sums, c)
+    d1, d2 = sum_merged_pixels(sums, c)
     p = p.astype(np.float64)
     return np.stack((n * p + d1, (n * p + 2 * d1) * p + d2))
 
@@ -92,7 +92,7 @@ def batch_norm_grad_sums(x: Array, dy: Array, mean: Array, relu: Gate | None = N
         centered = block - m
         d = _mask_relu_grad(d, centered, gate)
         sums += d.sum(axis=0), np.einsum("rc,rc->c", centered, d)
-    return sum_per_channel(sums, x.shape[-1])
+    return sum_merged_pixels(sums, x.shape[-1])
 
 
 @dispatch_to("sparkdl.ops.fast.norm")
@@ -150,7 +150,7 @@ def tile_channels(v: Array, wide: Array) -> Array:
     return row.reshape(-1)
 
 
-def sum_per_channel(rows: Array, c: int) -> Array:
+def sum_merged_pixels(rows: Array, c: int) -> Array:
     """Sum rows that hold r pixels each (..., r C) over their pixels, giving (..., C).
 
     `c` is the number of channels C.

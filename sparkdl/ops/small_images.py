@@ -19,11 +19,11 @@ __all__ = [
     "conv2d_skip_padding",
     "conv2d_skip_padding_grad_data",
     "conv2d_skip_padding_grad_weights",
-    "count_unpadded_products",
+    "count_non_padding_kernel_reads",
 ]
 
 
-def count_unpadded_products(size: Pair, win: Window) -> int:
+def count_non_padding_kernel_reads(size: Pair, win: Window) -> int:
     """Count the pairs of an output pixel and a filter position that read a pixel of the image, not of its padding."""
     taps = iter_kernel_taps(size, win.out_size(size), win)
     return sum(math.prod(axis.stop - axis.start for axis in tap.out) for tap in taps)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from sparkdl.config import Config
-from sparkdl.planner.conditions import ClusterConditions
+from sparkdl.planner.conditions import ClusterProfile
 from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.train import FitSpec
 
@@ -26,7 +26,7 @@ class BatchSizeEstimate(NamedTuple):
 
 
 def simulate_batch_sizes(
-    conditions: ClusterConditions,
+    conditions: ClusterProfile,
     strategy_name: str,
     config: Config,
     task: FitSpec,

@@ -10,10 +10,10 @@ from sparkdl.config import Config, MeasuredNetworkSpeeds, load_network_speeds
 from sparkdl.planner.local_step import StepTime, interpolate_step_times, measure_step_time_by_batch_size
 from sparkdl.train import FitSpec
 
-__all__ = ["ClusterConditions", "build_conditions_from_config"]
+__all__ = ["ClusterProfile", "build_cluster_profile_from_config"]
 
 
-class ClusterConditions(NamedTuple):
+class ClusterProfile(NamedTuple):
     """The cluster properties used for simulation, either measured or taken from the configuration.
 
     Attributes:
@@ -39,7 +39,7 @@ class ClusterConditions(NamedTuple):
     memory_bytes: int | None = None
 
 
-def build_conditions_from_config(config: Config, task: FitSpec) -> ClusterConditions:
+def build_cluster_profile_from_config(config: Config, task: FitSpec) -> ClusterProfile:
     """Describe a cluster's network and compute speed from the [simulate] configuration section.
 
     If the section gives no compute time, that time is measured on this machine.
@@ -51,7 +51,7 @@ def build_conditions_from_config(config: Config, task: FitSpec) -> ClusterCondit
     )
     measured = cache(lambda: interpolate_step_times(measure_step_time_by_batch_size(task)))
     steps = "configured compute time" if given else "compute time measured on this machine"
-    return ClusterConditions(
+    return ClusterProfile(
         lambda rows: StepTime(given) if given else measured()(rows),
         links,
         settings.per_host,

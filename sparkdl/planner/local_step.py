@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.data import ShardFile, ShardHandle, ShardReader
+from sparkdl.data import ShardFileInfo, ShardHandle, ShardReader
 from sparkdl.data.shards.reader import Batch
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Ctx, Sequential
@@ -25,7 +25,7 @@ __all__ = [
     "StepTime",
     "estimate_worker_bytes",
     "interpolate_step_times",
-    "measure_step",
+    "measure_step_time",
     "measure_step_time_by_batch_size",
     "measure_step_time_by_layer",
     "select_median_step_time",
@@ -63,7 +63,7 @@ class StepTime(NamedTuple):
         return StepTime(share * self.gradient_s, self.update_s, {name: share * s for name, s in self.layers.items()})
 
 
-def measure_step(task: FitSpec, batch_size: int) -> StepTime:
+def measure_step_time(task: FitSpec, batch_size: int) -> StepTime:
     """Measure one worker's median time for a training step with a batch of `batch_size` samples.
 
     The time includes batching and metrics.
@@ -131,7 +131,7 @@ def measure_step_time_by_layer(task: FitSpec, batch_size: int) -> StepTime:
 
 
 def measure_step_time_by_batch_size(
-    task: FitSpec, measure: Callable[[FitSpec, int], StepTime] = measure_step
+    task: FitSpec, measure: Callable[[FitSpec, int], StepTime] = measure_step_time
 ) -> dict[int, StepTime]:
     """Measure the local step time for batch sizes 1, 2, 4, ... up to the global batch size.
 
@@ -203,7 +203,7 @@ class _SyntheticShardReader(ShardReader):
 
     def __init__(self, task: FitSpec, rng: np.random.Generator) -> None:
         rows, model = task.info.train_rows, task.model
-        empty_piece = ShardFile("", 0, 0, 0)
+        empty_piece = ShardFileInfo("", 0, 0, 0)
         super().__init__(ShardHandle(0, empty_piece._replace(rows=rows), empty_piece, ""), task.info)
         self._x = rng.integers(0, 2, (rows, *model.in_shape)).astype(task.training.dtype)
         shape, classes = model.loss.infer_prediction_shape(model.out_shape), model.loss.target == "classes"

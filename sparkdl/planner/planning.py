@@ -21,7 +21,7 @@ from sparkdl.planner.batches import (
     pick_fewest_workers_near_best_speed,
     simulate_batch_sizes,
 )
-from sparkdl.planner.conditions import ClusterConditions, build_conditions_from_config
+from sparkdl.planner.conditions import ClusterProfile, build_cluster_profile_from_config
 from sparkdl.planner.limits import Bottleneck, find_bottlenecks
 from sparkdl.planner.local_step import estimate_worker_bytes
 from sparkdl.planner.plot import plot
@@ -63,7 +63,7 @@ class TrainingPlan:
 
     rows: Mapping[str, Sequence[ScalingEstimate]]
     samples: int
-    conditions: ClusterConditions
+    conditions: ClusterProfile
     limits: Sequence[Bottleneck]
     mode: str
     workers: int
@@ -228,7 +228,9 @@ def plan(
     if spark is not None:  # measurements replace the assumed values
         config = replace(config, simulate=replace(config.simulate, compute_s=0.0, rows=0))
     task = build_benchmark_fit_spec(config, data)
-    conditions = build_conditions_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
+    conditions = (
+        build_cluster_profile_from_config(config, task) if spark is None else measure_cluster(spark, config, task)
+    )
     sizes = _choose_worker_counts(task, workers, conditions.slots or 1)
     memory_bytes, rows = _get_worker_memory_limit(conditions, config.strategy), dict[str, list[ScalingEstimate]]()
     strategies = _supported_strategies(config.strategy, task)
@@ -253,7 +255,7 @@ def plan(
     return TrainingPlan(rows, samples, conditions, bottlenecks, chosen, best, stages, batches)
 
 
-def _get_worker_memory_limit(conditions: ClusterConditions, strategy: Strategy) -> float:
+def _get_worker_memory_limit(conditions: ClusterProfile, strategy: Strategy) -> float:
     """Return the bytes that a worker process may use: the lower of its measured memory and `strategy.memory_gb`."""
     limit = math.inf if conditions.memory_bytes is None else conditions.memory_bytes
     if isinstance(strategy, ModelParallel) and strategy.memory_gb:  # which excludes the process's own overhead

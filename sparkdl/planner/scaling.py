@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._text import format_table
 from sparkdl.config import Config, SimulateConfig
 from sparkdl.errors import ConfigError
-from sparkdl.planner.conditions import ClusterConditions, build_conditions_from_config
+from sparkdl.planner.conditions import ClusterProfile, build_cluster_profile_from_config
 from sparkdl.planner.local_step import StepTime
 from sparkdl.planner.task import build_benchmark_fit_spec
 from sparkdl.simulate import (
@@ -73,7 +73,7 @@ def simulate_scaling(name: str, config: Config, workers: Sequence[int]) -> Itera
     """
     task = build_benchmark_fit_spec(config)
     conditions, rows, errors = (
-        build_conditions_from_config(config, task),
+        build_cluster_profile_from_config(config, task),
         list[ScalingEstimate](),
         dict[int, ConfigError](),
     )
@@ -90,7 +90,7 @@ def simulate_scaling(name: str, config: Config, workers: Sequence[int]) -> Itera
 
 
 def simulate_worker_counts(
-    conditions: ClusterConditions, name: str, config: Config, task: FitSpec, workers: Sequence[int]
+    conditions: ClusterProfile, name: str, config: Config, task: FitSpec, workers: Sequence[int]
 ) -> Iterator[ScalingEstimate]:
     """Simulate training with each worker count, and yield the predicted throughput and scaling efficiency.
 
@@ -125,7 +125,7 @@ def format_scaling_table(rows: Sequence[ScalingEstimate]) -> str:
 
 
 def _simulate_worker_count(
-    conditions: ClusterConditions, label: str, config: Config, task: FitSpec, workers: int
+    conditions: ClusterProfile, label: str, config: Config, task: FitSpec, workers: int
 ) -> ScalingEstimate:
     settings, training = config.simulate, task.training
     batch = training.batch_size * training.accumulate
@@ -173,7 +173,7 @@ def _estimate_compute_time_per_update(step_time: StepTime, compute: ComputePerUp
     return compute.number * step_time.gradient_s + compute.updated * step_time.update_s
 
 
-def _build_simulated_strategy(conditions: ClusterConditions, strategy: Strategy, workers: int) -> SimulatedStrategy:
+def _build_simulated_strategy(conditions: ClusterProfile, strategy: Strategy, workers: int) -> SimulatedStrategy:
     try:
         mode = strategy.simulated(workers)
     except ValueError as e:
@@ -188,7 +188,7 @@ def _build_simulation_error(workers: int, error: ValueError) -> ConfigError:
 
 
 def _run_simulation(
-    conditions: ClusterConditions,
+    conditions: ClusterProfile,
     config: Config,
     strategy: SimulatedStrategy,
     task: FitSpec,

@@ -29,12 +29,12 @@ from sparkdl.doctor.tasks import (
 )
 from sparkdl.errors import ConfigError, TrainingError
 from sparkdl.nn import Sequential
-from sparkdl.planner.conditions import ClusterConditions
+from sparkdl.planner.conditions import ClusterProfile
 from sparkdl.planner.local_step import (
     StepTime,
     estimate_worker_bytes,
     interpolate_step_times,
-    measure_step,
+    measure_step_time,
     measure_step_time_by_batch_size,
     measure_step_time_by_layer,
     select_median_step_time,
@@ -47,7 +47,7 @@ JOBS = 10  # empty jobs used to measure Spark's overhead
 DOCTOR = "Run `sparkdl doctor` on the cluster for a diagnosis"
 
 
-def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> ClusterConditions:
+def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> ClusterProfile:
     """Measure a cluster's compute and network speed, with as many Spark tasks as can start concurrently.
 
     If the cluster has one host, the network speed between hosts is taken from the [simulate] section.
@@ -79,7 +79,7 @@ def measure_cluster(spark: SparkSession, config: Config, task: FitSpec) -> Clust
         raise TrainingError(f"Cannot benchmark the network between Spark tasks: {trials[0].separated}. {DOCTOR}.")
     hosts = len({fact.host for fact in facts})
     where = "1 host; links between hosts are assumed" if hosts == 1 else f"{hosts} hosts"
-    return ClusterConditions(
+    return ClusterProfile(
         interpolate_step_times(
             {
                 rows: select_median_step_time([each[rows] for each in steps])
@@ -104,7 +104,7 @@ def _choose_timing_method(task: FitSpec, memory_bytes: int | None) -> Callable[[
     """
     size, net = task.model.layout.size, task.model.net
     if memory_bytes is None or estimate_worker_bytes(task, size) <= memory_bytes:
-        return measure_step
+        return measure_step_time
     children = list(net.children(task.model.in_shape)) if isinstance(net, Sequential) else []
     layers = [child.layer.estimate_cost(child.in_shape).parameters for child in children]
     needed = estimate_worker_bytes(task, max(layers, default=size))

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from sparkdl.config import Config
 from sparkdl.errors import ConfigError
-from sparkdl.planner.conditions import ClusterConditions
+from sparkdl.planner.conditions import ClusterProfile
 from sparkdl.planner.scaling import ScalingEstimate, simulate_worker_counts
 from sparkdl.resources import BASE_BYTES
 from sparkdl.strategies import ModelParallel
@@ -27,7 +27,7 @@ class PipelineSplitEstimate(NamedTuple):
 
 
 def simulate_pipeline_splits(
-    conditions: ClusterConditions, config: Config, task: FitSpec, workers: Sequence[int]
+    conditions: ClusterProfile, config: Config, task: FitSpec, workers: Sequence[int]
 ) -> Iterator[PipelineSplitEstimate]:
     """For each worker count, yield the fastest number of pipeline stages and its simulation result.
 

@@ -9,7 +9,7 @@ from typing import Any
 from sparkdl.api.sources import materialize_shards
 from sparkdl.api.training.settings import FitSettings
 from sparkdl.api.training.targets import resolve_multilabel_target
-from sparkdl.api.training.text import declare_text_columns
+from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.config import Config
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preprocess
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
@@ -71,7 +71,7 @@ def _describe_dataset_from_rows(config: Config, spec: DataSpec, rows: Any, detec
     labels = None if config.data.classes is None else LabelMap(config.data.classes)
     try:
         with materialize_shards(
-            rows, spec, labels=labels, workers=1, refine=partial(declare_text_columns, should_detect=detect_text)
+            rows, spec, labels=labels, workers=1, refine=partial(adapt_spec_to_text_columns, should_detect=detect_text)
         ) as (
             _,
             shards,

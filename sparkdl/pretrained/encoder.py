@@ -25,10 +25,10 @@ from sparkdl.pretrained.architectures import ARCHITECTURES, TensorMapping
 from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
-from sparkdl.pretrained.weights import merge_adapters, to_transformers
+from sparkdl.pretrained.weights import merge_lora_adapters, to_transformers
 from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.folders import publish_folder
-from sparkdl.storage.tensors import select_by_prefix
+from sparkdl.storage.tensors import select_and_strip_prefix
 
 __all__ = ["CONFIG", "Encoder"]
 
@@ -170,7 +170,7 @@ class Encoder:
         Returns:
             A new encoder.
         """
-        return replace(self, weights=merge_adapters(weights))
+        return replace(self, weights=merge_lora_adapters(weights))
 
     def without_weights(self) -> Encoder:
         """Return a copy of the encoder without its weights, which can only preprocess texts or images.
@@ -232,12 +232,12 @@ class Encoder:
             check_format_version(record, FORMAT_VERSION, "The stored encoder")
             net: Any = nn.decode_layer(record["net"])
             processor = (Tokenizer if isinstance(net, TextEncoder) else ImageProcessor)(**record["processor"])
-            weights: dict[str, Any] = select_by_prefix("weights/", tensors)
+            weights: dict[str, Any] = select_and_strip_prefix("weights/", tensors)
             weights |= {
                 name: Int8Matrix.from_quantized(weights[name], scale)
-                for name, scale in select_by_prefix("scales/", tensors).items()
+                for name, scale in select_and_strip_prefix("scales/", tensors).items()
             }
-            pooler = select_by_prefix("pooler/", tensors)
+            pooler = select_and_strip_prefix("pooler/", tensors)
             return cls(record["name"], record["revision"], net, processor, record["configs"], weights, pooler)
         except (ValueError, KeyError, TypeError) as e:
             raise ModelFormatError(f"The stored encoder is damaged: {type(e).__name__}: {e}") from e

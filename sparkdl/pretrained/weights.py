@@ -13,7 +13,7 @@ from sparkdl.nn.layers.encoders import TOKEN_TABLE
 from sparkdl.nn.layers.packed_transformer import LORA_SCALE
 from sparkdl.pretrained.architectures import TensorMapping
 
-__all__ = ["from_transformers", "merge_adapters", "to_transformers"]
+__all__ = ["from_transformers", "merge_lora_adapters", "to_transformers"]
 
 
 def from_transformers(
@@ -56,7 +56,7 @@ def to_transformers(weights: Mapping[str, Array], mappings: Iterable[TensorMappi
     return tensors
 
 
-def merge_adapters(weights: Mapping[str, Array]) -> dict[str, Array]:
+def merge_lora_adapters(weights: Mapping[str, Array]) -> dict[str, Array]:
     """Return float32 parameters in which each LoRA adapter is added to its weight matrix and removed."""
     merged: dict[str, Array] = {name: np.asarray(value, np.float32) for name, value in weights.items()}
     for path in [name.removesuffix("lora_A") for name in merged if name.endswith("/lora_A")]:

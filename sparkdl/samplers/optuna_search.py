@@ -80,10 +80,10 @@ class OptunaSearch:
             )
         finally:
             optuna.logging.set_verbosity(verbosity)
-        return _StudyAdapter(study, problem, self.trials)
+        return _OptunaStudyAdapter(study, problem, self.trials)
 
 
-class _StudyAdapter:
+class _OptunaStudyAdapter:
     """Adapter that reports finished trials to an Optuna study and then asks it for the next trial."""
 
     def __init__(self, study: Any, problem: SearchProblem, trials: int) -> None:

@@ -13,7 +13,7 @@ from sparkdl.comm.compress import Segment
 from sparkdl.fields import check_fields
 from sparkdl.simulate.cluster import Cluster, ComputeTimeModel
 
-__all__ = ["ComputePerUpdate", "SimulatedOutcome", "SimulatedStrategy", "SimulationInputs"]
+__all__ = ["ComputePerUpdate", "RawSimulationResult", "SimulatedStrategy", "SimulationInputs"]
 
 
 class SimulationInputs(NamedTuple):
@@ -38,7 +38,7 @@ class SimulationInputs(NamedTuple):
         return self.compute.sample_step_times(self.rng, self.cluster.workers, steps)
 
 
-class SimulatedOutcome(NamedTuple):
+class RawSimulationResult(NamedTuple):
     """The raw result of one simulation.
 
     Attributes:
@@ -77,7 +77,7 @@ class SimulatedStrategy(ABC):
         check_fields(self)
 
     @abstractmethod
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         """Simulate the strategy.
 
         Args:

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.schedules import RingAllgather, chunk_bounds
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
-from sparkdl.simulate.base import SimulatedOutcome, SimulationInputs
+from sparkdl.simulate.base import RawSimulationResult, SimulationInputs
 from sparkdl.simulate.collective import AllreduceSimulator, CollectiveScheduleSimulator, CollectiveSimulator
 
 __all__ = ["build_reduction_collectives", "direct_reduce_scatter", "message_bytes", "simulate_synchronous_training"]
@@ -72,7 +72,7 @@ def _build_allgather(setting: SimulationInputs, nbytes: float) -> CollectiveSche
 
 def simulate_synchronous_training(
     setting: SimulationInputs, collectives: Sequence[CollectiveSimulator], period: int
-) -> SimulatedOutcome:
+) -> RawSimulationResult:
     """Simulate synchronous training, in which all workers run `collectives` every `period` steps."""
     size, count = setting.cluster.workers, -(-setting.steps // period)
     clocks, waited = np.zeros(size), 0.0
@@ -83,4 +83,4 @@ def simulate_synchronous_training(
             clocks = part.simulate_finish_times(clocks)
     sent = sum(part.sent_bytes for part in collectives) / period if size > 1 else 0.0
     staleness = np.arange(period if size > 1 else 1)  # a single worker is never stale
-    return SimulatedOutcome(size * count * period, float(clocks.max()), sent, staleness, waited / (count * period))
+    return RawSimulationResult(size * count * period, float(clocks.max()), sent, staleness, waited / (count * period))

@@ -12,12 +12,12 @@ from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.comm.gossip import BipartitePairing, Ring, Topology
 from sparkdl.comm.schedules import tree_broadcast
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
+from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.collective import CollectiveScheduleSimulator
 from sparkdl.simulate.delivery import SimulatedMessage, simulate_message_delivery
 from sparkdl.simulate.exchange import SCALARS_BYTES, message_bytes
 from sparkdl.simulate.lockstep import build_ring_shift_round, compute_finish_times
-from sparkdl.simulate.ports import PortAvailability
+from sparkdl.simulate.ports import SendReceiveAvailability
 
 __all__ = ["SimulatedAsyncGossip", "SimulatedGossip"]
 
@@ -40,7 +40,7 @@ class SimulatedGossip(SimulatedStrategy):
     compressor: Compressor = field(default_factory=Uncompressed)
     listen: int = field(default=0, metadata=NATURAL)
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         size, decision = setting.cluster.workers, None
         if self.listen and size > 1:
             decision = CollectiveScheduleSimulator(tree_broadcast, setting.cluster, 1, 1, 1)
@@ -57,7 +57,7 @@ class SimulatedGossip(SimulatedStrategy):
             waited += float(exposed.mean() - exposed.min())
         sent = messages * nbytes / (size * setting.steps)
         total = size * setting.steps
-        return SimulatedOutcome(total, float(clocks.max()), sent, np.arange(self.period), waited / setting.steps)
+        return RawSimulationResult(total, float(clocks.max()), sent, np.arange(self.period), waited / setting.steps)
 
     def _simulate_round(
         self, setting: SimulationInputs, clocks: Array, round_: int, nbytes: float
@@ -92,10 +92,10 @@ class SimulatedAsyncGossip(SimulatedStrategy):
     pairs: BipartitePairing = field(default_factory=BipartitePairing)
     period: int = field(default=1, metadata=COUNT)
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         size, period, steps = setting.cluster.workers, self.period, -(-setting.steps // self.period)
         seconds = setting.sample_compute_times(steps * period).reshape(steps, period, size).sum(axis=1)
-        ports = PortAvailability(setting.cluster, np.zeros(size))
+        ports = SendReceiveAvailability(setting.cluster, np.zeros(size))
         active = [rank for rank in range(size) if self.pairs.initiates_exchanges(rank) and size > 1]
         ends = seconds.sum(axis=0)  # final for passive and unpaired workers
         # (earliest start, sender, receiver, the active worker's round)
@@ -117,7 +117,7 @@ class SimulatedAsyncGossip(SimulatedStrategy):
                 ends[receiver] = now
         rates = steps * period / ends
         sent = 2 * setting.nbytes / period * float(rates[active].sum() / rates.sum())
-        return SimulatedOutcome(float(rates.sum()), 1.0, sent, np.zeros(1), 0.0)
+        return RawSimulationResult(float(rates.sum()), 1.0, sent, np.zeros(1), 0.0)
 
     def _choose_peer(self, step: int, rank: int, size: int) -> int:
         peer = self.pairs.draw_partner(step, rank, size)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
+from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 
 __all__ = ["SimulatedHogwild"]
 
@@ -18,7 +18,7 @@ class SimulatedHogwild(SimulatedStrategy):
     An update's staleness is the number of updates written since its worker read the weights.
     """
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         ends = setting.sample_compute_times(setting.steps).cumsum(axis=0)
         starts = np.vstack([np.zeros(setting.cluster.workers), ends[:-1]])
         written = np.sort(ends, axis=None)
@@ -26,4 +26,4 @@ class SimulatedHogwild(SimulatedStrategy):
         # Count only the period in which all workers are still running.
         counted = behind[ends <= ends[-1].min()]
         rate = float((setting.steps / ends[-1]).sum())
-        return SimulatedOutcome(rate, 1.0, 0.0, counted, 0.0)
+        return RawSimulationResult(rate, 1.0, 0.0, counted, 0.0)

@@ -9,7 +9,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.simulate.base import ComputePerUpdate, SimulatedOutcome, SimulatedStrategy, SimulationInputs
+from sparkdl.simulate.base import ComputePerUpdate, RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
 from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.simulate.exchange import SCALARS_BYTES
@@ -102,7 +102,7 @@ class SimulatedPipeline(SimulatedStrategy):
             whole += times.sum(axis=1) - pace + 2 * (stages - 1) * message_s
         return whole
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         if self.bucket_bytes is None:
             return tune_bucket_size(setting, lambda nbytes: replace(self, bucket_bytes=nbytes)).run(setting)
         cluster = setting.cluster
@@ -143,4 +143,4 @@ class SimulatedPipeline(SimulatedStrategy):
             sent += SCALARS_BYTES  # scalars are also passed between stages
         staleness = -(-np.arange(stages) // count) if self.asynchronous else np.zeros(1)  # last stage first
         steps = used.workers * setting.steps
-        return SimulatedOutcome(steps, float(clocks.max()), sent, staleness, waited / setting.steps)
+        return RawSimulationResult(steps, float(clocks.max()), sent, staleness, waited / setting.steps)

@@ -14,10 +14,10 @@ from sparkdl._typing import Array
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.cluster import Cluster
 
-__all__ = ["PortAvailability", "simulate_collective_finish_times"]
+__all__ = ["SendReceiveAvailability", "simulate_collective_finish_times"]
 
 
-class PortAvailability:
+class SendReceiveAvailability:
     """Tracks when each simulated rank and host is next free to send and to receive a message."""
 
     def __init__(self, cluster: Cluster, starts: Array) -> None:
@@ -64,7 +64,7 @@ class _CollectiveTimingSimulator:
         self, plans: Sequence[tuple[ScheduleStep, ...]], itemsize: float, cluster: Cluster, starts: Array
     ) -> None:
         self.plans, self.itemsize = plans, itemsize
-        self.ports = PortAvailability(cluster, starts)
+        self.ports = SendReceiveAvailability(cluster, starts)
         size = len(plans)
         self.at, self.sent, self.received = [0] * size, [0] * size, [0] * size
         self.offered = [False] * size  # whether the next message that a rank is to send is in the heap

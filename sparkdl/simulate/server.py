@@ -13,7 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL
-from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
+from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.exchange import message_bytes
 
 __all__ = ["SimulatedServers"]
@@ -66,7 +66,7 @@ class SimulatedServers(SimulatedStrategy):
         """The number of pushes by which a worker may be ahead of the slowest worker."""
         return {"bsp": 0.0, "ssp": float(self.staleness), "async": inf}[self.consistency]
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         needed = max(1, setting.cluster.workers - self.backup)
         gate = (
             _SynchronousUpdateBarrier(needed)
@@ -205,7 +205,7 @@ class _ParameterServerSimulator:
         busy_s, least_s = alpha + nbytes * (beta + reduce_s_per_byte) / servers, servers * alpha + nbytes * beta
         return _SharedServerBandwidth(busy_s, least_s, servers)
 
-    def run(self) -> SimulatedOutcome:
+    def run(self) -> RawSimulationResult:
         total, first = self.needed * self.pushes, self.needed * int(WARM_UP_FRACTION * self.pushes)
         ends, staleness = [0.0], list[int]()
         for rank in range(self.size):
@@ -230,7 +230,7 @@ class _ParameterServerSimulator:
         remote = 1 - 1 / self.size if self.hosting else 1.0  # share of the weights that other workers hold, on average
         sent = (self.pushed_bytes + self.setting.nbytes) * remote * self.sent / (total * self.window)
         waiting_s = self.waited / (self.sent * self.window)
-        return SimulatedOutcome(steps, ends[-1] - ends[first], sent, np.array(staleness[first:]), waiting_s)
+        return RawSimulationResult(steps, ends[-1] - ends[first], sent, np.array(staleness[first:]), waiting_s)
 
     def _next_event(self) -> tuple[float, int, int]:
         """Return the next event as (time, rank, type), after completing any transfers that end earlier."""

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl.comm.compress import Compressor, Uncompressed
 from sparkdl.errors import InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, NON_NEGATIVE, POSITIVE
-from sparkdl.simulate.base import SimulatedOutcome, SimulatedStrategy, SimulationInputs
+from sparkdl.simulate.base import RawSimulationResult, SimulatedStrategy, SimulationInputs
 from sparkdl.simulate.buckets import BACKWARD_FRACTION, SimulatedBucketedAllreduce, tune_bucket_size
 from sparkdl.simulate.collective import AllreduceSimulator
 from sparkdl.simulate.exchange import SCALARS_BYTES, build_reduction_collectives, simulate_synchronous_training
@@ -42,7 +42,7 @@ class SimulatedAllReduce(SimulatedStrategy):
                 f"SimulatedAllReduce(bucket_bytes={self.bucket_bytes!r}): bucket_bytes must be a number >= 0, or None."
             )
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         if not isinstance(self.compressor, Uncompressed) or setting.cluster.workers == 1:
             return simulate_synchronous_training(
                 setting, build_reduction_collectives(setting, self.algorithm, self.compressor), 1
@@ -70,7 +70,7 @@ class SimulatedAveraging(SimulatedStrategy):
     compressor: Compressor = field(default_factory=Uncompressed)
     slots: bool = False
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         cluster, nbytes = setting.cluster, setting.nbytes
         shares = AllreduceSimulator(self.algorithm, cluster, SCALARS_BYTES)
         slots = [AllreduceSimulator(self.algorithm, cluster, nbytes)] * (setting.slots if self.slots else 0)
@@ -103,7 +103,7 @@ class SimulatedDriverAggregation(SimulatedStrategy):
     depth: int = field(default=0, metadata=NATURAL)
     slots: bool = False
 
-    def run(self, setting: SimulationInputs) -> SimulatedOutcome:
+    def run(self, setting: SimulationInputs) -> RawSimulationResult:
         if self.slots:
             setting = setting._replace(
                 nbytes=setting.nbytes + setting.slots * setting.trainable_parameter_count * setting.itemsize
@@ -122,7 +122,7 @@ class SimulatedDriverAggregation(SimulatedStrategy):
         up = sum(math.ceil(size ** ((depth - level) / depth)) for level in range(depth))
         sent = n * (up + setting.cluster.host_index_by_rank[-1] + 1) / size / period
         waiting_s = float((slowest - seconds.mean(axis=1)).mean()) / period
-        return SimulatedOutcome(size * rounds * period, total, sent, np.arange(period), waiting_s)
+        return RawSimulationResult(size * rounds * period, total, sent, np.arange(period), waiting_s)
 
     def _estimate_reduction_seconds(self, depth: int, setting: SimulationInputs) -> float:
         link, size = setting.cluster.link, setting.cluster.workers
@@ -133,7 +133,7 @@ class SimulatedDriverAggregation(SimulatedStrategy):
 
 def _simulate_allreduce_during_backward(
     setting: SimulationInputs, allreduce: SimulatedBucketedAllreduce
-) -> SimulatedOutcome:
+) -> RawSimulationResult:
     """Simulate training in which gradient buckets are reduced during the backward pass."""
     size = setting.cluster.workers
     clocks, waited = np.zeros(size), 0.0
@@ -141,7 +141,7 @@ def _simulate_allreduce_during_backward(
         ends = clocks + seconds
         waited += float(ends.max() - ends.mean())
         clocks = allreduce.simulate_finish_times(ends, seconds * BACKWARD_FRACTION)
-    return SimulatedOutcome(
+    return RawSimulationResult(
         size * setting.steps, float(clocks.max()), allreduce.sent_bytes, np.zeros(1), waited / setting.steps
     )
 

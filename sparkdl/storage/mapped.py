@@ -14,7 +14,7 @@ from numpy.typing import DTypeLike
 from sparkdl._typing import Array
 from sparkdl.resources import available_memory
 
-__all__ = ["allocate_spillable_zeros", "spill_to_file"]
+__all__ = ["allocate_spillable_zeros", "spill_to_file_if_large"]
 
 LARGE, SHARE = 1 << 28, 8  # arrays of at least LARGE bytes and over 1/SHARE of free memory are file-backed
 PIECE = 1 << 22  # elements copied at a time
@@ -34,7 +34,7 @@ def allocate_spillable_zeros(shape: Sequence[int], dtype: DTypeLike) -> Array:
     return np.frombuffer(memory, dtype).reshape(shape)
 
 
-def spill_to_file(array: Array) -> Array:
+def spill_to_file_if_large(array: Array) -> Array:
     """Return a file-backed copy of `array` if it is large relative to free memory, otherwise `array` itself."""
     if not _should_use_memory_mapped_file(array.nbytes):
         return array

@@ -18,7 +18,7 @@ __all__ = [
     "compute_checksum",
     "from_safetensors",
     "read_metadata",
-    "select_by_prefix",
+    "select_and_strip_prefix",
     "to_safetensors",
     "verify_checksum",
 ]
@@ -60,6 +60,6 @@ def verify_checksum(data: bytes, expected: Mapping[str, Any], name: str = "weigh
             )
 
 
-def select_by_prefix(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
+def select_and_strip_prefix(prefix: str, tensors: Mapping[str, Array]) -> dict[str, Array]:
     """Select the arrays whose names start with `prefix`, and strip the prefix from their names."""
     return {name.removeprefix(prefix): t for name, t in tensors.items() if name.startswith(prefix)}

@@ -4,7 +4,7 @@ from sparkdl.strategies.allreduce.strategy import AllReduce
 from sparkdl.strategies.auto import Auto
 from sparkdl.strategies.averaging import ModelAveraging
 from sparkdl.strategies.base import Strategy
-from sparkdl.strategies.compatibility import build_shard_placement, check_compatibility, check_virtual_workers
+from sparkdl.strategies.compatibility import build_shard_placement_function, check_compatibility, check_virtual_workers
 from sparkdl.strategies.distbelief import DistBelief
 from sparkdl.strategies.gossip import Gossip
 from sparkdl.strategies.hogwild import Hogwild
@@ -30,7 +30,7 @@ __all__ = [
     "PeerStrategy",
     "Strategy",
     "TreeAggregate",
-    "build_shard_placement",
+    "build_shard_placement_function",
     "check_compatibility",
     "check_virtual_workers",
 ]

@@ -325,7 +325,7 @@ def check_virtual_workers(strategy: Strategy, training: Training) -> None:
     check_compatibility(strategy, training)
 
 
-def build_shard_placement(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
+def build_shard_placement_function(strategy: Strategy, training: Training) -> Callable[[int], Placement]:
     """Build the function that assigns data shards to ranks.
 
     If `training.virtual_workers` splits the data into a fixed number of parts for reproducibility, each part stays

@@ -13,7 +13,7 @@ from sparkdl.comm import allreduce, broadcast
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.distributed.worker.work_queue import AsyncSteps
+from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.fields import NATURAL
 from sparkdl.strategies.model_parallel import ModelParallel
 from sparkdl.strategies.model_parallel.channels import StageChannels
@@ -22,7 +22,7 @@ from sparkdl.strategies.model_parallel.passes import MinibatchForwardBackward, P
 from sparkdl.strategies.parameter_server import ParameterServer
 from sparkdl.strategies.parameter_server.cell import ParameterServerGroup
 from sparkdl.strategies.parameter_server.weights import Damping
-from sparkdl.train import PartialResult, StepResult, StepSums, StepVector
+from sparkdl.train import PartialResult, StepResult, StepStats, StepVector
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +63,7 @@ class DistBelief(ModelParallel):
                 context, WorkerGroup(context.comm, context.new_group, self.num_stages * self.tensor)
             )
         else:
-            steps = _BoundedStalenessTrainer(context)
+            steps = _BoundedStalenessReplicaTrainer(context)
         steps.connect(division, servers)
         return steps
 
@@ -137,15 +137,15 @@ class _ModelReplicaTrainer(WorkerSteps):
         return PartialResult(out.values, update.metrics, self._passes.data_s, update.profile)
 
 
-class _BoundedStalenessTrainer(_ModelReplicaTrainer):
+class _BoundedStalenessReplicaTrainer(_ModelReplicaTrainer):
     """Runs training steps in which no model replica gets more than a set number of steps ahead of the slowest."""
 
     def step(self, epoch: int, index: int) -> StepResult:
         return self._server_group.step(self, epoch, index)
 
 
-class _AsyncReplicaTrainer(_ModelReplicaTrainer, AsyncSteps):
+class _AsyncReplicaTrainer(_ModelReplicaTrainer, AsyncWorkerTrainer):
     """Runs asynchronous training steps, in which a work queue assigns minibatches to idle model replicas."""
 
-    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         return self._server_group.train_minibatch(epoch, index)

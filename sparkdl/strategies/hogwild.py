@@ -18,11 +18,11 @@ from sparkdl.comm.transport.memory_sharing import shared_zeros
 from sparkdl.distributed.context import BY_RANK, WorkerContext, WorkerSteps
 from sparkdl.distributed.recovery import SurvivorStates
 from sparkdl.distributed.reduce.reduction import create_reducer
-from sparkdl.distributed.worker.work_queue import AsyncSteps
+from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.errors import ConfigError
 from sparkdl.simulate import SimulatedHogwild, SimulatedStrategy
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import PartialResult, StepSums, StepVector, TrainState, apply_update
+from sparkdl.train import PartialResult, StepStats, StepVector, TrainState, apply_update
 
 __all__ = ["Hogwild"]
 
@@ -79,7 +79,7 @@ class Hogwild(PeerStrategy):
         return _HogwildTrainer(context)
 
 
-class _HogwildTrainer(AsyncSteps):
+class _HogwildTrainer(AsyncWorkerTrainer):
     """Runs lock-free SGD on one rank. The weights and each worker's update count are in shared memory."""
 
     def __init__(self, context: WorkerContext) -> None:
@@ -106,7 +106,7 @@ class _HogwildTrainer(AsyncSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         context, weights, started = self.context, self._weights, time.perf_counter()
         updates_before = int(self._counts.sum())
         snapshot: Array = weights.copy()

@@ -16,7 +16,7 @@ from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, Task
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.auth import RankCredentials
-from sparkdl.comm.transport.tls import attach_certificate
+from sparkdl.comm.transport.tls import load_or_generate_certificate
 from sparkdl.data import Placement
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.driver.coordinator import Coordinator
@@ -175,7 +175,7 @@ class PeerStrategy(ABC):
             ConfigError: If the workers cannot all run at once or cannot reach the driver, and no fallback is allowed.
         """
         if slots.unreached and self.network.port_range is None:  # the probe did not try the ports of a range
-            self._check_fallback_allowed(
+            self._warn_of_fallback_or_raise(
                 f"The workers must connect to this process, but executors cannot reach it at {slots.unreached}",
                 "Run it inside the cluster's network, open ports and list them in strategy.network.port_range",
             )
@@ -194,7 +194,7 @@ class PeerStrategy(ABC):
         if self.on_insufficient_slots == "run" and usable:
             log.warning("training on %d workers instead of %d: there are no more task slots", usable, workers)
             return self, usable
-        self._check_fallback_allowed(
+        self._warn_of_fallback_or_raise(
             f"Training on {workers or 1} workers requires that many task slots at once; this cluster "
             f"{'can scale to' if slots.dynamic else 'has'} {capacity}",
             'Use fewer workers, add executors or cores, set on_insufficient_slots to "run" to use the available slots',
@@ -221,7 +221,7 @@ class PeerStrategy(ABC):
                 failure = self._launch_workers(loop, shards, backend, restart, wanted)
                 if failure is None:
                     if not _is_finished(loop):
-                        workers = self._count_possible_workers(backend, len(shards.handles), wanted)
+                        workers = self._poll_scale_up_worker_count(backend, len(shards.handles), wanted)
                         shards = self._reshard(loop.task, shards, backend, stack, workers)
                 elif loop.run.stop_reason is not None:
                     log.info("the workers exited while the fit was being stopped: %s", failure.error)
@@ -259,7 +259,7 @@ class PeerStrategy(ABC):
         # Every rank may have state of its own.
         limit = (size + 2) * sum(a.nbytes for a in arrays.values()) + size * OWN_VECTORS * run.params.nbytes
         identity = RankCredentials.from_job_credentials(size, size + 1, group.job_id, attempt, group.secret)
-        network = attach_certificate(self.network)
+        network = load_or_generate_certificate(self.network)
         driver_options = replace(network, interface=None, cidr=None, route_to=backend.driver_host)
         with ExitStack() as stack:
             parts = self.get_state_partitioning(loop.task, size)
@@ -285,7 +285,7 @@ class PeerStrategy(ABC):
             peers = backend.run_peers(shards, partial(run_rank, driver, shared, states))
 
             def can_add_workers() -> bool:
-                return self._count_possible_workers(backend, size, requested_workers) > size
+                return self._poll_scale_up_worker_count(backend, size, requested_workers) > size
 
             return LaunchMonitor(loop, coordinator, peers, self.network, parts, can_add_workers).wait_for_completion()
 
@@ -320,7 +320,7 @@ class PeerStrategy(ABC):
         backend.rebuild_shards(shards, failure.missing)
         return shards
 
-    def _count_possible_workers(self, backend: Backend, current_workers: int, requested_workers: int) -> int:
+    def _poll_scale_up_worker_count(self, backend: Backend, current_workers: int, requested_workers: int) -> int:
         """Return the number of workers that could run now, between `current_workers` and `requested_workers`."""
         slots = None if current_workers == requested_workers else backend.poll_slot_count()
         return (
@@ -356,7 +356,7 @@ class PeerStrategy(ABC):
         self._warn_of_fallback(str(error))
         return 0
 
-    def _check_fallback_allowed(self, problem: str, advice: str) -> None:
+    def _warn_of_fallback_or_raise(self, problem: str, advice: str) -> None:
         """Warn of the fallback to tree aggregation, or raise ConfigError if it is not enabled."""
         if self.on_insufficient_slots != "tree_aggregate":
             raise ConfigError(

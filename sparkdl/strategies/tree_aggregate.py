@@ -32,7 +32,7 @@ from sparkdl.train import (
     apply_update,
     get_cached_shard_worker,
 )
-from sparkdl.train.deterministic.virtual_workers import split_into_virtual_workers
+from sparkdl.train.deterministic.virtual_workers import wrap_if_virtual_workers_enabled
 
 __all__ = ["JobOverheadMonitor", "TreeAggregate", "choose_tree_depth", "evaluate_shard"]
 
@@ -224,7 +224,7 @@ def _compute_gradient(
 ) -> PartialResult:
     worker = get_cached_shard_worker(task.value, shard)
     return PartialResult.compute_and_measure_usage(
-        shard.part, lambda: split_into_virtual_workers(worker).compute_gradient_sums(params.value, epoch, step)
+        shard.part, lambda: wrap_if_virtual_workers_enabled(worker).compute_gradient_sums(params.value, epoch, step)
     )
 
 
@@ -245,4 +245,4 @@ def _select_embedding_rows_of_gradient(task: FitSpec, gradient: PartialResult) -
 def evaluate_shard(task: BroadcastRef[FitSpec], params: BroadcastRef[Array], handle: ShardHandle) -> PartialResult:
     """Compute the metric sums over the validation rows of one shard."""
     worker = get_cached_shard_worker(task.value, handle)
-    return split_into_virtual_workers(worker).evaluate(params.value)
+    return wrap_if_virtual_workers_enabled(worker).evaluate(params.value)

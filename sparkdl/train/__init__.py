@@ -17,7 +17,7 @@ from sparkdl.train.step.gradient import ShardWorker, get_cached_shard_worker
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 from sparkdl.train.steps import StepResult, StepRunner
-from sparkdl.train.update import StepSums, apply_update
+from sparkdl.train.update import StepStats, apply_update
 
 __all__ = [
     "INTERRUPTED",
@@ -41,7 +41,7 @@ __all__ = [
     "ShardWorker",
     "StepResult",
     "StepRunner",
-    "StepSums",
+    "StepStats",
     "StepVector",
     "StopAtValue",
     "TimeBudget",

@@ -9,7 +9,7 @@ from typing import Literal
 
 from sparkdl.data import Augmentation, BatchPlan, DataInfo
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import COUNT, POSITIVE, DefaultInt, Interval, check_fields
+from sparkdl.fields import COUNT, POSITIVE, Interval, OverridableDefaultInt, check_fields
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
@@ -69,8 +69,8 @@ class Training:
         128
     """
 
-    epochs: int = field(default=DefaultInt(10), metadata=COUNT)
-    batch_size: int = field(default=DefaultInt(32), metadata=COUNT)
+    epochs: int = field(default=OverridableDefaultInt(10), metadata=COUNT)
+    batch_size: int = field(default=OverridableDefaultInt(32), metadata=COUNT)
     accumulate: int = field(default=1, metadata=COUNT)
     virtual_workers: int | None = field(default=None, metadata=COUNT)
     steps_per_epoch: int | None = field(default=None, metadata=COUNT)
@@ -169,7 +169,7 @@ class FitSpec:
         """Number of optimizer steps per epoch. With gradient accumulation, the last step may have fewer minibatches."""
         return -(-self.batch_plan.steps // self.training.accumulate)
 
-    def rows_in_update(self, index: int) -> int:
+    def count_rows_in_step(self, index: int) -> int:
         """Return the number of rows that one optimizer step processes, summed over all workers.
 
         Args:

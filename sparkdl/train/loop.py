@@ -18,7 +18,7 @@ from sparkdl.train.sparse.dirty_rows import DirtyRowTracker
 from sparkdl.train.state import TrainState
 from sparkdl.train.step import allocator
 from sparkdl.train.steps import StepRunner
-from sparkdl.train.update import StepSums, learning_rate_at
+from sparkdl.train.update import StepStats, learning_rate_at
 
 __all__ = ["TrainingLoop"]
 
@@ -185,7 +185,7 @@ class TrainingLoop:
             self.save_checkpoint_if_due()
         return True
 
-    def _build_step_logs(self, sums: StepSums) -> dict[str, float]:
+    def _build_step_logs(self, sums: StepStats) -> dict[str, float]:
         run = self.run
         return {
             "loss": self.task.model.loss.unit * sums.loss / sums.weight if sums.weight else 0.0,

@@ -23,7 +23,7 @@ def read_ahead(worker: ShardWorker, epoch: int, step: int) -> float:
     All ranks use the same windows, so that they read at the same time instead of waiting for each other in turn.
     """
     task, info = worker.task, worker.task.info
-    rows = task.rows_in_update(0) * max(info.train_counts) / info.train_rows
+    rows = task.count_rows_in_step(0) * max(info.train_counts) / info.train_rows
     steps = int(WINDOW_BYTES / (8 * rows * (math.prod(info.shape) + math.prod(info.target_shape))))
     has_variable_size = info.max_batch_rows is not None
     if steps < MIN_STEPS or step % steps or task.training.augment or has_variable_size:

@@ -11,8 +11,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
-from sparkdl.storage.mapped import spill_to_file
-from sparkdl.storage.tensors import select_by_prefix
+from sparkdl.storage.mapped import spill_to_file_if_large
+from sparkdl.storage.tensors import select_and_strip_prefix
 from sparkdl.train.history import History
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
@@ -93,8 +93,8 @@ class TrainState:
 
     def move_to_disk(self) -> None:
         """Move parameters and optimizer state to memory-mapped files, to reduce the driver's memory use."""
-        self.params = spill_to_file(self.params)
-        self.opt_state = {name: spill_to_file(slot) for name, slot in self.opt_state.items()}
+        self.params = spill_to_file_if_large(self.params)
+        self.opt_state = {name: spill_to_file_if_large(slot) for name, slot in self.opt_state.items()}
 
     def get_progress_counters(self) -> dict[str, Any]:
         """Return the progress counters, such as epoch and step, by name."""
@@ -139,12 +139,12 @@ class TrainState:
             arrays = self.marks.build_row_selection(rows).merge_into_full_state(arrays, self.snapshot().arrays)
         self.mark_rows_changed(rows)
         _copy_array_in_place(self.params, arrays["params"])
-        for name, slot in select_by_prefix("opt/", arrays).items():
+        for name, slot in select_and_strip_prefix("opt/", arrays).items():
             _copy_array_in_place(self.opt_state.setdefault(name, slot), slot)
         self.epoch_metrics = arrays["metrics"]
         self.restore_counters(values["run"])
         self.schedule_state = dict(values["schedule"])
-        self.strategy_state = {**values["strategy"], **select_by_prefix("strategy/", arrays)}
+        self.strategy_state = {**values["strategy"], **select_and_strip_prefix("strategy/", arrays)}
 
     def mark_rows_changed(self, rows: Array | None) -> None:
         """Mark rows of the sparse embedding tables as changed, for the next incremental checkpoint.

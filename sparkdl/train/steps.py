@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from sparkdl._typing import Array
 from sparkdl.train.profiling.profile import Profile
-from sparkdl.train.update import StepSums
+from sparkdl.train.update import StepStats
 
 __all__ = ["StepResult", "StepRunner"]
 
@@ -23,7 +23,7 @@ class StepResult(NamedTuple):
         changed: Sparse embedding rows whose parameters or state changed, or None if any may have changed.
     """
 
-    sums: StepSums
+    sums: StepStats
     metrics: Array
     profile: Profile | None = None
     updates: int = 1

@@ -19,12 +19,19 @@ from sparkdl.train.config import FitSpec
 from sparkdl.train.state import TrainState
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["ParameterShard", "StepSums", "apply_update", "check_finite_update", "learning_rate", "learning_rate_at"]
+__all__ = [
+    "ParameterShard",
+    "StepStats",
+    "apply_update",
+    "check_finite_or_record_skip",
+    "learning_rate",
+    "learning_rate_at",
+]
 
 log = logging.getLogger(__name__)
 
 
-class StepSums(NamedTuple):
+class StepStats(NamedTuple):
     """The loss totals, learning rate and gradient norm of one optimizer step.
 
     Attributes:
@@ -72,7 +79,7 @@ class ParameterShard:
 
 def apply_update(
     task: FitSpec, run: TrainState, sums: StepVector, mean: Array | None = None, own: ParameterShard | None = None
-) -> StepSums:
+) -> StepStats:
     """Update the parameters, optimizer state and step counter of `run`, in place.
 
     The mean gradient is clipped and passed to the optimizer. Buffers are set to their sums divided by the row count. If
@@ -99,7 +106,7 @@ def apply_update(
             mean, known_norm = sums.gradient, divide_and_compute_norm(sums.gradient, sums.sample_weight_sum)
         mean = sums.average_gradient_in_place() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
-        if check_finite_update(task, run, sums.loss, grad_norm):
+        if check_finite_or_record_skip(task, run, sums.loss, grad_norm):
             if own.step is None:
                 task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
             else:
@@ -107,10 +114,10 @@ def apply_update(
             if sums.batch_norm_sums.size:
                 np.divide(sums.batch_norm_sums, sums.num_rows, out=run.params[sums.trainable :])
     run.step += 1
-    return StepSums(sums.loss, sums.sample_weight_sum, sums.num_rows, lr, grad_norm)
+    return StepStats(sums.loss, sums.sample_weight_sum, sums.num_rows, lr, grad_norm)
 
 
-def check_finite_update(task: FitSpec, run: TrainState, loss: float, norm: float) -> bool:
+def check_finite_or_record_skip(task: FitSpec, run: TrainState, loss: float, norm: float) -> bool:
     """Return whether the loss and the gradient norm are finite.
 
     A non-finite value raises an error or counts as a skipped update, depending on `training.on_nonfinite`.

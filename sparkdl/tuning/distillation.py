@@ -19,7 +19,7 @@ from sparkdl.backends import Backend, Shards
 from sparkdl.config import convert_argument_to_config
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.nn import Layer, unwrap_loss
-from sparkdl.strategies import Auto, Strategy, build_shard_placement, check_compatibility
+from sparkdl.strategies import Auto, Strategy, build_shard_placement_function, check_compatibility
 from sparkdl.strategies.tree_aggregate import choose_tree_depth, evaluate_shard
 from sparkdl.train import FitSpec, MetricSet, PartialResult, Training
 from sparkdl.train.step.distillation import Teacher
@@ -96,7 +96,7 @@ def distill(
     )
     strategy, workers = requested.plan(workers, create_backend(data, workers, backend).slots())
     encoding: dict[str, Any] = {"labels": info.labels, "preprocess": info.preprocess, "info": info}
-    placement = build_shard_placement(strategy, training)
+    placement = build_shard_placement_function(strategy, training)
     options: dict[str, Any] = {"valid": valid, "workers": workers, "master": backend, "placement": placement}
     with materialize_shards(data, _build_student_data_spec(info, valid is not None), **encoding, **options) as (
         executor,

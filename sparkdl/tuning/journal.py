@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from sparkdl._compat import check_format_version, translate_deprecated_key
-from sparkdl.config.settings import describe_differences
+from sparkdl.config.settings import describe_hyperparameter_changes
 from sparkdl.credentials import redact
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.samplers import Trial
@@ -23,7 +23,7 @@ from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
 from sparkdl.tuning.trial_job import StateFiles
 
-__all__ = ["TrialJournal", "TrialRecord", "rank_records", "read_search_settings"]
+__all__ = ["TrialJournal", "TrialRecord", "rank_trials_by_best_record", "read_search_settings"]
 
 FORMAT_VERSION = 1
 SEARCH, STATES, BEST = "search.json", "states", "best"
@@ -150,7 +150,7 @@ class TrialJournal:
                 f"The search in {path} cannot be read: {e}. Choose another folder (tune.folder in a configuration "
                 "file)."
             ) from e
-        if other := describe_differences(stored_settings, self._settings):
+        if other := describe_hyperparameter_changes(stored_settings, self._settings):
             raise ConfigError(
                 f"{self._folder} holds another search: {'; '.join(other)}. "
                 "Choose another folder (tune.folder in a configuration file), or delete it."
@@ -174,7 +174,7 @@ def _format_trial_folder_name(key: tuple[int, float]) -> str:
     return f"{number:05d}-{share:.6f}"
 
 
-def rank_records(records: Sequence[TrialRecord], sign: int) -> list[TrialRecord]:
+def rank_trials_by_best_record(records: Sequence[TrialRecord], sign: int) -> list[TrialRecord]:
     """Return the best record of each trial, from best to worst, with unscored trials last.
 
     `sign` is 1 if higher scores are better and -1 otherwise. Ties go to the longer training within a trial, and to the

@@ -12,9 +12,9 @@ from sparkdl.credentials import redact_text
 from sparkdl.errors import TrainingError
 from sparkdl.samplers import FinishedTrial, NextTrial, Trial
 from sparkdl.train import INTERRUPTED
-from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
+from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.interrupt import stop_on_interrupt
-from sparkdl.tuning.journal import TrialJournal, TrialRecord, rank_records
+from sparkdl.tuning.journal import TrialJournal, TrialRecord, rank_trials_by_best_record
 from sparkdl.tuning.slots import TrialExecutor
 from sparkdl.tuning.trial_job import TrialOutcome
 
@@ -59,7 +59,7 @@ class TrialScheduler:
         self.journal, self.slots, self.best = journal, slots, best
         self.stop_reason: str | None = None
         self.signal: int | None = None
-        self._monitor, self._sign = monitor, improvement_sign(monitor, mode)
+        self._monitor, self._sign = monitor, get_metric_direction(monitor, mode)
         self._next, self._run, self._files, self._on_trial = next_trial, run, files, on_trial
         self._alive = alive
         self._running: list[Trial] = []
@@ -90,7 +90,7 @@ class TrialScheduler:
 
     def rank_trials(self, *more: TrialRecord) -> list[TrialRecord]:
         """Sort the recorded trial results, and any additional results passed in, from best to worst."""
-        return rank_records([*self.journal.records, *more], self._sign)
+        return rank_trials_by_best_record([*self.journal.records, *more], self._sign)
 
     def _run_trial_loop(self) -> None:
         try:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from sparkdl.api.sources import Master, materialize_shards
 from sparkdl.api.training.resume import StartingPoint
-from sparkdl.api.training.text import declare_text_columns
+from sparkdl.api.training.text import adapt_spec_to_text_columns
 from sparkdl.backends import Backend, Shards
 from sparkdl.data import DataSpec, Placement
 
@@ -53,7 +53,7 @@ class ShardCache:
         self._options: dict[str, Any] = {"valid": valid, "workers": workers, "master": master}
         self._classes, self._start = classes, start or StartingPoint({})
         self._options["refine"] = partial(
-            declare_text_columns, should_detect=detect_text and self._start.is_from_scratch
+            adapt_spec_to_text_columns, should_detect=detect_text and self._start.is_from_scratch
         )
         self._cache: list[tuple[Any, tuple[Backend, Shards]]] = []
         self._stack, self._lock = ExitStack(), threading.Lock()

@@ -17,7 +17,7 @@ from sparkdl.backends import LocalBackend
 from sparkdl.backends.spark.base import BaseSparkBackend
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.backends.spark.watchdog import JobTracker
-from sparkdl.data import DataSpec, LocalShards, ShardFile, ShardHandle
+from sparkdl.data import DataSpec, LocalShards, ShardFileInfo, ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.materialize import SparkShards, exclude_modules_from_gc, resolve_scratch_folder
 from sparkdl.errors import TrainingError
@@ -138,7 +138,7 @@ def copy_shard_to_local_disk(handle: ShardHandle, broadcast_chunks: Sequence[Any
 
     Missing files are written from `broadcast_chunks`, which hold their contents.
     """
-    start, pieces = 0, list[ShardFile]()
+    start, pieces = 0, list[ShardFileInfo]()
     for piece in (handle.train, handle.valid):
         count = -(-piece.bytes // PART_BYTES)
         if broadcast_chunks and piece.path:

@@ -19,9 +19,9 @@ from sparkdl.data import Placement
 from sparkdl.data.spark.materialize import resolve_scratch_folder
 from sparkdl.errors import SparkdlError, TrainingError
 from sparkdl.storage.files import LocalFiles
-from sparkdl.strategies import Strategy, build_shard_placement
+from sparkdl.strategies import Strategy, build_shard_placement_function
 from sparkdl.train import BestModel, Callback, CheckpointManager, FitSpec, TrainState
-from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
+from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 
 __all__ = ["StateFiles", "TrialJob", "TrialOutcome"]
 
@@ -96,7 +96,7 @@ class TrialJob:
     @property
     def shard_placement(self) -> Callable[[int], Placement]:
         """A function that takes the number of workers and returns which data partitions each worker reads."""
-        return build_shard_placement(self.strategy, self.task.training)
+        return build_shard_placement_function(self.strategy, self.task.training)
 
     def __call__(self, backend: Backend, shards: Shards, callbacks: Sequence[Callback] = ()) -> TrialOutcome:
         """Train on the given shards. Errors are returned in the outcome instead of being raised."""
@@ -143,7 +143,7 @@ class TrialJob:
 
     def _find_best_epoch(self, values: Sequence[float]) -> tuple[float, int]:
         """Return the best metric value and its 1-based epoch. Raise TrainingError if all values are NaN."""
-        sign = improvement_sign(self.monitor, self.mode)
+        sign = get_metric_direction(self.monitor, self.mode)
         candidates = [(sign * value, -epoch) for epoch, value in enumerate(values, 1) if not math.isnan(value)]
         if not candidates:
             raise TrainingError(

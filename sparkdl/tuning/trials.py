@@ -24,7 +24,7 @@ from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.codec import encode
 from sparkdl.samplers import Evolution, SearchProblem, Trial, Values
 from sparkdl.storage.tensors import from_safetensors
-from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement
+from sparkdl.strategies import Strategy, TreeAggregate, build_shard_placement_function
 from sparkdl.train import FitSpec, History
 from sparkdl.train.checkpoint.warm_start import WEIGHTS, copy_tensors_into
 from sparkdl.tuning.settings import TrialSettings
@@ -178,7 +178,7 @@ class TrialFactory:
         return TreeAggregate() if workers == 1 else trial_settings.strategy.plan(workers, self.free)[0]
 
     def _choose_data_placement(self, trial_settings: TrialSettings) -> Callable[[int], Placement]:
-        return build_shard_placement(self._choose_strategy(trial_settings), trial_settings.training.settings)
+        return build_shard_placement_function(self._choose_strategy(trial_settings), trial_settings.training.settings)
 
     def _estimate_forward_pass_cost(self, values: Values) -> float | None:
         try:

@@ -13,7 +13,11 @@ from sparkdl import nn
 from sparkdl.nn.layout import Layout
 from sparkdl.optim import LAMB, SGD, Adam, Clip
 from sparkdl.strategies import AllReduce, ParameterServer
-from sparkdl.strategies.parameter_server.factors import GradientFactors, LowRankGradientCodec, align_bounds_to_rows
+from sparkdl.strategies.parameter_server.factors import (
+    GradientFactorCollector,
+    LowRankGradientCodec,
+    align_bounds_to_rows,
+)
 from sparkdl.train import Callback
 from tests.catalogue import LAYERS
 from tests.support.reference import blobs, mlp
@@ -168,11 +172,11 @@ def test_nonfinite_factors_are_skipped() -> None:
 # ---- the codec by itself
 
 
-def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[GradientFactors, np.ndarray, np.ndarray, np.ndarray]:
+def taken(rows: int, cuts: tuple[int, ...] = ()) -> tuple[GradientFactorCollector, np.ndarray, np.ndarray, np.ndarray]:
     """Set up factoring for dense layers 20 -> 30 -> 3, with the given server shard boundaries."""
     layout = nn.Model(mlp(30, 3), nn.SoftmaxCrossEntropy(), (20,)).layout
     n = layout.num_trainable
-    factors = GradientFactors(layout, (0, *cuts, n))
+    factors = GradientFactorCollector(layout, (0, *cuts, n))
     rng, vec = np.random.default_rng(1), np.zeros(n)
     vec[600:] = rng.standard_normal(n - 600)
     factors.start_collecting(vec)

@@ -185,7 +185,7 @@ def test_zeros_falls_back_to_private_memory(kind):
 def test_allreduce_spans_several_hosts(layout, monkeypatch, small_slots):
     """Each host in its own memory, messages between them."""
     hosts = iter(layout)  # in whatever order the ranks come
-    monkeypatch.setattr(rendezvous_module, "host_id", lambda: next(hosts))
+    monkeypatch.setattr(rendezvous_module, "get_host_and_container_id", lambda: next(hosts))
     monkeypatch.setattr(rendezvous_module, "_reject_loopback_across_hosts", lambda rank, cards: None)
     size = len(layout)
 

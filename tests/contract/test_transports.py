@@ -541,6 +541,6 @@ class TestConnecting:
 
     def test_a_loopback_address_is_refused_between_hosts(self, monkeypatch):
         hosts = iter(["first", "second"])
-        monkeypatch.setattr(rendezvous_module, "host_id", lambda: next(hosts))
+        monkeypatch.setattr(rendezvous_module, "get_host_and_container_id", lambda: next(hosts))
         with pytest.raises(RendezvousError, match=r"listens on 127\.0\.0\.1, but the ranks run on 2 hosts"):
             self.connected(2, options_of("tcp"))

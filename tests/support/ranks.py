@@ -23,7 +23,7 @@ from typing import Any
 import pytest
 
 from sparkdl.comm import Transport, TransportOptions, connect, in_process_group
-from sparkdl.comm.transport.tls import attach_certificate
+from sparkdl.comm.transport.tls import load_or_generate_certificate
 from sparkdl.errors import SparkdlError
 
 SECRET = b"0123456789abcdef0123456789abcdef"
@@ -65,7 +65,7 @@ def tls_options() -> dict[str, Any]:
     """TLS with a certificate for all tests of this process."""
     if shutil.which("openssl") is None:
         pytest.skip("no program openssl, which makes certificates")
-    made = attach_certificate(TransportOptions(tls=True))
+    made = load_or_generate_certificate(TransportOptions(tls=True))
     return {"tls": True, "tls_certificate": made.tls_certificate, "tls_key": made.tls_key}
 
 

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 
 import sparkdl
 from sparkdl.api.sources import materialize_shards
-from sparkdl.cli.predicting import PredictionOutput, write_predictions
+from sparkdl.cli.predicting import PredictionOutputOptions, write_predictions
 from sparkdl.data import DataSpec, read_path
 from sparkdl.data.io.zones import to_naive_local_time
 from sparkdl.data.spark.files import read_files
@@ -108,7 +108,7 @@ def test_csv_output_round_trips_and_has_no_formulas(spark, tmp_path):
     frame = spark.createDataFrame([(text, -1) for text in plain + formulas], "text string, n int")
     for options, prefix in (({}, "'"), ({"escapeFormulas": False}, "")):
         write_predictions(
-            frame, ["text"], PredictionOutput(str(path), "csv", options, overwrite=True, single_file=True)
+            frame, ["text"], PredictionOutputOptions(str(path), "csv", options, overwrite=True, single_file=True)
         )
         with path.open(newline="", encoding="utf-8") as file:
             assert list(csv.reader(file))[1:] == [[text, "-1"] for text in plain + [prefix + f for f in formulas]]

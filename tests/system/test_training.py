@@ -32,7 +32,7 @@ from sparkdl.api import CheckpointPlan, TrainedModel, fit
 from sparkdl.backends import base
 from sparkdl.backends.spark.classic.backend import tree_sum
 from sparkdl.cli import job
-from sparkdl.cli.predicting import PredictionOutput
+from sparkdl.cli.predicting import PredictionOutputOptions
 from sparkdl.data import DataSpec
 from sparkdl.errors import ConfigError, DataError, ModelFormatError, TrainingError
 from sparkdl.nn.zoo import cnn
@@ -426,5 +426,5 @@ def test_jobs_reject_invalid_input_before_writing(spark: SparkSession, tmp_path:
     with pytest.raises(ModelFormatError, match="is not a model folder"):
         sparkdl.load(str(tmp_path))
     with pytest.raises(ConfigError, match="exists"):
-        PredictionOutput(str(tmp_path)).check_can_write()
+        PredictionOutputOptions(str(tmp_path)).check_can_write()
     assert [p.name for p in tmp_path.iterdir()] == ["rows.parquet"]

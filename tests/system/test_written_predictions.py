@@ -17,7 +17,7 @@ import sparkdl
 from sparkdl import DataSpec, Training
 from sparkdl.api.training.presets import TabularModelPreset
 from sparkdl.cli.job import train
-from sparkdl.cli.predicting import PredictionOutput, read_with_training_schema, write_predictions
+from sparkdl.cli.predicting import PredictionOutputOptions, read_with_training_schema, write_predictions
 from sparkdl.config import from_dict
 from sparkdl.data import Category
 from sparkdl.errors import ConfigError, TrainingError
@@ -37,7 +37,9 @@ def test_csv_is_scored_with_training_types_and_written(spark: SparkSession, tmp_
 
     out = tmp_path / "scored"
     write_predictions(
-        model.transform(rows), rows.columns, PredictionOutput(str(out), keep=("day", "id"), partition_by=("day",))
+        model.transform(rows),
+        rows.columns,
+        PredictionOutputOptions(str(out), keep=("day", "id"), partition_by=("day",)),
     )
     actual = ds.dataset(out, partitioning="hive").to_table().sort_by("id")
     assert set(actual.column_names) == {"id", "prediction", "probability", "day"}
@@ -45,14 +47,16 @@ def test_csv_is_scored_with_training_types_and_written(spark: SparkSession, tmp_
     assert actual["prediction"].to_pylist() == [model.classes[p.argmax()] for p in expected]
 
     today = model.transform(rows).where("day = 'b'").withColumn("id", F.lit(9))
-    again = PredictionOutput(str(out), keep=("day", "id"), partition_by=("day",), overwrite=True)
+    again = PredictionOutputOptions(str(out), keep=("day", "id"), partition_by=("day",), overwrite=True)
     write_predictions(today, rows.columns, again)  # the other day's folder stays
     assert sorted(ds.dataset(out, partitioning="hive").to_table()["id"].to_pylist()) == [1, 2, 9]
     with pytest.raises(ConfigError, match="contains day=a, so it is not partitioned by 'id'"):
-        write_predictions(today, rows.columns, PredictionOutput(str(out), partition_by=("id",), overwrite=True))
+        write_predictions(today, rows.columns, PredictionOutputOptions(str(out), partition_by=("id",), overwrite=True))
 
     write_predictions(
-        model.transform(rows), rows.columns, PredictionOutput(str(tmp_path / "csv"), "csv", {"sep": "|"}, keep=("id",))
+        model.transform(rows),
+        rows.columns,
+        PredictionOutputOptions(str(tmp_path / "csv"), "csv", {"sep": "|"}, keep=("id",)),
     )
     lines = [line for file in (tmp_path / "csv").glob("*.csv") for line in file.read_text().splitlines()]
     assert lines[0] == "id|prediction|probability"
@@ -95,15 +99,15 @@ def test_tolerant_model_predicts_null_for_invalid_rows(spark: SparkSession) -> N
 def test_failed_overwrite_keeps_old_predictions(spark: SparkSession, tmp_path: Path) -> None:
     out = str(tmp_path / "scored")
     old = spark.range(3).withColumn("prediction", F.lit(0.5))
-    write_predictions(old, ["id"], PredictionOutput(out))
+    write_predictions(old, ["id"], PredictionOutputOptions(out))
     with pytest.raises(ConfigError, match="Choose another output path, or pass --overwrite"):
-        write_predictions(old, ["id"], PredictionOutput(out))
+        write_predictions(old, ["id"], PredictionOutputOptions(out))
     broken = old.withColumn("prediction", F.expr("IF(id < 0, 0, raise_error('broken'))"))
     with pytest.raises(TrainingError, match="broken"):
-        write_predictions(broken, ["id"], PredictionOutput(out, overwrite=True))
+        write_predictions(broken, ["id"], PredictionOutputOptions(out, overwrite=True))
     assert pq.read_table(out).num_rows == 3
     write_predictions(
-        spark.read.parquet(out).where("id = 1"), ["id"], PredictionOutput(out, overwrite=True)
+        spark.read.parquet(out).where("id = 1"), ["id"], PredictionOutputOptions(out, overwrite=True)
     )  # from the very same files
     assert pq.read_table(out)["id"].to_pylist() == [1]
     assert [entry.name for entry in tmp_path.iterdir()] == ["scored"]

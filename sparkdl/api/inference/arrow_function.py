@@ -9,7 +9,7 @@ import pyarrow as pa
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.data.io.arrow import is_vector
+from sparkdl.data.io.arrow import is_ml_vector_type
 
 __all__ = ["create_udf", "has_arrow_udf"]
 
@@ -60,7 +60,7 @@ def _convert_pandas_to_arrow(column: Any) -> pa.Array:
         return pa.Array.from_pandas(column)
     fields = [_convert_pandas_to_arrow(column[name]) for name in column]
     struct = pa.StructArray.from_arrays(fields, names=[*column])
-    if not is_vector(struct.type):
+    if not is_ml_vector_type(struct.type):
         return struct
     # pandas represents a null vector by null fields, and loses the type of a field that is always null.
     types = (pa.int8(), pa.int32(), pa.list_(pa.int32()), pa.list_(pa.float64()))

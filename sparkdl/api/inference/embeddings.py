@@ -15,7 +15,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.fields import check_choice
 from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import remove_head
-from sparkdl.storage.tensors import select_by_prefix
+from sparkdl.storage.tensors import select_and_strip_prefix
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame
@@ -52,5 +52,5 @@ def get_encoder(scorer: Scorer, column: str | None) -> Encoder:
         return encoders[column]
     prefix = list(find_encoders(model.net, model.in_shape))[tuned.index(column)]
     return encoders[column].with_weights(
-        select_by_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
+        select_and_strip_prefix(prefix, {**model.layout.view_by_name(scorer.params), **model.layout.constants})
     )

@@ -10,7 +10,14 @@ import numpy as np
 from sparkdl._typing import Array, Shape
 from sparkdl.data import DataInfo, Number, Preprocess, TableEncoder
 from sparkdl.data.tabular.column_types import Time
-from sparkdl.data.tabular.features import ROUNDS, CategoryFeature, Feature, NumberFeature, SequenceFeature, TimeFeature
+from sparkdl.data.tabular.features import (
+    ROUNDS,
+    CategoryFeatureEncoder,
+    Feature,
+    NumberFeatureEncoder,
+    SequenceFeatureEncoder,
+    TimeFeatureEncoder,
+)
 from sparkdl.data.tabular.vocabulary import FIRST, MISSING, UNSEEN
 from sparkdl.nn import (
     BinaryCrossEntropy,
@@ -74,7 +81,7 @@ def _describe_feature_encoding(feature: Feature) -> dict[str, Any]:
         raise build_export_error(feature.column.name, "text, image and sparse vector columns have no ONNX equivalent.")
     kind = feature.column.kind
     entry: dict[str, Any] = {"kind": type(kind).__name__.lower()}
-    if isinstance(feature, TimeFeature) and feature.knots:
+    if isinstance(feature, TimeFeatureEncoder) and feature.knots:
         entry["trend"] = {"microseconds": list(feature.knots), "values": feature.trend_values_at_quantiles.tolist()}
     if isinstance(kind, Time):
         return entry | {
@@ -82,7 +89,7 @@ def _describe_feature_encoding(feature: Feature) -> dict[str, Any]:
             "periods": [ROUNDS[p] for p in kind.parts],
             "zone": kind.zone or None,
         }
-    if not isinstance(feature, CategoryFeature):
+    if not isinstance(feature, CategoryFeatureEncoder):
         return entry
     if feature.vocabulary is None:
         raise build_export_error(
@@ -97,8 +104,8 @@ def _choose_input_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     preprocess, names = data.preprocess, data.spec.features
     dtypes, lossy = dict.fromkeys(names, "float32"), dict[str, bool]()
     if isinstance(preprocess, TableEncoder):
-        dtypes |= {f.column.name: "int64" for f in preprocess.features if isinstance(f, CategoryFeature)}
-        numeric = (f for f in preprocess.features if isinstance(f, NumberFeature | SequenceFeature))
+        dtypes |= {f.column.name: "int64" for f in preprocess.features if isinstance(f, CategoryFeatureEncoder)}
+        numeric = (f for f in preprocess.features if isinstance(f, NumberFeatureEncoder | SequenceFeatureEncoder))
         lossy = {feature.column.name: _needs_float64(feature) for feature in numeric}
     else:
         mean, std = (
@@ -111,9 +118,9 @@ def _choose_input_dtypes(data: DataInfo, requested: str) -> dict[str, str]:
     }
 
 
-def _needs_float64(feature: NumberFeature | SequenceFeature) -> bool:
+def _needs_float64(feature: NumberFeatureEncoder | SequenceFeatureEncoder) -> bool:
     scale = getattr(feature.column.kind, "scale", "standard")
-    if isinstance(feature, NumberFeature) and scale in ("bins", "quantile"):
+    if isinstance(feature, NumberFeatureEncoder) and scale in ("bins", "quantile"):
         rounding = _estimate_float32_spacing(feature.knots[1:]) / np.diff(feature.knots)
         if np.median(rounding) > MAX_BIN_ROUNDING or rounding.max() >= 1:
             return True
@@ -152,11 +159,11 @@ def _emit_preprocess(
 def _emit_feature_input(writer: GraphWriter, feature: Feature, dtype: str) -> ExportedTensor:
     """Add the ONNX input of one feature column, and the nodes that preprocess it as in training."""
     name, part = feature.column.name, feature.input_spec
-    if isinstance(feature, NumberFeature):
+    if isinstance(feature, NumberFeatureEncoder):
         return _emit_cast(
             writer, _NumericColumnExporter(writer, name, (1,), dtype).encode_number(feature), dtype, "float32"
         )
-    if isinstance(feature, SequenceFeature):
+    if isinstance(feature, SequenceFeatureEncoder):
         return _emit_cast(
             writer,
             _NumericColumnExporter(writer, name, (part.shape[0], 1), dtype).encode_sequence(feature),
@@ -174,14 +181,14 @@ class _NumericColumnExporter:
         self.x = writer.add_input(name, shape, ELEMENT_TYPES[dtype])
         self.missing = self._emit_operator("IsNaN", self.x)
 
-    def encode_sequence(self, feature: SequenceFeature) -> ExportedTensor:
+    def encode_sequence(self, feature: SequenceFeatureEncoder) -> ExportedTensor:
         """Emit ONNX nodes that encode each time step as [standardized value, 1], or [0, 0] if missing."""
         present = _emit_cast(self.writer, self._emit_operator("Not", self.missing), "bool", self.dtype)
         return self.writer.concatenate(
             [self._emit_missing_value_fill(self._emit_standardization(self.x, feature), 0.0), present]
         )
 
-    def encode_number(self, feature: NumberFeature) -> ExportedTensor:
+    def encode_number(self, feature: NumberFeatureEncoder) -> ExportedTensor:
         """Add ONNX nodes that encode a scalar column.
 
         Missing values are filled in before scaling. A binned column instead gives a bin position and a standardized
@@ -217,7 +224,9 @@ class _NumericColumnExporter:
         )
         return self._emit_operator("Add", base, self._emit_operator("Mul", fraction, rise))
 
-    def _emit_standardization(self, x: ExportedTensor, feature: NumberFeature | SequenceFeature) -> ExportedTensor:
+    def _emit_standardization(
+        self, x: ExportedTensor, feature: NumberFeatureEncoder | SequenceFeatureEncoder
+    ) -> ExportedTensor:
         return self._emit_operator("Div", self._emit_operator("Sub", x, feature.mean), feature.std)
 
     def _emit_missing_value_fill(self, x: ExportedTensor, value: float) -> ExportedTensor:

@@ -15,8 +15,8 @@ import pyarrow as pa
 
 from sparkdl._typing import Array, Label, Shape
 from sparkdl.data import DataInfo, DataSpec, LabelMap, TableEncoder, features_to_array, resolve_column_storage
-from sparkdl.data.shards.pack import LabelledRows, labeled_batch_to_arrays
-from sparkdl.data.tabular.features import CategoryFeature
+from sparkdl.data.shards.pack import ValidatedLabeledRows, labeled_batch_to_arrays
+from sparkdl.data.tabular.features import CategoryFeatureEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.inputs import Inputs
@@ -153,7 +153,7 @@ class Scorer:
         return int(max(self.classes)) + 1 if self.outputs.index_by_label else math.prod(self.prediction_shape)
 
     @property
-    def chunk_rows(self) -> int:
+    def max_rows_per_chunk(self) -> int:
         """Number of rows to score at once, so that their inputs and outputs fit the memory budget `CHUNK_BYTES`."""
         input_bytes = 8 if isinstance(self.data.shape, Inputs) else self.params.itemsize
         width = max(math.prod(self.model.out_shape), self.output_width)
@@ -189,7 +189,7 @@ class Scorer:
         return {
             feature.column.name: position
             for feature, (_, position) in zip(encoder.features, encoder.shape.iter_column_slices(), strict=True)
-            if isinstance(feature, CategoryFeature) and feature.vocabulary is not None
+            if isinstance(feature, CategoryFeatureEncoder) and feature.vocabulary is not None
         }
 
     def score(self, batch: pa.RecordBatch) -> pa.StructArray:
@@ -218,13 +218,13 @@ class Scorer:
 
     def predict(self, table: pa.Table | Iterable[pa.RecordBatch]) -> Array:
         """Return probabilities or regression values of shape (N, *prediction_shape), with NaN for invalid rows."""
-        return self.apply_to_preprocessed_rows(self.predict_encoded, table)
+        return self.apply_to_preprocessed_rows(self.predict_preprocessed, table)
 
     def predict_array(self, x: Array) -> Array:
         """Predict probabilities or regression values for a numeric array with one raw sample per row."""
-        return self.apply_to_preprocessed_rows(self.predict_encoded, x)
+        return self.apply_to_preprocessed_rows(self.predict_preprocessed, x)
 
-    def predict_encoded(self, x: Array) -> Array:
+    def predict_preprocessed(self, x: Array) -> Array:
         """Predict probabilities or regression values for inputs that are already preprocessed."""
         return self.model.loss.to_predictions(self._run_network(x))
 
@@ -257,7 +257,7 @@ class Scorer:
                 f"This model requires the named columns {', '.join(names)}; got an array. Pass a pandas DataFrame, a "
                 "pyarrow Table or a dict."
             )
-        x, step = _reshape_samples(x, self.data.shape), self.chunk_rows
+        x, step = _reshape_samples(x, self.data.shape), self.max_rows_per_chunk
         starts = range(0, max(len(x), 1), step)
         return np.concatenate([function(self.data.preprocess(x[start : start + step])) for start in starts])
 
@@ -292,7 +292,7 @@ class Scorer:
 
     def convert_labelled_batch_to_arrays(
         self, batch: pa.RecordBatch, spec: DataSpec | None = None, start: int = 0
-    ) -> LabelledRows | None:
+    ) -> ValidatedLabeledRows | None:
         """Validate an Arrow batch and convert its features, labels and sample weights to NumPy arrays.
 
         Return None if no row is valid.
@@ -323,7 +323,7 @@ class Scorer:
         Each item holds the network inputs of the chunk's valid rows, the mask of valid rows, and whether the chunk is
         the last of its batch.
         """
-        unseen, rows, step = Counter[str](), 0, self.chunk_rows
+        unseen, rows, step = Counter[str](), 0, self.max_rows_per_chunk
         for batch in batches:
             packing = self.data.match_training_column_types(
                 resolve_column_storage(self.data.scoring_spec, batch.schema)

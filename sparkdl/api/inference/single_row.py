@@ -23,11 +23,11 @@ from sparkdl.api.inference.scoring import MAX_EXACT_INTEGER, log_unseen_categori
 from sparkdl.data import DataInfo, Number, TableEncoder, features_to_array, resolve_column_storage
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.tabular.column_types import Category
-from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature, TimeFeature
+from sparkdl.data.tabular.features import CategoryFeatureEncoder, Feature, NumberFeatureEncoder, TimeFeatureEncoder
 from sparkdl.data.tabular.vocabulary import UNSEEN
 from sparkdl.errors import DataError
 
-__all__ = ["ColumnEncoder", "RowEncoder"]
+__all__ = ["RawColumnValueEncoder", "RowEncoder"]
 
 MAX_CACHED = 50_000  # encoded values per column; half of them may be preloaded from the vocabulary
 MAX_CACHED_CHARS = 200
@@ -46,7 +46,7 @@ class RowEncoder:
         features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
         self._supported = not info.spec.entries and not any(feature.column.is_variable_length for feature in features)
         self._columns = [
-            ColumnEncoder(info, feature).build_single_value_encoder() for feature in features if self._supported
+            RawColumnValueEncoder(info, feature).build_single_value_encoder() for feature in features if self._supported
         ]
 
     def encode(self, row: Mapping[str, Any]) -> Array | None:
@@ -73,7 +73,7 @@ class RowEncoder:
         return self._info.preprocess(np.array(values, np.float64).reshape(1, *self._info.shape))
 
 
-class ColumnEncoder:
+class RawColumnValueEncoder:
     """Converts raw Python values of one feature column to the numbers that the network reads."""
 
     def __init__(self, info: DataInfo, feature: Feature) -> None:
@@ -96,20 +96,20 @@ class ColumnEncoder:
     def build_single_value_encoder(self) -> Callable[[Any], Sequence[float]]:
         """Return a function that preprocesses a single value of this column, optimized for the column's type."""
         feature = self._feature
-        if isinstance(feature, NumberFeature):
+        if isinstance(feature, NumberFeatureEncoder):
             self._knots, self._range = feature.knots.tolist(), feature.clip_bounds
             return self._encode_number
-        if isinstance(feature, CategoryFeature) and feature.vocabulary and type(feature.column.kind) is Category:
+        if isinstance(feature, CategoryFeatureEncoder) and feature.vocabulary and type(feature.column.kind) is Category:
             values = feature.vocabulary.values[: MAX_CACHED // 2].to_pylist()
             codes = self.encode_batch(values).tolist() if values else []
             self._cache = {(type(value), value): x for value, x in zip(values, codes, strict=True)}
-        return self._encode_time if isinstance(feature, TimeFeature) else self._encode_value_with_cache
+        return self._encode_time if isinstance(feature, TimeFeatureEncoder) else self._encode_value_with_cache
 
     def _encode_number(self, value: Any) -> Sequence[float]:
         """Scale or bin a single numeric value, with exactly the same result as batch preprocessing."""
         if not _is_plain_number(value):
             return self._encode_value_with_cache(None if isinstance(value, float) and math.isnan(value) else value)
-        feature, x = cast(NumberFeature, self._feature), float(value)
+        feature, x = cast(NumberFeatureEncoder, self._feature), float(value)
         scale, z = cast(Number, feature.column.kind).scale, (x - feature.mean) / feature.std
         if scale == "standard":
             return (z,)
@@ -130,7 +130,7 @@ class ColumnEncoder:
         if cacheable and (cached := self._cache.get((type(value), value))) is not None:
             return cached
         x: list[float] = self.encode_batch([value])[0].tolist()
-        if isinstance(self._feature, CategoryFeature) and UNSEEN in x:
+        if isinstance(self._feature, CategoryFeatureEncoder) and UNSEEN in x:
             log_unseen_categories({self._name: 1}, 1)
         if cacheable and len(self._cache) < MAX_CACHED:
             self._cache[type(value), value] = x

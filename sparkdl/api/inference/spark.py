@@ -20,7 +20,7 @@ from sparkdl.api.inference.arrow_function import create_udf, has_arrow_udf
 from sparkdl.api.inference.scoring import CHUNK_BYTES, Scorer
 from sparkdl.backends.spark.broadcast import SharedValue, broadcast_cached
 from sparkdl.data import DataInfo
-from sparkdl.data.schema import check_columns
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import Groups, combine_columns_into_arrays, quote_column, split_arrays_into_columns
 from sparkdl.data.spark.materialize import exclude_modules_from_gc, resolve_dataframe_storage
 from sparkdl.data.spark.vector_metadata import check_ml_attributes
@@ -153,7 +153,7 @@ def _find_source_columns(df: DataFrame, names: Sequence[str], renamed: Mapping[s
     """Map each column name from training to the column of `df` that provides it."""
     wanted = [(renamed or {}).get(name, name) for name in names]
     respelled = match_column_name_case(df.columns, wanted, is_case_sensitive(df.sparkSession))
-    check_columns(wanted, respelled)
+    require_columns_exactly_once(wanted, respelled)
     actual = dict(zip(respelled, df.columns, strict=True))
     return {name: actual[source] for name, source in zip(names, wanted, strict=True)}
 

@@ -18,10 +18,10 @@ import numpy as np
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Array, Label
 from sparkdl.api.inference.scoring import Scorer
-from sparkdl.api.inference.single_row import ColumnEncoder
+from sparkdl.api.inference.single_row import RawColumnValueEncoder
 from sparkdl.data import DataInfo, TableEncoder
 from sparkdl.data.tabular.column_types import Category
-from sparkdl.data.tabular.features import CategoryFeature, Feature, NumberFeature
+from sparkdl.data.tabular.features import CategoryFeatureEncoder, Feature, NumberFeatureEncoder
 from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 
@@ -102,14 +102,16 @@ class Explainer:
             An array (N, F + 1). The last column is the prediction for the baseline row.
         """
         count = len(self.features)
-        step, result = max(1, scorer.chunk_rows // (count + 1)), np.zeros((len(x), count + 1))
+        step, result = max(1, scorer.max_rows_per_chunk // (count + 1)), np.zeros((len(x), count + 1))
         widths = [at.stop - at.start for at in self.features.values()]
         for start in range(0, len(x), step):
             rows, sums = x[start : start + step], result[start : start + step]
-            output = scorer.predict_encoded(rows).argmax(axis=1) if self.output is None else self.output
+            output = scorer.predict_preprocessed(rows).argmax(axis=1) if self.output is None else self.output
             for rank in self.ranks:
                 from_row = np.repeat(rank, widths) < np.arange(count + 1)[:, None]  # (F + 1, width)
-                y = scorer.predict_encoded(np.where(from_row, rows[:, None], self.baseline).reshape(-1, x.shape[1]))
+                y = scorer.predict_preprocessed(
+                    np.where(from_row, rows[:, None], self.baseline).reshape(-1, x.shape[1])
+                )
                 path = y.reshape(len(rows), count + 1, -1)[np.arange(len(rows)), :, output].astype(np.float64)
                 sums += np.column_stack([np.diff(path)[:, rank], path[:, 0]])
         return result / len(self.ranks)
@@ -165,7 +167,7 @@ def _encode_baseline_row(info: DataInfo, names: list[str], values: Mapping[str, 
     fitted = info.preprocess
     if isinstance(fitted, TableEncoder):
         row = {feature: values.get(feature.column.name, _choose_baseline_value(feature)) for feature in fitted.features}
-        return np.hstack([ColumnEncoder(info, feature).encode_batch([value]) for feature, value in row.items()])
+        return np.hstack([RawColumnValueEncoder(info, feature).encode_batch([value]) for feature, value in row.items()])
     means = np.zeros(len(names)) if fitted.mean is None else fitted.mean / fitted.scale
     try:
         x = np.asarray_chkfinite([[values.get(name, mean) for name, mean in zip(names, means, strict=True)]], float)
@@ -182,6 +184,6 @@ def _choose_baseline_value(feature: Feature) -> Any:
 
     Numeric features use their imputation value, categorical features their most frequent value, and others None.
     """
-    if isinstance(feature, CategoryFeature) and feature.vocabulary and type(feature.column.kind) is Category:
+    if isinstance(feature, CategoryFeatureEncoder) and feature.vocabulary and type(feature.column.kind) is Category:
         return next(iter(feature.vocabulary.values[:1].to_pylist()), None)
-    return feature.fill if isinstance(feature, NumberFeature) else None
+    return feature.fill if isinstance(feature, NumberFeatureEncoder) else None

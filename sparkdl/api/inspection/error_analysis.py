@@ -48,13 +48,13 @@ def sample_rows(scorer: Scorer, data: Any) -> pa.Table:
             for batch in table.combine_chunks().to_batches()
         ]
     else:
-        batches = list(_sample_reservoir(read_rows(data, scorer.data, labelled=True), limit))
+        batches = list(_reservoir_sample_rows(read_rows(data, scorer.data, labelled=True), limit))
     if not sum(batch.num_rows for batch in batches):
         raise DataError("The report requires at least one labelled row; the data has no rows.")
     return pa.Table.from_batches(batches)
 
 
-def _sample_reservoir(batches: Iterator[pa.RecordBatch], limit: int) -> Iterator[pa.RecordBatch]:
+def _reservoir_sample_rows(batches: Iterator[pa.RecordBatch], limit: int) -> Iterator[pa.RecordBatch]:
     """Sample up to `limit` rows uniformly, keeping about twice that number in memory."""
     rng, kept, keys = np.random.default_rng(0), list[pa.RecordBatch](), np.empty(0)
     for batch in batches:

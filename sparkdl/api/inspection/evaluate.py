@@ -101,7 +101,7 @@ def _evaluate_data_shard(
 
     def read_batches() -> Batches:
         for x, y, w in reader.iter_training_batches(
-            min(scorer.chunk_rows, scorer.model.choose_inference_batch_size(scorer.params.dtype))
+            min(scorer.max_rows_per_chunk, scorer.model.choose_inference_batch_size(scorer.params.dtype))
         ):
             keep = y < num_classes if num_classes else np.ones(len(y), bool)
             counts[:] += [len(y), (~keep).sum(), *(mask.sum() for mask in scorer.find_unseen_categories(x).values())]

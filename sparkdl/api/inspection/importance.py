@@ -22,7 +22,7 @@ from sparkdl.api.inspection.evaluate import Batches, sum_over_data_shards
 from sparkdl.config import convert_argument_to_config
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.train import Metric, MetricSet
-from sparkdl.train.callbacks.monitor import improvement_sign
+from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_loss
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def permutation_importance(
         metric = MeanSquaredError() if model.loss.target == "values" and not model.loss.from_logits else LogLoss()
     metrics = MetricSet(model.loss, (convert_argument_to_config(Metric, metric, "metric"),), model.out_shape)
     (metric,) = metrics.metrics
-    sign = improvement_sign(metric.name)
+    sign = get_metric_direction(metric.name)
     size = (1 + len(columns) * repeats) * metrics.accumulator_size
     reducer = functools.partial(
         _sum_metrics_with_shuffled_features, metrics, tuple(columns.values()), repeats, rows, seed

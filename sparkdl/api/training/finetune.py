@@ -19,7 +19,7 @@ from sparkdl.api.training.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.errors import ConfigError
-from sparkdl.fields import DefaultInt
+from sparkdl.fields import OverridableDefaultInt
 from sparkdl.nn import Layer, Model
 from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
 from sparkdl.nn.layers.packed_transformer import PackedTransformer
@@ -54,7 +54,7 @@ def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponen
     lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer) for prefix, child in encoders.items()}
     base, training = min(lrs.values()), components.training
     rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
-    if isinstance(training.epochs, DefaultInt):
+    if isinstance(training.epochs, OverridableDefaultInt):
         training = replace(training, epochs=EPOCHS)
     return components._replace(
         optimizer=components.optimizer or AdamW(base, weight_decay=0.0, rates=rates),

@@ -31,7 +31,7 @@ from sparkdl.api.training.settings import (
     resolve_training_options,
 )
 from sparkdl.api.training.targets import resolve_multilabel_target
-from sparkdl.api.training.text import declare_text_columns, list_finetuned_encoders
+from sparkdl.api.training.text import adapt_spec_to_text_columns, list_finetuned_encoders
 from sparkdl.backends import Backend, Shards
 from sparkdl.compiled.blas import single_threaded_blas
 from sparkdl.config import ModelConfig, convert_argument_to_config
@@ -39,10 +39,10 @@ from sparkdl.config.settings import flatten_settings
 from sparkdl.data import DataSpec
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, load_encoders
 from sparkdl.errors import InvalidTypeError
-from sparkdl.fields import DefaultFloat, check_choice
+from sparkdl.fields import OverridableDefaultFloat, check_choice
 from sparkdl.nn import Layer, Loss
 from sparkdl.optim import Optimizer, Schedule
-from sparkdl.strategies import LBFGS, Auto, Strategy, build_shard_placement
+from sparkdl.strategies import LBFGS, Auto, Strategy, build_shard_placement_function
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility, warn_of_dense_updates
 from sparkdl.train import (
     INTERRUPTED,
@@ -191,11 +191,11 @@ def fit(
     data_spec = given_spec if weights or plan else load_encoders(given_spec)  # a stored model has its own revisions
     data_spec, config = _adapt_spec_and_loss_to_data(data, data_spec, config, valid is not None)
     has_preset = config.hyperparameter_preset is not None
-    settings = flatten_settings(data=data_spec, strategy=strategy, **config.weight_affecting_components)
+    settings = flatten_settings(data=data_spec, strategy=strategy, **config.components_by_config_section)
     settings |= {"data.classes": classes, "model.freeze": freeze or None, "training.scale_lr": scale_lr}
     runtime = create_backend(data, workers, backend)
     strategy, workers = strategy.plan(workers, runtime.slots())
-    placement = build_shard_placement(strategy, training)
+    placement = build_shard_placement_function(strategy, training)
     with display, lock_checkpoint_folder(plan, runtime) as lock:
         Callbacks(display.callbacks).start_phase("reading the data")
         start = find_starting_point(plan, weights, settings, None if has_preset else training.epochs, runtime)
@@ -210,7 +210,7 @@ def fit(
             task, callbacks = config.build_fit_spec(shards.info, training_workers, start.saved_network_config)
             task = strategy.to_full_batch_spec(task) if isinstance(strategy, LBFGS) else task
             _log_training_setup(task, training_workers)
-            _warn_of_idle_workers(task.training, len(shards.handles))
+            _warn_of_virtual_worker_mismatch(task.training, len(shards.handles))
             task, run, writer = start.initialize_training_state(task, shard_backend, lock, freeze)
             run.settings = settings | flatten_settings(training=task.training)  # includes values chosen by a preset
             run.settings["data.valid_fraction"] = task.info.spec.valid_fraction
@@ -222,7 +222,7 @@ def fit(
             trained = train_on_shards(task, run, strategy, shards, shard_backend, callbacks, writer)
             trained = calibrate_quantiles(trained, task, shards, shard_backend)
             model = replace(trained, record=display.collector.to_json_or_none())
-    _report_untrained_or_interrupted_fit(model, run, plan, on_interrupt)
+    _warn_untrained_and_propagate_interrupt(model, run, plan, on_interrupt)
     return model
 
 
@@ -237,7 +237,7 @@ def _adapt_spec_and_loss_to_data(
     return config.adapt_data_spec(spec, has_valid), config
 
 
-def _report_untrained_or_interrupted_fit(
+def _warn_untrained_and_propagate_interrupt(
     model: TrainedModel, run: TrainState, checkpoints: CheckpointPlan | None, on_interrupt: OnInterrupt
 ) -> None:
     """Warn if nothing was trained, and propagate an interrupt if `on_interrupt` is "raise"."""
@@ -254,9 +254,9 @@ def _build_text_column_detector(
     """Build a function that adds detected text columns to a `DataSpec`. `user_spec` is the user's original spec."""
     monitors = [getattr(callback, "monitor", None) for callback in config.callbacks]
     return functools.partial(
-        declare_text_columns,
+        adapt_spec_to_text_columns,
         should_detect=should_detect,
-        choose_holdout=isinstance(user_spec.valid_fraction, DefaultFloat),
+        choose_holdout=isinstance(user_spec.valid_fraction, OverridableDefaultFloat),
         has_monitored_metric=any(
             [*monitors, checkpoints and checkpoints.keep_best, getattr(config.schedule, "monitored_metric", None)]
         ),
@@ -319,7 +319,7 @@ def _log_training_setup(task: FitSpec, workers: int) -> None:
     )
 
 
-def _warn_of_idle_workers(training: Training, workers: int) -> None:
+def _warn_of_virtual_worker_mismatch(training: Training, workers: int) -> None:
     """Warn if `training.virtual_workers`, the number of pieces per minibatch, is too small or too large.
 
     Fewer pieces than workers leave workers idle, and more pieces than the batch size leave pieces empty.

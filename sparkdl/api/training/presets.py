@@ -13,7 +13,7 @@ from sparkdl.config import ModelConfig
 from sparkdl.config.settings import Settings
 from sparkdl.data import DataInfo, DataSpec, Number
 from sparkdl.data.info import TargetScale
-from sparkdl.fields import DefaultFloat, DefaultInt
+from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
 from sparkdl.nn import MSE, Layer, Loss, MemberMean, SoftmaxCrossEntropy, unwrap_loss
 from sparkdl.nn.zoo import tabular
 from sparkdl.optim import Adam, AdamW, ConstantRate, Cosine, Optimizer, Schedule, WarmUp
@@ -29,7 +29,7 @@ __all__ = [
     "inherit_preprocessing_defaults",
 ]
 
-CATEGORY_DEFAULTS = {"min_category_count": DefaultInt(10), "category_dropout": DefaultFloat(10.0)}
+CATEGORY_DEFAULTS = {"min_category_count": OverridableDefaultInt(10), "category_dropout": OverridableDefaultFloat(10.0)}
 MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
 
 
@@ -75,7 +75,9 @@ class TabularModelPreset:
         spec = _fill_unset_spec_fields(spec, CATEGORY_DEFAULTS) if current else spec
         bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=current)
         explicit = (
-            has_validation_set or spec.valid_column is not None or not isinstance(spec.valid_fraction, DefaultFloat)
+            has_validation_set
+            or spec.valid_column is not None
+            or not isinstance(spec.valid_fraction, OverridableDefaultFloat)
         )
         return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
 
@@ -163,19 +165,23 @@ def _fill_batch_size_and_epochs(training: Training, info: DataInfo, preset: Hype
 
     Also drop each epoch's last minibatch if it is so small that its gradient would be mostly noise.
     """
-    rows = preset.batch_size if isinstance(training.batch_size, DefaultInt) else training.batch_size
+    rows = preset.batch_size if isinstance(training.batch_size, OverridableDefaultInt) else training.batch_size
     epochs = min(max(round(preset.updates * rows / info.train_rows), preset.min_epochs), preset.max_epochs)
     full_steps, rest = divmod(info.train_rows, rows * training.accumulate)
     if info.spec.defaults_version > 1 and full_steps and 0 < rest < MIN_LAST_BATCH * rows:
         training = replace(training, steps_per_epoch=training.steps_per_epoch or full_steps)
     return replace(
-        training, batch_size=rows, epochs=epochs if isinstance(training.epochs, DefaultInt) else training.epochs
+        training,
+        batch_size=rows,
+        epochs=epochs if isinstance(training.epochs, OverridableDefaultInt) else training.epochs,
     )
 
 
 def _fill_unset_spec_fields(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
     """Return a copy of a `DataSpec` in which the fields that the user left unset are taken from `values`."""
-    unset = [name for name in values if isinstance(getattr(spec, name), DefaultInt | DefaultFloat)]
+    unset = [
+        name for name in values if isinstance(getattr(spec, name), OverridableDefaultInt | OverridableDefaultFloat)
+    ]
     return replace(spec, **{name: values[name] for name in unset})
 
 

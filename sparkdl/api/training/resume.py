@@ -19,7 +19,7 @@ from sparkdl.api.training import finetune
 from sparkdl.api.training.presets import find_legacy_target_scale, inherit_preprocessing_defaults
 from sparkdl.api.training.text import list_finetuned_encoders
 from sparkdl.backends import Backend
-from sparkdl.config.settings import Settings, describe_differences, flatten_settings
+from sparkdl.config.settings import Settings, describe_hyperparameter_changes, flatten_settings
 from sparkdl.data import DataInfo, DataSpec, LabelMap, Preparation, TableEncoder
 from sparkdl.data.tags import reuse_multilabel_classes
 from sparkdl.data.text.encoders import drop_fine_tuned_encoder_weights, restore_encoders
@@ -30,7 +30,7 @@ from sparkdl.nn.codec import decode_layer
 from sparkdl.storage.lock import Lock
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
-from sparkdl.train.checkpoint.reader import Checkpoint, newest_checkpoint
+from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
 from sparkdl.train.update import learning_rate_at
 
@@ -194,7 +194,7 @@ class StartingPoint:
         """
         net, info, dtype = flatten_settings(model=task.model.net), task.info, np.dtype(task.training.dtype)
         if self.checkpoint is not None:
-            net_changes = describe_differences(self.checkpoint.get_run_metadata("net"), net)
+            net_changes = describe_hyperparameter_changes(self.checkpoint.get_run_metadata("net"), net)
             self.check_checkpoint_compatibility([*net_changes, *_describe_data_changes(self.known, info)])
         params = task.model.init(np.random.default_rng((task.training.seed, INIT)), dtype)
         if tuned := list_finetuned_encoders(info):
@@ -281,7 +281,7 @@ def find_starting_point(
     settings = {**settings, "model.weights": None if saved is None else f"weights {saved.crc32:08x}"}
     checkpoint, same = None, True
     if plan is not None and plan.resume != "never":
-        checkpoint = newest_checkpoint(backend.files(plan.folder), plan.folder)
+        checkpoint = read_latest_checkpoint(backend.files(plan.folder), plan.folder)
         if plan.resume != "auto":
             same = checkpoint is not None and _is_same_run(checkpoint, plan.resume, settings)
             checkpoint = checkpoint if same else _read_checkpoint_to_resume(plan.resume, epochs, backend)
@@ -292,7 +292,7 @@ def find_starting_point(
     if checkpoint is not None:
         start.check_checkpoint_compatibility(
             [
-                *describe_differences(checkpoint.get_run_metadata("settings"), settings),
+                *describe_hyperparameter_changes(checkpoint.get_run_metadata("settings"), settings),
                 *_describe_epoch_count_conflict(checkpoint, epochs),
             ]
         )
@@ -342,7 +342,7 @@ def lock_checkpoint_folder(plan: CheckpointPlan | None, backend: Backend) -> Ite
 
 def _read_checkpoint_to_resume(folder: str, epochs: int | None, backend: Backend) -> Checkpoint:
     """Read the newest checkpoint of an explicit resume folder, and check that it has epochs left to train."""
-    checkpoint = newest_checkpoint(backend.files(folder), folder)
+    checkpoint = read_latest_checkpoint(backend.files(folder), folder)
     if checkpoint is None:
         raise ConfigError(
             f'checkpoint.resume: there is no checkpoint in {folder}. Use a checkpoint folder, "auto" or "never".'
@@ -357,7 +357,7 @@ def _read_checkpoint_to_resume(folder: str, epochs: int | None, backend: Backend
 
 def _is_same_run(checkpoint: Checkpoint, resume_folder: str, settings: Settings) -> bool:
     """Return whether the checkpoint's run had the same resume folder and hyperparameters as this fit."""
-    return checkpoint.get_run_metadata("resume") == resume_folder and not describe_differences(
+    return checkpoint.get_run_metadata("resume") == resume_folder and not describe_hyperparameter_changes(
         checkpoint.get_run_metadata("settings"), settings
     )
 

@@ -134,7 +134,7 @@ class FitSettings:
         return FitComponents(loss, optimizer, schedule, self.training, self.callbacks)
 
     @property
-    def weight_affecting_components(self) -> dict[str, Any]:
+    def components_by_config_section(self) -> dict[str, Any]:
         """The loss, optimizer, schedule and training options, as a dict keyed by configuration section name."""
         sections = self.resolved_components._asdict() | (
             self._optimizer_and_schedule_overrides if self.hyperparameter_preset else {}

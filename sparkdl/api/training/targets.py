@@ -12,7 +12,7 @@ import pyarrow as pa
 from sparkdl.api.sources import is_spark_frame, to_arrow_table
 from sparkdl.data import DataSpec
 from sparkdl.data.io.arrow import get_logical_type, is_list, is_text
-from sparkdl.data.io.files import find_format, open_files
+from sparkdl.data.io.files import find_format, open_file_dataset
 from sparkdl.data.io.normalize import decode_arrow_encodings, normalize_string
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.nn import BinaryCrossEntropy, Loss
@@ -107,5 +107,5 @@ def _read_label_column(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterab
         return ()
     if file_format not in (("parquet", "json") if parse_text else ("parquet",)):
         return ()
-    files = open_files(data, spec=spec, columns=spec.label_columns)
+    files = open_file_dataset(data, spec=spec, columns=spec.label_columns)
     return files.batches() if spec.label in files.schema.names else ()

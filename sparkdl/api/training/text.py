@@ -17,7 +17,7 @@ from sparkdl.data import DataInfo, DataSpec, SparseVector
 from sparkdl.data.tabular.column_types import PretrainedKind
 from sparkdl.data.text.encoders import list_pretrained_features
 from sparkdl.errors import ConfigError
-from sparkdl.fields import DefaultInt
+from sparkdl.fields import OverridableDefaultInt
 from sparkdl.inputs import Input, Inputs
 from sparkdl.nn.layers.tabular import escape_column_name
 from sparkdl.optim import Adam, Cosine
@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from sparkdl.pretrained import Encoder
 
 __all__ = [
+    "adapt_spec_to_text_columns",
     "check_network_supports_columns",
     "choose_default_hyperparameters_and_network",
-    "declare_text_columns",
     "list_finetuned_encoders",
     "replace_input_layer_with_column_encoders",
 ]
@@ -45,7 +45,7 @@ HOLDOUT = 0.05
 MIN_STOPPING_ROWS = 30  # fewer validation rows are too noisy to select an epoch
 
 
-def declare_text_columns(
+def adapt_spec_to_text_columns(
     spec: DataSpec,
     detect_column_types: Detect,
     *,
@@ -160,9 +160,9 @@ def _needs_text_model_defaults(spec: DataSpec) -> bool:
 def _fill_text_hyperparameter_defaults(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
     """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
     training, rows = components.training, info.train_rows
-    if isinstance(training.batch_size, DefaultInt):
+    if isinstance(training.batch_size, OverridableDefaultInt):
         training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), MAX_BATCH))
-    if isinstance(training.epochs, DefaultInt):
+    if isinstance(training.epochs, OverridableDefaultInt):
         epochs = round(UPDATES * training.batch_size / rows)
         training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
     optimizer = components.optimizer or Adam(

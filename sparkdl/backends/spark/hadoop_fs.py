@@ -75,7 +75,7 @@ def get_session_filesystem(path: str, spark: SparkSession | None = None) -> File
         return LocalFiles()
     if scheme not in OBJECT_SCHEMES or not is_remote(path):
         return hadoop
-    connector = hadoop.find_connector(hadoop.scheme(hadoop.resolve_scheme(path)))
+    connector = hadoop.find_filesystem_class_name(hadoop.scheme(hadoop.resolve_scheme(path)))
     options = hadoop.translate_s3a_settings(urlsplit(path).netloc) if scheme in S3_SCHEMES else None
     if connector is None or (connector == S3A_CLASS and options is not None and find_spec("obstore")):
         return open_filesystem(path, options)
@@ -102,7 +102,7 @@ class HadoopFiles:
         scheme = self._to_hadoop_path(path).toUri().getScheme()
         return str(scheme or self._jvm.org.apache.hadoop.fs.FileSystem.getDefaultUri(self._conf).getScheme())
 
-    def find_connector(self, scheme: str) -> str | None:
+    def find_filesystem_class_name(self, scheme: str) -> str | None:
         """Return the name of the Java class that implements a URL scheme, or None if it is not installed."""
         try:
             return str(self._jvm.org.apache.hadoop.fs.FileSystem.getFileSystemClass(scheme, self._conf).getName())
@@ -112,7 +112,11 @@ class HadoopFiles:
     def resolve_scheme(self, path: str) -> str:
         """Replace `s3:` or `s3n:` with `s3a:`, unless the platform has a connector for that scheme."""
         scheme, _, rest = path.partition("://")
-        return f"s3a://{rest}" if rest and scheme in ("s3", "s3n") and not self.find_connector(scheme) else path
+        return (
+            f"s3a://{rest}"
+            if rest and scheme in ("s3", "s3n") and not self.find_filesystem_class_name(scheme)
+            else path
+        )
 
     def translate_s3a_settings(self, bucket: str) -> dict[str, str] | None:
         """Convert a bucket's Hadoop `fs.s3a.*` settings to options for direct S3 access.

@@ -152,7 +152,7 @@ class SparkTrainingJob(ABC):
     def _run_job_and_record_error(self) -> None:
         try:
             if not self._barrier:
-                self._wait_for_other_training_runs_to_start()
+                self._acquire_startup_turn()
             self._submitted = True
             self._error = max(self.run_job(), key=lambda e: isinstance(e, DriverUnreachableError), default=None)
         except Exception as error:
@@ -164,7 +164,7 @@ class SparkTrainingJob(ABC):
                 _training.discard(self)
                 _turn.notify_all()
 
-    def _wait_for_other_training_runs_to_start(self) -> None:
+    def _acquire_startup_turn(self) -> None:
         """Wait until no other training run on this driver is starting its workers."""
         with _turn:
             _turn.wait_for(lambda: self._cancelled or not _starting)

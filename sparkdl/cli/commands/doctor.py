@@ -38,7 +38,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Run the cluster checks and print their results. Return exit code 1 if training cannot start, otherwise 0."""
     config = load(args.conf, args.set, args.allow_code) if args.conf else None
-    spark = _start_session(args.master)
+    spark = _try_start_spark_session(args.master)
     if isinstance(spark, CheckResult):
         diagnosis = Diagnosis((spark,))
     else:
@@ -51,7 +51,7 @@ def run(args: argparse.Namespace) -> int:
     return 0 if diagnosis.is_ready_for_training else 1
 
 
-def _start_session(master: str | None) -> SparkSession | CheckResult:
+def _try_start_spark_session(master: str | None) -> SparkSession | CheckResult:
     """Start a Spark session, or return a failed check if it does not start in time."""
     outcome: list[SparkSession | CheckResult] = []
 

@@ -24,7 +24,7 @@ from sparkdl.cli.command import (
     parse_columns,
     start_session,
 )
-from sparkdl.cli.predicting import PredictionOutput, read_with_training_schema, write_predictions
+from sparkdl.cli.predicting import PredictionOutputOptions, read_with_training_schema, write_predictions
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
 
@@ -98,7 +98,7 @@ def _score_files(args: argparse.Namespace) -> str:
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
     spark = start_session("sparkdl predict", args.master)
     inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
-    output = PredictionOutput(
+    output = PredictionOutputOptions(
         args.out,
         args.output_format or inferred or "parquet",
         args.output_option,

@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy, NoErrorFeedback
-from sparkdl.comm.compress.packing import concat_bytes, read_values, reshape_to_blocks
+from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
 from sparkdl.fields import COUNT
 
 __all__ = ["BFloat16", "Float16", "Int8", "Uncompressed"]
@@ -41,7 +41,7 @@ class Uncompressed(Compressor):
         return concat_bytes(v)
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        out += read_values(message, out.size, out.dtype)[0] * out.dtype.type(scale)
+        out += split_leading_values(message, out.size, out.dtype)[0] * out.dtype.type(scale)
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class Float16(Compressor):
         return concat_bytes(np.array([exponent], np.int32), _scale_by_power_of_two(v, -exponent).astype(np.float16))
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        exponent, values = read_values(message, 1, np.int32)
+        exponent, values = split_leading_values(message, 1, np.int32)
         out += _scale_by_power_of_two(values.view(np.float16).astype(out.dtype), int(exponent[0])) * out.dtype.type(
             scale
         )
@@ -152,8 +152,8 @@ class Int8(Compressor):
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         count = -(-out.size // self.block)
-        lo, rest = read_values(message, count, out.dtype)
-        width, codes = read_values(rest, count, out.dtype)
+        lo, rest = split_leading_values(message, count, out.dtype)
+        width, codes = split_leading_values(rest, count, out.dtype)
         rows = reshape_to_blocks(codes, self.block).astype(out.dtype)
         rows *= (width / 2)[:, None]
         rows += (lo / 2)[:, None]

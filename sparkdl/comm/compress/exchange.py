@@ -105,7 +105,7 @@ def compressed_allreduce(
         if reducer is None:
             allreduce(meter, values, tag=tag)
         else:
-            _, name, segment_bytes = reducer.select_algorithm(values.nbytes)
+            _, name, segment_bytes = reducer.get_algorithm_for_size(values.nbytes)
             allreduce(meter, values, "sum", reducer.schedules[name], segment_bytes, tag)
 
     if not vec.size:

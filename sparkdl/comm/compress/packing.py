@@ -7,7 +7,14 @@ from numpy.typing import DTypeLike
 
 from sparkdl._typing import Array
 
-__all__ = ["concat_bytes", "count_packed_bytes", "pack_codes", "read_values", "reshape_to_blocks", "unpack_codes"]
+__all__ = [
+    "concat_bytes",
+    "count_packed_bytes",
+    "pack_codes",
+    "reshape_to_blocks",
+    "split_leading_values",
+    "unpack_codes",
+]
 
 
 def concat_bytes(*parts: Array) -> Array:
@@ -15,7 +22,7 @@ def concat_bytes(*parts: Array) -> Array:
     return np.concatenate([np.ascontiguousarray(part).reshape(-1).view(np.uint8) for part in parts])
 
 
-def read_values(message: Array, count: int, dtype: DTypeLike) -> tuple[Array, Array]:
+def split_leading_values(message: Array, count: int, dtype: DTypeLike) -> tuple[Array, Array]:
     """Split a message into a view of its first `count` values of `dtype` and the remaining bytes."""
     nbytes = count * np.dtype(dtype).itemsize
     return message[:nbytes].view(dtype), message[nbytes:]

@@ -13,7 +13,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Segment, SummableCompressor, SumRanks, is_finite, nonfinite_marker
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy
-from sparkdl.comm.compress.packing import concat_bytes, read_values
+from sparkdl.comm.compress.packing import concat_bytes, split_leading_values
 from sparkdl.fields import COUNT
 
 __all__ = ["PowerSGD"]
@@ -82,7 +82,7 @@ class PowerSGD(SummableCompressor):
         header = state["matrices"]
         matrices = _parse_matrix_layouts(header)
         qs = list(_split_into_views(state["q"], [(m.rank, m.columns) for m in matrices]))
-        ps = [_normalize_rows(q) @ m.view_as_matrix(v).T for m, q in zip(matrices, qs, strict=True)]
+        ps = [_normalize_rows_by_max_abs(q) @ m.view_as_matrix(v).T for m, q in zip(matrices, qs, strict=True)]
         uncompressed = [v[a:b] for a, b in _uncompressed_ranges(v.size, matrices)]
         first = np.concatenate([p.reshape(-1) for p in ps] + uncompressed)
         own_rest = first[first.size - sum(part.size for part in uncompressed) :].copy()
@@ -103,8 +103,8 @@ class PowerSGD(SummableCompressor):
         return own, _pack_low_rank_factors(header, ps, second, first[first.size - own_rest.size :])
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        count, message = read_values(message, 1, np.int64)
-        header, message = read_values(message, int(count[0]), np.int64)
+        count, message = split_leading_values(message, 1, np.int64)
+        header, message = split_leading_values(message, int(count[0]), np.int64)
         matrices, values = _parse_matrix_layouts(header), message.view(out.dtype)
         shapes = [(m.rank, m.rows) for m in matrices] + [(m.rank, m.columns) for m in matrices]
         gaps = _uncompressed_ranges(out.size, matrices)
@@ -148,7 +148,7 @@ def _uncompressed_ranges(size: int, matrices: Sequence[_MatrixLayout]) -> list[t
     return [(a, b) for a, b in list(pairwise(edges))[::2] if a < b]
 
 
-def _normalize_rows(q: Array) -> Array:
+def _normalize_rows_by_max_abs(q: Array) -> Array:
     """Scale each row of a low-rank factor to a maximum absolute value of 1.
 
     Multiplying the gradient by this factor then keeps the gradient's magnitude instead of squaring it.

@@ -11,7 +11,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.comm.compress.base import Compressor, Route, Segment
 from sparkdl.comm.compress.memory import CompressorState, ErrorFeedback, ErrorFeedbackPolicy
-from sparkdl.comm.compress.packing import concat_bytes, read_values, reshape_to_blocks
+from sparkdl.comm.compress.packing import concat_bytes, reshape_to_blocks, split_leading_values
 from sparkdl.fields import COUNT
 
 __all__ = ["OneBit"]
@@ -58,8 +58,8 @@ class OneBit(Compressor):
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
         count = -(-out.size // self.block)
-        high, rest = read_values(message, count, out.dtype)
-        low, bits = read_values(rest, count, out.dtype)
+        high, rest = split_leading_values(message, count, out.dtype)
+        low, bits = split_leading_values(rest, count, out.dtype)
         rows = reshape_to_blocks(np.unpackbits(bits, count=out.size).view(np.bool_), self.block)
         decoded = np.where(rows, high[:, None], low[:, None]).reshape(-1)[: out.size]
         decoded *= out.dtype.type(scale)

@@ -26,7 +26,7 @@ from sparkdl.comm.compress.memory import (
     MomentumResidual,
     NoErrorFeedback,
 )
-from sparkdl.comm.compress.packing import concat_bytes, read_values
+from sparkdl.comm.compress.packing import concat_bytes, split_leading_values
 from sparkdl.fields import FRACTION, POSITIVE, UNIT, Interval
 
 __all__ = ["DGC", "RandomK", "Threshold", "TopK"]
@@ -159,7 +159,7 @@ class RandomK(SummableCompressor):
         return own, concat_bytes(seed, values) if is_finite(values) else nonfinite_marker()
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        seed, rest = read_values(message, 1, np.int64)
+        seed, rest = split_leading_values(message, 1, np.int64)
         out[self._draw_indices(out.size, int(seed[0]))] += rest.view(out.dtype) * out.dtype.type(scale)
 
     def _draw_indices(self, size: int, seed: int) -> Array:
@@ -204,7 +204,7 @@ class Threshold(Compressor):
         return concat_bytes(threshold, indices.astype(INDEX) << INDEX(1) | (v[indices] < 0).astype(INDEX))
 
     def decompress_and_add(self, out: Array, message: Array, scale: float) -> None:
-        threshold, words = read_values(message, 1, out.dtype)
+        threshold, words = split_leading_values(message, 1, out.dtype)
         words = words.view(INDEX)
         step = threshold[0] * out.dtype.type(scale)
         out[words >> INDEX(1)] += np.where(words & INDEX(1), -step, step)
@@ -231,5 +231,5 @@ def _pack_index_value_pairs(v: Array, indices: Array) -> Array:
 
 
 def _add_index_value_pairs(out: Array, message: Array, scale: float) -> None:
-    values, indices = read_values(message, message.size // (out.itemsize + INDEX().itemsize), out.dtype)
+    values, indices = split_leading_values(message, message.size // (out.itemsize + INDEX().itemsize), out.dtype)
     out[indices.view(INDEX)] += values * out.dtype.type(scale)

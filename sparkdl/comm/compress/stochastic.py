@@ -16,8 +16,8 @@ from sparkdl.comm.compress.packing import (
     concat_bytes,
     count_packed_bytes,
     pack_codes,
-    read_values,
     reshape_to_blocks,
+    split_leading_values,
     unpack_codes,
 )
 from sparkdl.fields import COUNT, NON_NEGATIVE, Interval
@@ -133,7 +133,7 @@ def _quantize_and_pack(
 
 
 def _dequantize_and_add(out: Array, message: Array, scale: float, block: int, levels: int, bits: int) -> None:
-    scales, packed = read_values(message, math.ceil(out.size / block), out.dtype)
+    scales, packed = split_leading_values(message, math.ceil(out.size / block), out.dtype)
     rows = reshape_to_blocks(unpack_codes(packed, bits, out.size), block).astype(out.dtype)
     rows -= levels
     rows *= (scales / levels)[:, None]

@@ -12,7 +12,7 @@ from sparkdl.comm.gossip.mixing import (
 )
 from sparkdl.comm.gossip.pairwise import (
     BipartitePairing,
-    finish_averaging_requests,
+    notify_averaging_done,
     request_average,
     serve_averaging_request,
 )
@@ -58,11 +58,11 @@ __all__ = [
     "check_topology",
     "compressed_gossip_average",
     "consensus_distance",
-    "finish_averaging_requests",
     "gossip_average",
     "init_compressed_gossip_state",
     "mixing_matrix",
     "mixing_weights",
+    "notify_averaging_done",
     "push_sum_average",
     "request_average",
     "serve_averaging_request",

@@ -20,7 +20,7 @@ from sparkdl._typing import Array
 from sparkdl.comm.transport.base import Transport
 from sparkdl.fields import Interval, check_fields
 
-__all__ = ["BipartitePairing", "finish_averaging_requests", "request_average", "serve_averaging_request"]
+__all__ = ["BipartitePairing", "notify_averaging_done", "request_average", "serve_averaging_request"]
 
 DONE, REQUEST = 0, 1
 
@@ -125,7 +125,7 @@ def serve_averaging_request(t: Transport, peer: int, vec: Array, lock: threading
     return True
 
 
-def finish_averaging_requests(t: Transport, peer: int, tag: int = 0) -> None:
+def notify_averaging_done(t: Transport, peer: int, tag: int = 0) -> None:
     """Notify a peer that this rank will send no more requests to average vectors.
 
     Args:

@@ -33,7 +33,7 @@ __all__ = [
     "Mismatch",
     "SharedMemoryArena",
     "SharedMemoryBarrier",
-    "compute_shared_memory_bytes",
+    "compute_arena_bytes",
     "compute_shared_vectors_bytes",
 ]
 
@@ -49,7 +49,7 @@ _PAGE, _SHIFT = 4096, 2048
 _LOCATION = struct.Struct("<qq")  # behind the header: the number of a vector and an offset
 
 
-def compute_shared_memory_bytes(members: int, slot_bytes: int) -> int:
+def compute_arena_bytes(members: int, slot_bytes: int) -> int:
     """Return the bytes of shared memory that `members` ranks need for allreduce buffers and progress counters."""
     return _count_control_block_bytes(members) + members * SLOTS * (slot_bytes + _PAGE)
 
@@ -224,7 +224,7 @@ class SharedMemoryArena:
         self._get_control_byte_view()[at : at + len(record)] = record
         return location[0] >= 0
 
-    def verify_headers(self, number: int, tag: int, vec: Array) -> list[Array | None]:
+    def verify_headers_and_get_vectors(self, number: int, tag: int, vec: Array) -> list[Array | None]:
         """Check that all ranks sharing this memory called allreduce with the same tag, dtype and length.
 
         Return a list of the ranks' vectors, with None for each vector that is not in shared memory. Raise

@@ -27,7 +27,7 @@ from sparkdl.comm.transport.wake_event import WakeEvent
 
 __all__ = [
     "accept_shared_memory",
-    "host_id",
+    "get_host_and_container_id",
     "map_shared_memory",
     "offer_shared_memory",
     "shared_zeros",
@@ -47,7 +47,7 @@ def supports_shared_memory() -> bool:
     return hasattr(os, "memfd_create") and platform.machine() == "x86_64"
 
 
-def host_id() -> str:
+def get_host_and_container_id() -> str:
     """Return an id that is equal for processes on the same host and in the same container, or "" if unavailable.
 
     The id combines the kernel's boot id with the network and PID namespaces.

@@ -88,7 +88,7 @@ class FullMeshTransport(Transport):
         self._receive("recv_reduce", peer, tag, out, op)
 
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
-        self._check_open()
+        self._raise_if_disconnected()
         wait = _BlockingOperation("wait_any", peers[0], 0, NO_DATA)
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:
@@ -142,7 +142,7 @@ class FullMeshTransport(Transport):
 
     def _wait_at_shared_memory_barrier(self, barrier: SharedMemoryBarrier, tag: int, vec: Array) -> None:
         """Block until all ranks that share memory have reached the barrier."""
-        self._check_open()
+        self._raise_if_disconnected()
         barrier.poll_progress()
         if not barrier.done:
             wait = _BlockingOperation("share", barrier.first_missing_rank, tag, vec, barrier)
@@ -157,7 +157,7 @@ class FullMeshTransport(Transport):
 
     def _get_checked_channel(self, operation_name: str, peer: int, tag: int, buf: Array) -> Channel:
         """Return the channel for a send or receive. Raise if an argument is invalid or the transport has failed."""
-        self._check_open()
+        self._raise_if_disconnected()
         check_buffer(self.rank, self.size, peer, buf, write=operation_name != "isend")
         if peer not in self._channels:
             raise InvalidValueError(
@@ -172,7 +172,7 @@ class FullMeshTransport(Transport):
 
         `wait` describes the blocked operation for timeouts and error messages.
         """
-        self._check_open()
+        self._raise_if_disconnected()
         while not transfer.done:
             try:
                 moved = transfer.poll_progress()
@@ -258,7 +258,7 @@ class FullMeshTransport(Transport):
             peer, blocking_op.arrival.arena.begun, unexpected, blocking_op.tag, blocking_op.buf
         )
 
-    def _check_open(self) -> None:
+    def _raise_if_disconnected(self) -> None:
         if self._broken is not None:
             raise copy.copy(self._broken)
 

@@ -17,7 +17,7 @@ from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.stream import Tls
 from sparkdl.errors import ConfigError
 
-__all__ = ["attach_certificate", "get_tls_factory"]
+__all__ = ["get_tls_factory", "load_or_generate_certificate"]
 
 PEM = "-----BEGIN"
 # Python's ssl module cannot generate certificates, so use the openssl command.
@@ -29,7 +29,7 @@ MAKE_S = 60.0
 NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME
 
 
-def attach_certificate(options: TransportOptions) -> TransportOptions:
+def load_or_generate_certificate(options: TransportOptions) -> TransportOptions:
     """Prepare transport options on the driver by loading or generating the TLS certificate.
 
     Args:
@@ -64,7 +64,8 @@ def get_tls_factory(options: TransportOptions) -> Tls | None:
         return None
     if PEM not in (options.tls_certificate or ""):
         raise ConfigError(
-            "With TLS, all ranks need the same certificate. Call attach_certificate(options) once and share the result."
+            "With TLS, all ranks need the same certificate. Call load_or_generate_certificate(options) once and "
+            "share the result."
         )
     return partial(_create_ssl_context, options.tls_certificate or "", options.tls_key or "")
 

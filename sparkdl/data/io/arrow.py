@@ -10,14 +10,14 @@ __all__ = [
     "find_common_type",
     "fits_int64",
     "get_logical_type",
-    "is_bytes",
-    "is_image",
+    "is_binary_type",
     "is_integral_type",
     "is_list",
     "is_list_view",
+    "is_ml_vector_type",
     "is_number",
+    "is_spark_image_type",
     "is_text",
-    "is_vector",
     "map_leaf_types",
 ]
 
@@ -68,17 +68,17 @@ def is_text(kind: pa.DataType) -> bool:
     return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind) or pa.types.is_string_view(kind))
 
 
-def is_vector(kind: pa.DataType) -> bool:
+def is_ml_vector_type(kind: pa.DataType) -> bool:
     """Return whether a type is the struct of a Spark ML vector."""
     return bool(pa.types.is_struct(kind)) and [kind.field(i).name for i in range(kind.num_fields)] == VECTOR_FIELDS
 
 
-def is_image(kind: pa.DataType) -> bool:
+def is_spark_image_type(kind: pa.DataType) -> bool:
     """Return whether a type is the struct that Spark's image data source produces."""
     return bool(pa.types.is_struct(kind)) and set(IMAGE_FIELDS) <= {f.name for f in kind}
 
 
-def is_bytes(kind: pa.DataType) -> bool:
+def is_binary_type(kind: pa.DataType) -> bool:
     """Return whether a type is any kind of binary."""
     t = pa.types
     return bool(t.is_binary(kind) or t.is_large_binary(kind) or t.is_fixed_size_binary(kind))

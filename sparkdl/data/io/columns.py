@@ -11,11 +11,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.arrow import is_image, is_list, is_text
+from sparkdl.data.io.arrow import is_list, is_spark_image_type, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, parse_floats, trim_and_mask_missing
 from sparkdl.data.schema import StorageField
 from sparkdl.data.shards.records import parse_record_layout
-from sparkdl.data.stats.invalid_rows import InvalidRows
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.vision.decode import decode_image, spark_image_to_array
 from sparkdl.errors import DataError
 from sparkdl.limits import MAX_LABEL_BYTES
@@ -23,11 +23,11 @@ from sparkdl.limits import MAX_LABEL_BYTES
 TOO_LARGE = "too large for float32"
 
 __all__ = [
-    "drop_oversized_strings",
     "get_decoded_column",
     "null_mask",
+    "nullify_oversized_strings",
+    "parse_floats_recording_invalid",
     "read_columns_as_matrix",
-    "read_floats",
     "read_scalar_column",
     "record_unparsable_rows",
     "to_numeric_array",
@@ -41,7 +41,7 @@ def get_decoded_column(batch: pa.RecordBatch, name: str) -> pa.Array:
 
 
 def record_unparsable_rows(
-    name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRows
+    name: str, reason: str, original: pa.Array, parsed: pa.Array, problems: InvalidRowCollector
 ) -> pa.Array:
     """Record the rows whose value could not be parsed (became null) as invalid, and return the parsed column."""
     if parsed.null_count > original.null_count:
@@ -50,12 +50,14 @@ def record_unparsable_rows(
     return parsed
 
 
-def read_floats(column_name: str, texts: pa.Array, problems: InvalidRows, decimal_mark: str = ".") -> pa.Array:
+def parse_floats_recording_invalid(
+    column_name: str, texts: pa.Array, problems: InvalidRowCollector, decimal_mark: str = "."
+) -> pa.Array:
     """Parse a column of trimmed strings as float64, and record the rows that are not numbers in `problems`."""
     return record_unparsable_rows(column_name, "not a number", texts, parse_floats(texts, decimal_mark), problems)
 
 
-def drop_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRows) -> pa.Array:
+def nullify_oversized_strings(name: str, texts: pa.Array, max_bytes: int, problems: InvalidRowCollector) -> pa.Array:
     """Replace strings longer than `max_bytes` with null, and record their rows as invalid in `problems`."""
     if texts.nbytes <= max_bytes or not (too_long := pc.greater(pc.binary_length(texts), max_bytes)).true_count:
         return texts
@@ -85,7 +87,7 @@ def to_numpy_vector(values: pa.Array, dtype: Any) -> Array:
 
 
 def read_columns_as_matrix(
-    field: StorageField, batch: pa.RecordBatch, invalid_rows: InvalidRows
+    field: StorageField, batch: pa.RecordBatch, invalid_rows: InvalidRowCollector
 ) -> tuple[Array, StorageField]:
     """Convert the feature or label columns of an Arrow batch to a NumPy matrix with one flattened sample per row.
 
@@ -106,19 +108,21 @@ def read_columns_as_matrix(
     return x, field
 
 
-def read_scalar_column(field: StorageField, batch: pa.RecordBatch, invalid_rows: InvalidRows) -> pa.Array:
+def read_scalar_column(field: StorageField, batch: pa.RecordBatch, invalid_rows: InvalidRowCollector) -> pa.Array:
     """Read a label or weight column as int64, float64 or string. `invalid_rows` collects the invalid rows."""
     values = get_decoded_column(batch, field.name)
     null = null_mask(values)
     invalid_rows.add(field.name, "null", np.flatnonzero(null), "null")
     if is_text(values.type):
-        return drop_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, invalid_rows).fill_null("")
+        return nullify_oversized_strings(field.name, values.cast(pa.string()), MAX_LABEL_BYTES, invalid_rows).fill_null(
+            ""
+        )
     y = to_numpy_vector(values, field.dtype)
     _record_non_finite_rows(field, field.name, y[:, None], values, invalid_rows)
     return pa.array(y + 0.0 if y.dtype.kind == "f" else y)  # -0.0 equals 0.0
 
 
-def _stack_scalar_columns(field: StorageField, batch: pa.RecordBatch, problems: InvalidRows) -> Array:
+def _stack_scalar_columns(field: StorageField, batch: pa.RecordBatch, problems: InvalidRowCollector) -> Array:
     """Stack scalar Arrow columns into a NumPy matrix (rows, columns).
 
     If the columns differ in dtype, return shape (rows, 1) instead, where each element holds the raw bytes of a row.
@@ -134,7 +138,7 @@ def _stack_scalar_columns(field: StorageField, batch: pa.RecordBatch, problems: 
         parsed = values = get_decoded_column(batch, name)
         if is_text(values.type) or pa.types.is_null(values.type):
             values = trim_and_mask_missing(values, ("",))
-            parsed = read_floats(name, values, problems)
+            parsed = parse_floats_recording_invalid(name, values, problems)
         target[:] = y = to_numpy_vector(parsed, target.dtype)
         _record_non_finite_rows(field, name, y[:, None], values, problems)
         if values.null_count:
@@ -154,7 +158,7 @@ def to_numeric_array(field: StorageField, x: Array) -> Array:
     return x if packed is None else packed.records_to_matrix(x[:, 0])
 
 
-def _list_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
+def _list_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRowCollector) -> Array:
     """Read a column of numeric lists, reporting nulls and wrong lengths."""
     arr = _cast_to_plain_lists(values)
     if field.depth > 1:
@@ -167,7 +171,9 @@ def _list_column_to_matrix(field: StorageField, values: pa.Array, problems: Inva
     return _list_elements_to_matrix(field, values, arr.flatten(), np.flatnonzero(valid), width, problems)
 
 
-def _read_nested_lists(field: StorageField, values: pa.Array, plain_lists: pa.Array, problems: InvalidRows) -> Array:
+def _read_nested_lists(
+    field: StorageField, values: pa.Array, plain_lists: pa.Array, problems: InvalidRowCollector
+) -> Array:
     """Flatten a column of nested lists into a matrix, recording rows that lack the declared shape as invalid."""
     rows, sizes = np.arange(len(values)), field.shape or ()
     for level, size in enumerate(sizes):
@@ -193,7 +199,7 @@ def _list_elements_to_matrix(
     flat_elements: pa.Array,
     row_indices: Array,
     width: int,
-    problems: InvalidRows,
+    problems: InvalidRowCollector,
 ) -> Array:
     """Reshape the concatenated elements of a list column into a matrix with `width` columns and a row per list.
 
@@ -210,7 +216,7 @@ def _list_elements_to_matrix(
     return _scatter_into_full_batch(field, x, row_indices, len(values))
 
 
-def _densify_ml_vectors(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
+def _densify_ml_vectors(field: StorageField, values: pa.Array, problems: InvalidRowCollector) -> Array:
     """Densify Spark ML vectors, which are structs of (type, size, indices, values). Type 1 means dense."""
     kind, size, indices, elements = values.flatten()
     null, dense = null_mask(values), to_numpy_vector(kind, np.int8) == 1
@@ -237,7 +243,7 @@ def _densify_ml_vectors(field: StorageField, values: pa.Array, problems: Invalid
     return x
 
 
-def _binary_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRows) -> Array:
+def _binary_column_to_matrix(field: StorageField, values: pa.Array, problems: InvalidRowCollector) -> Array:
     """Read a binary column as a uint8 matrix with one element per byte."""
     arr, rows = values.cast(pa.large_binary()), np.arange(len(values))
     null, length = null_mask(arr), to_numpy_vector(pc.binary_length(arr), np.int64)
@@ -254,11 +260,13 @@ def _binary_column_to_matrix(field: StorageField, values: pa.Array, problems: In
     return _scatter_into_full_batch(field, x, rows, len(values))
 
 
-def _decode_image_column(field: StorageField, values: pa.Array, problems: InvalidRows) -> tuple[Array, StorageField]:
+def _decode_image_column(
+    field: StorageField, values: pa.Array, problems: InvalidRowCollector
+) -> tuple[Array, StorageField]:
     problems.add(field.name, "null", np.flatnonzero(null_mask(values)), "null")
     shape, x = field.shape, np.zeros((len(values), math.prod(field.shape or (0,))), np.uint8)
     size = None if shape is None else (shape[0], shape[1])
-    read: Any = spark_image_to_array if is_image(values.type) else decode_image
+    read: Any = spark_image_to_array if is_spark_image_type(values.type) else decode_image
     for row in map(int, np.flatnonzero(~problems.bad)):
         data = values[row].as_py()
         try:
@@ -282,7 +290,7 @@ def _decode_image_column(field: StorageField, values: pa.Array, problems: Invali
 
 
 def _find_rows_of_wrong_length(
-    field: StorageField, lengths: Array, is_null: Array, problems: InvalidRows, unit: str
+    field: StorageField, lengths: Array, is_null: Array, problems: InvalidRowCollector, unit: str
 ) -> tuple[int, Array]:
     """Return the expected sample length and a mask (N,) of the rows with another length.
 
@@ -331,7 +339,7 @@ def _record_non_finite_rows(
     column_name: str,
     x: Array,
     values: pa.Array,
-    problems: InvalidRows,
+    problems: InvalidRowCollector,
     row_indices: Array | None = None,
 ) -> None:
     if x.dtype.kind != "f" or float(np.abs(x).max(initial=0.0)) <= field.largest:  # false for NaN, too

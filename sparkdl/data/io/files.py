@@ -35,8 +35,8 @@ from sparkdl.data.io.options import (
     is_backup_file,
     report_skipped_backups,
 )
-from sparkdl.data.io.text_table import FileSplit, SchemaScanResult, TextReader
-from sparkdl.data.schema import check_columns
+from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResult
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.storage.filesystems import arrow_filesystem
@@ -45,7 +45,7 @@ __all__ = [
     "FileDataset",
     "cast_batch_to_schema",
     "find_format",
-    "open_files",
+    "open_file_dataset",
     "read_parquet_batches",
     "read_path",
     "require_local_path",
@@ -96,7 +96,7 @@ class FileDataset:
     def require_columns(self, names: Collection[str], path: str | os.PathLike[str]) -> None:
         """Raise DataError, naming `path`, unless the files have all of the named columns."""
         try:
-            check_columns(names, self.all_names)
+            require_columns_exactly_once(names, self.all_names)
         except DataError as error:
             no_header = self.choices.detected.get("format") == "csv" and set(names).isdisjoint(self.all_names)
             hint = " If the file has no header row, set the reader option header to false." if no_header else ""
@@ -130,12 +130,12 @@ def read_path(
         DataError: If a file is missing, malformed or ambiguous, or a column is absent or has incompatible types.
         ConfigError: If the format or a reader option is invalid or needs Spark.
     """
-    table = open_files(path, columns=columns, text_columns=text)
+    table = open_file_dataset(path, columns=columns, text_columns=text)
     table.require_columns(columns or (), path)
     yield from table.batches()
 
 
-def open_files(
+def open_file_dataset(
     path: str | os.PathLike[str],
     *,
     spec: DataSpec | None = None,
@@ -167,7 +167,7 @@ def open_files(
     files = _list_files(os.fspath(source), source.format)
     file_format = detect_format([file.path for file in files], source.format) or "parquet"
     choices = None if like is None else like.choices
-    reader = TextReader(
+    reader = CsvJsonReader(
         file_format,
         source.options,
         spec=spec,
@@ -194,7 +194,7 @@ def find_format(path: str | os.PathLike[str]) -> str:
     return detect_format([file.path for file in _list_files(os.fspath(path), declared)], declared) or "parquet"
 
 
-def _check_readable_without_spark(reader: TextReader, options: Mapping[str, object]) -> None:
+def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object]) -> None:
     """Raise ConfigError for a format or option that only Spark implements."""
     advice = "Pass a Spark DataFrame, or remove training.backend from the configuration."
     if reader.format not in ("parquet", *TEXT_FORMATS):
@@ -214,7 +214,7 @@ def _check_readable_without_spark(reader: TextReader, options: Mapping[str, obje
 
 
 def _open_text_files(
-    files: list[_DataFile], reader: TextReader, partitions: Mapping[str, pa.DataType], path: str
+    files: list[_DataFile], reader: CsvJsonReader, partitions: Mapping[str, pa.DataType], path: str
 ) -> FileDataset:
     def scan_column_formats(layouts: Mapping[str, decoding.TextFileLayout] | None) -> Iterator[SchemaScanResult]:
         for file in files:
@@ -268,7 +268,7 @@ def _find_common_column_types(schemas: Mapping[pa.Schema, str], column_names: se
     """
     merged: dict[str, tuple[pa.DataType, str]] = {}
     for schema, path in schemas.items():
-        check_columns(column_names.intersection(schema.names), schema.names)
+        require_columns_exactly_once(column_names.intersection(schema.names), schema.names)
         for field in (field for field in schema if field.name in column_names):
             known, first = merged.get(field.name, (field.type, path))
             if (common := find_common_type(known, field.type)) is None:

@@ -20,7 +20,7 @@ import pyarrow.compute as pc
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import values as formats
 from sparkdl.data.io.arrow import find_common_type
-from sparkdl.data.io.normalize import NUMBER, normalize_text, trim_and_mask_missing
+from sparkdl.data.io.normalize import NUMBER, normalize_string_array, trim_and_mask_missing
 from sparkdl.data.io.options import OPTION_HELP, ReaderOptions
 from sparkdl.data.io.values import BOOLEAN, DECIMAL_COMMA, DECIMAL_POINT, ISO, PLAIN, TEXT, parse_values
 from sparkdl.data.spec import DataSpec
@@ -230,7 +230,7 @@ class TypeInference:
         if value_format == TEXT:
             column = pc.utf8_ltrim_whitespace(column) if self.options.trim_left else column
             column = pc.utf8_rtrim_whitespace(column) if self.options.trim_right else column
-            return normalize_text(column) if name == self.label else column
+            return normalize_string_array(column) if name == self.label else column
         if value_format == PLAIN:
             with suppress(pa.ArrowInvalid):
                 if not pc.is_nan(numbers := column.cast(arrow_type)).true_count:

@@ -44,7 +44,7 @@ def normalize_string(text: str) -> str:
     return unicodedata.normalize("NFC", text).replace("\u00a0", " ").strip()
 
 
-def normalize_text(texts: pa.Array) -> pa.Array:
+def normalize_string_array(texts: pa.Array) -> pa.Array:
     """Trim each string of an Arrow array, apply Unicode NFC normalization and replace no-break spaces."""
     texts = pc.utf8_trim_whitespace(texts)
     special = pc.invert(pc.string_is_ascii(texts))

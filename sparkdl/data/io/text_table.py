@@ -1,7 +1,8 @@
 """The reader for CSV and JSON files, used in the local process and on Spark executors alike.
 
-Reading takes two passes. `TextReader.infer_schema` validates all rows and infers column types. `TextFileDataset.read`
-then converts any part of a file. The caller supplies the bytes, so this module needs no file system and no Spark.
+Reading takes two passes. `CsvJsonReader.infer_schema` validates all rows and infers column types.
+`TextFileDataset.read` then converts any part of a file. The caller supplies the bytes, so this module needs no file
+system and no Spark.
 """
 
 from __future__ import annotations
@@ -63,10 +64,10 @@ def merge_type_candidates(into: dict[str, ColumnTypeCandidates], other: Mapping[
 Scanner = Callable[[Mapping[str, TextFileLayout] | None], Iterable[SchemaScanResult]]
 
 
-class TextReader:
+class CsvJsonReader:
     """Detects the encoding, separator, header and column types of CSV or JSON files.
 
-    See `sparkdl.data.io.files.open_files` for the arguments.
+    See `sparkdl.data.io.files.open_file_dataset` for the arguments.
     """
 
     def __init__(
@@ -274,7 +275,7 @@ def _ends_with_totals_row(batch: pa.RecordBatch) -> bool:
 class TextFileDataset:
     """CSV or JSON files that are ready to read, with each file's detected syntax and each column's inferred type."""
 
-    reader: TextReader
+    reader: CsvJsonReader
     layouts: Mapping[str, TextFileLayout]
     types: Mapping[str, ColumnType]
     choices: SavedReaderSettings

@@ -11,7 +11,7 @@ from sparkdl._typing import Array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import validation_mask
 from sparkdl.data.shards.shard import batch_to_columns
-from sparkdl.data.stats.dataset import DatasetStats, TrainingRows
+from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch
 
 __all__ = ["DuplicateRowTrainValidSplitter", "OccurrenceCounter"]
 
@@ -90,5 +90,5 @@ class DuplicateRowTrainValidSplitter:
         """Update the statistics for rows moved into the training set (`sign` = 1) or out of it (`sign` = -1)."""
         columns = batch_to_columns(rows)
         x = columns["x"].reshape(rows.num_rows, -1)
-        training_rows = TrainingRows(x, rows.column("y"), columns.get("w"), columns["h"])
+        training_rows = StatisticsInputBatch(x, rows.column("y"), columns.get("w"), columns["h"])
         self.stats.update_from_batch(self._packing, training_rows, np.ones(len(x), bool), sign)

@@ -27,9 +27,9 @@ from sparkdl.data.shards.hashing import (
     validation_mask,
 )
 from sparkdl.data.shards.placement import Placement
-from sparkdl.data.shards.shard import StoredRows, attach_variable_length_bytes, batch_to_rows
-from sparkdl.data.stats.dataset import DatasetStats, TrainingRows, format_row_errors
-from sparkdl.data.stats.invalid_rows import InvalidRows
+from sparkdl.data.shards.shard import RawRowArrays, attach_variable_length_bytes, shard_batch_to_arrays
+from sparkdl.data.stats.dataset import DatasetStats, StatisticsInputBatch, format_row_errors
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.entries import expand_vectors
 from sparkdl.data.tabular.records import EncodedCategories, columns_to_structured_array
@@ -39,8 +39,8 @@ from sparkdl.errors import DataError
 
 __all__ = [
     "FLUSH_BYTES",
-    "LabelledRows",
     "ShardWriterMessage",
+    "ValidatedLabeledRows",
     "concat_batches",
     "encode_rows_and_group_by_shard",
     "features_to_array",
@@ -64,14 +64,14 @@ class ShardWriterMessage(NamedTuple):
     note: str | None = None
 
 
-class LabelledRows(NamedTuple):
+class ValidatedLabeledRows(NamedTuple):
     """The rows of a labeled batch that passed validation, as NumPy arrays.
 
     `rows` holds their features, targets and sample weights, and `h` their content hashes. The boolean mask `usable`
     marks their positions in the original batch.
     """
 
-    rows: StoredRows
+    rows: RawRowArrays
     h: Array
     usable: Array
 
@@ -133,7 +133,7 @@ def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int
     Raises:
         DataError: If a row is invalid and `handle_invalid` does not allow that.
     """
-    problems, field = InvalidRows(batch.num_rows, start=start), packing.features
+    problems, field = InvalidRowCollector(batch.num_rows, start=start), packing.features
     if field.kind == "table":
         x, _ = columns_to_structured_array(
             field.table, expand_vectors(batch, packing.spec, problems), packing.spec.missing, problems
@@ -155,7 +155,9 @@ def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int
     return x.reshape(len(x), *(field.shape or ())), ~problems.bad
 
 
-def labeled_batch_to_arrays(batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0) -> LabelledRows | None:
+def labeled_batch_to_arrays(
+    batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0
+) -> ValidatedLabeledRows | None:
     """Validate a batch and convert its features, labels and sample weights to NumPy arrays, in row order.
 
     Return None if no row is usable.
@@ -167,7 +169,7 @@ def labeled_batch_to_arrays(batch: pa.RecordBatch, packing: RowStorageSpec, star
         raise DataError(text)
     if packed is None:
         return None
-    return LabelledRows(batch_to_rows(packed[0]), packed[0].column("h").to_numpy(), packer.usable)
+    return ValidatedLabeledRows(shard_batch_to_arrays(packed[0]), packed[0].column("h").to_numpy(), packer.usable)
 
 
 class _ShardFormatConverter:
@@ -199,7 +201,7 @@ class _ShardFormatConverter:
 
         Return the converted rows and a mask that is True for the validation set, or None if no row remains.
         """
-        spec, problems = self.spec, InvalidRows(batch.num_rows, self._partition, self.stats.rows)
+        spec, problems = self.spec, InvalidRowCollector(batch.num_rows, self._partition, self.stats.rows)
         if self.features.kind == "table":
             table = expand_vectors(batch, spec, problems)
             rows, self._categories = columns_to_structured_array(self.features.table, table, spec.missing, problems)
@@ -231,7 +233,7 @@ class _ShardFormatConverter:
             w = None if w is None else w.filter(ok)
         return self._build_output_batch(batch, np.ascontiguousarray(x), y, w)
 
-    def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
+    def _read_target_column(self, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
         if self.label.kind == "tags":
             return _to_fixed_binary(encode_multi_hot_labels(batch, self.label.name, self.spec.tags, problems))
         if self.label.kind not in ("list", "vector", "scalars"):
@@ -256,7 +258,7 @@ class _ShardFormatConverter:
         else:
             valid = validation_mask(h, spec.valid_fraction)
         self.stats.shapes.add((self.features.shape or (), self.label.shape or ()))
-        rows = TrainingRows(x, y, None if w is None else w.to_numpy(), h, self._categories)
+        rows = StatisticsInputBatch(x, y, None if w is None else w.to_numpy(), h, self._categories)
         self.stats.update_from_batch(self._packing, rows, ~valid)
         columns = [
             _attach_dtype_and_shape_metadata("x", _to_fixed_binary(x), self.features),
@@ -279,7 +281,7 @@ def concat_batches(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
-def _read_sample_weights(name: str, batch: pa.RecordBatch, problems: InvalidRows) -> pa.Array:
+def _read_sample_weights(name: str, batch: pa.RecordBatch, problems: InvalidRowCollector) -> pa.Array:
     w = read_scalar_column(StorageField((name,), "float", "float64"), batch, problems)
     negative = np.flatnonzero(w.to_numpy() < 0)
     if len(negative):

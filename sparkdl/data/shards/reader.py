@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.data.info import DataInfo
 from sparkdl.data.shards.hashing import assign_shards
-from sparkdl.data.shards.shard import Shard, ShardHandle, StoredRows
+from sparkdl.data.shards.shard import RawRowArrays, Shard, ShardHandle
 
 __all__ = ["Batch", "ShardReader"]
 
@@ -54,7 +54,7 @@ class ShardReader:
         per_chunk = max(1, PRELOAD_CHUNK_ROWS // len(minibatches[0]))
         for first in range(0, len(minibatches), per_chunk):
             bounds = starts[first : first + per_chunk + 1]
-            chunk = self._preprocess(StoredRows(*_take_rows(stored, np.arange(bounds[0], bounds[-1]))))
+            chunk = self._preprocess(RawRowArrays(*_take_rows(stored, np.arange(bounds[0], bounds[-1]))))
             for i, (start, stop) in enumerate(pairwise(bounds - bounds[0]), first):
                 self._preloaded[minibatches[i].tobytes()] = _take_rows(chunk, np.arange(start, stop))
 
@@ -157,7 +157,7 @@ class ShardReader:
         x, y, w = zip(*map(self._preprocess, shard.iter_row_batches(CHUNK_ROWS)), strict=True)
         return np.concatenate(x), np.concatenate(y), None if w[0] is None else np.concatenate(w)
 
-    def _preprocess(self, rows: StoredRows) -> Batch:
+    def _preprocess(self, rows: RawRowArrays) -> Batch:
         labels = self.info.labels
         y = labels.encode(rows.y) if labels is not None else rows.y.astype(np.float64, copy=False)
         return self.info.preprocess(rows.x), y, rows.w

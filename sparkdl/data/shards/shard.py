@@ -15,15 +15,15 @@ from sparkdl.data.shards.records import RecordLayout, parse_record_layout
 from sparkdl.errors import SparkdlError
 
 __all__ = [
+    "RawRowArrays",
     "Shard",
-    "ShardFile",
+    "ShardFileInfo",
     "ShardHandle",
     "ShardMissing",
-    "StoredRows",
     "attach_variable_length_bytes",
     "batch_to_columns",
-    "batch_to_rows",
     "drop_statistics",
+    "shard_batch_to_arrays",
 ]
 
 RESIDENT_BYTES = 64 << 20  # larger files have their pages released after each access
@@ -33,7 +33,7 @@ class ShardMissing(SparkdlError):
     """A worker's data file is absent, unreadable or has the wrong row count or checksum, so it must be rewritten."""
 
 
-class ShardFile(NamedTuple):
+class ShardFileInfo(NamedTuple):
     """Description of one shard file.
 
     Attributes:
@@ -60,8 +60,8 @@ class ShardHandle(NamedTuple):
     """
 
     part: int
-    train: ShardFile
-    valid: ShardFile
+    train: ShardFileInfo
+    valid: ShardFileInfo
     stats: str
 
 
@@ -70,7 +70,7 @@ def drop_statistics(handles: Iterable[ShardHandle]) -> tuple[ShardHandle, ...]:
     return tuple(handle._replace(stats="") for handle in handles)
 
 
-class StoredRows(NamedTuple):
+class RawRowArrays(NamedTuple):
     """Stored rows before preprocessing: features x (N, *shape), targets y (N, ...) and weights w (N,) or None."""
 
     x: Array
@@ -91,7 +91,7 @@ class Shard:
         ShardMissing: If the file is absent or its checksum does not match.
     """
 
-    def __init__(self, piece: ShardFile) -> None:
+    def __init__(self, piece: ShardFileInfo) -> None:
         self.rows = piece.rows
         self._path = piece.path
         self._map: mmap.mmap | None = None
@@ -110,7 +110,7 @@ class Shard:
         self._order = np.argsort(hashes, kind="stable").astype(np.uint32 if self.rows < 2**32 else np.int64)
 
     @classmethod
-    def open(cls, shard_file: ShardFile) -> Shard:
+    def open(cls, shard_file: ShardFileInfo) -> Shard:
         """Memory-map a shard file.
 
         Args:
@@ -130,7 +130,7 @@ class Shard:
         h: Array = np.concatenate([np.empty(0, np.uint64), *(b["h"] for b in self._batches)])[self._order]
         return h
 
-    def gather(self, index: Array) -> StoredRows:
+    def gather(self, index: Array) -> RawRowArrays:
         """Copy selected rows out of the file.
 
         Args:
@@ -140,7 +140,7 @@ class Shard:
             The features, targets and sample weights of the rows, before preprocessing.
         """
         if not self._batches:
-            return StoredRows(np.empty(0), np.empty(0), None)
+            return RawRowArrays(np.empty(0), np.empty(0), None)
         position = self._order[index].astype(np.int64)
         file_order = np.argsort(position)
         bounds = np.searchsorted(position[file_order], self._starts)
@@ -153,9 +153,9 @@ class Shard:
                     target[destinations] = _take_rows(batch[name], rows)
                 self._release_memory_pages(i)
         x = out["x"] if self._record is None else self._record.records_to_matrix(out["x"])
-        return StoredRows(attach_variable_length_bytes(x, out.get("v")), out["y"], out.get("w"))
+        return RawRowArrays(attach_variable_length_bytes(x, out.get("v")), out["y"], out.get("w"))
 
-    def iter_row_batches(self, rows: int) -> Iterator[StoredRows]:
+    def iter_row_batches(self, rows: int) -> Iterator[RawRowArrays]:
         """Read all rows in batches, sorted by row hash so that the order is reproducible.
 
         Args:
@@ -224,13 +224,13 @@ def attach_variable_length_bytes(records: Array, payloads: Array | None) -> Arra
     return rows
 
 
-def batch_to_rows(batch: pa.RecordBatch) -> StoredRows:
+def shard_batch_to_arrays(batch: pa.RecordBatch) -> RawRowArrays:
     """Convert an Arrow batch in shard storage format to NumPy features, targets and sample weights, in row order."""
     columns = batch_to_columns(batch)
     rows, packed = np.arange(batch.num_rows), parse_record_layout(batch.schema.field("x").metadata[b"dtype"].decode())
     x = columns["x"] if packed is None else packed.records_to_matrix(columns["x"])
     payloads = _take_rows(columns["v"], rows) if "v" in columns else None
-    return StoredRows(attach_variable_length_bytes(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
+    return RawRowArrays(attach_variable_length_bytes(x, payloads), _take_rows(columns["y"], rows), columns.get("w"))
 
 
 def batch_to_columns(batch: pa.RecordBatch) -> dict[str, Any]:

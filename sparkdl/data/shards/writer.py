@@ -15,7 +15,7 @@ import pyarrow as pa
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.duplicates import DuplicateRowTrainValidSplitter
 from sparkdl.data.shards.pack import ShardWriterMessage, concat_batches
-from sparkdl.data.shards.shard import ShardFile, ShardHandle
+from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
 from sparkdl.data.stats.dataset import DatasetStats
 from sparkdl.errors import TrainingError
 
@@ -57,15 +57,15 @@ class ShardWriter:
             with _convert_disk_full_error(self._path, self._written):
                 self._flush()
 
-    def close(self) -> ShardFile:
+    def close(self) -> ShardFileInfo:
         """Finish writing the shard file, and return its path, row count, size and checksum."""
         if not self._rows:
-            return ShardFile("", 0, 0, 0)
+            return ShardFileInfo("", 0, 0, 0)
         with _convert_disk_full_error(self._path, self._written):
             self._flush()
             self._close_file()
         os.replace(self._temporary_path, self._path)
-        return ShardFile(self._path, self._rows, os.path.getsize(self._path), self._checksum % 2**64)
+        return ShardFileInfo(self._path, self._rows, os.path.getsize(self._path), self._checksum % 2**64)
 
     def discard(self) -> None:
         """Close and delete the file, whether or not it is complete."""

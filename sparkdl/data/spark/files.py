@@ -42,7 +42,13 @@ from sparkdl.data.io.options import (
     report_skipped_backups,
     select_options_saved_with_model,
 )
-from sparkdl.data.io.text_table import FileSplit, SchemaScanResult, TextFileDataset, TextReader, merge_type_candidates
+from sparkdl.data.io.text_table import (
+    CsvJsonReader,
+    FileSplit,
+    SchemaScanResult,
+    TextFileDataset,
+    merge_type_candidates,
+)
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.native_csv import read_with_spark_parser
@@ -104,7 +110,7 @@ def read_files(
             raise build_delta_table_error(name)
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
         choices = None if like is None else get_saved_reader_settings(like)
-        reader = TextReader(
+        reader = CsvJsonReader(
             file_format,
             content,
             spec=spec,
@@ -160,7 +166,7 @@ def _has_delta_log(spark: Any, path: str) -> bool:
 
 
 def _read_self_describing_format(
-    spark: SparkSession, paths: list[str], reader: TextReader, options: Mapping[str, Any]
+    spark: SparkSession, paths: list[str], reader: CsvJsonReader, options: Mapping[str, Any]
 ) -> DataFrame:
     """Read Parquet, ORC or another self-describing format with Spark.
 
@@ -199,7 +205,7 @@ def _find_backup_files(uris: Sequence[str], requested_paths: Sequence[str]) -> l
 
 
 def _parse_csv_or_json_lines(
-    source: DataFrame, reader: TextReader, display_path: str, file_uris: Sequence[str], backup_uris: Sequence[str]
+    source: DataFrame, reader: CsvJsonReader, display_path: str, file_uris: Sequence[str], backup_uris: Sequence[str]
 ) -> tuple[DataFrame, SavedReaderSettings]:
     use_driver_python(source.sparkSession)
     start, length, size = (F.col(f"_metadata.file_{key}") for key in ("block_start", "block_length", "size"))
@@ -297,7 +303,7 @@ def _regroup_into_fixed_size_blocks(chunks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _infer_types_of_file_splits(
-    reader: TextReader, layouts: Mapping[str, TextFileLayout], batches: Iterator[pa.RecordBatch]
+    reader: CsvJsonReader, layouts: Mapping[str, TextFileLayout], batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     """Validate the CSV or JSON lines of one Spark task, and yield each input split's candidate column types.
 

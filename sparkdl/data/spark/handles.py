@@ -18,7 +18,7 @@ from pyspark import Accumulator, AccumulatorParam, StorageLevel
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StringType, StructField, StructType
 
-from sparkdl.data.shards.shard import ShardFile, ShardHandle
+from sparkdl.data.shards.shard import ShardFileInfo, ShardHandle
 from sparkdl.data.spark.session import count_task_slots, fail_if_no_executors, is_connect_session
 from sparkdl.errors import TrainingError
 
@@ -37,7 +37,7 @@ __all__ = [
 ]
 
 HANDLES = StructType([StructField("handle", StringType()), StructField("stats", StringType())])
-NOWHERE = ShardHandle(0, ShardFile("", 0, 0, 0), ShardFile("", 0, 0, 0), "")
+NOWHERE = ShardHandle(0, ShardFileInfo("", 0, 0, 0), ShardFileInfo("", 0, 0, 0), "")
 SWEPT = 1 << 14  # more rows than any cluster has cores
 WRITE_ATTEMPTS = 3
 _frozen_modules = 0  # number of loaded modules at the last call of `exclude_modules_from_gc`
@@ -211,4 +211,4 @@ def _shard_handle_from_row(row: tuple[str, str]) -> ShardHandle:
 
 def _shard_handle_from_json(locations: str, stats: str = "") -> ShardHandle:
     part, train, valid = json.loads(locations)
-    return ShardHandle(part, ShardFile(*train), ShardFile(*valid), stats)
+    return ShardHandle(part, ShardFileInfo(*train), ShardFileInfo(*valid), stats)

@@ -27,7 +27,12 @@ from pyspark.sql.types import StructField, StructType
 
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
-from sparkdl.data.schema import RowStorageSpec, check_columns, match_training_storage_types, resolve_column_storage
+from sparkdl.data.schema import (
+    RowStorageSpec,
+    match_training_storage_types,
+    require_columns_exactly_once,
+    resolve_column_storage,
+)
 from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
@@ -197,7 +202,7 @@ def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> RowStorageSpec:
 
     No Spark job is run.
     """
-    check_columns(spec.required_columns, df.columns)
+    require_columns_exactly_once(spec.required_columns, df.columns)
     zone = str(df.sparkSession.conf.get("spark.sql.session.timeZone"))
     return resolve_column_storage(
         spec, pa.schema([_to_arrow_field(df.schema[name], zone) for name in spec.required_columns])

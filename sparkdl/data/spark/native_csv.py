@@ -11,7 +11,7 @@ from pyspark.sql import types as T
 
 from sparkdl.data.io.normalize import NUMBER
 from sparkdl.data.io.options import merge_options
-from sparkdl.data.io.text_table import TextReader
+from sparkdl.data.io.text_table import CsvJsonReader
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError
 
@@ -24,7 +24,7 @@ STRICT_CSV = {"header": True, "inferSchema": True, "escape": '"', "multiLine": T
 
 
 def read_with_spark_parser(
-    spark: SparkSession, paths: list[str], reader: TextReader, file_listing_options: Mapping[str, Any]
+    spark: SparkSession, paths: list[str], reader: CsvJsonReader, file_listing_options: Mapping[str, Any]
 ) -> DataFrame:
     """Read text files with Spark's parser, configured for standard quoting and to fail on malformed rows."""
     if reader.options.decimal or reader.options.skip_rows:

@@ -14,13 +14,15 @@ from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.tabular.column_types import Kind, SparseVector
 from sparkdl.data.text.detection import MIN_SPARSE_SIZE, SAMPLE_ROWS, detect_text_or_sparse_vector
 
-__all__ = ["detect_column_kinds"]
+__all__ = ["detect_text_and_sparse_columns"]
 
 MAX_CHARS = 1000  # of each string that reach the driver
 VECTOR_ROWS = 10
 
 
-def detect_column_kinds(df: DataFrame, names: Sequence[str], missing_markers: Sequence[str] = ("",)) -> dict[str, Kind]:
+def detect_text_and_sparse_columns(
+    df: DataFrame, names: Sequence[str], missing_markers: Sequence[str] = ("",)
+) -> dict[str, Kind]:
     """Sample a DataFrame to find the columns that hold free text or high-dimensional sparse vectors.
 
     Return a `Text` or `SparseVector` encoding for each such column. Only string and vector columns are sampled.

@@ -17,8 +17,8 @@ from sparkdl.errors import DataError
 
 __all__ = [
     "MAX_ENTRIES",
+    "add_vector_elements_to_spec",
     "check_ml_attributes",
-    "expand_vector_columns",
     "list_string_indexer_classes",
     "read_vector_attributes",
     "record_ml_attributes",
@@ -28,7 +28,7 @@ MAX_ENTRIES = 512  # longest vector that is split into tabular features, each wi
 UNKNOWN_LABEL = "__unknown"  # appended by StringIndexer(handleInvalid="keep")
 
 
-def expand_vector_columns(df: DataFrame, spec: DataSpec) -> DataSpec:
+def add_vector_elements_to_spec(df: DataFrame, spec: DataSpec) -> DataSpec:
     """Return a spec that treats each entry of a vector or numeric array feature as a tabular column.
 
     Entries take their names from VectorAssembler, or are called `features[0]` and so on. StringIndexer outputs are

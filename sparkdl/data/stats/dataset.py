@@ -13,14 +13,20 @@ from sparkdl._typing import Array, Shape
 from sparkdl.data.io.columns import to_numeric_array
 from sparkdl.data.schema import RowStorageSpec
 from sparkdl.data.shards.hashing import hash_for_validation_split
-from sparkdl.data.stats.invalid_rows import Found, InvalidRows, InvalidRowSummary, Sizes, merge_invalid_row_counts
+from sparkdl.data.stats.invalid_rows import (
+    Found,
+    InvalidRowCollector,
+    InvalidRowSummary,
+    Sizes,
+    merge_invalid_row_counts,
+)
 from sparkdl.data.stats.moments import Moments
 from sparkdl.data.tabular.columns import build_record_dtype
 from sparkdl.data.tabular.records import EncodedCategories
 from sparkdl.data.tabular.stats import TableStats
 from sparkdl.limits import MAX_CLASSES
 
-__all__ = ["MAX_LABELS", "DatasetStats", "TrainingRows", "describe_invalid_rows", "format_row_errors"]
+__all__ = ["MAX_LABELS", "DatasetStats", "StatisticsInputBatch", "describe_invalid_rows", "format_row_errors"]
 
 MAX_LABELS = MAX_CLASSES
 KEEPABLE = {"null", "null element", "NaN", "infinite"}
@@ -30,7 +36,7 @@ MAX_SIZES = 1000  # distinct sample shapes that are counted
 MAX_NAMED = 3  # shapes shown in a message
 
 
-class TrainingRows(NamedTuple):
+class StatisticsInputBatch(NamedTuple):
     """A batch from which dataset statistics are collected: features x, targets y, sample weights w and row hashes h.
 
     For tabular data, x stores categories only as hashes, and `categories` holds their original values if available.
@@ -72,14 +78,16 @@ class DatasetStats:
         self.target: Moments | None = None
         self.split_extent = (1.0, 0.0)
 
-    def add_invalid_rows(self, findings: InvalidRows) -> None:
+    def add_invalid_rows(self, findings: InvalidRowCollector) -> None:
         """Add one batch's row count and its invalid rows to the statistics."""
         self.rows += len(findings.bad)
         self.dropped += int(findings.bad.sum())
         merge_invalid_row_counts(self.found, findings.found)
         self._merge_sample_shape_counts(findings.sizes)
 
-    def update_from_batch(self, packing: RowStorageSpec, rows: TrainingRows, train_mask: Array, sign: int = 1) -> None:
+    def update_from_batch(
+        self, packing: RowStorageSpec, rows: StatisticsInputBatch, train_mask: Array, sign: int = 1
+    ) -> None:
         """Add a batch of rows to the statistics, or subtract the batch if `sign` is -1.
 
         `train_mask` (N,) is True for training rows. Validation rows contribute only their distinct labels.
@@ -99,7 +107,7 @@ class DatasetStats:
                 self.target = self.target or Moments(values.shape[1])
                 self.target.add(values[counted], sign=sign)
         if packing.features.kind == "table":
-            self._add_tabular_stats(packing, TrainingRows(x[:, 0], y, w, h, categories), counted, sign)
+            self._add_tabular_stats(packing, StatisticsInputBatch(x[:, 0], y, w, h, categories), counted, sign)
         if spec.standardize:
             weights = None if w is None else w[train_mask]
             train_features = to_numeric_array(packing.features, x[train_mask])
@@ -109,7 +117,9 @@ class DatasetStats:
     def _update_group_key_hash_range(self, low: float, high: float) -> None:
         self.split_extent = min(self.split_extent[0], low), max(self.split_extent[1], high)
 
-    def _add_tabular_stats(self, packing: RowStorageSpec, rows: TrainingRows, train_mask: Array, sign: int) -> None:
+    def _add_tabular_stats(
+        self, packing: RowStorageSpec, rows: StatisticsInputBatch, train_mask: Array, sign: int
+    ) -> None:
         columns, (x, _, _, h, categories) = packing.features.table, rows
         if not train_mask.all():
             x, h = x[train_mask], h[train_mask]

@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 
-__all__ = ["Array", "Found", "InvalidRowSummary", "InvalidRows", "Sizes", "merge_invalid_row_counts"]
+__all__ = ["Array", "Found", "InvalidRowCollector", "InvalidRowSummary", "Sizes", "merge_invalid_row_counts"]
 
 EXCERPT = 80  # characters of a value that a message shows
 
@@ -35,7 +35,7 @@ Sizes = dict[tuple[str, tuple[int, ...]], InvalidRowSummary]  # (column, shape) 
 Key = TypeVar("Key")
 
 
-class InvalidRows:
+class InvalidRowCollector:
     """Collects the invalid rows of one batch.
 
     `place` is the batch's partition, and `start` is the index of its first row within that partition.

@@ -11,7 +11,7 @@ import pyarrow as pa
 from typing_extensions import Self
 
 from sparkdl import limits
-from sparkdl.data.io.arrow import fits_int64, is_list, is_number, is_text, is_vector
+from sparkdl.data.io.arrow import fits_int64, is_list, is_ml_vector_type, is_number, is_text
 from sparkdl.data.io.zones import normalize_zone
 from sparkdl.errors import ConfigError, DataError, InvalidValueError
 from sparkdl.fields import COUNT, NATURAL, check_fields
@@ -344,7 +344,7 @@ def infer_column_kind(name: str, arrow_type: pa.DataType) -> Kind:
             f"column {name!r} holds lists ({arrow_type}), so data.columns must give its kind and maximum length, for "
             f'example kind="{suggested}" and length=50. Longer lists are truncated.'
         )
-    if is_vector(arrow_type):
+    if is_ml_vector_type(arrow_type):
         raise DataError(
             f"column {name!r} holds vectors, which are not supported as a feature beside other columns by default. In "
             'data.columns, set its kind to "sparse_vector" and give its size.'

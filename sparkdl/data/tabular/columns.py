@@ -12,12 +12,12 @@ import pyarrow as pa
 from sparkdl.data.io.arrow import (
     fits_int64,
     get_logical_type,
-    is_bytes,
-    is_image,
+    is_binary_type,
     is_list,
+    is_ml_vector_type,
     is_number,
+    is_spark_image_type,
     is_text,
-    is_vector,
 )
 from sparkdl.data.tabular.column_types import (
     Categories,
@@ -185,10 +185,10 @@ def _infer_text_image_or_vector_type(
         return "nothing"
     if isinstance(kind, Text) and (is_text(arrow_type) or fits_int64(arrow_type)):
         return "text"
-    if isinstance(kind, Image) and (is_bytes(arrow_type) or is_image(arrow_type)):
+    if isinstance(kind, Image) and (is_binary_type(arrow_type) or is_spark_image_type(arrow_type)):
         return "image"
     if isinstance(kind, SparseVector) and (
-        is_vector(arrow_type) or (is_list(arrow_type) and is_number(arrow_type.value_type))
+        is_ml_vector_type(arrow_type) or (is_list(arrow_type) and is_number(arrow_type.value_type))
     ):
         return "number"
     expected = {Text: "strings", Image: "image files as bytes, or Spark image structs", SparseVector: "vectors"}

@@ -17,11 +17,11 @@ from sparkdl.data.tabular.column_types import Category, Kind, Number, has_same_e
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn, align_column_types, build_record_dtype
 from sparkdl.data.tabular.features import (
-    CategoryFeature,
+    CategoryFeatureEncoder,
     Feature,
-    NumberFeature,
-    SequenceFeature,
-    TimeFeature,
+    NumberFeatureEncoder,
+    SequenceFeatureEncoder,
+    TimeFeatureEncoder,
     feature_to_json,
 )
 from sparkdl.data.tabular.stats import TableStats
@@ -83,21 +83,21 @@ class TableEncoder:
         for i, column in enumerate(columns):
             previous = None if initial_encoder is None else initial_encoder.features[i]
             if isinstance(column.kind, Category):
-                features.append(CategoryFeature(column, _fit_vocabulary(column, stats, previous, spec)))
+                features.append(CategoryFeatureEncoder(column, _fit_vocabulary(column, stats, previous, spec)))
             elif previous is not None:
                 features.append(previous)
             elif column.is_variable_length:
                 features.append(fit_variable_length_feature(column, stats))
             elif isinstance(column.kind, Number):
                 features.append(
-                    NumberFeature.fit(column, mean[number], std[number], stats.sample.feature_matrix[:, number])
+                    NumberFeatureEncoder.fit(column, mean[number], std[number], stats.sample.feature_matrix[:, number])
                 )
             elif isinstance(column.kind, Steps):
                 (m,), (s,) = stats.steps[column.name].mean_std()
-                features.append(SequenceFeature(column, float(m), float(s) or 1.0))
+                features.append(SequenceFeatureEncoder(column, float(m), float(s) or 1.0))
             else:
                 legacy = spec is not None and spec.defaults_version == 1
-                features.append(TimeFeature.fit(column, stats.times[column.name].feature_matrix[:, 0], legacy))
+                features.append(TimeFeatureEncoder.fit(column, stats.times[column.name].feature_matrix[:, 0], legacy))
             number += isinstance(column.kind, Number)
         _check_vocabulary_size(features)
         return cls(tuple(features))
@@ -202,7 +202,7 @@ class TableEncoder:
 
 def _check_vocabulary_size(features: Sequence[Feature]) -> None:
     """Raise DataError if the vocabularies are too large to be saved with a model."""
-    known = {f.column.name: f.vocabulary for f in features if isinstance(f, CategoryFeature)}
+    known = {f.column.name: f.vocabulary for f in features if isinstance(f, CategoryFeatureEncoder)}
     sizes = {name: vocabulary.values.nbytes for name, vocabulary in known.items() if vocabulary is not None}
     if sum(sizes.values()) > VOCABULARY_BYTES:
         largest = max(sizes, key=sizes.__getitem__)
@@ -228,7 +228,7 @@ def match_training_types(packing: RowStorageSpec, preprocess: Preparation | None
         new.name
         for old, new in zip(preprocess.features, packing.features.table, strict=True)
         if (old.column.source, new.source) == ("text", "whole")
-        and isinstance(old, CategoryFeature)
+        and isinstance(old, CategoryFeatureEncoder)
         and old.vocabulary is not None
         and old.vocabulary.accepts_integers
     ]
@@ -243,7 +243,7 @@ def _fit_vocabulary(
     kind = cast(Category, column.kind)
     if kind.hash:
         return None
-    known = previous.vocabulary if isinstance(previous, CategoryFeature) else None
+    known = previous.vocabulary if isinstance(previous, CategoryFeatureEncoder) else None
     counts, min_count = stats.get_value_counts(column.name), kind.min_count
     if spec is not None and (min_count, kind.size) == (1, 0) and len(counts) > MANY_VALUES:
         min_count = spec.min_category_count

@@ -5,16 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pyarrow as pa
 
-from sparkdl.data.io.arrow import get_logical_type, is_vector
+from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type
 from sparkdl.data.io.columns import read_columns_as_matrix
 from sparkdl.data.schema import StorageField
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.invalid_rows import InvalidRows
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 
 __all__ = ["expand_vectors"]
 
 
-def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, invalid_rows: InvalidRows) -> pa.RecordBatch:
+def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, invalid_rows: InvalidRowCollector) -> pa.RecordBatch:
     """Split vector columns into one numeric column per element, named as listed in `spec.entries`.
 
     A null vector gives missing values. Rows whose vector has the wrong length are recorded in `invalid_rows`.
@@ -24,8 +24,10 @@ def expand_vectors(batch: pa.RecordBatch, spec: DataSpec, invalid_rows: InvalidR
     columns: dict[str, pa.Array] = {}
     for name, entries in spec.entries.items():
         kind = get_logical_type(batch.schema.field(name).type)
-        field = StorageField((name,), "vector" if is_vector(kind) else "list", "float64", (len(entries),), keep=True)
-        problems = InvalidRows(batch.num_rows)
+        field = StorageField(
+            (name,), "vector" if is_ml_vector_type(kind) else "list", "float64", (len(entries),), keep=True
+        )
+        problems = InvalidRowCollector(batch.num_rows)
         x, _ = read_columns_as_matrix(field, batch, problems)
         for (_, reason), problem in problems.found.items():
             if reason not in ("null", "null element", "NaN", "infinite"):  # these are handled per column later

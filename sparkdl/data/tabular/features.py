@@ -20,11 +20,11 @@ from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Input
 
 __all__ = [
-    "CategoryFeature",
+    "CategoryFeatureEncoder",
     "Feature",
-    "NumberFeature",
-    "SequenceFeature",
-    "TimeFeature",
+    "NumberFeatureEncoder",
+    "SequenceFeatureEncoder",
+    "TimeFeatureEncoder",
     "feature_from_json",
     "feature_to_json",
 ]
@@ -63,7 +63,7 @@ class Feature(ABC):
 
 
 @dataclass(frozen=True, eq=False)
-class NumberFeature(Feature):
+class NumberFeatureEncoder(Feature):
     """Imputes and scales a numeric column.
 
     Attributes:
@@ -85,7 +85,7 @@ class NumberFeature(Feature):
     ranks: Array
 
     @classmethod
-    def fit(cls, column: TableColumn, mean: float, std: float, x: Array) -> NumberFeature:
+    def fit(cls, column: TableColumn, mean: float, std: float, x: Array) -> NumberFeatureEncoder:
         kind, x = cast(Number, column.kind), x[~np.isnan(x)]
         fill = {"median": float(np.median(x)) if len(x) else 0.0, "mean": mean, "zero": 0.0}[kind.missing]
         bins = kind.bins if kind.scale in ("bins", "quantile") else 1
@@ -142,7 +142,7 @@ class NumberFeature(Feature):
 
 
 @dataclass(frozen=True, eq=False)
-class CategoryFeature(Feature):
+class CategoryFeatureEncoder(Feature):
     """Maps a category, or a list of categories, to embedding indices."""
 
     vocabulary: Vocabulary | None  # None: hashed
@@ -172,7 +172,7 @@ class CategoryFeature(Feature):
 
 
 @dataclass(frozen=True, eq=False)
-class SequenceFeature(Feature):
+class SequenceFeatureEncoder(Feature):
     """Encodes a numeric time series as (standardized value, presence flag) pairs. Missing time steps are (0, 0)."""
 
     mean: float
@@ -195,7 +195,7 @@ class SequenceFeature(Feature):
 
 
 @dataclass(frozen=True, eq=False)
-class TimeFeature(Feature):
+class TimeFeatureEncoder(Feature):
     """Encodes a timestamp's hour, weekday and other calendar cycles as (sin, cos) pairs, or zeros if it is missing.
 
     Attributes:
@@ -205,7 +205,7 @@ class TimeFeature(Feature):
     knots: tuple[float, ...] = field(default=(), kw_only=True)
 
     @classmethod
-    def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeature:
+    def fit(cls, column: TableColumn, times: Array, legacy_defaults: bool = False) -> TimeFeatureEncoder:
         """Fit a time column's encoder to a sample (N,) of training timestamps.
 
         The sample's quantiles define an optional trend feature: a time's rank within the training period. If
@@ -303,10 +303,10 @@ def feature_from_json(data: Mapping[str, Any]) -> Feature:
                 f"the saved quantile transform is corrupt: column {column.name!r} must store one finite rank per bin "
                 "edge. Restore the model from a copy, or train it again"
             )
-        return NumberFeature(column, **{**state, "knots": knots, "ranks": ranks})
+        return NumberFeatureEncoder(column, **{**state, "knots": knots, "ranks": ranks})
     if isinstance(kind, Category):
         vocabulary = state["vocabulary"]
-        return CategoryFeature(column, None if vocabulary is None else Vocabulary.from_json(vocabulary))
+        return CategoryFeatureEncoder(column, None if vocabulary is None else Vocabulary.from_json(vocabulary))
     if isinstance(kind, Steps):
-        return SequenceFeature(column, **state)
-    return TimeFeature(column, knots=tuple(map(float, state.get("knots", ()))))
+        return SequenceFeatureEncoder(column, **state)
+    return TimeFeatureEncoder(column, knots=tuple(map(float, state.get("knots", ()))))

@@ -15,18 +15,18 @@ import pyarrow.compute as pc
 
 from sparkdl._typing import Array
 from sparkdl.data.io.arrow import fits_int64, is_text
-from sparkdl.data.io.columns import drop_oversized_strings, read_floats, record_unparsable_rows
+from sparkdl.data.io.columns import nullify_oversized_strings, parse_floats_recording_invalid, record_unparsable_rows
 from sparkdl.data.io.normalize import (
     NUMBER,
     WITH_COMMA,
     decode_arrow_encodings,
-    normalize_text,
+    normalize_string_array,
     parse_integers,
     parse_times,
     trim_and_mask_missing,
 )
 from sparkdl.data.io.zones import to_naive_local_time
-from sparkdl.data.stats.invalid_rows import InvalidRows
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.column_types import Categories, Category, Number, Time
 from sparkdl.data.tabular.column_types import Sequence as Steps
 from sparkdl.data.tabular.columns import TableColumn, build_record_dtype
@@ -58,7 +58,7 @@ class EncodedCategories(NamedTuple):
 
 
 def columns_to_structured_array(
-    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], invalid_rows: InvalidRows
+    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], invalid_rows: InvalidRowCollector
 ) -> tuple[Array, dict[str, EncodedCategories]]:
     """Convert a batch's tabular features to a NumPy structured array with one record per row.
 
@@ -84,7 +84,9 @@ def columns_to_structured_array(
     return x, categories
 
 
-def _record_non_null_values_as_invalid(column: TableColumn, values: pa.Array, problems: InvalidRows) -> pa.Array:
+def _record_non_null_values_as_invalid(
+    column: TableColumn, values: pa.Array, problems: InvalidRowCollector
+) -> pa.Array:
     """Read a column of the wrong type as all nulls, and report each non-missing value as invalid.
 
     This accepts empty columns, which pandas stores as all-NaN floats.
@@ -98,12 +100,14 @@ def _record_non_null_values_as_invalid(column: TableColumn, values: pa.Array, pr
 
 
 def _read_float_column(
-    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRowCollector
 ) -> Array:
     """Convert a column to float64 (N,), with NaN for missing values."""
     if is_text(values.type):
         decimal = column.kind.decimal if isinstance(column.kind, Number) else "."
-        values = read_floats(column.name, trim_and_mask_missing(values, missing_markers), problems, decimal)
+        values = parse_floats_recording_invalid(
+            column.name, trim_and_mask_missing(values, missing_markers), problems, decimal
+        )
     x: Array = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
     infinite = np.flatnonzero(np.isinf(x))
     if len(infinite):
@@ -113,25 +117,25 @@ def _read_float_column(
 
 
 def _dictionary_encode_column(
-    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRowCollector
 ) -> EncodedCategories:
     """Dictionary-encode a categorical column, as normalized strings if it is a text column, otherwise as integers."""
     text = column.source == "text"
     if not text or pa.types.is_floating(values.type):
         values = _read_integer_column(column, values, missing_markers, problems)
     if text:
-        values = drop_oversized_strings(column.name, values.cast(pa.string()), MAX_CATEGORY_BYTES, problems)
+        values = nullify_oversized_strings(column.name, values.cast(pa.string()), MAX_CATEGORY_BYTES, problems)
     coded = values.dictionary_encode()
     distinct, index = coded.dictionary, coded.indices
     index = (index.fill_null(-1) if index.null_count else index).to_numpy(zero_copy_only=False)
-    if text and (distinct := normalize_text(trim_and_mask_missing(distinct, missing_markers))).null_count:
+    if text and (distinct := normalize_string_array(trim_and_mask_missing(distinct, missing_markers))).null_count:
         present = distinct.is_valid().to_numpy(zero_copy_only=False)
         index = np.append(np.where(present, np.cumsum(present) - 1, -1), -1)[index]
     return EncodedCategories(distinct.drop_null(), index)
 
 
 def _read_integer_column(
-    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRowCollector
 ) -> pa.Array:
     """Convert a column of any numeric or string type to int64, exactly."""
     if fits_int64(values.type):
@@ -148,7 +152,7 @@ def _read_integer_column(
 
 
 def _read_timestamp_column(
-    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+    column: TableColumn, values: pa.Array, missing_markers: Sequence[str], problems: InvalidRowCollector
 ) -> Array:
     """Convert a date or timestamp column to int64 microseconds since 1970 in local time. Nulls become NO_TIME."""
     zone = cast(Time, column.kind).zone
@@ -162,7 +166,7 @@ def _read_timestamp_column(
 
 
 def _read_category_lists(
-    column: TableColumn, lists: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+    column: TableColumn, lists: pa.Array, missing_markers: Sequence[str], problems: InvalidRowCollector
 ) -> EncodedCategories:
     """Dictionary-encode a column of category lists, giving every list the column's configured length.
 
@@ -177,7 +181,7 @@ def _read_category_lists(
 
 
 def _read_padded_sequences(
-    column: TableColumn, lists: pa.Array, missing_markers: Sequence[str], problems: InvalidRows
+    column: TableColumn, lists: pa.Array, missing_markers: Sequence[str], problems: InvalidRowCollector
 ) -> Array:
     """Convert a column of numeric lists to a matrix (N, length), using the column's configured length.
 
@@ -201,18 +205,18 @@ def _flatten_lists(lists: pa.Array) -> tuple[pa.Array, Array, Array, Array]:
 
 
 def _read_list_elements(
-    convert: Callable[[TableColumn, pa.Array, Sequence[str], InvalidRows], T],
+    convert: Callable[[TableColumn, pa.Array, Sequence[str], InvalidRowCollector], T],
     column: TableColumn,
     flat_elements: pa.Array,
     row_indices: Array,
     missing_markers: Sequence[str],
-    problems: InvalidRows,
+    problems: InvalidRowCollector,
 ) -> T:
     """Convert the flattened elements of a list column with the function `convert`, and return its result.
 
     An invalid element makes its whole row invalid. `row_indices` gives the row index of each element.
     """
-    element_problems = InvalidRows(len(flat_elements))
+    element_problems = InvalidRowCollector(len(flat_elements))
     elements = convert(column, flat_elements, missing_markers, element_problems)
     for (name, reason), problem in element_problems.found.items():
         problems.add(name, reason, np.unique(row_indices[element_problems.bad]), problem.text)

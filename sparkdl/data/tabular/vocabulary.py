@@ -17,7 +17,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from sparkdl._typing import Array
-from sparkdl.data.io.normalize import NUMBER, normalize_text
+from sparkdl.data.io.normalize import NUMBER, normalize_string_array
 from sparkdl.data.shards.hashing import GOLDEN, hash_rows, mix64
 from sparkdl.errors import InvalidTypeError
 
@@ -227,7 +227,9 @@ class Vocabulary:
     @cached_property
     def _sorted_category_hashes(self) -> tuple[Array, Array]:
         # Older models stored their categories without Unicode normalization.
-        codes = hash_categories(normalize_text(self.values) if pa.types.is_string(self.values.type) else self.values)
+        codes = hash_categories(
+            normalize_string_array(self.values) if pa.types.is_string(self.values.type) else self.values
+        )
         order = np.argsort(codes, kind="stable")
         return order, codes[order]
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from sparkdl.data.io.arrow import get_logical_type, is_text, is_vector
+from sparkdl.data.io.arrow import get_logical_type, is_ml_vector_type, is_text
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
 from sparkdl.data.tabular.column_types import Kind, SparseVector, Text
 
@@ -28,7 +28,7 @@ UNSPACED_WORD = re.compile("[\u3040-\u30ff\u3400-\u9fff]{2}|[\u0e00-\u109f\u1780
 
 def may_be_text_or_sparse_vector(dtype: pa.DataType) -> bool:
     """Return whether a column of this Arrow type may hold free text or sparse vectors, and so needs sampling."""
-    return is_text(get_logical_type(dtype)) or is_vector(get_logical_type(dtype))
+    return is_text(get_logical_type(dtype)) or is_ml_vector_type(get_logical_type(dtype))
 
 
 def detect_text_or_sparse_vector(sample: pa.ChunkedArray, missing: Sequence[str] = ("",)) -> Kind | None:
@@ -36,7 +36,7 @@ def detect_text_or_sparse_vector(sample: pa.ChunkedArray, missing: Sequence[str]
     if not len(sample) or not may_be_text_or_sparse_vector(sample.type):
         return None
     values = pa.concat_arrays([decode_arrow_encodings(chunk) for chunk in sample.chunks])
-    if is_vector(values.type):
+    if is_ml_vector_type(values.type):
         size = pc.max(values.flatten()[1]).as_py() or 0  # dense vectors store no size
         return SparseVector(size) if size >= MIN_SPARSE_SIZE else None
     texts = trim_and_mask_missing(values, missing).drop_null().to_pylist()

@@ -11,7 +11,7 @@ from sparkdl.data.info import DataInfo
 from sparkdl.data.spec import DataSpec
 from sparkdl.data.tabular.column_types import Image, Kind, PretrainedKind, Text
 from sparkdl.data.tabular.encoder import TableEncoder
-from sparkdl.data.text.features import PretrainedEncoderFeature
+from sparkdl.data.text.features import PretrainedFeatureEncoder
 from sparkdl.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -26,10 +26,10 @@ __all__ = [
 ]
 
 
-def list_pretrained_features(info: DataInfo) -> list[PretrainedEncoderFeature]:
+def list_pretrained_features(info: DataInfo) -> list[PretrainedFeatureEncoder]:
     """Return the features that use a pretrained encoder, in input order."""
     features = info.preprocess.features if isinstance(info.preprocess, TableEncoder) else ()
-    return [feature for feature in features if isinstance(feature, PretrainedEncoderFeature)]
+    return [feature for feature in features if isinstance(feature, PretrainedFeatureEncoder)]
 
 
 def load_encoders(spec: DataSpec) -> DataSpec:
@@ -123,7 +123,7 @@ def _attach_pretrained_encoders(info: DataInfo, encoders: Mapping[str, Encoder])
         return info
     features, kinds = list(info.preprocess.features), dict(info.spec.columns)
     for i, feature in enumerate(features):
-        if isinstance(feature, PretrainedEncoderFeature) and (name := feature.column.name) in encoders:
+        if isinstance(feature, PretrainedFeatureEncoder) and (name := feature.column.name) in encoders:
             kinds[name] = feature.kind.with_encoder(encoders[name])
             features[i] = replace(feature, column=replace(feature.column, kind=kinds[name]))
     preprocess = replace(info.preprocess, features=tuple(features))

@@ -17,9 +17,9 @@ from sparkdl.data.text.ngrams import hash_ngrams
 from sparkdl.inputs import Input, SparseVectorBatch
 
 __all__ = [
-    "NgramFeature",
-    "PretrainedEncoderFeature",
-    "SparseVectorFeature",
+    "NgramFeatureEncoder",
+    "PretrainedFeatureEncoder",
+    "SparseVectorFeatureEncoder",
     "column_encoder_from_json",
     "fit_variable_length_feature",
 ]
@@ -29,7 +29,7 @@ VECTOR_SCALE = 0.25  # gives 50 word counts about the norm of a text's n-grams
 
 
 @dataclass(frozen=True, eq=False)
-class NgramFeature(Feature):
+class NgramFeatureEncoder(Feature):
     """Encodes text as a bag of hashed n-grams. `truncated` is the number of training rows that were too long."""
 
     truncated: int = 0
@@ -55,7 +55,7 @@ class NgramFeature(Feature):
 
 
 @dataclass(frozen=True, eq=False)
-class SparseVectorFeature(Feature):
+class SparseVectorFeatureEncoder(Feature):
     """Encodes a sparse vector for EmbeddingBag, with each value v scaled in proportion to sign(v) log(1 + abs(v))."""
 
     @property
@@ -73,7 +73,7 @@ class SparseVectorFeature(Feature):
 
 
 @dataclass(frozen=True, eq=False)
-class PretrainedEncoderFeature(Feature):
+class PretrainedFeatureEncoder(Feature):
     """Produces the network input for a column with a pretrained encoder.
 
     The input is the standardized embedding if the encoder is frozen, or token IDs or pixels if it is fine-tuned.
@@ -124,16 +124,16 @@ def fit_variable_length_feature(column: TableColumn, stats: TableStats) -> Featu
     """Fit the encoding of a text, image or sparse vector column."""
     kind, truncated = column.kind, stats.truncated.get(column.name, 0)
     if not isinstance(kind, PretrainedKind):
-        return SparseVectorFeature(column)
+        return SparseVectorFeatureEncoder(column)
     if not kind.encoder:
-        return NgramFeature(column, truncated)
+        return NgramFeatureEncoder(column, truncated)
     encoder = kind.get_encoder()
     if kind.is_fine_tuned:
-        return PretrainedEncoderFeature(column, encoder.revision, list(encoder.in_shape), truncated)
+        return PretrainedFeatureEncoder(column, encoder.revision, list(encoder.in_shape), truncated)
     mean, std = stats.steps[column.name].mean_std()
     spread, magnitude = (float(np.sqrt(np.mean(v**2))) for v in (std, mean))
     scale = spread if spread > 1e-4 * magnitude else 1.0  # a constant column varies only by rounding errors
-    return PretrainedEncoderFeature(column, encoder.revision, [encoder.dim], truncated, mean.tolist(), scale)
+    return PretrainedFeatureEncoder(column, encoder.revision, [encoder.dim], truncated, mean.tolist(), scale)
 
 
 def column_encoder_from_json(data: Mapping[str, Any]) -> Feature:
@@ -141,5 +141,5 @@ def column_encoder_from_json(data: Mapping[str, Any]) -> Feature:
     kind = kind_from_json(data["kind"])
     column = TableColumn(data["name"], kind, data["source"])
     if isinstance(kind, PretrainedKind):
-        return (PretrainedEncoderFeature if kind.encoder else NgramFeature)(column, **data["learnt"])
-    return SparseVectorFeature(column) if isinstance(kind, SparseVector) else feature_from_json(data)
+        return (PretrainedFeatureEncoder if kind.encoder else NgramFeatureEncoder)(column, **data["learnt"])
+    return SparseVectorFeatureEncoder(column) if isinstance(kind, SparseVector) else feature_from_json(data)

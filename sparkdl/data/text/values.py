@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from sparkdl._typing import Array
 from sparkdl.data.io.columns import null_mask, to_numpy_vector
 from sparkdl.data.io.normalize import decode_arrow_encodings, trim_and_mask_missing
-from sparkdl.data.stats.invalid_rows import InvalidRows
+from sparkdl.data.stats.invalid_rows import InvalidRowCollector
 from sparkdl.data.tabular.column_types import Image, SparseVector, Text
 from sparkdl.data.tabular.columns import TableColumn
 from sparkdl.data.text.ngrams import split_words
@@ -57,7 +57,11 @@ def max_batch_rows(columns: Sequence[TableColumn]) -> int | None:
 
 
 def serialize_variable_length_columns(
-    columns: Sequence[TableColumn], batch: pa.RecordBatch, missing: Sequence[str], problems: InvalidRows, records: Array
+    columns: Sequence[TableColumn],
+    batch: pa.RecordBatch,
+    missing: Sequence[str],
+    problems: InvalidRowCollector,
+    records: Array,
 ) -> Array | None:
     """Serialize a batch's text, image and sparse vector columns to one byte string per row (N,).
 
@@ -93,7 +97,7 @@ def split_row_bytes_by_column(columns: Sequence[TableColumn], records: Array, pa
 
 
 def _serialize_column(
-    column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRows
+    column: TableColumn, values: pa.Array, missing: Sequence[str], problems: InvalidRowCollector
 ) -> _SerializedColumnValues:
     kind = column.kind
     if column.source == "nothing" or not len(values):
@@ -132,7 +136,7 @@ def _tokenize_or_embed_texts(column_kind: Text, texts: Sequence[str]) -> _Serial
 
 
 def _preprocess_or_embed_images(
-    name: str, column_kind: Image, values: pa.Array, problems: InvalidRows
+    name: str, column_kind: Image, values: pa.Array, problems: InvalidRowCollector
 ) -> _SerializedColumnValues:
     encoder, payloads, identities = column_kind.get_encoder(), [b""] * len(values), [b""] * len(values)
     for start in range(0, len(values), IMAGE_ROWS):
@@ -158,7 +162,9 @@ def _preprocess_or_embed_images(
     return _SerializedColumnValues(payloads, identities)
 
 
-def _serialize_sparse_vectors(name: str, size: int, values: pa.Array, problems: InvalidRows) -> _SerializedColumnValues:
+def _serialize_sparse_vectors(
+    name: str, size: int, values: pa.Array, problems: InvalidRowCollector
+) -> _SerializedColumnValues:
     """Serialize the indices and values of the nonzero elements of each Spark ML vector or array in a column."""
     is_struct = pa.types.is_struct(values.type)
     elements = values.flatten()[3] if is_struct else values

@@ -18,7 +18,7 @@ from sparkdl.distributed.driver.supervisor import (
     Action,
     CancelJob,
     FinishLaunch,
-    SendMessage,
+    SendToRankZero,
     Supervisor,
 )
 from sparkdl.distributed.failure import LaunchFailure
@@ -98,7 +98,7 @@ class LaunchMonitor:
                 self._handle_worker_message(*report)
             elif self._seconds >= self._next_poll_s:
                 self._next_poll_s = self._seconds + POLL_INTERVAL_S
-                self._poll_backend()
+                self._poll_startup_or_repeat_cancel()
             elif not self._job_over and self._peers.done():
                 self._job_over = True
                 self._supervisor.record_job_end(self._get_job_error())
@@ -110,7 +110,7 @@ class LaunchMonitor:
             if report is not None and report.message.kind in (MessageKind.STATE, MessageKind.EPOCH):
                 self._loop.save_checkpoint_if_due()  # rank 0 has its answer and trains on
 
-    def _poll_backend(self) -> None:
+    def _poll_startup_or_repeat_cancel(self) -> None:
         """Ask the backend how many workers have started, and inform the supervisor."""
         if self._job_over:
             return
@@ -173,7 +173,7 @@ class LaunchMonitor:
             loop.profile.merge(Profile.from_dict(data["profile"]))
 
     def _perform_supervisor_action(self, action: Action) -> None:
-        if isinstance(action, SendMessage):
+        if isinstance(action, SendToRankZero):
             self._coordinator.send(0, action.kind, action.data)
         elif isinstance(action, AbortRanks):
             self._coordinator.abort(action.rank, action.reason)

@@ -12,14 +12,14 @@ from sparkdl.distributed.driver.coordinator import GONE
 from sparkdl.distributed.failure import FailureEvidence, LaunchFailure, RankFailure
 from sparkdl.distributed.protocol.messages import Message, MessageKind
 
-__all__ = ["GRACE_S", "SETTLE_S", "AbortRanks", "Action", "CancelJob", "FinishLaunch", "SendMessage", "Supervisor"]
+__all__ = ["GRACE_S", "SETTLE_S", "AbortRanks", "Action", "CancelJob", "FinishLaunch", "SendToRankZero", "Supervisor"]
 
 SETTLE_S = 2.0  # time for a job to finish after all of its ranks have exited
 WRITE_S = 3600.0  # time for a task to write its shard before it connects
 GRACE_S = 10.0  # time, beyond the heartbeat timeout, for all ranks to exit after one has failed
 
 
-class SendMessage(NamedTuple):
+class SendToRankZero(NamedTuple):
     """An instruction for the driver to send a message to rank 0."""
 
     kind: MessageKind
@@ -45,7 +45,7 @@ class FinishLaunch(NamedTuple):
     failure: LaunchFailure | None
 
 
-Action = SendMessage | AbortRanks | CancelJob | FinishLaunch
+Action = SendToRankZero | AbortRanks | CancelJob | FinishLaunch
 
 
 @dataclass
@@ -205,10 +205,10 @@ class Supervisor:
         """Build the messages for rank 0: an acknowledgement of its state snapshot, or else a new stop request."""
         if self._answer_due:
             self._answer_due, self._stop_sent = False, stop_reason is not None
-            return [SendMessage(MessageKind.GO, {"stop": stop_reason})]
+            return [SendToRankZero(MessageKind.GO, {"stop": stop_reason})]
         if stop_reason is not None and not self._stop_sent and 0 in self.present:
             self._stop_sent = True
-            return [SendMessage(MessageKind.STOP, {"stop": stop_reason})]
+            return [SendToRankZero(MessageKind.STOP, {"stop": stop_reason})]
         return []
 
     def _decide_actions_after_failure(self, now: float) -> list[Action]:

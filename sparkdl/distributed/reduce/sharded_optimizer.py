@@ -16,7 +16,7 @@ from sparkdl.nn.layout import Layout, ParameterSegment
 from sparkdl.optim import Optimizer
 from sparkdl.optim.clip import norm
 from sparkdl.optim.rule import ElementwiseRule
-from sparkdl.train import FitSpec, StepSums, StepVector, TrainState, apply_update
+from sparkdl.train import FitSpec, StepStats, StepVector, TrainState, apply_update
 from sparkdl.train.update import ParameterShard
 
 __all__ = ["ShardedOptimizerStep", "compute_shard_boundaries", "restrict_segments_to_range"]
@@ -55,7 +55,7 @@ class ShardedOptimizerStep:
         for name in self._sliced:
             run.opt_state[name] = run.opt_state[name][own].copy()
 
-    def apply(self, sums: StepVector) -> StepSums:
+    def apply(self, sums: StepVector) -> StepStats:
         """Reduce-scatter the gradients, update the local shard and allgather the parameters, in place."""
         gradient = reduce_scatter(self._comm, sums.gradient, bounds=self._bounds)
         self._allreduce(sums.buffers_and_totals)

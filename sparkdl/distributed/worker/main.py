@@ -191,7 +191,7 @@ class _DriverProgressReporter(Callback):
             self._logs.append({"run": run.get_progress_counters(), "logs": dict(logs)})
             if time.monotonic() - self._logged >= LOG_S:
                 self._send_buffered_step_logs()
-            self._poll_driver()
+            self._poll_for_stop_request()
         due = self._every is not None and run.step % self._every == 0 and run.step != self._sent
         if due and run.step_in_epoch < run.steps_per_epoch:
             self._send_state(MessageKind.STATE, self._steps.reduce_metric_sums(run.epoch_metrics), {})
@@ -252,7 +252,7 @@ class _DriverProgressReporter(Callback):
             self._link.send(MessageKind.STEPS, {"steps": self._logs})
         self._logs, self._logged = [], time.monotonic()
 
-    def _poll_driver(self) -> None:
+    def _poll_for_stop_request(self) -> None:
         if (message := self._link.poll()) is not None:
             self._record_driver_stop_request(message.data)
 

@@ -21,10 +21,10 @@ from sparkdl.comm import CommError, Transport
 from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.train import PartialResult, StepResult, StepSums
+from sparkdl.train import PartialResult, StepResult, StepStats
 from sparkdl.train.update import learning_rate
 
-__all__ = ["AsyncSteps", "ServiceThread", "WorkQueueReply", "WorkerCommand", "serve_minibatch_queue"]
+__all__ = ["AsyncWorkerTrainer", "ServiceThread", "WorkQueueReply", "WorkerCommand", "serve_minibatch_queue"]
 
 TAG = 0
 
@@ -110,7 +110,7 @@ class ServiceThread:
                 self._transport.abort(f"{type(e).__name__}: {e}")
 
 
-class AsyncSteps(WorkerSteps):
+class AsyncWorkerTrainer(WorkerSteps):
     """Base class of training steps in which workers do not wait for each other.
 
     Each worker iterates over its own data shard, and asks a shared work queue before each minibatch. The global step is
@@ -131,12 +131,12 @@ class AsyncSteps(WorkerSteps):
         self._base = self._local_step = context.run.step
 
     @abstractmethod
-    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         """Run one local update on this worker's rows of minibatch `index` of `epoch`. It may change run.step."""
 
-    def build_idle_step_stats(self) -> StepSums:
+    def build_idle_step_stats(self) -> StepStats:
         """Return the statistics of a step in which this rank did not train."""
-        return StepSums(0.0, 0.0, 0, learning_rate(self.context.task, self.context.run), 0.0)
+        return StepStats(0.0, 0.0, 0, learning_rate(self.context.task, self.context.run), 0.0)
 
     def step(self, epoch: int, index: int) -> StepResult:
         context, run = self.context, self.context.run
@@ -155,7 +155,7 @@ class AsyncSteps(WorkerSteps):
                 run.stop(context.stop_request or "the driver asked for it")
         run.step = reached
         advanced = reached - previous_step
-        rows = sum(context.task.rows_in_update(index + i) for i in range(advanced))
+        rows = sum(context.task.count_rows_in_step(index + i) for i in range(advanced))
         return StepResult(sums._replace(rows=rows), part.metrics, part.profile, advanced)
 
     def close(self, error: BaseException | None = None) -> None:

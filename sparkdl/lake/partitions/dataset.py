@@ -16,18 +16,18 @@ from pyspark.sql import functions as F
 
 from sparkdl.config import Config
 from sparkdl.data import DataInfo
-from sparkdl.data.schema import check_columns
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.partitions.values import normalize_value
+from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow
 from sparkdl.lake.sources import open_source
 from sparkdl.lake.sources.expressions import build_partition_filter, content_hash, hash_to_unit_interval
 from sparkdl.lake.sources.files import FileSource
-from sparkdl.lake.validation.checks import CheckReport, run_data_quality_checks
+from sparkdl.lake.validation.checks import DataQualityReport, run_data_quality_checks
 from sparkdl.lake.validation.statistics import group_columns_by_type, profile_rows
 
 __all__ = ["LakeTable", "TrainingWindowData"]
@@ -116,7 +116,7 @@ class LakeTable:
             self._source.info = info
         fresh, read = self._open_selected_partitions(manifest, window)
         train = read((*window.train, *window.replay))
-        check_columns(self._columns, train.columns)
+        require_columns_exactly_once(self._columns, train.columns)
         holdout = _add_missing_columns(read(window.holdout), train)
         older = _add_missing_columns(read(window.older), train) if window.older else None
         return TrainingWindowData(
@@ -149,12 +149,12 @@ class LakeTable:
 
     def check_data_quality(
         self, rows: TrainingWindowData, window: TrainingWindow, reference_statistics: Mapping[str, Any] | None
-    ) -> CheckReport:
+    ) -> DataQualityReport:
         spec = self._config.data.spec
         kinds = group_columns_by_type(rows.fresh, spec, self._config.loss.target)
         profile = profile_rows(rows.fresh, self._lake.partition, kinds, spec.missing)
         profile.rows = Counter(
-            {normalize_value(value, self._lake.type): count for value, count in profile.rows.items()}
+            {normalize_partition_value(value, self._lake.type): count for value, count in profile.rows.items()}
         )
         return run_data_quality_checks(profile, window.fresh, spec.label, self._config.checks, reference_statistics)
 
@@ -186,7 +186,7 @@ class LakeTable:
             )
         else:
             fresh, rest = self._source.read(manifest, window.fresh), self._read_partitions(manifest, others)
-        check_columns(self._columns, fresh.columns)
+        require_columns_exactly_once(self._columns, fresh.columns)
         sampled = self._build_replay_sample_filter(rest, manifest) | (
             self._build_partition_filter(window.older) & self._build_holdout_filter(rest)
         )
@@ -208,7 +208,8 @@ class LakeTable:
         groups = df.groupBy(F.trim(quote_column(self._lake.partition).cast("string"))).agg(F.count("*"), F.sum(hashes))
         try:
             sums = {
-                normalize_value(str(value), self._lake.type): (count, total) for value, count, total in groups.collect()
+                normalize_partition_value(str(value), self._lake.type): (count, total)
+                for value, count, total in groups.collect()
             }
         except SPARK_ERRORS as e:
             raise convert_ingest_error(e) from e

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from sparkdl._compat import check_format_version
 from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
-from sparkdl.lake.partitions.values import normalize_value, parse_value
+from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 
 __all__ = ["Manifest", "Partition", "PartitionChanges"]
 
@@ -84,7 +84,9 @@ class Manifest:
     version: str | None = None
 
     def __post_init__(self) -> None:
-        normalized = [p._replace(value=normalize_value(p.value, self.type, "a partition")) for p in self.partitions]
+        normalized = [
+            p._replace(value=normalize_partition_value(p.value, self.type, "a partition")) for p in self.partitions
+        ]
         ordered = sorted(normalized, key=lambda p: self.to_sort_key(p.value))
         for a, b in pairwise(ordered):
             if a.value == b.value:
@@ -101,7 +103,7 @@ class Manifest:
 
     def to_sort_key(self, value: str) -> Any:
         """Return the sort key of a partition value: a date, datetime, integer or string."""
-        return parse_value(value, self.type)
+        return parse_partition_value(value, self.type)
 
     def diff(self, older: Manifest | None) -> PartitionChanges:
         """Find the table partitions that were added, changed or removed since an earlier listing.

@@ -9,14 +9,14 @@ from sparkdl.config.retraining import PartitionType
 from sparkdl.errors import DataError
 from sparkdl.versions import parse_datetime
 
-__all__ = ["normalize_value", "parse_value"]
+__all__ = ["normalize_partition_value", "parse_partition_value"]
 
 DATE = re.compile(r"(\d{4})-(\d{1,2})-(\d{1,2})|(\d{4})(\d\d)(\d\d)")
 INTEGER = re.compile(r"[+-]?\d+")
 EXAMPLES = {"date": "2013-02-01", "timestamp": "2013-02-01 05:00:00", "int": "6", "string": "a"}
 
 
-def parse_value(
+def parse_partition_value(
     text: str, partition_type: PartitionType, name_in_errors: str = "the value"
 ) -> date | datetime | int | str:
     """Parse a partition value as the given type, or raise DataError. The message calls it `name_in_errors`."""
@@ -39,6 +39,6 @@ def parse_value(
     )
 
 
-def normalize_value(text: str, partition_type: PartitionType, name_in_errors: str = "the value") -> str:
+def normalize_partition_value(text: str, partition_type: PartitionType, name_in_errors: str = "the value") -> str:
     """Normalize a partition value: `2013-2-1` and `20130201` become `2013-02-01`. Raise DataError if invalid."""
-    return str(parse_value(text, partition_type, name_in_errors))
+    return str(parse_partition_value(text, partition_type, name_in_errors))

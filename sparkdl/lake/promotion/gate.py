@@ -15,7 +15,7 @@ from sparkdl.config.retraining import PromotionRulesConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.promotion.scores import BUCKETS, GroupedMetricSums, compute_metric_sums_for_models
 from sparkdl.train import Metric
-from sparkdl.train.callbacks.monitor import improvement_sign
+from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.train.metrics import LogLoss, MeanSquaredError
 
 __all__ = ["MetricComparison", "PromotionVerdict", "apply_promotion_rules", "evaluate_candidate"]
@@ -117,7 +117,7 @@ def evaluate_candidate(
     gains = (
         None
         if champion is None
-        else _bootstrap_metric_improvements(scores, compute_metric, improvement_sign(metric.name))
+        else _bootstrap_metric_improvements(scores, compute_metric, get_metric_direction(metric.name))
     )
     slices = {
         f"{name} = {value}": _compute_metric_per_model(sums, compute_metric)
@@ -137,7 +137,7 @@ def apply_promotion_rules(
     Return a copy of `verdict` that lists any reasons for rejection. `gains` holds the candidate's improvement in the
     metric for each bootstrap resample.
     """
-    sign, score, reasons = improvement_sign(verdict.metric), verdict.score, []
+    sign, score, reasons = get_metric_direction(verdict.metric), verdict.score, []
     if not math.isfinite(score.challenger):
         return replace(verdict, reasons=(f"its {verdict.metric} is {score.challenger}",))
     if score.champion is not None and score.rows < MIN_ROWS:

@@ -26,9 +26,9 @@ from sparkdl.api.sources import create_backend
 from sparkdl.backends.base import BroadcastRef
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.data import DataSpec, LabelMap
-from sparkdl.data.schema import check_columns
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.shards.hashing import assign_shards
-from sparkdl.data.shards.pack import LabelledRows
+from sparkdl.data.shards.pack import ValidatedLabeledRows
 from sparkdl.data.spark.columns import Groups, quote_column, select_columns_as_arrays, split_arrays_into_columns
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.spark.session import get_default_parallelism
@@ -36,7 +36,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.storage.tensors import from_safetensors, to_safetensors
 from sparkdl.train import Metric, MetricSet
 
-__all__ = ["BUCKETS", "GroupedMetricSums", "check_comparable", "compute_metric_sums_for_models"]
+__all__ = ["BUCKETS", "GroupedMetricSums", "check_models_comparable", "compute_metric_sums_for_models"]
 
 BUCKETS = 100  # hash buckets that the bootstrap resamples
 MAX_SLICE_VALUES = 1000  # distinct values allowed in a slice column
@@ -104,7 +104,7 @@ def compute_metric_sums_for_models(
     return totals, compute_metric
 
 
-def check_comparable(model: TrainedModel, label: str | tuple[str, ...] | None, metric: Metric | None) -> None:
+def check_models_comparable(model: TrainedModel, label: str | tuple[str, ...] | None, metric: Metric | None) -> None:
     """Raise ConfigError if a new model with this label column and metric cannot be compared with `model`."""
     if model.data.spec.label != label:
         raise ConfigError(
@@ -169,7 +169,7 @@ class _MultiModelEvaluator:
     def evaluate_batches(self, batches: Iterator[pa.RecordBatch] | Sequence[pa.RecordBatch]) -> GroupedMetricSums:
         """Run all compared models on Arrow record batches, and return the running sums of their metric."""
         totals = self.create_zero_metric_sums()
-        step, start = min(scorer.chunk_rows for scorer in self.models), 0
+        step, start = min(scorer.max_rows_per_chunk for scorer in self.models), 0
         for batch in batches:
             for at in range(0, batch.num_rows, step):
                 totals = totals.plus(self._evaluate_chunk(batch.slice(at, step), start + at))
@@ -198,9 +198,9 @@ class _MultiModelEvaluator:
             }
         return GroupedMetricSums(self._sum_metrics_by_group(z, y, w, bucket, BUCKETS), slices, int((~has_label).sum()))
 
-    def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[LabelledRows]:
+    def _encode_rows(self, chunk: pa.RecordBatch, start: int) -> list[ValidatedLabeledRows]:
         """Convert an Arrow batch to each model's inputs and labels. Return [] if any model has no usable rows."""
-        encoded: list[LabelledRows] = []
+        encoded: list[ValidatedLabeledRows] = []
         for i, (spec, scorer) in enumerate(zip(self.specs, self.models, strict=True)):
             if spec in self.specs[:i]:
                 encoded.append(encoded[self.specs.index(spec)])
@@ -247,7 +247,7 @@ class _MultiModelEvaluator:
 def _evaluate_on_spark(evaluator: _MultiModelEvaluator, tables: Sequence[DataFrame]) -> list[GroupedMetricSums]:
     """Evaluate the models on all DataFrames in a single Spark job, and return each DataFrame's metric sums."""
     for df in tables:
-        check_columns(evaluator.columns, df.columns)
+        require_columns_exactly_once(evaluator.columns, df.columns)
         for spec, scorer in zip(evaluator.specs, evaluator.models, strict=True):
             scorer.data.match_training_column_types(
                 resolve_dataframe_storage(df, spec)

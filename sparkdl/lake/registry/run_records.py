@@ -20,7 +20,7 @@ from sparkdl.lake.registry.store import Registry
 from sparkdl.storage.files import NotARegularFileError, list_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json, stringify_non_finite
 
-__all__ = ["RunRecord", "add_record", "find_run_records_for_cutoff", "read_all_run_records"]
+__all__ = ["RunRecord", "find_run_records_for_cutoff", "read_all_run_records", "save_run_record"]
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ def find_run_records_for_cutoff(registry: Registry, as_of: str) -> list[RunRecor
     return [*_read_records(registry, sorted(names, key=lambda name: int(pattern.fullmatch(name)[1]))).values()]  # type: ignore[index]
 
 
-def add_record(registry: Registry, record: Mapping[str, Any]) -> str:
+def save_run_record(registry: Registry, record: Mapping[str, Any]) -> str:
     """Store a finished retraining run's summary as a JSON file in the registry, and return the file's path."""
     number = len(find_run_records_for_cutoff(registry, record["as_of"])) + 1
     text = encode_checksummed_json(stringify_non_finite({**record, "format_version": FORMAT_VERSION}))

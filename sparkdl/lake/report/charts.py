@@ -11,7 +11,7 @@ from sparkdl._plotting import create_subplots, escape_label, save_figure
 from sparkdl.lake.report.rendering import render_template
 from sparkdl.lake.validation.distribution import HistogramComparison
 
-__all__ = ["ChartPoint", "draw_bar_chart", "draw_drift", "draw_line_chart"]
+__all__ = ["ChartPoint", "draw_bar_chart", "draw_drift_histograms", "draw_line_chart"]
 
 
 STEP, HEIGHT, LEFT, BOTTOM, TOP = 14, 150, 24, 20, 10  # pixels; the left margin fits half a date label
@@ -106,7 +106,7 @@ BEFORE, NOW = "0.75", "tab:blue"
 MAX_LABEL_LENGTH = 14  # longer bucket names are truncated
 
 
-def draw_drift(name: str, compared: HistogramComparison) -> bytes | None:
+def draw_drift_histograms(name: str, compared: HistogramComparison) -> bytes | None:
     """Plot a column's reference and current histograms as SVG. Return None if matplotlib is missing."""
     try:
         from matplotlib import rc_context

@@ -10,9 +10,9 @@ from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
 from sparkdl.lake.registry.store import Promotion, Registry
 from sparkdl.lake.report.charts import ChartPoint, draw_bar_chart, draw_line_chart
 from sparkdl.lake.report.rendering import render_template
-from sparkdl.train.callbacks.monitor import improvement_sign
+from sparkdl.train.callbacks.monitor import get_metric_direction
 
-__all__ = ["render_page", "write_page"]
+__all__ = ["render_page", "write_retraining_report"]
 
 PAGE = "index.html"
 MAX_RUNS = 400  # most recent runs on the page
@@ -50,7 +50,7 @@ def render_page(name: str, records: Sequence[RunRecord], promotions: Sequence[Pr
     )
 
 
-def write_page(registry: Registry) -> str:
+def write_retraining_report(registry: Registry) -> str:
     """Write the retraining report to the registry's `index.html` and return its path. Hold the registry's lock."""
     path = posixpath.join(registry.root, PAGE)
     text = render_page(
@@ -79,7 +79,7 @@ def _build_metric_chart_series(records: Sequence[RunRecord], metric: str) -> lis
             kind = "new" if record["decision"] == "promoted" else "kept"
             text, ends = f"{record['as_of']}: {score['challenger']:.4g}, {version}", None
             if evaluation["interval"]:  # the interval is of the difference between the two
-                ends = tuple(score["champion"] + improvement_sign(metric) * gain for gain in evaluation["interval"])
+                ends = tuple(score["champion"] + get_metric_direction(metric) * gain for gain in evaluation["interval"])
             new.append(ChartPoint(i, score["challenger"], kind, text, ends))
     return [old, new]
 

@@ -12,7 +12,7 @@ from sparkdl._compat import check_format_version
 from sparkdl._typing import Array
 from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
-from sparkdl.storage.tensors import from_safetensors, read_metadata, select_by_prefix, to_safetensors
+from sparkdl.storage.tensors import from_safetensors, read_metadata, select_and_strip_prefix, to_safetensors
 from sparkdl.train import Callback, FitSpec, TrainState
 
 __all__ = ["OptimizerState", "read_optimizer_state"]
@@ -54,7 +54,9 @@ class OptimizerState(Callback):
             if name in self._before:
                 state_vector[...] = self._before[name]
             else:
-                _copy_saved_optimizer_state(self._layout, state_vector, select_by_prefix(f"{name}/", self._before))
+                _copy_saved_optimizer_state(
+                    self._layout, state_vector, select_and_strip_prefix(f"{name}/", self._before)
+                )
 
     def end(self, run: TrainState) -> None:
         """Capture the final optimizer state."""

@@ -20,14 +20,14 @@ from sparkdl.credentials import redact, redact_text
 from sparkdl.data import DataInfo
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.lake.partitions.manifest import Manifest
-from sparkdl.lake.partitions.values import parse_value
+from sparkdl.lake.partitions.values import parse_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
 from sparkdl.lake.promotion.gate import PromotionVerdict, evaluate_candidate
-from sparkdl.lake.promotion.scores import check_comparable
+from sparkdl.lake.promotion.scores import check_models_comparable
 from sparkdl.lake.registry.mlflow import sync_champion_alias
-from sparkdl.lake.registry.run_records import RunRecord, add_record, find_run_records_for_cutoff
+from sparkdl.lake.registry.run_records import RunRecord, find_run_records_for_cutoff, save_run_record
 from sparkdl.lake.registry.store import Registry, Version
-from sparkdl.lake.report.page import write_page
+from sparkdl.lake.report.page import write_retraining_report
 from sparkdl.lake.run.phases import PhaseTimer
 from sparkdl.lake.run.warm_start import delete_checkpoints, train_candidate
 from sparkdl.storage.files import Files
@@ -209,7 +209,7 @@ class RetrainRun:
 
     def _parse_partition_value(self, value: str) -> Any:
         assert self.config.lake is not None
-        return parse_value(value, self.config.lake.type)
+        return parse_partition_value(value, self.config.lake.type)
 
     def _select_and_check_data(
         self, champion: Version | None, parent_version: Version | None
@@ -257,7 +257,7 @@ class RetrainRun:
         manifest, _, rows, report = self._select_and_check_data(champion, parent_version)
         production = None if champion is None else self._load_model(champion)
         if production is not None:  # fail before training instead of after it
-            check_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
+            check_models_comparable(production, self.config.data.spec.label, self.config.evaluation.metric)
         trained = train_candidate(self.config, self.registry, rows.train, parent_version, manifest, self.phases)
         self.phases.begin("evaluate", "comparing the versions")
         verdict = evaluate_candidate(trained.model, production, rows.holdout, rows.older, self.config.evaluation)
@@ -318,7 +318,9 @@ class RetrainRun:
         record["seconds"] = {**about["seconds"], **self.phases.seconds}
         record |= {"version": version.name, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
         delete_checkpoints(self.registry)
-        return RetrainResult(record, add_record(self.registry, record))  # written last: it marks the run as complete
+        return RetrainResult(
+            record, save_run_record(self.registry, record)
+        )  # written last: it marks the run as complete
 
     def _promote_to_production(self, version: Version) -> bool:
         return self.registry.promote(version.name, version.about["replaces"], version.about["told"])
@@ -330,7 +332,7 @@ class RetrainRun:
         reason, seconds = redact_text(str(error)) or type(error).__name__, self.phases.seconds
         try:
             outcome = {"seconds": seconds, "decision": decision, "reason": reason, "ended": _format_current_utc_time()}
-            add_record(self.registry, self.record | outcome)
+            save_run_record(self.registry, self.record | outcome)
         except Exception as e:  # keep the original error
             log.warning("Could not write the run record for %s: %s", self.as_of, e)
 
@@ -340,7 +342,7 @@ class RetrainRun:
         assert settings is not None
         for what, action in (
             ("prune old versions", lambda: self.registry.prune_versions(settings.keep)),
-            ("write the HTML report", lambda: write_page(self.registry)),
+            ("write the HTML report", lambda: write_retraining_report(self.registry)),
             ("update MLflow", lambda: settings.mlflow and sync_champion_alias(self.registry, settings.mlflow)),
         ):
             try:

@@ -12,7 +12,7 @@ from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.lake.partitions.manifest import Manifest, Partition
-from sparkdl.lake.partitions.values import normalize_value, parse_value
+from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 
 __all__ = ["LakeFile", "LakeSource", "group_by_partition", "sum_file_row_counts", "summarize_partition"]
 
@@ -92,18 +92,18 @@ def group_by_partition(
     Raises:
         DataError: If a value is not of `lake.type`.
     """
-    last, groups = parse_value(until, lake.type), dict[str, list[LakeFile]]()
-    first = None if lake.since is None else parse_value(lake.since, lake.type, "lake.since")
+    last, groups = parse_partition_value(until, lake.type), dict[str, list[LakeFile]]()
+    first = None if lake.since is None else parse_partition_value(lake.since, lake.type, "lake.since")
     values_by_text = {}
     for text, file in files:
         if text is None:
             log.warning("Skipping %s, because its %s is null", file.name, lake.partition)
             continue
         if text not in values_by_text:
-            value = normalize_value(
+            value = normalize_partition_value(
                 text, lake.type, f"the partition {lake.partition}={text} of {lake.path or lake.table}"
             )
-            order = parse_value(value, lake.type)
+            order = parse_partition_value(value, lake.type)
             values_by_text[text] = value if order <= last and (first is None or order >= first) else None  # type: ignore[operator]
         if (in_range := values_by_text[text]) is not None:
             groups.setdefault(in_range, []).append(file)

@@ -18,7 +18,7 @@ from pyspark.sql.types import (
 
 from sparkdl.config.retraining import PartitionType
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.lake.partitions.values import normalize_value
+from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.versions import is_variant, try_cast
 
 __all__ = [
@@ -66,7 +66,7 @@ def build_partition_filter(name: str, values: Collection[str], kind: PartitionTy
 
 
 def _format_sql_literal(value: str, partition_type: PartitionType) -> str:
-    text = normalize_value(value, partition_type)
+    text = normalize_partition_value(value, partition_type)
     return f"{text}L" if partition_type == "int" else f"{partition_type.upper()}'{text}'"
 
 

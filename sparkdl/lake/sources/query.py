@@ -14,12 +14,12 @@ from pyspark.sql import functions as F
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.credentials import redact_text
-from sparkdl.data.schema import check_columns
+from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import summarize_error
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
-from sparkdl.lake.partitions.values import normalize_value
+from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.sources.base import LakeSource
 from sparkdl.lake.sources.expressions import (
     build_partition_filter,
@@ -77,7 +77,7 @@ class QuerySource:
 
     def list_partitions(self, until: str) -> Manifest:
         """List the partitions whose value, such as a date, is at most `until`, with their row counts and hashes."""
-        lake, last = self._lake, normalize_value(until, self._lake.type, "as_of")
+        lake, last = self._lake, normalize_partition_value(until, self._lake.type, "as_of")
         version = self._base.get_latest_version() if isinstance(self._base, SnapshotSource) else None
         seen = Manifest("table" if lake.sql is None else "sql", lake.type, (), lake.since, last, version)
         self.close()
@@ -96,7 +96,7 @@ class QuerySource:
             elif row["raw_value"] is None:
                 log.warning("Skipping %s rows, because their %s is null", f"{row['rows']:,}", lake.partition)
             else:
-                normalize_value(row["raw_value"], lake.type, f"a value of the column {lake.partition}")
+                normalize_partition_value(row["raw_value"], lake.type, f"a value of the column {lake.partition}")
         return replace(seen, partitions=tuple(partitions))
 
     def read(self, manifest: Manifest, values: Collection[str], *, columns: Collection[str] | None = None) -> DataFrame:
@@ -145,7 +145,7 @@ class QuerySource:
         except PySparkException as e:
             reason = redact_text(summarize_error(e))  # Spark quotes the query, so the cause is not chained either
             raise DataError(f"lake.{'table' if sql is None else 'sql'}: {reason}") from None
-        check_columns((lake.partition,), df.columns)
+        require_columns_exactly_once((lake.partition,), df.columns)
         return df.where(self._build_partition_range_filter(df, manifest))
 
     def _read_query_input_table(self, manifest: Manifest) -> DataFrame:

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 from sparkdl._text import format_table
 from sparkdl.config.retraining import DataCheckThresholds, DataQualityChecksConfig
-from sparkdl.lake.report.charts import draw_drift
+from sparkdl.lake.report.charts import draw_drift_histograms
 from sparkdl.lake.validation.distribution import CategoryCounts, ColumnHistogram, HistogramComparison, NumericHistogram
 from sparkdl.lake.validation.statistics import DataProfile, ReferenceStatistics
 from sparkdl.storage.files import Files
 
-__all__ = ["CheckReport", "run_data_quality_checks"]
+__all__ = ["DataQualityReport", "run_data_quality_checks"]
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ class _DataQualityMeasurement(NamedTuple):
 
 
 @dataclass(frozen=True)
-class CheckReport:
+class DataQualityReport:
     """The results of the data quality and drift checks that precede retraining.
 
     Attributes:
@@ -81,7 +81,7 @@ class CheckReport:
             stem = re.sub(r"[^\w .-]", "_", name)[:50]
             stem += "" if stem == name else f"-{zlib.crc32(name.encode()):08x}"
             try:
-                if (svg := draw_drift(name, self.compared[name])) is not None:
+                if (svg := draw_drift_histograms(name, self.compared[name])) is not None:
                     files.write_bytes(f"{folder}/drift-{stem}.svg", svg)
             except Exception as e:  # a plot must never fail the run
                 log.warning("Could not plot the drift of column %r: %s", name, e)
@@ -93,7 +93,7 @@ def run_data_quality_checks(
     label: str | tuple[str, ...] | None,
     config: DataQualityChecksConfig,
     reference_statistics: Mapping[str, Any] | None,
-) -> CheckReport:
+) -> DataQualityReport:
     """Check summary statistics of new training rows against the configured data quality limits.
 
     Args:
@@ -121,7 +121,7 @@ def run_data_quality_checks(
     if (total := sum(rows.values())) < config.min_rows:
         stops.insert(0, f"the new partitions hold {total:,} rows, fewer than checks.min_rows = {config.min_rows:,}.")
     moved = tuple(name for name, check in drift_checks.items() if check.exceeds("warn") or check.exceeds("stop"))
-    return CheckReport(
+    return DataQualityReport(
         rows, tuple(warnings), tuple(stops), drift, old.with_new_run(now, rows, drift).to_json(), now,
         {name: c for name, c in compared.items() if c is not None}, moved,
     )  # fmt: skip

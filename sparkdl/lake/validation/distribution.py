@@ -18,7 +18,7 @@ __all__ = [
     "HistogramComparison",
     "NumericHistogram",
     "choose_bucket_edges",
-    "population_stability",
+    "population_stability_index",
 ]
 
 BUCKETS = 10  # per numeric column
@@ -125,7 +125,7 @@ def choose_bucket_edges(x: Array) -> tuple[float, ...]:
     return tuple(edges[: BUCKETS - 1])
 
 
-def population_stability(before: Sequence[float], now: Sequence[float]) -> float:
+def population_stability_index(before: Sequence[float], now: Sequence[float]) -> float:
     """Compute the population stability index of two histograms: sum_i (q_i - p_i) ln(q_i / p_i).
 
     p and q are the bucket fractions after adding 1/2 to every count, which keeps empty buckets finite. By convention
@@ -143,4 +143,4 @@ def _compare_bucket_counts(names: Sequence[str], before: Sequence[float], now: S
         return HistogramComparison((), (), (), 0.0)
     kept, old, new = zip(*used, strict=True)
     shares = [tuple(n / max(sum(counts), 1) for n in counts) for counts in (old, new)]
-    return HistogramComparison(kept, shares[0], shares[1], population_stability(old, new))
+    return HistogramComparison(kept, shares[0], shares[1], population_stability_index(old, new))

@@ -21,7 +21,7 @@ from sparkdl.data import Category, DataSpec, Text
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error
 from sparkdl.data.spark.materialize import exclude_modules_from_gc
-from sparkdl.data.spark.sampling import detect_column_kinds
+from sparkdl.data.spark.sampling import detect_text_and_sparse_columns
 from sparkdl.data.spark.session import get_default_parallelism
 from sparkdl.data.stats.quantiles import RowSample
 from sparkdl.data.tabular.vocabulary import ValueCounts
@@ -216,7 +216,9 @@ def group_columns_by_type(df: DataFrame, spec: DataSpec, target: str) -> ColumnN
     `target` is "classes" for classification or "values" for regression.
     """
     types = dict(df.dtypes)
-    detected = detect_column_kinds(df, [name for name in spec.features if name not in spec.columns], spec.missing)
+    detected = detect_text_and_sparse_columns(
+        df, [name for name in spec.features if name not in spec.columns], spec.missing
+    )
     groups: dict[str, list[str]] = {"numbers": [], "categories": [], "others": []}
     for name in dict.fromkeys((*spec.features, *spec.label_columns)):
         kind, declared = types[name].partition("(")[0], spec.columns.get(name) or detected.get(name)

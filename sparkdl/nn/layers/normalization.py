@@ -17,7 +17,13 @@ from sparkdl.nn.initializers import Ones, Zeros
 from sparkdl.nn.layer import Ctx, Grads, Initializer, Layer, Params, ParamSpec, add_memory_cost
 from sparkdl.nn.layout import has_frozen_parameter
 from sparkdl.ops.activation import relu_grad
-from sparkdl.ops.norm import batch_norm, batch_norm_grad, batch_norm_grad_sums, compute_mean_var, moment_sums
+from sparkdl.ops.norm import (
+    batch_norm,
+    batch_norm_grad,
+    batch_norm_grad_sums,
+    channel_sums_and_square_sums,
+    compute_mean_var,
+)
 
 __all__ = ["BatchNorm"]
 
@@ -94,7 +100,7 @@ class BatchNorm(Layer):
         mean, var = running
         n = x.size // x.shape[-1]
         if self._uses_batch_stats(p, ctx):
-            sums = moment_sums(x)
+            sums = channel_sums_and_square_sums(x)
             if ctx.exchange.allreduce is not None:
                 sums, n = _allreduce_moments(sums, n, ctx.exchange.allreduce)
             mean, var = compute_mean_var(sums, n)

@@ -112,10 +112,13 @@ class TableEmbedding(Layer):
 
     def forward(self, p: Params, x: Array, ctx: Ctx) -> tuple[Array, _EmbeddingCache]:
         dtype = next(iter(_iter_param_arrays(p)), x).dtype
-        position, z = x.take(self._binned_inputs, axis=1), x.take(self._binned_inputs + 1, axis=1).astype(dtype)
-        indices = x.T[self._category_inputs].astype(np.intp, order="C")
+        position, z = (
+            x.take(self._binned_input_positions, axis=1),
+            x.take(self._binned_input_positions + 1, axis=1).astype(dtype),
+        )
+        indices = x.T[self._category_input_positions].astype(np.intp, order="C")
         y = np.empty((len(x), self._columns[-1].outputs.stop), dtype)
-        if len(self._binned_inputs):
+        if len(self._binned_input_positions):
             numbers = p[NUMBERS]
             vectors = piecewise_linear_embed(position, z, numbers["w"], numbers["v"], numbers["l"])
             for j, layout in enumerate(self._binned_columns):
@@ -129,8 +132,8 @@ class TableEmbedding(Layer):
         for column, name, _, entries, outputs in self._columns:
             if column.size and not column.bins:
                 _add_category_gradients(g[name]["E"], cache.indices[entries], dy[:, outputs])
-        if len(self._binned_inputs):
-            vectors = dy.take(self._binned_outputs, axis=1)
+        if len(self._binned_input_positions):
+            vectors = dy.take(self._binned_output_positions, axis=1)
             grads = piecewise_linear_embed_grad(cache.position, cache.z, vectors, self._bin_count)
             for name, grad in zip(("w", "v", "l"), grads, strict=True):
                 add_gradient(get_accumulator(g[NUMBERS], name), grad)
@@ -157,17 +160,17 @@ class TableEmbedding(Layer):
         return [layout for layout in self._columns if layout.column.bins]
 
     @cached_property
-    def _binned_inputs(self) -> Array:
+    def _binned_input_positions(self) -> Array:
         """Each binned column's index (J,) in an input row. Its bin position is there, and its value comes next."""
         return np.array([layout.inputs.start for layout in self._binned_columns], np.intp)
 
     @cached_property
-    def _binned_outputs(self) -> Array:
+    def _binned_output_positions(self) -> Array:
         """The indices (J, dim) of the binned columns' embeddings in an output row."""
         return np.array([np.r_[layout.outputs] for layout in self._binned_columns], np.intp)
 
     @cached_property
-    def _category_inputs(self) -> Array:
+    def _category_input_positions(self) -> Array:
         """The positions of all category indices in an input row."""
         return np.array([i for layout in self._columns if layout.column.size for i in np.r_[layout.inputs]], np.intp)
 

@@ -10,23 +10,23 @@ from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise
 from sparkdl.nn.onnx.common import to_shortest_decimal
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext, Operand
 from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["COMPARISON_CONVERTERS"]
 
 
-def _add_greater_than(reader: GraphReader, a: Operand, b: Operand) -> SymbolicTensor:
+def _add_greater_than(reader: GraphImportContext, a: Operand, b: Operand) -> SymbolicTensor:
     """Add layers to the imported network that output 1 where a > b and 0 elsewhere."""
     sign = reader.tensors.apply_layer(Elementwise("sign"), add_arithmetic(reader, "subtract", a, b))
     return reader.tensors.apply_layer(Clip(0.0, 1.0), sign)
 
 
-def _add_logical_not(reader: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
+def _add_logical_not(reader: GraphImportContext, x: SymbolicTensor) -> SymbolicTensor:
     return reader.tensors.apply_layer(Affine(-1.0, 1.0), x)
 
 
-def _add_where(reader: GraphReader, condition: Operand, a: Operand, b: Operand) -> SymbolicTensor:
+def _add_where(reader: GraphImportContext, condition: Operand, a: Operand, b: Operand) -> SymbolicTensor:
     """Add layers to the imported network that compute `where(condition, a, b)` with broadcasting."""
     lead = next(x for x in (condition, a, b) if isinstance(x, SymbolicTensor))
     condition = condition.astype(np.float32) if isinstance(condition, np.ndarray) else condition
@@ -36,7 +36,7 @@ def _add_where(reader: GraphReader, condition: Operand, a: Operand, b: Operand) 
 
 
 def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Converter:
-    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+    def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         a, b = reader.get_operand(op, 0), reader.get_operand(op, 1)
         y = _add_greater_than(reader, b, a) if swap_operands else _add_greater_than(reader, a, b)
         reader.set_output(op, _add_logical_not(reader, y) if negate_result else y)
@@ -47,7 +47,7 @@ def _make_comparison_converter(swap_operands: bool, negate_result: bool) -> Conv
 def _make_min_max_converter(largest: bool) -> Converter:
     """Create a function that imports ONNX's elementwise Max operator if `largest` is true, or else Min."""
 
-    def add_pairwise_min_or_max(reader: GraphReader, a: Operand, b: Operand) -> Operand:
+    def add_pairwise_min_or_max(reader: GraphImportContext, a: Operand, b: Operand) -> Operand:
         if isinstance(a, np.ndarray) and isinstance(b, np.ndarray):
             return np.asarray(np.maximum(a, b) if largest else np.minimum(a, b))
         for x, c in ((a, b), (b, a)):
@@ -56,7 +56,7 @@ def _make_min_max_converter(largest: bool) -> Converter:
                 return reader.tensors.apply_layer(Clip(low=limit) if largest else Clip(high=limit), x)
         return _add_where(reader, _add_greater_than(reader, a, b) if largest else _add_greater_than(reader, b, a), a, b)
 
-    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+    def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         y = functools.reduce(
             functools.partial(add_pairwise_min_or_max, reader),
             [reader.get_operand(op, i) for i in range(len(op.inputs))],
@@ -67,7 +67,7 @@ def _make_min_max_converter(largest: bool) -> Converter:
     return convert_node
 
 
-def _convert_where(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_where(reader: GraphImportContext, op: OnnxNode) -> None:
     reader.set_output(
         op, _add_where(reader, reader.get_operand(op, 0), reader.get_operand(op, 1), reader.get_operand(op, 2))
     )

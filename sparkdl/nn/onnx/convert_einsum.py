@@ -9,13 +9,13 @@ import numpy as np
 from sparkdl.errors import InvalidValueError
 from sparkdl.nn.onnx.convert_linear import add_matmul
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext, Operand
 from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["EINSUM"]
 
 
-def _convert_einsum(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_einsum(reader: GraphImportContext, op: OnnxNode) -> None:
     """Import a two-operand ONNX Einsum node, such as "bhqd,bhkd->bhqk", as a batched matrix multiplication."""
     text = op.get_attribute("equation").replace(" ", "")
     inputs, _, out = text.partition("->")
@@ -42,7 +42,7 @@ def _convert_einsum(reader: GraphReader, op: OnnxNode) -> None:
 
 
 def _reshape_for_batched_matmul(
-    reader: GraphReader, x: Operand, subscripts: str, subscript_groups: list[str], sizes: dict[str, int]
+    reader: GraphImportContext, x: Operand, subscripts: str, subscript_groups: list[str], sizes: dict[str, int]
 ) -> Operand:
     """Transpose and reshape an operand to (*batch, rows, columns). Missing batch axes get length 1."""
     batch, *matrix = subscript_groups
@@ -54,7 +54,7 @@ def _reshape_for_batched_matmul(
     return reader.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape)
 
 
-def _get_operand_shape(reader: GraphReader, x: Operand) -> tuple[int, ...]:
+def _get_operand_shape(reader: GraphImportContext, x: Operand) -> tuple[int, ...]:
     return reader.tensors.get_shape(x) if isinstance(x, SymbolicTensor) else x.shape
 
 

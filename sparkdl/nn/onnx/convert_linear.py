@@ -20,7 +20,7 @@ from sparkdl.nn.layers.normalization import BatchNorm
 from sparkdl.nn.layers.shape import Reduce
 from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext, Operand
 from sparkdl.nn.onnx.tensors import SymbolicTensor
 from sparkdl.ops.window import Pair
 
@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 
-def to_channels_last(reader: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
+def to_channels_last(reader: GraphImportContext, x: SymbolicTensor) -> SymbolicTensor:
     """Rearrange the array behind an ONNX tensor (batch, channels, ...) so that its channels are stored last."""
     return reader.tensors.move_axes_last(x, [*range(2, len(x.axes)), 1], forbid_other_axes=True)
 
@@ -82,7 +82,7 @@ def read_padding(op: OnnxNode, size: Shape, win: WindowGeometry) -> Any:
     return tuple((pads[i], pads[len(size) + i]) for i in range(len(size)))
 
 
-def _convert_conv(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_conv(reader: GraphImportContext, op: OnnxNode) -> None:
     W, pad_node, mode = reader.get_constant_input(op, 1), reader.paddings.get(op.inputs[0]), "zeros"
     x = to_channels_last(reader, reader.get_tensor_input(op))
     kernel, strides, dilations = win = read_kernel_geometry(op, x.shape[:-1], W.shape[2:])
@@ -109,7 +109,7 @@ def _convert_conv(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, reader.tensors.apply_layer(layer, x, params))
 
 
-def _convert_conv_transpose(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_conv_transpose(reader: GraphImportContext, op: OnnxNode) -> None:
     x, W, groups = (
         to_channels_last(reader, reader.get_tensor_input(op)),
         reader.get_constant_input(op, 1),
@@ -150,7 +150,7 @@ def _read_conv_transpose_padding(op: OnnxNode, size: Shape, win: WindowGeometry)
     return sides, tuple(e + max(-n, 0) for e, n in zip(extra, total, strict=True))
 
 
-def add_matmul(reader: GraphReader, a: Operand, b: Operand, trainable: bool = True) -> SymbolicTensor:
+def add_matmul(reader: GraphImportContext, a: Operand, b: Operand, trainable: bool = True) -> SymbolicTensor:
     """Add layers to the imported network that compute `a @ b` with NumPy semantics.
 
     One operand may be a constant. That constant becomes a trainable parameter if `trainable` is true.
@@ -173,7 +173,7 @@ def add_matmul(reader: GraphReader, a: Operand, b: Operand, trainable: bool = Tr
     return y._replace(axes=tuple(y.axes[i] for i in kept))
 
 
-def _add_dense(reader: GraphReader, x: SymbolicTensor, W: Array, b: Array | None = None) -> SymbolicTensor:
+def _add_dense(reader: GraphImportContext, x: SymbolicTensor, W: Array, b: Array | None = None) -> SymbolicTensor:
     """Add a Dense layer that computes `x @ W + b` to the imported network.
 
     An input with more than three axes is reshaped to three and back, because Dense accepts no more.
@@ -191,11 +191,11 @@ def _add_dense(reader: GraphReader, x: SymbolicTensor, W: Array, b: Array | None
     return SymbolicTensor(*(reader.net.reshape(y, (*outer, units)) if wide else y), x.axes)
 
 
-def _convert_matmul(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_matmul(reader: GraphImportContext, op: OnnxNode) -> None:
     reader.set_output(op, add_matmul(reader, reader.get_operand(op, 0), reader.get_operand(op, 1)))
 
 
-def _convert_gemm(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_gemm(reader: GraphImportContext, op: OnnxNode) -> None:
     """Convert an ONNX Gemm node, `alpha * A @ B + beta * C` with optional transposes, to layers.
 
     Constant operands are multiplied by alpha or beta in advance.
@@ -233,7 +233,7 @@ def _transpose_matrix(m: Operand) -> Operand:
     return m._replace(axes=m.axes[::-1]) if isinstance(m, SymbolicTensor) else m.T
 
 
-def _convert_batch_norm(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_batch_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     x = reader.tensors.move_axes_last(reader.get_tensor_input(op), [1])
     params = {name: reader.get_constant_input(op, i) for i, name in enumerate(("gamma", "beta", "mean", "var"), 1)}
     if "is_test" in op.defaults and not op.get_attribute("is_test"):  # versions before 7
@@ -243,7 +243,7 @@ def _convert_batch_norm(reader: GraphReader, op: OnnxNode) -> None:
     )
 
 
-def _convert_layer_norm(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_layer_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     """Import an ONNX LayerNormalization node as a LayerNorm layer, flattening the normalized axes into one."""
     x, eps = reader.get_tensor_input(op), op.get_attribute("epsilon")
     op.seen.add("stash_type")  # statistics use the parameters' dtype
@@ -264,13 +264,13 @@ def _convert_layer_norm(reader: GraphReader, op: OnnxNode) -> None:
             reader.set_output(op, reader.tensors.reshape(y, (*outer, *(1 for _ in inner))), i)
 
 
-def _add_mean_over_last_axis(reader: GraphReader, x: SymbolicTensor) -> SymbolicTensor:
+def _add_mean_over_last_axis(reader: GraphImportContext, x: SymbolicTensor) -> SymbolicTensor:
     """Compute the mean over the last axis, keeping that axis with length 1."""
     y = reader.net.add_layer(Reduce("mean", (len(x.shape) - 1,)), x.node_output)
     return SymbolicTensor(*y, (*x.axes[:-1], ()))
 
 
-def _convert_rms_norm(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_rms_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     """Import an ONNX RMSNormalization node as an RMSNorm layer, flattening the normalized axes into one."""
     x, sizes = reader.get_tensor_input(op), reader.tensors.get_shape(reader.get_tensor_input(op))
     op.seen.add("stash_type")
@@ -282,7 +282,7 @@ def _convert_rms_norm(reader: GraphReader, op: OnnxNode) -> None:
     )
 
 
-def _convert_group_norm(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_group_norm(reader: GraphImportContext, op: OnnxNode) -> None:
     x, groups = to_channels_last(reader, reader.get_tensor_input(op)), op.get_attribute("num_groups")
     op.seen.add("stash_type")
     if op.kind == "InstanceNormalization":

@@ -21,7 +21,7 @@ from sparkdl.nn.layers.dense import Dense
 from sparkdl.nn.layers.elementwise import Affine, Clip, Elementwise, HardSwish, Power, PReLU
 from sparkdl.nn.onnx.common import ELEMENTWISE, FUNCTIONS, require_onnx_package, to_shortest_decimal
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader, Operand
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext, Operand
 from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["MATH", "add_arithmetic"]
@@ -31,7 +31,7 @@ LINEAR = (Conv1D, Conv2D, Conv2DTranspose, Dense)
 
 
 def add_arithmetic(
-    reader: GraphReader, operation: Merge, a: Operand, b: Operand, trainable: bool = False
+    reader: GraphImportContext, operation: Merge, a: Operand, b: Operand, trainable: bool = False
 ) -> SymbolicTensor:
     """Add layers to the imported network that add, subtract, multiply or divide a and b, as selected by `operation`.
 
@@ -72,7 +72,7 @@ def _build_scalar_arithmetic_layers(operation: Merge, scalar: float, tensor_firs
 
 
 def _make_arithmetic_converter(operation: Merge) -> Converter:
-    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+    def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         if operation == "divide" and reader.is_input_integer(op, 0 if reader.is_input_dynamic(op, 0) else 1):
             raise InvalidValueError("integer division is not supported. Cast the operands to float before exporting")
         y, *others = _align_inputs_for_old_opset_broadcast(
@@ -109,7 +109,7 @@ def _align_inputs_for_old_opset_broadcast(op: OnnxNode, inputs: list[Operand]) -
     ]
 
 
-def _fold_add_into_bias(reader: GraphReader, op: OnnxNode) -> SymbolicTensor | None:
+def _fold_add_into_bias(reader: GraphImportContext, op: OnnxNode) -> SymbolicTensor | None:
     """Fold an added constant into the preceding linear layer as its bias. Return None if that is not possible."""
     for i in (0, 1):
         if (
@@ -131,19 +131,19 @@ def _fold_add_into_bias(reader: GraphReader, op: OnnxNode) -> SymbolicTensor | N
     return None
 
 
-def _make_converter_from_layer_factory(build_layer: Callable[[GraphReader, OnnxNode], Layer]) -> Converter:
-    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+def _make_converter_from_layer_factory(build_layer: Callable[[GraphImportContext, OnnxNode], Layer]) -> Converter:
+    def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         reader.set_output(op, reader.tensors.apply_layer(build_layer(reader, op), reader.get_tensor_input(op)))
 
     return convert_node
 
 
-def _convert_clip(reader: GraphReader, op: OnnxNode) -> Layer:
+def _convert_clip(reader: GraphImportContext, op: OnnxNode) -> Layer:
     low, high = reader.get_float_option(op, "min", -math.inf), reader.get_float_option(op, "max", math.inf)
     return Clip(low if low > LOWEST else None, high if high < -LOWEST else None)
 
 
-def _convert_power(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_power(reader: GraphImportContext, op: OnnxNode) -> None:
     exponent = reader.get_constant_input(op, 1)
     if exponent.size != 1:
         raise InvalidValueError(f"the exponent must be a scalar; got shape {exponent.shape}")
@@ -155,7 +155,7 @@ def _convert_power(reader: GraphReader, op: OnnxNode) -> None:
 def _make_layer_sequence_converter(*layers: Callable[[OnnxNode], Layer]) -> Converter:
     """Create a function that imports one ONNX node as a chain of layers, each built by one of the given factories."""
 
-    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+    def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         x = reader.get_tensor_input(op)
         for layer in layers:
             x = reader.tensors.apply_layer(layer(op), x)
@@ -164,7 +164,7 @@ def _make_layer_sequence_converter(*layers: Callable[[OnnxNode], Layer]) -> Conv
     return convert_node
 
 
-def _convert_softsign(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_softsign(reader: GraphImportContext, op: OnnxNode) -> None:
     """Convert Softsign to x / (1 + |x|)."""
     x = reader.get_tensor_input(op)
     reader.set_output(
@@ -178,7 +178,7 @@ def _convert_softsign(reader: GraphReader, op: OnnxNode) -> None:
     )
 
 
-def _convert_mish(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_mish(reader: GraphImportContext, op: OnnxNode) -> None:
     """Convert Mish to x tanh(softplus(x))."""
     x = reader.get_tensor_input(op)
     reader.set_output(
@@ -189,7 +189,7 @@ def _convert_mish(reader: GraphReader, op: OnnxNode) -> None:
     )
 
 
-def _convert_prelu(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_prelu(reader: GraphImportContext, op: OnnxNode) -> None:
     x, slope = reader.get_tensor_input(op), reader.get_constant_input(op, 1)
     if op.version < 7 and slope.size > 1:  # slopes were per channel
         slope = slope.reshape(-1, *(1,) * (len(x.axes) - 2))
@@ -204,7 +204,7 @@ def _convert_prelu(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, add_arithmetic(reader, "add", above, below))
 
 
-def _convert_softmax(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_softmax(reader: GraphImportContext, op: OnnxNode) -> None:
     """Import an ONNX Softmax or LogSoftmax node.
 
     Before opset 13, these operators normalize jointly over their `axis` attribute and all later axes.
@@ -219,7 +219,7 @@ def _convert_softmax(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, reader.tensors.reshape(y, sizes))
 
 
-def _convert_cast(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_cast(reader: GraphImportContext, op: OnnxNode) -> None:
     """Import an ONNX Cast node. sparkdl computes in floats, so only a cast that changes values adds a layer."""
     x, names = reader.get_tensor_input(op), require_onnx_package().TensorProto.DataType
     to, source = names.Name(op.get_attribute("to")), names.Name(reader.types[op.inputs[0]].tensor_type.elem_type)
@@ -251,7 +251,7 @@ def _is_widening_cast(target_type: str, source_type: str) -> bool:
     return more >= 0 if new[1] == old[1] else new[1] == "INT" and more > 0
 
 
-def _convert_dropout(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_dropout(reader: GraphImportContext, op: OnnxNode) -> None:
     ratio = reader.get_float_option(op, "ratio", 0.5)
     training = (
         not op.get_attribute("is_test")
@@ -264,7 +264,7 @@ def _convert_dropout(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, reader.get_tensor_input(op))
 
 
-def _convert_identity(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_identity(reader: GraphImportContext, op: OnnxNode) -> None:
     reader.set_output(op, reader.get_tensor_input(op))
 
 

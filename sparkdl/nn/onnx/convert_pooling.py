@@ -14,7 +14,7 @@ from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.shape import Pad, Reduce
 from sparkdl.nn.onnx.convert_linear import read_kernel_geometry, read_padding, to_channels_last
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext
 from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, SymbolicTensor
 
 __all__ = ["POOLING_CONVERTERS"]
@@ -30,7 +30,7 @@ POOLS: dict[tuple[str, int], type[Layer]] = {
 }
 
 
-def _convert_pool(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_pool(reader: GraphImportContext, op: OnnxNode) -> None:
     x = to_channels_last(reader, reader.get_tensor_input(op))
     size, stride, dilations = win = read_kernel_geometry(op, x.shape[:-1])
     extent = [(k - 1) * d + 1 for k, d in zip(size, dilations, strict=True)]
@@ -59,7 +59,7 @@ def _convert_pool(reader: GraphReader, op: OnnxNode) -> None:
 
 
 def _add_padding_before_pooling(
-    reader: GraphReader, op: OnnxNode, x: SymbolicTensor, sides: Any, include_pad: bool
+    reader: GraphImportContext, op: OnnxNode, x: SymbolicTensor, sides: Any, include_pad: bool
 ) -> SymbolicTensor:
     """Add explicit Pad layers, because pooling layers only pad up to half the window size."""
     if any(max(side) >= k for side, k in zip(sides, op.get_attribute("kernel_shape"), strict=True)):
@@ -74,7 +74,7 @@ def _add_padding_before_pooling(
 
 
 def _reduce_axes(
-    reader: GraphReader, x: SymbolicTensor, reduction: str, axes: list[int], keepdims: bool
+    reader: GraphImportContext, x: SymbolicTensor, reduction: str, axes: list[int], keepdims: bool
 ) -> SymbolicTensor:
     """Reduce a tensor over `axes`, keeping them with length 1 if `keepdims` is true."""
     sample_axes = sorted(axis for i in axes for axis in x.axes[i])
@@ -96,7 +96,7 @@ def _reduce_axes(
 def _make_reduce_converter(
     reduction: str, layer_before: Layer | None = None, layer_after: Layer | None = None
 ) -> Converter:
-    def convert_node(reader: GraphReader, op: OnnxNode) -> None:
+    def convert_node(reader: GraphImportContext, op: OnnxNode) -> None:
         x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes")
         x = x if layer_before is None else reader.tensors.apply_layer(layer_before, x)
         if not axes and op.get_attribute("noop_with_empty_axes"):

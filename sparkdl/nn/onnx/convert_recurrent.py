@@ -13,7 +13,7 @@ from sparkdl.nn.layers.attention import MultiHeadAttention
 from sparkdl.nn.onnx.common import LAYOUTS, RecurrentGateLayout
 from sparkdl.nn.onnx.convert_shape import select_indices
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext
 from sparkdl.nn.onnx.tensors import SymbolicTensor
 
 __all__ = ["RECURRENT", "find_function_converter"]
@@ -22,7 +22,7 @@ ACTIVATIONS = {"RNN": ["Tanh"], "GRU": ["Sigmoid", "Tanh"], "LSTM": ["Sigmoid", 
 LENGTHS, STATES = 4, (5, 6)  # input positions of sequence_lens and of the initial states
 
 
-def _convert_recurrent(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_recurrent(reader: GraphImportContext, op: OnnxNode) -> None:
     cls: Any = {layout.op: cls for cls, layout in LAYOUTS.items()}[op.kind]
     layout, direction = LAYOUTS[cls], op.get_attribute("direction")
     x, batch_first, directions = (
@@ -70,7 +70,7 @@ def _reorder_axes(x: SymbolicTensor, order: tuple[int, ...]) -> SymbolicTensor:
 
 
 def _check_recurrent_options(
-    reader: GraphReader, op: OnnxNode, layout: RecurrentGateLayout, time_steps: int, directions: int
+    reader: GraphImportContext, op: OnnxNode, layout: RecurrentGateLayout, time_steps: int, directions: int
 ) -> None:
     """Raise ValueError for variable sequence lengths, nonzero initial states or non-default activations."""
     if op.has_input(LENGTHS) and (reader.get_constant_input(op, LENGTHS) != time_steps).any():
@@ -115,7 +115,7 @@ def _convert_rnn_weights(
     return params | {"b": b + recurrent_bias}
 
 
-def _convert_attention(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_attention(reader: GraphImportContext, op: OnnxNode) -> None:
     layer = MultiHeadAttention(
         op.get_attribute("heads"), bool(op.get_attribute("causal")), bias=bool(op.get_attribute("bias"))
     )

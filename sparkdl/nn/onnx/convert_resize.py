@@ -20,7 +20,7 @@ from sparkdl.nn.onnx.convert_math import add_arithmetic
 from sparkdl.nn.onnx.convert_shape import select_indices
 from sparkdl.nn.onnx.fold import evaluate_node
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext
 
 __all__ = ["RESIZE_CONVERTERS"]
 
@@ -48,7 +48,7 @@ class _AxisResize(NamedTuple):
     part: tuple[float, float]
 
 
-def _convert_resize(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_resize(reader: GraphImportContext, op: OnnxNode) -> None:
     x, mode = reader.get_tensor_input(op), op.get_attribute("mode")
     attributes = {name: op.get_attribute(name) for name in (*RESIZE_ATTRIBUTES, "nearest_mode")}
     if op.version < 11:
@@ -73,7 +73,7 @@ def _convert_resize(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, x)
 
 
-def _read_axis_resizes(reader: GraphReader, op: OnnxNode, sizes: Sequence[int]) -> dict[int, _AxisResize]:
+def _read_axis_resizes(reader: GraphImportContext, op: OnnxNode, sizes: Sequence[int]) -> dict[int, _AxisResize]:
     """Read an ONNX Resize node's input and output lengths for each axis that it changes."""
     chosen: list[int] | None = op.get_attribute("axes")
     axes = [axis % len(sizes) for axis in chosen or range(len(sizes))]

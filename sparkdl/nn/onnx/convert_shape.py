@@ -15,7 +15,7 @@ from sparkdl.nn.layers.embedding import Embedding
 from sparkdl.nn.layers.resize import Crop2D, PadChannels, ZeroPad2D
 from sparkdl.nn.layers.shape import Pad, Slice, Take
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, FusablePadNode, GraphReader
+from sparkdl.nn.onnx.reader import Converter, FusablePadNode, GraphImportContext
 from sparkdl.nn.onnx.tensors import INDEPENDENCE_RULE, SymbolicTensor
 
 __all__ = ["SHAPE_CONVERTERS", "select_indices"]
@@ -23,7 +23,7 @@ __all__ = ["SHAPE_CONVERTERS", "select_indices"]
 PAD_MODES = {"reflect": "reflect", "edge": "replicate", "wrap": "circular"}
 
 
-def _map_onnx_axis_to_array_axis(reader: GraphReader, x: SymbolicTensor, axis: int) -> tuple[SymbolicTensor, int]:
+def _reshape_to_isolate_axis(reader: GraphImportContext, x: SymbolicTensor, axis: int) -> tuple[SymbolicTensor, int]:
     """Reshape the array behind an ONNX tensor, if needed, so that one array axis corresponds to the ONNX `axis`.
 
     Return the tensor and the index of that array axis, not counting the batch axis.
@@ -34,7 +34,7 @@ def _map_onnx_axis_to_array_axis(reader: GraphReader, x: SymbolicTensor, axis: i
     return x, x.axes[axis][0] - 1
 
 
-def select_indices(reader: GraphReader, x: SymbolicTensor, axis: int, indices: Sequence[int]) -> SymbolicTensor:
+def select_indices(reader: GraphImportContext, x: SymbolicTensor, axis: int, indices: Sequence[int]) -> SymbolicTensor:
     """Add a layer that selects `indices` along an axis. Evenly spaced indices use a Slice layer."""
     n = reader.tensors.get_shape(x)[axis]
     if list(indices) == list(range(n)):
@@ -43,7 +43,7 @@ def select_indices(reader: GraphReader, x: SymbolicTensor, axis: int, indices: S
         raise InvalidValueError(f"the selection along axis {axis} is empty; empty tensors are not supported")
     if 0 in x.axes[axis]:
         raise InvalidValueError(f"{INDEPENDENCE_RULE}, but this node slices the batch axis {axis}.")
-    x, place = _map_onnx_axis_to_array_axis(reader, x, axis)
+    x, place = _reshape_to_isolate_axis(reader, x, axis)
     step = indices[1] - indices[0] if len(indices) > 1 else 1
     if step and list(indices) == list(range(indices[0], indices[-1] + (1 if step > 0 else -1), step)):
         stop = indices[-1] + (1 if step > 0 else -1)
@@ -52,7 +52,7 @@ def select_indices(reader: GraphReader, x: SymbolicTensor, axis: int, indices: S
     return reader.tensors.apply_layer(Take(place, indices), x)
 
 
-def _convert_concat(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_concat(reader: GraphImportContext, op: OnnxNode) -> None:
     traced = [reader.get_tensor_input(op, i) for i in range(len(op.inputs)) if reader.is_input_dynamic(op, i)]
     parts = [
         reader.get_tensor_input(op, i)
@@ -69,7 +69,7 @@ def _convert_concat(reader: GraphReader, op: OnnxNode) -> None:
     )
 
 
-def _convert_split(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_split(reader: GraphImportContext, op: OnnxNode) -> None:
     x, widths = reader.get_tensor_input(op), reader.get_int_list_option(op, "split")
     axis = op.get_attribute("axis") % len(x.axes)
     if widths is None:
@@ -94,18 +94,18 @@ def _convert_split(reader: GraphReader, op: OnnxNode) -> None:
         at += width
 
 
-def _convert_transpose(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_transpose(reader: GraphImportContext, op: OnnxNode) -> None:
     x, perm = reader.get_tensor_input(op), op.get_attribute("perm")
     reader.set_output(op, x._replace(axes=tuple(x.axes[i] for i in perm) if perm else x.axes[::-1]))
 
 
-def _convert_flatten(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_flatten(reader: GraphImportContext, op: OnnxNode) -> None:
     x, axis = reader.get_tensor_input(op), op.get_attribute("axis")
     sizes = reader.tensors.get_shape(x)
     reader.set_output(op, reader.tensors.reshape(x, (math.prod(sizes[:axis]), math.prod(sizes[axis:]))))
 
 
-def _convert_reshape(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_reshape(reader: GraphImportContext, op: OnnxNode) -> None:
     x, sizes = reader.get_tensor_input(op), reader.get_int_list_option(op, "shape")
     assert sizes is not None
     old = reader.tensors.get_shape(x)
@@ -117,7 +117,7 @@ def _convert_reshape(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, reader.tensors.reshape(x, [math.prod(old) // known if n == -1 else n for n in sizes]))
 
 
-def _convert_squeeze(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_squeeze(reader: GraphImportContext, op: OnnxNode) -> None:
     x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes")
     squeezed = (
         {i for i, n in enumerate(reader.tensors.get_shape(x)) if n == 1}
@@ -127,7 +127,7 @@ def _convert_squeeze(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, x._replace(axes=tuple(group for i, group in enumerate(x.axes) if i not in squeezed)))
 
 
-def _convert_unsqueeze(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_unsqueeze(reader: GraphImportContext, op: OnnxNode) -> None:
     x, axes = reader.get_tensor_input(op), reader.get_int_list_option(op, "axes") or []
     groups = list(x.axes)
     for axis in sorted(axis % (len(x.axes) + len(axes)) for axis in axes):
@@ -135,13 +135,13 @@ def _convert_unsqueeze(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, x._replace(axes=tuple(groups)))
 
 
-def _convert_expand(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_expand(reader: GraphImportContext, op: OnnxNode) -> None:
     x, shape = reader.get_tensor_input(op), reader.get_int_list_option(op, "shape")
     wide = np.broadcast_shapes(reader.tensors.get_shape(x), tuple(shape or ()))
     reader.set_output(op, reader.tensors.expand(x, wide) if wide != reader.tensors.get_shape(x) else x)
 
 
-def _convert_pixel_shuffle(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_pixel_shuffle(reader: GraphImportContext, op: OnnxNode) -> None:
     """Convert DepthToSpace (pixel shuffle) or SpaceToDepth."""
     x, n, sizes = (
         reader.get_tensor_input(op),
@@ -159,14 +159,14 @@ def _convert_pixel_shuffle(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, reader.tensors.reshape(x._replace(axes=tuple(x.axes[i] for i in order)), shape))
 
 
-def _convert_tile(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_tile(reader: GraphImportContext, op: OnnxNode) -> None:
     x, repeats = reader.get_tensor_input(op), reader.get_int_list_option(op, "repeats") or []
     for axis, (n, times) in enumerate(zip(reader.tensors.get_shape(x), repeats, strict=True)):
         x = select_indices(reader, x, axis, [*range(n)] * times)
     reader.set_output(op, x)
 
 
-def _convert_gather(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_gather(reader: GraphImportContext, op: OnnxNode) -> None:
     if not reader.is_input_dynamic(op, 0):
         _convert_embedding(reader, op)
         return
@@ -185,7 +185,7 @@ def _convert_gather(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, reader.tensors.reshape(y, (*sizes[:axis], *which.shape, *sizes[axis + 1 :])))
 
 
-def _convert_embedding(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_embedding(reader: GraphImportContext, op: OnnxNode) -> None:
     """Convert an ONNX Gather from a constant table to an Embedding layer.
 
     Embedding validates its own indices, so they need no cast to integers.
@@ -200,7 +200,7 @@ def _convert_embedding(reader: GraphReader, op: OnnxNode) -> None:
     reader.set_output(op, reader.tensors.reshape(wide, (*reader.tensors.get_shape(x), *E.shape[1:])))
 
 
-def _convert_slice(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_slice(reader: GraphImportContext, op: OnnxNode) -> None:
     x, starts, ends = (
         reader.get_tensor_input(op),
         reader.get_int_list_option(op, "starts") or [],
@@ -227,7 +227,7 @@ def _compute_slice_indices(n: int, start: int, end: int, step: int) -> range:
     return range(n)[slice(start, None if step < 0 and end < -n else end, step)]
 
 
-def _convert_pad(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_pad(reader: GraphImportContext, op: OnnxNode) -> None:
     x, mode, early = reader.get_tensor_input(op), op.get_attribute("mode"), op.version < 2
     pads = reader.get_int_list_option(op, "paddings" if early else "pads") or []
     value = reader.get_float_option(op, "value" if op.version < 11 else "constant_value", 0.0)
@@ -254,10 +254,10 @@ def _convert_pad(reader: GraphReader, op: OnnxNode) -> None:
 
 
 def _add_constant_padding(
-    reader: GraphReader, x: SymbolicTensor, sides: dict[int, tuple[int, int]], value: float
+    reader: GraphImportContext, x: SymbolicTensor, sides: dict[int, tuple[int, int]], value: float
 ) -> SymbolicTensor:
     for axis in sides:
-        x, _ = _map_onnx_axis_to_array_axis(reader, x, axis)
+        x, _ = _reshape_to_isolate_axis(reader, x, axis)
     by_sample_axis = {x.axes[axis][0] - 1: side for axis, side in sides.items() if any(side)}
     last = len(x.shape) - 1
     if value == 0 and last in by_sample_axis:
@@ -269,13 +269,13 @@ def _add_constant_padding(
     return x
 
 
-def _convert_shape_operator(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_shape_operator(reader: GraphImportContext, op: OnnxNode) -> None:
     x, start, end = reader.get_tensor_input(op), op.get_attribute("start") or 0, op.get_attribute("end")
     reader.row_count_used |= any(0 in group for group in x.axes[start:end])
     reader.constants[op.outputs[0]] = np.array(reader.tensors.get_shape(x)[start:end], np.int64)
 
 
-def _convert_size_operator(reader: GraphReader, op: OnnxNode) -> None:
+def _convert_size_operator(reader: GraphImportContext, op: OnnxNode) -> None:
     reader.row_count_used = True
     reader.constants[op.outputs[0]] = np.array(
         math.prod(reader.tensors.get_shape(reader.get_tensor_input(op))), np.int64

@@ -16,7 +16,7 @@ from sparkdl.nn.layers.pooling import AvgPool2D, GlobalAvgPool, MaxPool2D
 from sparkdl.nn.layers.recurrent import GRU, LSTM, SimpleRNN
 from sparkdl.nn.onnx.common import LAYOUTS, ExportedTensor, RecurrentGateLayout, channels_first_order, time_major_order
 from sparkdl.nn.onnx.emit import Emitter, emit_padding
-from sparkdl.nn.onnx.functions import build_attention_function, name_attention_function
+from sparkdl.nn.onnx.functions import build_attention_function, make_attention_function_name
 from sparkdl.nn.onnx.writer import GraphWriter, build_export_error
 from sparkdl.ops.window import Pair
 
@@ -97,7 +97,7 @@ def _emit_attention(
     inputs = [x.name, *(writer.add_weight(f"{path}/{name}", value) for name, value in values.items())]
     if layer.causal:
         inputs.append(writer.add_weight(f"later_{t}", np.triu(np.full((t, t), -np.inf, np.float32), 1)))
-    name = name_attention_function(layer.heads, d, layer.causal)
+    name = make_attention_function_name(layer.heads, d, layer.causal)
     options = {"heads": layer.heads, "causal": int(layer.causal), "bias": int(layer.bias)}
     return writer.add_function_call(name, inputs, x, build_attention_function(layer.heads, d, layer.causal), **options)
 

@@ -116,14 +116,12 @@ def _emit_piecewise_embeddings(
     return {name: writer.reshape(piece, (dim,)) for name, piece in zip(feature_names, pieces, strict=True)}
 
 
-def _emit_ensemble_input_scaling(
-    writer: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str
-) -> ExportedTensor:
+def _emit_members_layer(writer: GraphWriter, layer: Members, p: Params, x: ExportedTensor, path: str) -> ExportedTensor:
     x = writer.reshape(x, (1, *x.shape))
     return writer.add_node("Mul", [x.name, writer.add_weight(f"{path}/r", p["r"])], layer.out_shape(x.shape[1:]))
 
 
-def _emit_ensemble_dense(
+def _emit_member_dense(
     writer: GraphWriter, layer: MemberDense, p: Params, x: ExportedTensor, path: str
 ) -> ExportedTensor:
     x = writer.transpose(x, (1, 0, 2))
@@ -133,6 +131,6 @@ def _emit_ensemble_dense(
 
 TABLE_EMITTERS: dict[type[Layer], Emitter] = {
     TableEmbedding: _emit_embedding,
-    Members: _emit_ensemble_input_scaling,
-    MemberDense: _emit_ensemble_dense,
+    Members: _emit_members_layer,
+    MemberDense: _emit_member_dense,
 }

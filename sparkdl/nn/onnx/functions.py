@@ -8,7 +8,12 @@ from typing import Any
 
 from sparkdl.nn.onnx.common import DOMAIN, OPSET, require_onnx_package
 
-__all__ = ["build_attention_function", "build_log_sigmoid_function", "build_silu_function", "name_attention_function"]
+__all__ = [
+    "build_attention_function",
+    "build_log_sigmoid_function",
+    "build_silu_function",
+    "make_attention_function_name",
+]
 
 NodeSpec = tuple[str, list[str], str, dict[str, Any]]  # operator, inputs, output, options
 
@@ -25,7 +30,7 @@ def build_log_sigmoid_function() -> Any:
     return _build_onnx_function("LogSigmoid", ["x"], node_specs)
 
 
-def name_attention_function(heads: int, width: int, causal: bool) -> str:
+def make_attention_function_name(heads: int, width: int, causal: bool) -> str:
     """Return a unique ONNX function name for this attention configuration."""
     return f"MultiHeadAttention_{heads}x{width // heads}" + ("_causal" if causal else "")
 
@@ -66,7 +71,7 @@ def build_attention_function(heads: int, width: int, causal: bool) -> Any:
     ]
     inputs = ["x", "W", "b", "Wo", "bo", *(["mask"] if causal else [])]
     return _build_onnx_function(
-        name_attention_function(heads, width, causal), inputs, node_specs, ["heads", "causal", "bias"]
+        make_attention_function_name(heads, width, causal), inputs, node_specs, ["heads", "causal", "bias"]
     )
 
 

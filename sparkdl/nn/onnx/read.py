@@ -29,7 +29,7 @@ from sparkdl.nn.onnx.convert_resize import RESIZE_CONVERTERS
 from sparkdl.nn.onnx.convert_shape import SHAPE_CONVERTERS
 from sparkdl.nn.onnx.network import NodeOutput
 from sparkdl.nn.onnx.operator import OnnxNode
-from sparkdl.nn.onnx.reader import Converter, GraphReader
+from sparkdl.nn.onnx.reader import Converter, GraphImportContext
 from sparkdl.nn.onnx.simplify import fuse_patterns
 from sparkdl.nn.onnx.source import LoadedGraph, load_graph
 from sparkdl.nn.onnx.tensors import SymbolicTensor
@@ -116,7 +116,7 @@ def _convert_graph_for_batch_size(
     shape = shapes[0] if len(shapes) == 1 else (sum(map(math.prod, shapes)),)
     uses = Counter(name for node in source.graph.node for name in node.input)
     uses += Counter(output.name for output in source.graph.output)
-    reader = GraphReader(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), batch_size)
+    reader = GraphImportContext(source.weights, uses, source.opset, NodeOutput(DEFAULT_INPUT, shape), batch_size)
     reader.values |= tensors
     reader.types |= {i.name: i.type for i in source.graph.input}
     if len(tensors) > 1:
@@ -137,7 +137,7 @@ def _find_converter(op: OnnxNode) -> Converter:
     return converter or _raise_unsupported_operator
 
 
-def _raise_unsupported_operator(reader: GraphReader, op: OnnxNode) -> None:
+def _raise_unsupported_operator(reader: GraphImportContext, op: OnnxNode) -> None:
     raise InvalidValueError(f"the operator is not supported. Supported operators: {', '.join(sorted(CONVERTERS))}")
 
 
@@ -156,7 +156,7 @@ def _create_input_tensors(
     return tensors
 
 
-def _get_batch_first_output(reader: GraphReader, name: str, input_batch_axis: int | None) -> SymbolicTensor:
+def _get_batch_first_output(reader: GraphImportContext, name: str, input_batch_axis: int | None) -> SymbolicTensor:
     """Return a graph output, rearranged to batch-first with the other axes in ONNX order."""
     try:
         if name in reader.constants:
@@ -172,7 +172,7 @@ def _get_batch_first_output(reader: GraphReader, name: str, input_batch_axis: in
         raise InvalidValueError(f"from_onnx: the output {name!r} cannot be read: {str(e).rstrip('.')}.") from e
 
 
-def _convert_constant_output(reader: GraphReader, name: str, batch_axis: int | None) -> SymbolicTensor:
+def _convert_constant_output(reader: GraphImportContext, name: str, batch_axis: int | None) -> SymbolicTensor:
     """Convert a constant graph output to a tensor that is the same for every sample."""
     value, batch_size = reader.constants[name], reader.tensors.rows
     if batch_axis is not None and value.shape[batch_axis : batch_axis + 1] != (batch_size,):
@@ -186,7 +186,7 @@ def _convert_constant_output(reader: GraphReader, name: str, batch_axis: int | N
     return SymbolicTensor(*reader.net.add_parameter(first, name in reader.learned), axes)
 
 
-def _assemble_network(reader: GraphReader, ys: Sequence[SymbolicTensor]) -> ImportedNetwork:
+def _assemble_network(reader: GraphImportContext, ys: Sequence[SymbolicTensor]) -> ImportedNetwork:
     """Assemble the final network from the nodes that the outputs `ys` depend on."""
     net, x = reader.net, reader.net.input
     needed = {y.name for y in ys}

@@ -17,9 +17,9 @@ from sparkdl.nn.onnx.fold import FOLDABLE_OPS, ConstantFolder
 from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
 from sparkdl.nn.onnx.operator import OnnxNode
 from sparkdl.nn.onnx.source import MAX_SAMPLE_ELEMENTS
-from sparkdl.nn.onnx.tensors import SymbolicTensor, TensorOps
+from sparkdl.nn.onnx.tensors import SymbolicTensor, SymbolicTensorOps
 
-__all__ = ["Converter", "FusablePadNode", "GraphReader", "Operand"]
+__all__ = ["Converter", "FusablePadNode", "GraphImportContext", "Operand"]
 
 BOOL = 9  # ONNX element type
 MAX_INFERENCE_CONSTANT = 1024  # shape inference sees constants up to this size, which covers shapes, axes and bounds
@@ -39,7 +39,7 @@ class FusablePadNode(NamedTuple):
     mode: str
 
 
-class GraphReader:
+class GraphImportContext:
     """Tracks the tensors, constants and types of an ONNX graph while its nodes are converted in order."""
 
     def __init__(
@@ -49,7 +49,7 @@ class GraphReader:
         # Scalars and masks are not trainable.
         self.learned = {n for n, a in weights.items() if a.dtype.kind == "f" and a.size > 1 and np.isfinite(a).all()}
         self.net = NetworkBuilder(x)
-        self.tensors, self.folder = TensorOps(self.net, rows), ConstantFolder(opset)
+        self.tensors, self.folder = SymbolicTensorOps(self.net, rows), ConstantFolder(opset)
         self.values: dict[str, SymbolicTensor] = {}
         self.types: dict[str, Any] = {}  # ONNX types of the non-constant tensors
         self.inputs: list[Input] = []  # empty unless the model has several inputs
@@ -192,7 +192,7 @@ class GraphReader:
         return {name: output_types.get(name) or _guess_output_type(op, i, types) for name, i in outputs.items()}
 
 
-Converter = Callable[[GraphReader, OnnxNode], None]
+Converter = Callable[[GraphImportContext, OnnxNode], None]
 
 
 def _guess_output_type(op: OnnxNode, output: int, types: Mapping[str, Any]) -> Any:

@@ -21,7 +21,7 @@ from sparkdl.nn.layer import Layer
 from sparkdl.nn.layers.parameter import Expand
 from sparkdl.nn.onnx.network import NetworkBuilder, NodeOutput
 
-__all__ = ["Axes", "SymbolicTensor", "TensorOps"]
+__all__ = ["Axes", "SymbolicTensor", "SymbolicTensorOps"]
 
 Axes = tuple[tuple[int, ...], ...]
 INDEPENDENCE_RULE = "samples must be computed independently"
@@ -45,7 +45,7 @@ class SymbolicTensor(NamedTuple):
         return NodeOutput(self.name, self.shape)
 
 
-class TensorOps:
+class SymbolicTensorOps:
     """ONNX tensor operations, implemented by adding layers to the network being imported.
 
     `rows` is the batch size used for tracing.

@@ -9,7 +9,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.compiled import Double2, Real, Real1, Real2, Real3, inline, kernel, supports_dtypes
-from sparkdl.ops.norm import ROW_ELEMENTS, sum_per_channel, tile_channels
+from sparkdl.ops.norm import ROW_ELEMENTS, sum_merged_pixels, tile_channels
 from sparkdl.ops.scratch import allocate_aligned
 
 __all__ = ["group_norm", "group_norm_grad", "layer_norm", "layer_norm_grad"]
@@ -57,7 +57,7 @@ def group_norm_grad(x: Array, dy: Array, groups: int, gamma: Array, mean: Array,
     _compute_group_norm_grad(
         wide, _merge_pixels_for_simd(dy), groups, tile_channels(gamma, wide), mean[:, 0], inv[:, 0], dx, sums
     )
-    dgamma, dbeta = sum_per_channel(sums, c).astype(x.dtype)
+    dgamma, dbeta = sum_merged_pixels(sums, c).astype(x.dtype)
     return dx.reshape(x.shape), dgamma, dbeta
 
 

@@ -26,7 +26,7 @@ from sparkdl.compiled.simd import (
 from sparkdl.ops.norm import Gate
 from sparkdl.ops.scratch import allocate_aligned, reuse_or_allocate
 
-__all__ = ["batch_norm", "batch_norm_grad", "batch_norm_grad_sums", "channel_sum", "moment_sums"]
+__all__ = ["batch_norm", "batch_norm_grad", "batch_norm_grad_sums", "channel_sum", "channel_sums_and_square_sums"]
 
 ROWS = 16  # rows summed in the dtype of x before the partial sum is added to a float64 total
 AHEAD = 1024  # elements between the current position and the prefetched one
@@ -41,7 +41,7 @@ def channel_sum(x: Array) -> Any:
     return total.astype(x.dtype)
 
 
-def moment_sums(x: Array) -> Any:
+def channel_sums_and_square_sums(x: Array) -> Any:
     """Return the per-channel sums of x and x^2, shape (2, C), for x (N, ..., C)."""
     if not supports_dtypes(x):
         return NotImplemented

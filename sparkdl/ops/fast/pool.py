@@ -14,7 +14,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.compiled import Byte2, Index1, Index2, Real2, kernel, supports_dtypes
 from sparkdl.ops.fast.gather import compute_channel_block_offsets, gather_channel_blocks
-from sparkdl.ops.fast.pool2x2 import max_pool_2x2, max_pool_2x2_grad, max_values_2x2, supports_2x2
+from sparkdl.ops.fast.pool2x2 import can_use_2x2_pooling_kernel, max_pool_2x2, max_pool_2x2_grad, max_pool_2x2_values
 from sparkdl.ops.pool import build_averaging_weights
 from sparkdl.ops.window import Pair, Window
 
@@ -33,7 +33,7 @@ class _RowGatherIndices(NamedTuple):
 
 def max_pool(x: Array, win: Window) -> Any:
     """Max-pool the images x (N, H, W, C). Return the maxima and their argmax indices within each window."""
-    if supports_2x2(x, win):
+    if can_use_2x2_pooling_kernel(x, win):
         return max_pool_2x2(x)
     if not _can_use_pooling_kernel(x, x.shape[2], win) or win.kernel[0] * win.kernel[1] > 255:
         return NotImplemented
@@ -55,8 +55,8 @@ def max_pool(x: Array, win: Window) -> Any:
 
 def max_pool_values(x: Array, win: Window) -> Any:
     """Max-pool x without computing argmax indices, for inference."""
-    if supports_2x2(x, win):
-        return max_values_2x2(x)
+    if can_use_2x2_pooling_kernel(x, win):
+        return max_pool_2x2_values(x)
     if not _can_use_pooling_kernel(x, x.shape[2], win):
         return NotImplemented
     n, height, width, c = x.shape
@@ -72,7 +72,7 @@ def max_pool_grad(dy: Array, at: Array, size: Pair, win: Window) -> Any:
     """Compute the input gradient (N, *size, C) of max pooling by routing dy to the argmax indices `at`."""
     if at.shape != dy.shape or dy.shape[1:3] != win.out_size(size):
         return NotImplemented
-    if supports_2x2(dy, win) and at.dtype == np.uint8:
+    if can_use_2x2_pooling_kernel(dy, win) and at.dtype == np.uint8:
         return max_pool_2x2_grad(dy, at, size)
     if not _can_use_pooling_kernel(dy, size[1], win) or at.dtype != np.uint8:
         return NotImplemented

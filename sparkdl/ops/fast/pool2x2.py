@@ -26,17 +26,17 @@ from sparkdl.compiled.simd import (
 from sparkdl.ops.scratch import allocate_aligned
 from sparkdl.ops.window import Pair, Window
 
-__all__ = ["max_pool_2x2", "max_pool_2x2_grad", "max_values_2x2", "supports_2x2", "update_maximum"]
+__all__ = ["can_use_2x2_pooling_kernel", "max_pool_2x2", "max_pool_2x2_grad", "max_pool_2x2_values", "update_maximum"]
 
 WINDOW_2X2, MIN_CHANNELS = Window((2, 2), (2, 2)), 4  # with fewer channels, most of a SIMD vector is unused
 
 
-def supports_2x2(x: Array, win: Window) -> bool:
+def can_use_2x2_pooling_kernel(x: Array, win: Window) -> bool:
     """Return whether the 2x2 kernels support x (N, H, W, C) and this window."""
     return win == WINDOW_2X2 and x.shape[3] >= MIN_CHANNELS and supports_dtypes(x)
 
 
-def max_values_2x2(x: Array) -> Array:
+def max_pool_2x2_values(x: Array) -> Array:
     """Max-pool x (N, H, W, C) to (N, H // 2, W // 2, C), without argmax indices."""
     n, h, w, c = x.shape
     y = allocate_aligned((n, h // 2, w // 2, c), x.dtype)

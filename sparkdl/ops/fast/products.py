@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sparkdl.compiled import Operand1, Operand2, Operand3, Pointer, inline, subroutine
-from sparkdl.compiled.simd import as_index_pointer, count_lanes, get_address
+from sparkdl.compiled.simd import as_int64_pointer, count_lanes, get_address
 from sparkdl.compiled.tiles import BYTES, build_row_loop_intrinsic, has_avx512
 
 __all__ = [
@@ -28,7 +28,7 @@ QUEUE_ELEMENTS = 2 * QUEUE_LENGTH  # floating-point elements of scratch memory t
 @inline
 def clear_prefetch_queue(queue: Any) -> None:
     """Empty the queue of addresses that a matrix product prefetches. A new queue must be cleared before its use."""
-    entries = as_index_pointer(queue)
+    entries = as_int64_pointer(queue)
     entries[0] = entries[1] = 2
 
 
@@ -39,7 +39,7 @@ def queue_prefetches(queue: Any, start: Any, stride: int, rows: int, length: int
     Spreading the prefetches over the multiply-add loop hides the time of reading memory. Addresses that do not fit the
     queue are dropped.
     """
-    entries = as_index_pointer(queue)
+    entries = as_int64_pointer(queue)
     tail = entries[1]
     for row in range(rows):
         first = get_address(start + row * stride) & -BYTES
@@ -77,7 +77,7 @@ def multiply_in_tiles(
     """
     lanes, entries, left, size = (
         count_lanes(a[0]),
-        as_index_pointer(queue),
+        as_int64_pointer(queue),
         (a[0], 0, a[1], a[2], a[3]),
         (num_runs, terms_per_run),
     )

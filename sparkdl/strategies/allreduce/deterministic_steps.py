@@ -20,7 +20,7 @@ from sparkdl.train import StepResult, StepVector, apply_update
 from sparkdl.train.deterministic.tree_sum import Subtree, TreeSum, find_locally_summable_subtrees
 from sparkdl.train.deterministic.virtual_workers import VirtualWorkers
 
-__all__ = ["VirtualWorkerSteps", "list_reduction_subtrees_by_rank"]
+__all__ = ["VirtualWorkerTrainer", "list_reduction_subtrees_by_rank"]
 
 
 def list_reduction_subtrees_by_rank(virtual_workers: int, size: int) -> list[list[Subtree]]:
@@ -33,7 +33,7 @@ def list_reduction_subtrees_by_rank(virtual_workers: int, size: int) -> list[lis
     return [find_locally_summable_subtrees(virtual_workers, placement.get_hash_ranges(rank)) for rank in range(size)]
 
 
-class VirtualWorkerSteps(WorkerSteps):
+class VirtualWorkerTrainer(WorkerSteps):
     """Runs training steps whose results are bitwise identical on any number of ranks.
 
     The gradients of a fixed number of minibatch parts ("virtual workers") are added along a fixed binary tree.

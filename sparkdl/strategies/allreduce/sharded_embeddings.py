@@ -10,17 +10,17 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import Transport, alltoallv
-from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePartitioning
+from sparkdl.distributed.state_parts import ModelPartition, ParameterSlice, StatePartitioning
 from sparkdl.nn import Model
 from sparkdl.train import StepVector
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
-__all__ = ["EmbeddingShards", "ShardedEmbeddingLookup"]
+__all__ = ["RoundRobinEmbeddingSharding", "ShardedEmbeddingLookup"]
 
 
 @dataclass(frozen=True, eq=False)
-class EmbeddingShards:
+class RoundRobinEmbeddingSharding:
     """Round-robin sharding of embedding tables: rank r holds rows r, r + size, r + 2 size, and so on.
 
     Frequent values are adjacent in a vocabulary, so round-robin placement balances the load. Dense parameters are
@@ -61,14 +61,16 @@ class EmbeddingShards:
             firsts = np.cumsum([0, *self._count_rows_per_embedding(rank)])
             yield at, firsts[table[at]] + place[at]
 
-    def get_dense_partition(self, rank: int) -> ModelPart:
+    def get_dense_partition(self, rank: int) -> ModelPartition:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
         nothing = EmbeddingWorkingSet(self.model, self.tables, np.empty(0, np.int64))
-        return ModelPart(self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank))
+        return ModelPartition(
+            self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank)
+        )
 
-    def _build_rank_partition(self, rank: int) -> ModelPart:
+    def _build_rank_partition(self, rank: int) -> ModelPartition:
         layout = self.model.layout
-        return ModelPart(
+        return ModelPartition(
             layout.with_resized_embeddings(self._count_rows_per_parameter(rank)),
             layout,
             self._get_parameter_slices(rank),
@@ -100,7 +102,11 @@ class ShardedEmbeddingLookup:
     """
 
     def __init__(
-        self, comm: Transport, shards: EmbeddingShards, held: EmbeddingWorkingSet, asked: EmbeddingWorkingSet
+        self,
+        comm: Transport,
+        shards: RoundRobinEmbeddingSharding,
+        held: EmbeddingWorkingSet,
+        asked: EmbeddingWorkingSet,
     ) -> None:
         self._comm, self._asked = comm, asked
         self._places, numbers = zip(*shards.split_rows_by_rank(asked.rows), strict=True)

@@ -18,13 +18,13 @@ from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
-from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards, ShardedEmbeddingLookup
+from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding, ShardedEmbeddingLookup
 from sparkdl.train import StepResult, StepVector
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
-__all__ = ["ShardedEmbeddingSteps", "SparseEmbeddingSteps"]
+__all__ = ["ReplicatedEmbeddingTrainer", "ShardedEmbeddingTrainer"]
 
 
 class _BaseEmbeddingTrainer(WorkerSteps):
@@ -42,7 +42,7 @@ class _BaseEmbeddingTrainer(WorkerSteps):
         self.context.worker.exchange = CommunicationHooks()
 
 
-class SparseEmbeddingSteps(_BaseEmbeddingTrainer):
+class ReplicatedEmbeddingTrainer(_BaseEmbeddingTrainer):
     """Runs training steps in which every rank holds a full copy of the embedding tables.
 
     Only the embedding rows that some rank's minibatch looks up are allreduced and updated.
@@ -73,14 +73,14 @@ class SparseEmbeddingSteps(_BaseEmbeddingTrainer):
         return self.context.run.changed_rows()
 
 
-class ShardedEmbeddingSteps(_BaseEmbeddingTrainer):
+class ShardedEmbeddingTrainer(_BaseEmbeddingTrainer):
     """Runs training steps in which each rank stores only some embedding rows and their optimizer state."""
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
         task, comm = context.task, context.comm
         assert task.sparse_embeddings is not None
-        self._shards = EmbeddingShards(task.model, task.sparse_embeddings, comm.size)
+        self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, comm.size)
         self._held = self._shards.create_empty_row_selection(comm.rank)
 
     def step(self, epoch: int, index: int) -> StepResult:

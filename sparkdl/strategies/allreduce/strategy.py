@@ -29,13 +29,13 @@ from sparkdl.distributed.reduce.sharded_optimizer import ShardedOptimizerStep
 from sparkdl.distributed.state_parts import StatePartitioning
 from sparkdl.fields import NON_NEGATIVE
 from sparkdl.nn import CommunicationHooks
-from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerSteps
-from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
-from sparkdl.strategies.allreduce.sparse_steps import ShardedEmbeddingSteps, SparseEmbeddingSteps
+from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerTrainer
+from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
+from sparkdl.strategies.allreduce.sparse_steps import ReplicatedEmbeddingTrainer, ShardedEmbeddingTrainer
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.peer import PeerStrategy
-from sparkdl.train import FitSpec, StepResult, StepSums, StepVector, apply_update
+from sparkdl.train import FitSpec, StepResult, StepStats, StepVector, apply_update
 from sparkdl.train.read_ahead import read_ahead
 
 __all__ = ["AllReduce"]
@@ -135,7 +135,7 @@ class AllReduce(PeerStrategy):
         """
         if not self.shard_tables or task.sparse_embeddings is None:
             return None
-        return EmbeddingShards(task.model, task.sparse_embeddings, workers).build_state_partitioning()
+        return RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, workers).build_state_partitioning()
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the object that computes, allreduces and applies the gradients on one rank.
@@ -147,13 +147,13 @@ class AllReduce(PeerStrategy):
             The object that runs this rank's training steps.
         """
         if context.task.training.virtual_workers is not None:
-            return VirtualWorkerSteps(context)
+            return VirtualWorkerTrainer(context)
         if (
             context.task.sparse_embeddings is not None
             and self.compressor == Uncompressed()
             and not self.shard_optimizer
         ):
-            return (ShardedEmbeddingSteps if self.shard_tables else SparseEmbeddingSteps)(
+            return (ShardedEmbeddingTrainer if self.shard_tables else ReplicatedEmbeddingTrainer)(
                 self.algorithm, self.sync_batch_norm, context
             )
         return _AllReduceTrainer(self, context)
@@ -199,7 +199,7 @@ class _AllReduceTrainer(WorkerSteps):
             summed = [(self._reducer, layout.trainable_segments)]
             self._compressed = CompressedGradientReducer(strategy.compressor, summed, dtype, task.training.seed)
             restore_compressor_states(
-                self._compressed.compressor_states, context, legacy_residual_divisor=task.rows_in_update(0)
+                self._compressed.compressor_states, context, legacy_residual_divisor=task.count_rows_in_step(0)
             )
         elif strategy.shard_optimizer:
             self._sharded = ShardedOptimizerStep(task, context.run, context.comm, self.allreduce)
@@ -237,7 +237,7 @@ class _AllReduceTrainer(WorkerSteps):
         self.context.worker.exchange = CommunicationHooks()
         self._reductions.close()
 
-    def _reduce_and_apply_update(self) -> tuple[StepSums, float]:
+    def _reduce_and_apply_update(self) -> tuple[StepStats, float]:
         """Allreduce the gradients and run the optimizer. Return the step statistics and the communication time."""
         context, sums, started, mean = self.context, self._sums, time.perf_counter(), None
         if self._sharded is not None:

@@ -23,7 +23,7 @@ from sparkdl.train import (
     PartialResult,
     StepResult,
     StepRunner,
-    StepSums,
+    StepStats,
     StepVector,
     TrainingLoop,
     TrainState,
@@ -32,7 +32,7 @@ from sparkdl.train import (
 )
 from sparkdl.train.update import learning_rate
 
-__all__ = ["OUTER_SLOTS", "DriverAveragingSteps", "LocalSgdConfig", "get_outer_optimizer_state"]
+__all__ = ["OUTER_SLOTS", "DriverAveragingTrainer", "LocalSgdConfig", "get_outer_optimizer_state"]
 
 OUTER_SLOTS = "outer/"  # key prefix of the outer optimizer's state in the strategy state
 
@@ -101,7 +101,7 @@ def _list_float_optimizer_states(run: TrainState) -> list[str]:
     return sorted(name for name, slot in run.opt_state.items() if slot.dtype.kind == "f")
 
 
-class DriverAveragingSteps(StepRunner):
+class DriverAveragingTrainer(StepRunner):
     """Runs local SGD from the driver, with one Spark job per averaging round.
 
     In a round, each worker takes up to `period` steps independently. The driver then averages their weights and updates
@@ -148,7 +148,7 @@ class DriverAveragingSteps(StepRunner):
             )
             return part.metrics
 
-    def _apply_averaged_update(self, summed_update: _LocalSgdUpdateVector, num_steps: int) -> StepSums:
+    def _apply_averaged_update(self, summed_update: _LocalSgdUpdateVector, num_steps: int) -> StepStats:
         """Update the global model in place with the workers' mean weight change over `num_steps` local SGD steps."""
         rounds, run, sums = self._rounds, self._loop.run, summed_update.step
         weights, statistics = run.params[: sums.trainable], run.params[sums.trainable :]
@@ -164,7 +164,7 @@ class DriverAveragingSteps(StepRunner):
             run.opt_state["t"] += num_steps if rounds.average_slots else 0
         run.step += num_steps
         run.skipped += int(summed_update.values[-1])
-        return StepSums(sums.loss, sums.sample_weight_sum, sums.num_rows, learning_rate(self._loop.task, run), 0.0)
+        return StepStats(sums.loss, sums.sample_weight_sum, sums.num_rows, learning_rate(self._loop.task, run), 0.0)
 
 
 def _run_local_steps_and_record_usage(*args: Any) -> PartialResult:

@@ -29,13 +29,13 @@ from sparkdl.distributed.reduce.reduction import (
 )
 from sparkdl.fields import COUNT, NATURAL
 from sparkdl.optim import Average, Elastic, OuterOptimizer
-from sparkdl.strategies.averaging.driver import DriverAveragingSteps, LocalSgdConfig, get_outer_optimizer_state
+from sparkdl.strategies.averaging.driver import DriverAveragingTrainer, LocalSgdConfig, get_outer_optimizer_state
 from sparkdl.strategies.averaging.rounds import AveragingRoundState, ChangedEmbeddingRowTracker
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.strategies.tree_aggregate import DRIVER_BYTES_PER_S, STAGE_S
-from sparkdl.train import PartialResult, StepResult, StepSums, StepVector, TrainingLoop, apply_update
+from sparkdl.train import PartialResult, StepResult, StepStats, StepVector, TrainingLoop, apply_update
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.update import learning_rate
 
@@ -109,7 +109,7 @@ class ModelAveraging(PeerStrategy):
         with backend.share(loop.task) as task:
             average_slots, timeout_s = self.optimizer_state == "average", self.network.operation_timeout_s
             rounds = LocalSgdConfig(self.period, self.outer, self.start_step, average_slots, timeout_s)
-            loop.fit(DriverAveragingSteps(rounds, loop, shards, backend, task))
+            loop.fit(DriverAveragingTrainer(rounds, loop, shards, backend, task))
 
     def create_worker_steps(self, context: WorkerContext) -> WorkerSteps:
         """Create the local SGD step implementation for one rank.
@@ -188,7 +188,7 @@ class _AveragingTrainer(WorkerSteps):
     def parameters(self) -> Array:
         """Return the weighted average of all workers' parameters, or the center variable of elastic averaging."""
         result: Array = self._shared.copy()
-        sample_fraction, _ = self._compute_averaging_coefficient()
+        sample_fraction, _ = self._sync_sample_fraction_and_stop_requests()
         with self._select_vectors_to_average(result) as now:
             mean = (now.params - now.shared) * sample_fraction
             self.allreduce(mean)
@@ -219,7 +219,7 @@ class _AveragingTrainer(WorkerSteps):
         slots = {f"opt/{name}": slot for name, slot in self.context.run.opt_state.items()}
         return {"params": self.context.run.params, "gained": self._weight, **slots}
 
-    def _step_synchronously(self) -> tuple[StepSums, float, float]:
+    def _step_synchronously(self) -> tuple[StepStats, float, float]:
         """Allreduce the gradients and apply them, as in the warm-up before local SGD starts.
 
         Return the step's statistics, the number of ranks that request a stop, and the seconds spent communicating.
@@ -235,7 +235,7 @@ class _AveragingTrainer(WorkerSteps):
         self._shared[...] = context.run.params
         return summary, sums.num_stop_requests, exposed_s
 
-    def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def _step_locally(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         """Train on one minibatch without communication, updating embedding tables sparsely if enabled."""
         context, run, sums = self.context, self.context.run, self._sums
         working = None if self._changed is None else context.worker.prefetch_minibatches(epoch, index)
@@ -252,7 +252,7 @@ class _AveragingTrainer(WorkerSteps):
             self._weight += sums.sample_weight_sum
             summary = working.apply_optimizer_step(context.task, run, sums, params)
             self._changed.add(working)
-        return part, summary._replace(rows=context.task.rows_in_update(index))
+        return part, summary._replace(rows=context.task.count_rows_in_step(index))
 
     def _average_weights_if_due(self) -> tuple[float, float]:
         """Average the workers' weights if the step number is a multiple of the averaging period.
@@ -262,7 +262,7 @@ class _AveragingTrainer(WorkerSteps):
         if self.context.run.step % self._strategy.period:
             return 0.0, 0.0
         started = time.perf_counter()
-        sample_fraction, stop_requests = self._compute_averaging_coefficient()
+        sample_fraction, stop_requests = self._sync_sample_fraction_and_stop_requests()
         with self._select_vectors_to_average(self._shared) as weights:
             self._apply_averaging_round(weights, sample_fraction)
         if self._changed is not None:
@@ -291,7 +291,7 @@ class _AveragingTrainer(WorkerSteps):
         with whole.restrict_to_embedding_rows(working) as part:
             yield part
 
-    def _compute_averaging_coefficient(self) -> tuple[float, float]:
+    def _sync_sample_fraction_and_stop_requests(self) -> tuple[float, float]:
         """Return this rank's coefficient in the parameter average, and the number of ranks that request a stop.
 
         The coefficient is the rank's fraction of the weighted sample count since the last average.

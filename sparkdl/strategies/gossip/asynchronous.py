@@ -14,20 +14,20 @@ from sparkdl.comm import CommError, Transport
 from sparkdl.comm.gossip import (
     BipartitePairing,
     consensus_distance,
-    finish_averaging_requests,
+    notify_averaging_done,
     request_average,
     serve_averaging_request,
 )
 from sparkdl.comm.transport.metered import MeteredTransport
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.reduction import create_reducer
-from sparkdl.distributed.worker.work_queue import AsyncSteps, ServiceThread
-from sparkdl.train import PartialResult, StepSums, StepVector, apply_update
+from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer, ServiceThread
+from sparkdl.train import PartialResult, StepStats, StepVector, apply_update
 
-__all__ = ["AsyncGossipSteps"]
+__all__ = ["AsyncGossipTrainer"]
 
 
-class AsyncGossipSteps(AsyncSteps):
+class AsyncGossipTrainer(AsyncWorkerTrainer):
     """Runs asynchronous decentralized SGD (AD-PSGD) on one rank, averaging its weights with random peers.
 
     Each gradient is computed on a copy of the weights, because a peer may change them during the computation.
@@ -54,7 +54,7 @@ class AsyncGossipSteps(AsyncSteps):
     def allreduce(self, vec: Array) -> None:
         self._reducer.allreduce(vec)
 
-    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         context, started = self.context, time.perf_counter()
         with self._lock:
             params = context.run.params.copy()
@@ -100,7 +100,7 @@ class AsyncGossipSteps(AsyncSteps):
         if self._pair_comm is not None and self._active:
             with suppress(CommError), self._pair_comm:  # the rank that failed has reported it
                 for passive in self._passive:
-                    finish_averaging_requests(self._pair_comm, passive)
+                    notify_averaging_done(self._pair_comm, passive)
         if self._answering is not None:
             self._answering.close()
         super().close(error)

@@ -34,7 +34,7 @@ from sparkdl.distributed.reduce.reduction import create_reducer, export_compress
 from sparkdl.errors import ConfigError
 from sparkdl.fields import COUNT, NATURAL, Interval
 from sparkdl.strategies.compatibility import check_compatibility
-from sparkdl.strategies.gossip.asynchronous import AsyncGossipSteps
+from sparkdl.strategies.gossip.asynchronous import AsyncGossipTrainer
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, StepResult, StepVector, TrainState, apply_update
 
@@ -136,7 +136,7 @@ class Gossip(PeerStrategy):
             The object that runs this rank's training steps.
         """
         return (
-            AsyncGossipSteps(self.period, BipartitePairing(self.seed), context)
+            AsyncGossipTrainer(self.period, BipartitePairing(self.seed), context)
             if self.asynchronous
             else _GossipTrainer(self, context)
         )
@@ -187,7 +187,7 @@ class _GossipTrainer(WorkerSteps):
             self.sync_stop_decision()
             exposed_s += time.perf_counter() - wait_started
         context.record_time_breakdown(started, part.data_s, exposed_s)
-        return StepResult(summary._replace(rows=context.task.rows_in_update(index)), part.metrics, part.profile)
+        return StepResult(summary._replace(rows=context.task.count_rows_in_step(index)), part.metrics, part.profile)
 
     def parameters(self) -> Array:
         """Return the mean of all workers' parameters, weighted by their bias-correction scalars if push-sum is on."""

@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.errors import TrainingError
 from sparkdl.optim.lbfgs import CurvatureHistory, LineSearchTrial, deterministic_dot, search_strong_wolfe
-from sparkdl.train import FitSpec, PartialResult, ShardWorker, StepResult, StepSums, StepVector, TrainState
+from sparkdl.train import FitSpec, PartialResult, ShardWorker, StepResult, StepStats, StepVector, TrainState
 
 STATE_KEYS = ("lbfgs/s", "lbfgs/y", "lbfgs/rho")
 MAX_CHUNK_ROWS = 1024  # enough for fast matrix products, with activations that stay in cache
@@ -100,7 +100,7 @@ class Solver:
             "converged": int(converged),
         }
         return StepResult(
-            StepSums(*new.sums, step, math.sqrt(deterministic_dot(new.gradient, new.gradient))), new.metrics
+            StepStats(*new.sums, step, math.sqrt(deterministic_dot(new.gradient, new.gradient))), new.metrics
         )
 
     def _run_line_search(

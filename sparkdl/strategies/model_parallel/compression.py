@@ -16,12 +16,12 @@ from sparkdl.distributed.reduce.reduction import MEMORY, CompressedGradientReduc
 from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer
 from sparkdl.train import StepVector
 
-__all__ = ["StageGradientCompressor"]
+__all__ = ["CompressedStageReducer"]
 
 RESIDUAL_KEY = f"{MEMORY}0/residual"
 
 
-class StageGradientCompressor:
+class CompressedStageReducer:
     """Averages a pipeline stage's gradients, with compression, over the ranks that hold the same parameters.
 
     Each rank's accumulated compression error is checkpointed at its parameters' positions in the full model, so
@@ -62,16 +62,16 @@ class StageGradientCompressor:
 
     def per_rank_state(self) -> Mapping[str, Array]:
         """Return the compressor state that is not per parameter, such as PowerSGD factors."""
-        return {name: a for arrays in self._iter_extra_compressor_state() for name, a in arrays.items()}
+        return {name: a for arrays in self._iter_non_parameter_compressor_state() for name, a in arrays.items()}
 
-    def _iter_extra_compressor_state(self) -> Iterator[dict[str, Array]]:
+    def _iter_non_parameter_compressor_state(self) -> Iterator[dict[str, Array]]:
         """For each process group, yield the compressor state that is not per parameter, such as PowerSGD factors."""
         for label, state in zip(self._labels, self._sum.compressor_states, strict=True):
             yield {f"compressor/{label}/{name}": a for name, a in state.items() if name not in self._vectors}
 
     def _restore_compressor_state(self, context: WorkerContext) -> None:
         """Restore compressor state after a restart, spreading saved residuals evenly over the ranks."""
-        for others in self._iter_extra_compressor_state():
+        for others in self._iter_non_parameter_compressor_state():
             context.restore_rank_state(others)
         alone = np.ones(self._size, bool)
         for where, reducer, state in self._sum.pieces:

@@ -12,14 +12,14 @@ import numpy as np
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
-from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePartitioning
+from sparkdl.distributed.state_parts import ModelPartition, ParameterSlice, StatePartitioning
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.containers.sequential import NamedSublayer
 from sparkdl.nn.cost import Cost
 from sparkdl.strategies.model_parallel.cuts import find_balanced_stage_boundaries
 from sparkdl.strategies.model_parallel.grid import ProcessGrid
-from sparkdl.strategies.model_parallel.needed_memory import MemoryEstimator, StageFootprint
+from sparkdl.strategies.model_parallel.needed_memory import MemoryEstimator, StageMemoryCounts
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES, count_peak_in_flight
 from sparkdl.strategies.model_parallel.splitting import TensorParallelBuilder, select_layers_to_shard
 from sparkdl.strategies.model_parallel.stage import LayerRange, Stage
@@ -121,7 +121,7 @@ class Partitioning:
         """Return the mapping from ranks to the parameters that they hold."""
         whole, grid = self.task.model.layout, self.grid
         held = [self.build_stage(s, t) for s in range(grid.pipeline) for t in range(grid.tensor)]
-        parts = tuple(ModelPart(stage.layout, whole, stage.slices) for stage in held)
+        parts = tuple(ModelPartition(stage.layout, whole, stage.slices) for stage in held)
         places = [grid.get_coordinates(rank) for rank in range(grid.size)]
         rows = tuple(place.replica * grid.tensor + place.slice for place in places)
         return StatePartitioning(parts, tuple(rank % len(parts) for rank in range(grid.size)), rows)
@@ -254,12 +254,12 @@ class Partitioning:
 
     def _estimate_stage_bytes(self, stage: int, start: int, stop: int) -> float:
         """Estimate the bytes of weights, gradients, optimizer state and activations of layers start..stop."""
-        return self._memory_model.estimate_stage_bytes(
+        return self._memory_estimator.estimate_stage_bytes(
             start, stop, self._stage_memory_footprints[stage % self.grid.pipeline], self.chunks
         )
 
     @cached_property
-    def _memory_model(self) -> MemoryEstimator:
+    def _memory_estimator(self) -> MemoryEstimator:
         slices = [
             self.grid.tensor if child.name in self._sharded_layer_names else 1 for child in self._top_level_layers
         ]
@@ -271,19 +271,19 @@ class Partitioning:
         )
 
     @cached_property
-    def _stage_memory_footprints(self) -> Sequence[StageFootprint]:
+    def _stage_memory_footprints(self) -> Sequence[StageMemoryCounts]:
         """For each pipeline stage, how many parameter-sized vectors and how many samples' activations it stores."""
         count, stages, per_stage = (
             self.choose_microbatch_count(self._batch_rows_per_worker),
             self.grid.pipeline,
-            list[StageFootprint](),
+            list[StageMemoryCounts](),
         )
         flowing, each = max(count, stages) if self.asynchronous else count, -(-self._batch_rows_per_worker // count)
         vectors = 2 + len(self.task.optimizer.init(np.empty(0, np.float32))) - 1  # minus the step counter
         for stage in range(stages):
             held = count_peak_in_flight(PIPELINE_SCHEDULES[self.schedule](stage, stages, flowing, self.chunks))
             late = self.weight_staleness(stage)  # stashed weight versions
-            per_stage.append(StageFootprint(vectors + late, held * each, each if self.recompute else None))
+            per_stage.append(StageMemoryCounts(vectors + late, held * each, each if self.recompute else None))
         return per_stage
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.train import FitSpec
-from sparkdl.train.step.gradient import ShardBatchIndex
+from sparkdl.train.step.gradient import ShardBatchSampler
 
 __all__ = ["Microbatch", "MicrobatchSplitter"]
 
@@ -37,11 +37,11 @@ class MicrobatchSplitter:
         """Store the configuration. `cut` is a function from a worker's row count to its number of microbatches."""
         self._cut, self._own = cut, grid.get_coordinates(rank).slice
         self._readers = [grid.get_data_loading_rank(r) for r in grid.get_tensor_parallel_ranks(rank)]
-        self._parts = [ShardBatchIndex(task, reader) for reader in self._readers]
+        self._parts = [ShardBatchSampler(task, reader) for reader in self._readers]
         self._valid = [task.info.valid_counts[reader] for reader in self._readers]
         self.rows = self._parts[self._own]
 
-    def list_for_step(self, epoch: int, step: int) -> list[Microbatch]:
+    def list_microbatches(self, epoch: int, step: int) -> list[Microbatch]:
         """List the microbatches of a step. A microbatch may be empty on this rank, but not on all ranks."""
         microbatches: list[Microbatch] = []
         for minibatch in zip(*(part.get_minibatch_indices(epoch, step) for part in self._parts), strict=True):

@@ -10,11 +10,11 @@ from itertools import accumulate
 
 from sparkdl.nn.containers.sequential import NamedSublayer
 
-__all__ = ["MemoryEstimator", "StageFootprint"]
+__all__ = ["MemoryEstimator", "StageMemoryCounts"]
 
 
 @dataclass(frozen=True)
-class StageFootprint:
+class StageMemoryCounts:
     """The counts that determine how much memory a pipeline stage needs.
 
     Attributes:
@@ -44,7 +44,7 @@ class MemoryEstimator:
     parameters: Sequence[float]
     remembered: Sequence[float]
 
-    def estimate_stage_bytes(self, start: int, stop: int, footprint: StageFootprint, chunks: int = 1) -> float:
+    def estimate_stage_bytes(self, start: int, stop: int, footprint: StageMemoryCounts, chunks: int = 1) -> float:
         """Estimate the bytes that a pipeline stage needs to train the layers with indices [start, stop).
 
         With an interleaved schedule, the stage is assumed to hold `chunks` layer ranges of this size.

@@ -87,11 +87,11 @@ class PipelineStageRunner:
         division = self.division
         return PIPELINE_SCHEDULES[name](self.place.stage, division.grid.pipeline, microbatches, division.chunks)
 
-    def is_first_chunk(self, work: PipelinePass) -> bool:
+    def includes_first_layer(self, work: PipelinePass) -> bool:
         """Return whether a forward or backward pass includes the network's first layer, which reads the input."""
         return self.place.stage == 0 and work.chunk == 0
 
-    def is_last_chunk(self, work: PipelinePass) -> bool:
+    def includes_last_layer(self, work: PipelinePass) -> bool:
         """Return whether a forward or backward pass includes the network's last layer, which feeds the loss."""
         return self.place.stage + 1 == self.division.grid.pipeline and work.chunk + 1 == self.division.chunks
 
@@ -115,9 +115,9 @@ class PipelineStageRunner:
             for work, (x, y, w) in zip(order, self._iter_validation_batches(order, pieces, most), strict=True):
                 ctx = Ctx(keep=False, exchange=self.build_communication_hooks(pieces[work.microbatch]))
                 z = self.stage.forward(params, work.chunk, x, ctx)[0]
-                if self.is_last_chunk(work) and self.classes is not None:
+                if self.includes_last_layer(work) and self.classes is not None:
                     task.metrics.update_from_ranks(sums, *self.classes(z, y, w).top_k_metric_inputs)
-                elif self.is_last_chunk(work):
+                elif self.includes_last_layer(work):
                     task.metrics.update(sums, z, y, w)
                 else:
                     self.send_activations(z, y, w)
@@ -170,11 +170,11 @@ class PipelineStageRunner:
         rest = (
             self.post_activation_receive(work, counts[work.microbatch])
             for work in passes
-            if not self.is_first_chunk(work)
+            if not self.includes_first_layer(work)
         )
         coming = deque(islice(rest, AHEAD))
         for work in passes:
-            if self.is_first_chunk(work):
+            if self.includes_first_layer(work):
                 x, y, w = (
                     next(read) if counts[work.microbatch] else worker.reader.read_training_batch(np.empty(0, np.int64))
                 )
@@ -202,14 +202,14 @@ class MinibatchForwardBackward:
         )  # chunks that have gradients
         self.loss, self.weight, self.rows, self.metrics = 0.0, 0.0, 0, task.metrics.create_accumulator()
         self.profile, self.params = Profile() if task.training.profile else None, stage.context.run.params
-        self._microbatches = stage.microbatches.list_for_step(epoch, step)
+        self._microbatches = stage.microbatches.list_microbatches(epoch, step)
         self._order = stage.list_scheduled_passes(stage.division.schedule, len(self._microbatches))
         self._inputs, self._gradients = deque[Future[list[Array]]](), deque[Future[list[Array]]]()
         for work in self._order:
             rows = len(self._microbatches[work.microbatch].places)
-            if work.kind == "forward" and not stage.is_first_chunk(work):
+            if work.kind == "forward" and not stage.includes_first_layer(work):
                 self._inputs.append(stage.post_activation_receive(work, rows))
-            elif work.kind == "backward" and not stage.is_last_chunk(work):
+            elif work.kind == "backward" and not stage.includes_last_layer(work):
                 assert stage.links.gradients_in is not None
                 kind = ExpectedArray((rows, *stage.stage.out_shape(work.chunk)), grad.dtype)
                 self._gradients.append(stage.links.gradients_in.post_receive([kind]))
@@ -242,7 +242,7 @@ class MinibatchForwardBackward:
         with ctx.profile_span("compute"):
             z, cache = stage.stage.forward(self.params, work.chunk, x, replace(ctx, keep=keep))
         dz = None
-        if stage.is_last_chunk(work):
+        if stage.includes_last_layer(work):
             dz = self._compute_loss(work, z, y, w, ctx)
         else:
             stage.send_activations(z, y, w)
@@ -282,12 +282,12 @@ class MinibatchForwardBackward:
                 ]  # with the same random numbers
             dx = stage.stage.backward(params, chunk, cache, dz, self._grad, ctx, chunk not in self._started)
         self._started.add(chunk)
-        if not stage.is_first_chunk(work):
+        if not stage.includes_first_layer(work):
             stage.send_input_gradient(dx)
 
     def _load_or_receive_input(self, pipeline_pass: PipelinePass, ctx: Ctx) -> Batch:
         stage, worker = self._stage, self._stage.context.worker
-        if not stage.is_first_chunk(pipeline_pass):
+        if not stage.includes_first_layer(pipeline_pass):
             message = stage.wait_for_receive(self._inputs.popleft())
             return message[0], message[1], message[2] if len(message) > 2 else None
         started = time.perf_counter()

@@ -16,7 +16,7 @@ from sparkdl.comm.transport.subgroup import Subgroup
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.reduce.overlap import BucketSizeTuner
 from sparkdl.optim.clip import norm
-from sparkdl.strategies.model_parallel.compression import StageGradientCompressor
+from sparkdl.strategies.model_parallel.compression import CompressedStageReducer
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.strategies.model_parallel.group_sum import GroupGradientReducer
@@ -56,9 +56,9 @@ class StageGradientReducer:
             self._groups[0].reducer.allocate_shared_zeros(length, dtype) if self._groups else np.zeros(length, dtype)
         )
         self.sums = StepVector.wrap_array(layout, values[: StepVector.compute_buffer_length(layout)])
-        self._compression: StageGradientCompressor | None = None
+        self._compression: CompressedStageReducer | None = None
         if compresses:
-            self._compression = StageGradientCompressor(compressor, self._groups, layout.num_trainable, context)
+            self._compression = CompressedStageReducer(compressor, self._groups, layout.num_trainable, context)
         common = max((s.stop for s in parts[0] if s.trainable), default=0)
         self._counted = slice(0, 0) if replica else slice(common if own else 0, layout.num_trainable)
         self._rebuild_buckets()

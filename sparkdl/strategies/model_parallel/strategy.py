@@ -26,7 +26,7 @@ from sparkdl.strategies.model_parallel.choice import estimate_step_seconds, meas
 from sparkdl.strategies.model_parallel.division import Partitioning
 from sparkdl.strategies.model_parallel.grid import ProcessGrid
 from sparkdl.strategies.model_parallel.schedule import PIPELINE_SCHEDULES
-from sparkdl.strategies.model_parallel.worker import ModelParallelSteps
+from sparkdl.strategies.model_parallel.worker import ModelParallelTrainer
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, TrainingLoop
 
@@ -238,7 +238,7 @@ class ModelParallel(PeerStrategy):
             The object that runs this rank's training steps.
         """
         partitioning = self._partition_model(context.task, context.comm.size)
-        return ModelParallelSteps(partitioning, context, self.recompute, self.bucket_mb, self.compressor)
+        return ModelParallelTrainer(partitioning, context, self.recompute, self.bucket_mb, self.compressor)
 
     def simulated(self, workers: int) -> SimulatedStrategy:
         """Describe a balanced pipeline to the performance simulator. See `Strategy.simulated`.

@@ -21,10 +21,10 @@ from sparkdl.strategies.model_parallel.reduction import StageGradientReducer
 from sparkdl.train import StepResult, apply_update
 from sparkdl.train.update import ParameterShard
 
-__all__ = ["ModelParallelSteps"]
+__all__ = ["ModelParallelTrainer"]
 
 
-class ModelParallelSteps(WorkerSteps):
+class ModelParallelTrainer(WorkerSteps):
     """Runs training steps on a rank that holds one partition of the model.
 
     A step runs all microbatches, reduces the loss over all ranks, reduces the gradients over the stage's replicas,

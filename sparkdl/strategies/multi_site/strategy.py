@@ -93,7 +93,7 @@ class MultiSite(PeerStrategy):
     def _find_site_of_local_host(self) -> int:
         name = socket.gethostname()
         for site, pattern in enumerate(self.hosts):
-            if _is_host_in_subnet(pattern) if "/" in pattern else fnmatchcase(name, pattern):
+            if _is_local_host_in_subnet(pattern) if "/" in pattern else fnmatchcase(name, pattern):
                 return site
         raise ConfigError(
             f"Every worker must match an entry of strategy.hosts; host {name!r} matches none of {list(self.hosts)}. "
@@ -174,6 +174,6 @@ def _prefix_optimizer_state_keys(state: Mapping[str, Array]) -> dict[str, Array]
     return {f"opt/{name}": array for name, array in state.items()}
 
 
-def _is_host_in_subnet(subnet: str) -> bool:
+def _is_local_host_in_subnet(subnet: str) -> bool:
     network = ipaddress.ip_network(subnet, strict=False)
     return any(address in network for _, address in iter_network_interfaces())

@@ -18,7 +18,7 @@ from sparkdl.nn import Layout
 from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.pusher import GradientPusher
 from sparkdl.strategies.parameter_server.strategy import ParameterServer
-from sparkdl.train import PartialResult, StepResult, StepSums
+from sparkdl.train import PartialResult, StepResult, StepStats
 
 STOP_CHECK_STEPS = 16  # cells share no clock, so they agree on stop requests at this interval
 
@@ -54,7 +54,7 @@ class ParameterServerGroup:
         self.node = ParameterServerSession(self._settings, self._context, group)
         self.pusher = GradientPusher(self._settings, self._context, self.node, group, gradient=gradient)
 
-    def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         """Pull weights within the staleness bound, compute the gradient of one minibatch and push it."""
         self._context.spent_s = self._outer.spent_s  # replaced after every epoch
         clock, bound, started = self.pusher.clock, self._settings.lead, time.perf_counter()
@@ -67,7 +67,7 @@ class ParameterServerGroup:
         part, sums = self.train_minibatch(epoch, index)
         if self._context.run.step % STOP_CHECK_STEPS == 0:
             worker_steps.sync_stop_decision()
-        return StepResult(sums._replace(rows=self._context.task.rows_in_update(index)), part.metrics, part.profile)
+        return StepResult(sums._replace(rows=self._context.task.count_rows_in_step(index)), part.metrics, part.profile)
 
     def pull_all_weights(self) -> Array:
         """Pull the weights once the servers have applied all gradients. All ranks of the group must call this."""

@@ -15,7 +15,7 @@ from sparkdl.comm import Transport
 from sparkdl.comm.compress import Compressor, NoErrorFeedback, Uncompressed, create_message_rng
 from sparkdl.comm.compress.memory import CompressorState
 from sparkdl.comm.transport.metered import MeteredTransport
-from sparkdl.strategies.parameter_server.factors import GradientFactors
+from sparkdl.strategies.parameter_server.factors import GradientFactorCollector
 from sparkdl.train import EmbeddingWorkingSet
 
 __all__ = [
@@ -179,7 +179,7 @@ class ContiguousShardClient(ServerClient):
         compressor: Compressor,
         memories: list[CompressorState],
         seed: int,
-        factors: GradientFactors | None = None,
+        factors: GradientFactorCollector | None = None,
         sums: bool = False,
     ) -> None:
         super().__init__(transport, first, len(bounds) - 1)

@@ -81,7 +81,7 @@ class SynchronousShard(WeightShard):
             return None
         return sum(known[each] for each in sorted(known)) if worker in known else 0.0
 
-    def accept_push(self, c: WorkerPush) -> bool:
+    def apply_or_queue_push(self, c: WorkerPush) -> bool:
         expected = self._expected.get(c.clock)
         if c.clock < self.oldest_step_accepting_gradients or (expected and c.worker not in expected):
             return False

@@ -15,10 +15,10 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.errors import InvalidValueError
-from sparkdl.nn.gradients import LazyAccumulator, add_product_to_gradient
+from sparkdl.nn.gradients import LazilyZeroedGradient, add_product_to_gradient
 from sparkdl.nn.layout import Layout
 
-__all__ = ["GradientFactors", "LowRankGradientCodec", "align_bounds_to_rows"]
+__all__ = ["GradientFactorCollector", "LowRankGradientCodec", "align_bounds_to_rows"]
 
 DENSE = -1
 
@@ -118,7 +118,7 @@ class LowRankGradientCodec:
                 at += target.size
 
 
-class GradientFactors:
+class GradientFactorCollector:
     """Collects each layer's inputs x and output gradients dy, the low-rank factors of its gradient x^T dy.
 
     The factors of a shared layer are concatenated until the dense gradient would be smaller.
@@ -149,7 +149,7 @@ class GradientFactors:
 
         Return False if the layer must add the product to `into` itself, for example because the product is smaller.
         """
-        g = into.array if isinstance(into, LazyAccumulator) else into
+        g = into.array if isinstance(into, LazilyZeroedGradient) else into
         tensor = (g.ctypes.data - self._vec.ctypes.data) // self._vec.itemsize
         if tensor not in self._parts or tensor in self._formed:
             return False

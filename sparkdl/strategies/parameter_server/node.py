@@ -73,7 +73,7 @@ class ParameterServerSession:
         size = comm.size + m
         endpoints = [GroupMembership(comm.rank, size, tuple(servers) if group.is_parameter_server_client else ())]
         if comm.rank < m:
-            beside = tuple(servers) if self._settings.replicate or self._exchanges_gradient_norms else ()
+            beside = tuple(servers) if self._settings.replicate or self._servers_must_exchange_norms else ()
             endpoints.append(GroupMembership(comm.size + comm.rank, size, beside))
         client, *own = self._context.new_group("servers", endpoints)
         ranks = (*group.clients, *servers)
@@ -84,7 +84,7 @@ class ParameterServerSession:
         )
 
     @property
-    def _exchanges_gradient_norms(self) -> bool:
+    def _servers_must_exchange_norms(self) -> bool:
         """Whether the servers must exchange partial norms for gradient clipping."""
         settings = self._settings
         clips = self._context.task.training.clip.norm is not None and not settings.local
@@ -99,7 +99,7 @@ class ParameterServerSession:
             self._neighbours = ReplicaNeighbours(
                 before, after, Replica(self._slices.extract_server_shard((rank - 1) % m))
             )
-        others = [first_server_rank + k for k in range(m) if k != rank] if self._exchanges_gradient_norms else []
+        others = [first_server_rank + k for k in range(m) if k != rank] if self._servers_must_exchange_norms else []
         return ServiceThread(
             self._slices.create_server(rank, first_server_rank, self.shard, self._neighbours, others).serve,
             comm,

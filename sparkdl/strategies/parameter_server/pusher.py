@@ -16,8 +16,8 @@ from sparkdl.optim.clip import norm
 from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.slices import ServerSettings
 from sparkdl.strategies.parameter_server.tables import RowWiseSharding
-from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepSums, StepVector, apply_update
-from sparkdl.train.update import check_finite_update, learning_rate
+from sparkdl.train import EmbeddingWorkingSet, PartialResult, StepStats, StepVector, apply_update
+from sparkdl.train.update import check_finite_or_record_skip, learning_rate
 
 __all__ = ["GradientPusher"]
 
@@ -49,7 +49,7 @@ class GradientPusher:
         self._fetched = np.empty(0, np.int64)  # embedding rows fetched since the last pull
         self.rows = self._fetched  # embedding rows of the last minibatch
         self._from = np.empty_like(context.run.params) if settings.local else np.empty(0)  # weights as they were pulled
-        self._window = StepSums(0.0, 0.0, 0, 0.0, 0.0)
+        self._window = StepStats(0.0, 0.0, 0, 0.0, 0.0)
         self.made = 0  # updates since the last push
         self.clock = 0  # pushes since the launch
         self.begun = (0, context.run.step)  # clock and run.step at the last pull
@@ -64,9 +64,9 @@ class GradientPusher:
         self._fetched = self._fetched[:0]
         if self.settings.local:
             self.node.copy_dense_parameters(self.context.run.params, self._from)
-            self._window = StepSums(0.0, 0.0, 0, 0.0, 0.0)
+            self._window = StepStats(0.0, 0.0, 0, 0.0, 0.0)
 
-    def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         """Train on one minibatch, push to the servers if a push is due, and increment `run.step`."""
         context, params, started = self.context, self.context.run.params, time.perf_counter()
         self.exposed_s = 0.0
@@ -121,7 +121,7 @@ class GradientPusher:
         self.exposed_s += time.perf_counter() - wait_started
         return working
 
-    def _apply_local_update(self) -> StepSums:
+    def _apply_local_update(self) -> StepStats:
         """Apply an optimizer step to the local weights."""
         task, run, before = self.context.task, self.context.run, self._window
         working = self._working
@@ -134,7 +134,7 @@ class GradientPusher:
         self._window = summary._replace(loss=loss, weight=weight, rows=rows)
         return summary
 
-    def _push_gradient(self) -> StepSums:
+    def _push_gradient(self) -> StepStats:
         """Send the gradient to the servers: as a sum in synchronous mode, otherwise as a clipped mean.
 
         A non-finite gradient is sent as zeros.
@@ -148,14 +148,14 @@ class GradientPusher:
                 if self.settings.quorum
                 else self._normalize_and_clip()
             )
-            if not check_finite_update(task, run, loss, grad_norm):
+            if not check_finite_or_record_skip(task, run, loss, grad_norm):
                 sums.gradient_and_buffer_sums.fill(0)
                 weight, rows = 0.0, 0
         if self._factors is not None and not rows:
             self._factors.zero_matrix_gradients()
         self._push(sums.gradient_and_buffer_sums, weight, rows, loss)
         run.step += 1
-        return StepSums(loss, weight, rows, lr, grad_norm)
+        return StepStats(loss, weight, rows, lr, grad_norm)
 
     def _normalize_and_clip(self) -> float:
         """Turn the summed gradient into a mean and clip it, in place. Return the norm before clipping."""

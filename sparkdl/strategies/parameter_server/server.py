@@ -230,9 +230,9 @@ class Server:
             vec = np.zeros_like(params)
             if message.size:
                 codec.decode_and_add(vec, message)
-        return self._receive_push_metadata(rank, request, vec)
+        return self._receive_push_buffers_and_totals(rank, request, vec)
 
-    def _receive_push_metadata(
+    def _receive_push_buffers_and_totals(
         self, rank: int, request: Request, vec: Array, row_indices: Array | None = None
     ) -> WorkerPush:
         """Receive the values that follow a worker's gradient: non-trainable buffers, sample weight and count, loss."""

@@ -19,7 +19,7 @@ from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn import Layout
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.strategies.parameter_server.client import ContiguousShardClient, ServerClient
-from sparkdl.strategies.parameter_server.factors import GradientFactors, align_bounds_to_rows
+from sparkdl.strategies.parameter_server.factors import GradientFactorCollector, align_bounds_to_rows
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.weights import Damping, ShardState, Update, WeightShard
 from sparkdl.train.update import learning_rate_at
@@ -68,10 +68,10 @@ class ContiguousSharding:
         layout, optimizer = settings.layout or context.task.model.layout, context.task.optimizer
         whole = settings.compressor != Uncompressed()  # some compressors need whole matrices
         self._bounds = compute_shard_boundaries(optimizer, layout, settings.servers, whole)
-        self.factors: GradientFactors | None = None
+        self.factors: GradientFactorCollector | None = None
         if settings.factors:
             self._bounds = align_bounds_to_rows(self._bounds, layout)
-            self.factors = GradientFactors(layout, self._bounds)
+            self.factors = GradientFactorCollector(layout, self._bounds)
         self._places = [slice(a, b) for a, b in pairwise(self._bounds)]
         self._segments = [restrict_segments_to_range(layout, place) for place in self._places]
         self.memories = self._restore_compressor_states(group) if whole else []
@@ -150,7 +150,7 @@ class ContiguousSharding:
             for part, segments in zip(self._places, self._segments, strict=True)
         ]
         together = 1 if settings.quorum else group.count
-        restore_compressor_states(memories, context, group.leaders[0], context.task.rows_in_update(0) / together)
+        restore_compressor_states(memories, context, group.leaders[0], context.task.count_rows_in_step(0) / together)
         return memories
 
 

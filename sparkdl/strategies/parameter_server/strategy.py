@@ -15,7 +15,11 @@ from sparkdl.fields import COUNT, NATURAL
 from sparkdl.strategies.compatibility import check_compatibility
 from sparkdl.strategies.parameter_server.recovery import restore_from_surviving_shards
 from sparkdl.strategies.parameter_server.weights import Damping
-from sparkdl.strategies.parameter_server.worker import AsyncServerSteps, BoundedStalenessSteps, ServerSettings
+from sparkdl.strategies.parameter_server.worker import (
+    AsyncParameterServerTrainer,
+    BoundedStalenessTrainer,
+    ServerSettings,
+)
 from sparkdl.strategies.peer import PeerStrategy
 from sparkdl.train import FitSpec, Training, TrainState
 
@@ -181,7 +185,7 @@ class ParameterServer(PeerStrategy):
             The object that runs this rank's training steps.
         """
         settings = self.resolve_server_settings(context)
-        return (AsyncServerSteps if settings.lead is None else BoundedStalenessSteps)(settings, context)
+        return (AsyncParameterServerTrainer if settings.lead is None else BoundedStalenessTrainer)(settings, context)
 
     def resolve_server_settings(self, context: WorkerContext) -> ServerSettings:
         """Compute the parameter server settings for the actual number of workers.

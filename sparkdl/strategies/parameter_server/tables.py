@@ -15,7 +15,7 @@ from sparkdl.comm.compress import Uncompressed
 from sparkdl.distributed.context import WorkerContext
 from sparkdl.distributed.worker.groups import WorkerGroup
 from sparkdl.nn.layout import ParameterSegment
-from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
+from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
 from sparkdl.strategies.parameter_server.client import TAG, Dtypes, Request, RequestKind, ServerClient
 from sparkdl.strategies.parameter_server.server import ReplicaNeighbours, Server
 from sparkdl.strategies.parameter_server.slices import WHOLE, ContiguousSharding, ServerSettings
@@ -41,7 +41,7 @@ class RowWiseSharding(ContiguousSharding):
         self.factors, self.memories = None, []
         task = context.task
         assert task.sparse_embeddings is not None
-        self._shards = EmbeddingShards(task.model, task.sparse_embeddings, settings.servers, divided=True)
+        self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, settings.servers, divided=True)
         self.whole = EmbeddingWorkingSet(
             task.model, task.sparse_embeddings, np.arange(task.sparse_embeddings.table_row_boundaries[-1])
         )
@@ -105,7 +105,9 @@ class RowWiseSharding(ContiguousSharding):
 class EmbeddingClient(ServerClient):
     """Client for servers with row-wise shards of sparse embedding tables."""
 
-    def __init__(self, transport: Transport, first: int, shards: EmbeddingShards, whole: EmbeddingWorkingSet) -> None:
+    def __init__(
+        self, transport: Transport, first: int, shards: RoundRobinEmbeddingSharding, whole: EmbeddingWorkingSet
+    ) -> None:
         super().__init__(transport, first, shards.size)
         self._shards, self._parts = shards, shards.build_state_partitioning().parts
         self._common = [shards.get_dense_partition(k) for k in range(shards.size)]
@@ -256,7 +258,7 @@ class EmbeddingServer(Server):
         part, numbers = self._embedding_shard, self._receive_row_indices(rank, request)
         length = part.common + part.whole.count_values_in_rows(numbers)
         self._t.recv(rank, TAG, vec := np.empty(length, part.params.dtype))
-        return self._receive_push_metadata(rank, request, vec, numbers)
+        return self._receive_push_buffers_and_totals(rank, request, vec, numbers)
 
     @property
     def _embedding_shard(self) -> EmbeddingServerShard:

@@ -163,7 +163,7 @@ class WeightShard(ABC):
         return 0
 
     @abstractmethod
-    def accept_push(self, c: WorkerPush) -> bool:
+    def apply_or_queue_push(self, c: WorkerPush) -> bool:
         """Apply or queue `c`, a worker's gradient or weight change. Return False if it arrived too late to be used."""
 
     def push(self, c: WorkerPush) -> bool:
@@ -173,7 +173,7 @@ class WeightShard(ABC):
         self._last[c.worker] = c.sequence
         staleness = self.version - self._seen[c.worker]
         self.clocks[c.worker] = max(self.clocks[c.worker], c.clock + 1)
-        accepted = self.accept_push(c)
+        accepted = self.apply_or_queue_push(c)
         self.losses += accepted * np.array([c.loss, c.weight])
         self._record_staleness(staleness, accepted)
         self._record_trace_event("push", c.worker, c.clock, counted=accepted, staleness=staleness)
@@ -251,7 +251,7 @@ class AsynchronousShard(WeightShard):
         """The slowest worker's step count if staleness is bounded, otherwise the total number of pushes."""
         return min(self.clocks) if self.bounded else self.version
 
-    def accept_push(self, c: WorkerPush) -> bool:
+    def apply_or_queue_push(self, c: WorkerPush) -> bool:
         stale = self.version - self._seen[c.worker]
         factor = {"staleness": 1 / (1 + stale), "workers": 1 / self.workers, "none": 1.0}[self.damping]
         mean, numbers = self.part.sum_pushes([c]) if c.weight > 0 else (c.vec[:0], None)

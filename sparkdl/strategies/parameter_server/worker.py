@@ -13,16 +13,16 @@ from sparkdl._typing import Array
 from sparkdl.comm import allgatherv, allreduce
 from sparkdl.distributed.context import WorkerContext, WorkerSteps
 from sparkdl.distributed.worker.groups import WorkerGroup
-from sparkdl.distributed.worker.work_queue import AsyncSteps
+from sparkdl.distributed.worker.work_queue import AsyncWorkerTrainer
 from sparkdl.strategies.parameter_server.node import ParameterServerSession
 from sparkdl.strategies.parameter_server.pusher import GradientPusher
 from sparkdl.strategies.parameter_server.recovery import AT, RECENT
 from sparkdl.strategies.parameter_server.slices import ServerSettings
-from sparkdl.train import PartialResult, StepResult, StepSums
+from sparkdl.train import PartialResult, StepResult, StepStats
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.update import learning_rate
 
-__all__ = ["AsyncServerSteps", "BoundedStalenessSteps", "ServerSettings"]
+__all__ = ["AsyncParameterServerTrainer", "BoundedStalenessTrainer", "ServerSettings"]
 
 UNKNOWN = -1  # sentinel row index: any embedding row may have changed
 
@@ -35,11 +35,11 @@ class _ParameterServerTrainer(WorkerSteps):
     _settings: ServerSettings
     _loss_totals: Array = np.zeros(2)  # sums of losses and weights of the pushes observed so far
 
-    def build_step_stats_from_server_totals(self, losses: Array, rows: int) -> StepSums:
+    def build_step_stats_from_server_totals(self, losses: Array, rows: int) -> StepStats:
         """Build a step's statistics on a server-only rank, from the server's running loss and sample totals."""
         loss, weight = (losses - self._loss_totals).tolist()
         self._loss_totals = losses
-        return StepSums(loss, weight, rows, learning_rate(self.context.task, self.context.run), 0.0)
+        return StepStats(loss, weight, rows, learning_rate(self.context.task, self.context.run), 0.0)
 
     def allreduce(self, vec: Array) -> None:
         allreduce(self.context.comm, vec, algorithm="tree")
@@ -87,7 +87,7 @@ class _ParameterServerTrainer(WorkerSteps):
         return step if self.node.embedding_sharding is None else step._replace(changed=self._pusher.rows)
 
 
-class BoundedStalenessSteps(_ParameterServerTrainer):
+class BoundedStalenessTrainer(_ParameterServerTrainer):
     """Runs training steps against parameter servers. A worker waits if it is too far ahead of the slowest.
 
     Server-only ranks wait for each update, so that their step counters keep pace with the workers.
@@ -178,15 +178,15 @@ class BoundedStalenessSteps(_ParameterServerTrainer):
         return every is not None and self.context.run.step % every == 0
 
     def _count_samples_in_steps(self, first_step: int, num_steps: int) -> int:
-        return sum(self.context.task.rows_in_update(first_step + i) for i in range(num_steps))
+        return sum(self.context.task.count_rows_in_step(first_step + i) for i in range(num_steps))
 
     def _build_skipped_step_result(self, num_steps: int, first_step: int) -> StepResult:
         lr = learning_rate(self.context.task, self.context.run)
-        empty = StepSums(0.0, 0.0, self._count_samples_in_steps(first_step, num_steps), lr, 0.0)
+        empty = StepStats(0.0, 0.0, self._count_samples_in_steps(first_step, num_steps), lr, 0.0)
         return StepResult(empty, np.zeros_like(self.context.run.epoch_metrics), None, num_steps)
 
 
-class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
+class AsyncParameterServerTrainer(_ParameterServerTrainer, AsyncWorkerTrainer):
     """Runs fully asynchronous training against parameter servers. A work queue assigns minibatches to idle workers."""
 
     def __init__(self, settings: ServerSettings, context: WorkerContext) -> None:
@@ -198,7 +198,7 @@ class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
     def step(self, epoch: int, index: int) -> StepResult:
         return self._attach_changed_embedding_rows(super().step(epoch, index))
 
-    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepSums]:
+    def train_on_minibatch(self, epoch: int, index: int) -> tuple[PartialResult, StepStats]:
         context, pusher, wait_started = self.context, self._pusher, time.perf_counter()
         if pusher.made == 0 or not self._settings.local:
             self.node.pull(context.run.params, pusher.clock, 0, begins=False)
@@ -206,7 +206,7 @@ class AsyncServerSteps(_ParameterServerTrainer, AsyncSteps):
             pusher.begin_local_steps()
         return pusher.train_minibatch(epoch, index)
 
-    def build_idle_step_stats(self) -> StepSums:
+    def build_idle_step_stats(self) -> StepStats:
         if self.group.trains:
             return super().build_idle_step_stats()
         return self.build_step_stats_from_server_totals(

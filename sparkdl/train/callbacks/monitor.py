@@ -13,7 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
 from sparkdl.train.state import TrainState
 
-__all__ = ["BestEpochTracker", "MonitorMode", "MonitoredMetric", "improvement_sign"]
+__all__ = ["BestEpochTracker", "MonitorMode", "MonitoredMetric", "get_metric_direction"]
 
 MonitorMode = Literal["auto", "min", "max"]
 
@@ -21,7 +21,7 @@ HIGHER_IS_BETTER = ("accuracy", "auc", "f1", "precision", "r2", "recall", "top_"
 LOWER_IS_BETTER = ("deviance", "log_loss", "loss", "mae", "mse", "pinball", "rmse")
 
 
-def improvement_sign(monitor: str, mode: MonitorMode = "auto") -> int:
+def get_metric_direction(monitor: str, mode: MonitorMode = "auto") -> int:
     """Return +1 if higher values of a metric are better and -1 if lower values are.
 
     Raises:
@@ -50,7 +50,7 @@ class MonitoredMetric:
     sign: int = field(init=False)
 
     def __post_init__(self) -> None:
-        self.sign = improvement_sign(self.name, self.mode)
+        self.sign = get_metric_direction(self.name, self.mode)
 
     def check_metric_available(self, run: TrainState) -> None:
         """Raise ConfigError if the fit is known not to compute the monitored metric."""

@@ -12,7 +12,7 @@ import numpy as np
 from sparkdl._typing import Array
 from sparkdl.train.sparse.dirty_rows import ROWS, EmbeddingRowSelection
 
-__all__ = ["CheckpointDelta", "FullCheckpoint", "hash_callback_arrays", "merge_increment"]
+__all__ = ["CheckpointDelta", "LastFullCheckpoint", "apply_checkpoint_delta", "hash_callback_arrays"]
 
 
 class CheckpointDelta(NamedTuple):
@@ -23,7 +23,7 @@ class CheckpointDelta(NamedTuple):
 
 
 @dataclass
-class FullCheckpoint:
+class LastFullCheckpoint:
     """The last full checkpoint written by this process, which serves as the base of incremental ones.
 
     An incremental checkpoint stores all embedding rows changed since the full one, so each is larger than the last.
@@ -41,7 +41,7 @@ class FullCheckpoint:
     known: Mapping[str, str]
     _written: int = field(default=0, init=False)
 
-    def build_increment(self, arrays: Mapping[str, Array], rows: EmbeddingRowSelection) -> CheckpointDelta | None:
+    def build_delta(self, arrays: Mapping[str, Array], rows: EmbeddingRowSelection) -> CheckpointDelta | None:
         """Build an incremental checkpoint of the changed embedding rows. Return None if a full one is due."""
         hashes = hash_callback_arrays(arrays)
         unchanged = [name for name, digest in hashes.items() if self.known.get(name) == digest]
@@ -58,7 +58,7 @@ class FullCheckpoint:
         )
 
 
-def merge_increment(
+def apply_checkpoint_delta(
     state: Mapping[str, Any], increment: Mapping[str, Array], base: Mapping[str, Array]
 ) -> dict[str, Array]:
     """Apply an incremental checkpoint to the arrays of the full checkpoint `base` in place, and return all arrays.

@@ -44,7 +44,7 @@ from sparkdl.train.checkpoint.warm_start import (
 from sparkdl.train.history import History
 from sparkdl.train.metrics import METRICS, Metric, decode_metric, encode_metric
 
-__all__ = ["FORMAT_VERSION", "ModelState", "load_model", "model_exists", "save_model", "serialize_model_files"]
+__all__ = ["FORMAT_VERSION", "ModelState", "is_model_path_taken", "load_model", "save_model", "serialize_model_files"]
 
 log = logging.getLogger(__name__)
 
@@ -161,7 +161,7 @@ def load_model(files: Files, path: str, layers: CustomLayers = None, losses: Cus
     raise AssertionError
 
 
-def model_exists(files: Files, path: str) -> bool:
+def is_model_path_taken(files: Files, path: str) -> bool:
     """Return whether `path` exists, or holds a model whose replacement was interrupted."""
     return files.exists(path) or find_complete_folder(files, path, FILES) != path
 

@@ -15,7 +15,7 @@ from sparkdl.storage.files import Files, NotARegularFileError, list_folder
 from sparkdl.storage.folders import find_complete_folder
 from sparkdl.storage.records import read_checksummed_json
 from sparkdl.storage.tensors import from_safetensors, verify_checksum
-from sparkdl.train.checkpoint.incremental import merge_increment
+from sparkdl.train.checkpoint.incremental import apply_checkpoint_delta
 
 __all__ = [
     "DAMAGED",
@@ -25,8 +25,8 @@ __all__ = [
     "TENSORS",
     "Checkpoint",
     "list_checkpoint_names",
-    "newest_checkpoint",
     "parse_step",
+    "read_latest_checkpoint",
 ]
 
 log = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ class Checkpoint(NamedTuple):
         return info
 
 
-def newest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
+def read_latest_checkpoint(files: Files, folder: str) -> Checkpoint | None:
     """Read the newest intact checkpoint in a folder, if any. Corrupt checkpoints are skipped with a warning.
 
     Raises:
@@ -106,7 +106,7 @@ def _merge_with_full_checkpoint(
         base_tensors = _read_tensors(files, find_complete_folder(files, base, (STATE, TENSORS)), state["builds_on"])
     except DAMAGED as e:
         raise InvalidValueError(f"the incremental checkpoint builds on {base}, which cannot be used: {e}") from e
-    return merge_increment(state, increment, base_tensors)
+    return apply_checkpoint_delta(state, increment, base_tensors)
 
 
 def _read_tensors(files: Files, location: str, checksum: Mapping[str, Any]) -> dict[str, Array]:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import read_checksummed_json
-from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
+from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.checkpoint.reader import DAMAGED, STATE, TENSORS, list_checkpoint_names, parse_step
 
 __all__ = ["SLACK_BYTES", "CheckpointFolder"]
@@ -152,6 +152,6 @@ class CheckpointFolder:
         base = state.get("builds_on")
         score = -math.inf
         if self.keep_best is not None and not state["run"]["step_in_epoch"] and state["history"]:
-            value = state["history"][-1].get(self.keep_best, math.nan) * improvement_sign(self.keep_best, self.mode)
+            value = state["history"][-1].get(self.keep_best, math.nan) * get_metric_direction(self.keep_best, self.mode)
             score = -math.inf if math.isnan(value) else value
         return _CheckpointSummary(score, None if base is None else base["name"])

@@ -24,16 +24,16 @@ from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json
-from sparkdl.storage.tensors import compute_checksum, select_by_prefix, to_safetensors
-from sparkdl.train.callbacks.monitor import MonitorMode, improvement_sign
-from sparkdl.train.checkpoint.incremental import CheckpointDelta, FullCheckpoint, hash_callback_arrays
+from sparkdl.storage.tensors import compute_checksum, select_and_strip_prefix, to_safetensors
+from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
+from sparkdl.train.checkpoint.incremental import CheckpointDelta, LastFullCheckpoint, hash_callback_arrays
 from sparkdl.train.checkpoint.reader import (
     FORMAT_VERSION,
     FULL_FORMAT,
     STATE,
     TENSORS,
     Checkpoint,
-    newest_checkpoint,
+    read_latest_checkpoint,
 )
 from sparkdl.train.checkpoint.retention import SLACK_BYTES, CheckpointFolder
 from sparkdl.train.checkpoint.warm_start import check_parameter_shapes
@@ -78,7 +78,7 @@ class CheckpointManager:
     about: Mapping[str, Any] = field(default_factory=dict)
     lock: Lock | None = None
     _last_saved: tuple[int, int] | None = field(default=None, init=False, repr=False)
-    _last_full: FullCheckpoint | None = field(default=None, init=False, repr=False)
+    _last_full: LastFullCheckpoint | None = field(default=None, init=False, repr=False)
 
     def __post_init__(self) -> None:
         for name in ("every_steps", "every_epochs", "keep_last"):
@@ -86,7 +86,7 @@ class CheckpointManager:
             if value is not None and value < 1:
                 raise ConfigError(f"{name} must be an integer >= 1; got {value}.")
         if self.keep_best is not None:
-            improvement_sign(self.keep_best, self.mode)
+            get_metric_direction(self.keep_best, self.mode)
         self._retention = CheckpointFolder(self.files, self.folder, self.keep_last, self.keep_best, self.mode)
 
     def save_after_step_if_due(self, run: TrainState, updates: int = 1) -> None:
@@ -155,7 +155,7 @@ class CheckpointManager:
         self._last_full = None
         checksum = self._write_checkpoint_files(name, arrays, state)
         if run.marks is not None:
-            self._last_full = FullCheckpoint(name, checksum, hash_callback_arrays(arrays))
+            self._last_full = LastFullCheckpoint(name, checksum, hash_callback_arrays(arrays))
             run.marks.clear()
 
     def _build_incremental_checkpoint(
@@ -164,7 +164,7 @@ class CheckpointManager:
         rows, base = run.changed_rows(), self._last_full
         if rows is None or base is None or not self._retention.is_valid_base(name, base.name):
             return None
-        return base.build_increment(arrays, rows)
+        return base.build_delta(arrays, rows)
 
     def _write_checkpoint_files(
         self, name: str, arrays: Mapping[str, Array], state: Mapping[str, Any]
@@ -197,7 +197,7 @@ class CheckpointManager:
 
     def latest(self) -> Checkpoint | None:
         """Read the newest intact checkpoint in the folder, or return None if there is none."""
-        return newest_checkpoint(self.files, self.folder)
+        return read_latest_checkpoint(self.files, self.folder)
 
     def restore(
         self, run: TrainState, checkpoint: Checkpoint | None = None, require_same_optimizer: bool = True
@@ -221,7 +221,7 @@ class CheckpointManager:
             return False
         state, tensors = checkpoint.state, checkpoint.tensors
         check_parameter_shapes(checkpoint.path, state["layout"], self.layout)
-        opt_state = select_by_prefix("opt/", tensors)
+        opt_state = select_and_strip_prefix("opt/", tensors)
         if not require_same_optimizer and opt_state.keys() != run.opt_state.keys():
             opt_state = run.opt_state
         _check_shapes_and_dtypes_match(
@@ -233,7 +233,7 @@ class CheckpointManager:
             state = state | {"schedule": run.schedule_state}
         run.restore(StateSnapshot(others | {f"opt/{name}": slot for name, slot in opt_state.items()}, state))
         run.callback_state = {
-            k: v | select_by_prefix(f"callbacks/{k}/", tensors) for k, v in state["callbacks"].items()
+            k: v | select_and_strip_prefix(f"callbacks/{k}/", tensors) for k, v in state["callbacks"].items()
         }
         run.history = History(state["history"])
         run.stop_reason = None

@@ -23,7 +23,7 @@ from sparkdl.nn.containers._fusion import EXACT
 from sparkdl.nn.containers.sequential import run_backward, run_forward
 from sparkdl.nn.gradients import (
     Gradients,
-    LazyAccumulator,
+    LazilyZeroedGradient,
     add_product_to_gradient,
     needs_gradient,
     zero_untouched_gradients,
@@ -255,7 +255,7 @@ class _ForwardBackwardPass:
 
             def write_weight_gradient(slice_index: int, g: Any, block: slice = block) -> None:
                 add_product_to_gradient(
-                    LazyAccumulator(g["W"]),
+                    LazilyZeroedGradient(g["W"]),
                     _flatten_leading_axes(inputs[slice_index])[:, block].T,
                     _flatten_leading_axes(dy[self.rows[slice_index]]),
                 )

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from sparkdl._typing import Array, Shape
-from sparkdl.compiled.blas import is_blas_single_threaded, limit_blas_threads
+from sparkdl.compiled.blas import is_blas_single_threaded, make_blas_single_threaded
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
 from sparkdl.nn import Container, Layer
@@ -20,13 +20,13 @@ from sparkdl.train.step.gradient import RowAssignment, ShardWorker
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["VirtualWorkers", "split_into_virtual_workers"]
+__all__ = ["VirtualWorkers", "wrap_if_virtual_workers_enabled"]
 
 NONE = np.zeros(0)
 _cache: WeakKeyDictionary[ShardWorker, VirtualWorkers] = WeakKeyDictionary()
 
 
-def split_into_virtual_workers(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
+def wrap_if_virtual_workers_enabled(worker: ShardWorker) -> ShardWorker | VirtualWorkers:
     """Wrap a worker so that its gradient sums do not depend on the number of workers.
 
     The worker is returned unchanged unless `training.virtual_workers` is set.
@@ -72,7 +72,7 @@ class VirtualWorkers:
             for i in placement.get_hash_ranges(shard.share.number)
         ]
         if not is_blas_single_threaded():
-            limit_blas_threads()
+            make_blas_single_threaded()
         self._batched_pass: BatchedForwardBackward | None = None
         if task.training.accumulate == 1 and BatchedForwardBackward.is_batching_faster(task.model, task.training.dtype):
             self._batched_pass = BatchedForwardBackward(

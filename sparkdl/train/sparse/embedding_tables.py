@@ -18,14 +18,14 @@ from sparkdl.nn import Model
 from sparkdl.nn.layers.encoders import TOKEN_TABLE, find_encoders
 from sparkdl.nn.transforms.sparse_lookups import find_embedding_lookups
 
-__all__ = ["SparseEmbedding", "SparseEmbeddings"]
+__all__ = ["SparseEmbeddingGroup", "SparseEmbeddings"]
 
 MAX_LOOKUP_FRACTION = 0.25  # largest fraction of a table's rows that one step may look up
 LEAST = 100_000  # smallest parameter count; smaller tables are cheap to update densely
 SHARE = 0.5  # smallest fraction of the trainable parameters that sparse tables must hold
 
 
-class SparseEmbedding(NamedTuple):
+class SparseEmbeddingGroup(NamedTuple):
     """A group of embedding matrices of shape (size, ...) that are looked up with the same input columns."""
 
     names: tuple[str, ...]
@@ -40,7 +40,7 @@ class SparseEmbeddings:
     Row 0 of each table is always selected, because layers may use it for padding or missing values.
     """
 
-    tables: tuple[SparseEmbedding, ...]
+    tables: tuple[SparseEmbeddingGroup, ...]
 
     @classmethod
     def find_in_model(cls, model: Model, batch_size: int) -> Self | None:
@@ -59,7 +59,7 @@ class SparseEmbeddings:
         for entries, names in groups.items():
             sizes = {shapes[name][0] if name in shapes else 0 for name in names}  # frozen tables are not reindexed
             if len(sizes) == 1 and max(uses[entry] for entry in entries) == 1:
-                table = SparseEmbedding(tuple(names), entries, sizes.pop())
+                table = SparseEmbeddingGroup(tuple(names), entries, sizes.pop())
                 num_params = sum(math.prod(shapes[name]) for name in names if name in shapes)
                 if num_params >= LEAST and (
                     names[0] in token_tables or batch_size * len(entries) <= MAX_LOOKUP_FRACTION * table.size

@@ -25,7 +25,7 @@ from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.state import TrainState
 from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.vector import StepVector
-from sparkdl.train.update import ParameterShard, StepSums, apply_update
+from sparkdl.train.update import ParameterShard, StepStats, apply_update
 
 __all__ = ["EmbeddingWorkingSet"]
 
@@ -137,7 +137,7 @@ class EmbeddingWorkingSet:
         sums: StepVector,
         taken: Array | None = None,
         length: Callable[[Array], float] = norm,
-    ) -> StepSums:
+    ) -> StepStats:
         """Apply an optimizer step to the selected embedding rows and all non-embedding parameters, in place.
 
         Args:

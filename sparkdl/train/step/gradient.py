@@ -28,7 +28,7 @@ from sparkdl.train.step.partial_result import PartialResult
 from sparkdl.train.step.threads import MinibatchThreadPool, get_worker_core_count
 from sparkdl.train.step.vector import StepVector
 
-__all__ = ["DROPOUT", "RowAssignment", "ShardBatchIndex", "ShardWorker", "get_cached_shard_worker"]
+__all__ = ["DROPOUT", "RowAssignment", "ShardBatchSampler", "ShardWorker", "get_cached_shard_worker"]
 
 _Batch = tuple[Array, Array, Array | None, Objective | None]  # x, y, w and an optional replacement loss
 DROPOUT = 1  # random stream ID in the seed tuple (seed, stream, epoch, step, shard)
@@ -36,7 +36,7 @@ PROFILE_DELAY_S, PROFILE_INTERVAL_S = 1.0, 5.0  # when updates are profiled for 
 MAX_OPEN = 2 * max(4, available_cpus())  # enough for two fits with one shard per core
 
 
-class ShardBatchIndex:
+class ShardBatchSampler:
     """Determines which rows of one data shard each optimizer step trains on.
 
     Args:
@@ -93,7 +93,7 @@ class ShardWorker:
     def __init__(self, task: FitSpec, reader: ShardReader, share: RowAssignment | None = None) -> None:
         self.task, self.reader = task, reader
         self.share = share or RowAssignment(reader.handle.part)
-        self.rows = ShardBatchIndex(task, reader.handle.part, self.share.train)
+        self.rows = ShardBatchSampler(task, reader.handle.part, self.share.train)
         self._targets: Array | None = None  # cached teacher predictions (rows, ...); NaN until computed
         self._category_dropout = CategoryDropout(task.info, task.training.seed)
         self.exchange = CommunicationHooks()

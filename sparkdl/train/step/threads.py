@@ -20,9 +20,9 @@ from typing import Any, TypeVar
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.compiled.blas import limit_blas_threads, warm_up_blas
+from sparkdl.compiled.blas import make_blas_single_threaded, warm_up_blas
 from sparkdl.nn import CommunicationHooks, Ctx, Layer, Model
-from sparkdl.nn.model import BatchTotals, Objective
+from sparkdl.nn.model import BatchLossTotals, Objective
 
 __all__ = ["MinibatchThreadPool", "get_worker_core_count"]
 
@@ -70,7 +70,7 @@ class MinibatchThreadPool:
         ctx: Ctx,
         objective: Objective | None = None,
         first: bool = False,
-    ) -> tuple[BatchTotals, Array]:
+    ) -> tuple[BatchLossTotals, Array]:
         """Run a forward and backward pass with the rows split across threads, and add the gradient to `grad`.
 
         w holds the sample weights (N,) or None. `objective` replaces the model's loss, as in mixup or distillation.
@@ -116,7 +116,7 @@ class MinibatchThreadPool:
         min_work = max(LEAST_WORK * self.count, LEAST_REUSE * model.layout.num_trainable)
         if num_rows < LEAST_ROWS * self.count or work < min_work:
             return False
-        limit_blas_threads()
+        make_blas_single_threaded()
         return True
 
     def close(self) -> None:
@@ -136,7 +136,7 @@ class _ThreadedForwardBackward:
         self.rows = _split_evenly(len(x), len(grads))
         self.z = np.empty((len(x), *model.out_shape), params.dtype)
         self.dz = self.total = self.z
-        self.sums = BatchTotals(0.0, 0.0, len(x))
+        self.sums = BatchLossTotals(0.0, 0.0, len(x))
         self.operands: list[Array] = [self.z] * len(grads)
         self.reduced: set[str] = set()  # names of parameters whose gradients have been summed
         self.action: Callable[[], None] = _do_nothing
@@ -144,7 +144,7 @@ class _ThreadedForwardBackward:
         rngs = [None] * len(grads) if ctx.rng is None else ctx.rng.spawn(len(grads))
         self.contexts = [self._create_thread_context(i, rng) for i, rng in enumerate(rngs)]
 
-    def run(self, pool: ThreadPoolExecutor) -> tuple[BatchTotals, Array]:
+    def run(self, pool: ThreadPoolExecutor) -> tuple[BatchLossTotals, Array]:
         """Run all threads and return the loss sums and outputs. If a thread fails, re-raise its error."""
         futures: list[Future[None]] = []
         failed: list[BaseException | None] = []
@@ -199,7 +199,7 @@ class _ThreadedForwardBackward:
     def _compute_loss(self) -> None:
         with self.ctx.profile_span("loss"):
             loss, weight, self.dz = self.loss_fn(self.z)
-        self.sums = BatchTotals(loss, weight, len(self.x))
+        self.sums = BatchLossTotals(loss, weight, len(self.x))
 
     def _allreduce_across_threads(self, thread_index: int, array: Array) -> None:
         self.operands[thread_index] = array

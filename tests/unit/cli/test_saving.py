@@ -30,7 +30,7 @@ def rows(tmp_path: Path) -> str:
     return str(tmp_path / "rows.parquet")
 
 
-def train(rows: str, output: dict[str, Any], **sections: Any) -> job.JobOutcome:
+def train(rows: str, output: dict[str, Any], **sections: Any) -> job.TrainingJobResult:
     table = {
         "data": {"train": rows, "test": rows, "features": ["x"], "label": "y"},
         "model": {"name": "mlp", "hidden": sections.pop("hidden", [4])},

@@ -218,7 +218,9 @@ def test_all_ranks_agree_over_shared_memory():
 def test_named_algorithm_skips_measurement():
     group = in_process_group(3)  # nobody receives: any message would wait for ever
     reducers = [AllReducer(t, algorithm="tree") for t in group]
-    assert {reducer.select_algorithm(nbytes).algorithm for reducer in reducers for nbytes in (0, 1, 10**9)} == {"tree"}
+    assert {reducer.get_algorithm_for_size(nbytes).algorithm for reducer in reducers for nbytes in (0, 1, 10**9)} == {
+        "tree"
+    }
     assert AllReducer(in_process_group(1)[0]).table == (AlgorithmChoice(1 << 62, "ring", SEGMENT_BYTES),)
     with pytest.raises(ValueError, match="Did you mean 'ring'"):
         AllReducer(group[0], algorithm="rings")

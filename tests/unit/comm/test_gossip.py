@@ -18,11 +18,11 @@ from sparkdl.comm.gossip import (
     check_topology,
     compressed_gossip_average,
     consensus_distance,
-    finish_averaging_requests,
     gossip_average,
     init_compressed_gossip_state,
     mixing_matrix,
     mixing_weights,
+    notify_averaging_done,
     push_sum_average,
     request_average,
     serve_averaging_request,
@@ -286,7 +286,7 @@ def test_asynchronous_averaging_keeps_the_sum_and_agrees(size):
                 request_average(edges[rank, peer][0], 1, vecs[rank], locks[rank])
         if roles.initiates_exchanges(rank):
             for peer in roles.peers(rank, size):
-                finish_averaging_requests(edges[rank, peer][0], 1)
+                notify_averaging_done(edges[rank, peer][0], 1)
         else:
             for thread in threads:
                 thread.join()

@@ -9,20 +9,20 @@ import sys
 import pytest
 
 ASK = """
-from sparkdl.compiled.blas import is_blas_single_threaded, limit_blas_threads
+from sparkdl.compiled.blas import is_blas_single_threaded, make_blas_single_threaded
 first = is_blas_single_threaded()
-limit_blas_threads()
+make_blas_single_threaded()
 print(first, is_blas_single_threaded())
 """
 WITHIN = """
-from sparkdl.compiled.blas import is_blas_single_threaded, limit_blas_threads, single_threaded_blas
+from sparkdl.compiled.blas import is_blas_single_threaded, make_blas_single_threaded, single_threaded_blas
 with single_threaded_blas():
     with single_threaded_blas():
         pass
     inside = is_blas_single_threaded()
 after = is_blas_single_threaded()
 with single_threaded_blas():
-    limit_blas_threads()
+    make_blas_single_threaded()
 print(inside, after, is_blas_single_threaded())
 """
 WITHOUT = """

@@ -5,12 +5,12 @@ import math
 
 import pytest
 
-from sparkdl.dashboard.series import EpochSeries, StepSeries, round_for_display
+from sparkdl.dashboard.series import EpochMetricSeries, StepMetricSeries, round_for_display
 
 
-def make_series(updates: int, capacity: int = 8) -> StepSeries:
+def make_series(updates: int, capacity: int = 8) -> StepMetricSeries:
     """Record steps 1..n, each with loss equal to its number, 2 rows and 0.5 seconds."""
-    series = StepSeries(capacity)
+    series = StepMetricSeries(capacity)
     for i in range(1, updates + 1):
         series.add(i, 10.0 * i, {"loss": float(i), "grad_norm": 2.0 * i, "lr": i / 8}, 2, 0.5)
     return series
@@ -39,7 +39,7 @@ def test_downsampling_preserves_means_extremes_and_sums(updates: int) -> None:
 
 
 def test_a_loss_that_is_nan_leaves_a_gap() -> None:
-    series = StepSeries()
+    series = StepMetricSeries()
     for loss in (1.0, math.nan):
         series.add(1, 0.0, {"loss": loss, "grad_norm": math.inf, "lr": 0.1}, 1, 1.0)
     values = series.to_json()
@@ -49,7 +49,7 @@ def test_a_loss_that_is_nan_leaves_a_gap() -> None:
 
 
 def test_epochs_are_thinned_evenly_and_the_last_one_stays() -> None:
-    series = EpochSeries(capacity=10)
+    series = EpochMetricSeries(capacity=10)
     for epoch in range(1, 1001):
         series.add({"epoch": epoch, "loss": 1 / epoch, "confusion_matrix": [[1]]})
         values = [record["epoch"] for record in series.to_json()]

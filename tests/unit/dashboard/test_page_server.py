@@ -7,7 +7,7 @@ from http.client import HTTPConnection
 import pytest
 
 from sparkdl.dashboard import server as module
-from sparkdl.dashboard.server import PageServer, ResponseBody
+from sparkdl.dashboard.server import DashboardHttpServer, ResponseBody
 
 BODY = b"x" * 16_000_000  # larger than the socket buffers
 
@@ -19,11 +19,11 @@ def find(path: str, query: dict[str, str]) -> ResponseBody | None:
 
 
 @pytest.fixture(scope="module")
-def server() -> PageServer:
-    return PageServer("127.0.0.1", 0, find)
+def server() -> DashboardHttpServer:
+    return DashboardHttpServer("127.0.0.1", 0, find)
 
 
-def get(server: PageServer, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes]:
+def get(server: DashboardHttpServer, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes]:
     connection = HTTPConnection("127.0.0.1", server.port, timeout=60)
     try:
         connection.request(method, path, headers=headers)
@@ -33,7 +33,7 @@ def get(server: PageServer, path: str, method: str = "GET", **headers: str) -> t
         connection.close()
 
 
-def test_status_codes_depend_on_path_and_method(server: PageServer) -> None:
+def test_status_codes_depend_on_path_and_method(server: DashboardHttpServer) -> None:
     assert server.url == f"http://127.0.0.1:{server.port}/"
     assert get(server, "/") == (200, b"hello")
     assert get(server, "/?x=1") == (200, b"hello")
@@ -43,7 +43,7 @@ def test_status_codes_depend_on_path_and_method(server: PageServer) -> None:
     assert get(server, "/", "POST")[0] == 405
 
 
-def test_foreign_host_header_requires_the_token(server: PageServer) -> None:
+def test_foreign_host_header_requires_the_token(server: DashboardHttpServer) -> None:
     assert get(server, "/", Host="localhost:1")[0] == 200
     assert get(server, "/", Host="attacker.example")[0] == 403
     assert get(server, "/?token=wrong", Host="attacker.example")[0] == 403
@@ -51,13 +51,13 @@ def test_foreign_host_header_requires_the_token(server: PageServer) -> None:
 
 
 def test_public_address_always_requires_the_token() -> None:
-    server = PageServer("0.0.0.0", 0, find)
+    server = DashboardHttpServer("0.0.0.0", 0, find)
     assert server.url == f"http://{socket.gethostname()}:{server.port}/?token={server.token}"
     assert get(server, "/", Host="localhost")[0] == 403
     assert get(server, f"/?token={server.token}") == (200, b"hello")
 
 
-def test_idle_clients_do_not_block_requests_or_start_threads(server: PageServer) -> None:
+def test_idle_clients_do_not_block_requests_or_start_threads(server: DashboardHttpServer) -> None:
     before = threading.active_count()
     silent = [socket.create_connection(("127.0.0.1", server.port)) for _ in range(3 * module.MAX_CONNECTIONS)]
     try:
@@ -72,7 +72,7 @@ def test_idle_clients_do_not_block_requests_or_start_threads(server: PageServer)
             client.close()
 
 
-def test_server_survives_malformed_requests(server: PageServer) -> None:
+def test_server_survives_malformed_requests(server: DashboardHttpServer) -> None:
     end = b" HTTP/1.1\r\n\r\n"
     for text in (b"", b"\r\n\r\n", b"GET", b"GET /large" + end, b"\xff" * 40_000, b"GET //[" + end):
         with socket.create_connection(("127.0.0.1", server.port)) as client:
@@ -80,7 +80,7 @@ def test_server_survives_malformed_requests(server: PageServer) -> None:
     assert get(server, "/") == (200, b"hello")
 
 
-def test_stalled_client_is_disconnected(monkeypatch: pytest.MonkeyPatch, server: PageServer) -> None:
+def test_stalled_client_is_disconnected(monkeypatch: pytest.MonkeyPatch, server: DashboardHttpServer) -> None:
     monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 0.2)
     with socket.create_connection(("127.0.0.1", server.port)) as client:
         client.sendall(b"GET /large HTTP/1.1\r\n\r\n")

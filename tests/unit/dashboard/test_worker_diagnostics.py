@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from sparkdl.dashboard.diagnostics import diagnose_performance
-from sparkdl.dashboard.log_capture import LogEntry, WarningHandler
+from sparkdl.dashboard.log_capture import LogEntry, WarningForwardingHandler
 from sparkdl.dashboard.workers import WorkerTimeline, split_time_by_activity
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
 
@@ -130,7 +130,7 @@ def test_communication_and_input_bottlenecks_are_reported() -> None:
 
 
 def test_warnings_are_routed_by_thread() -> None:
-    listener, log = WarningHandler(), logging.getLogger("sparkdl.train.somewhere")
+    listener, log = WarningForwardingHandler(), logging.getLogger("sparkdl.train.somewhere")
     received: dict[str, list[LogEntry]] = {"here": [], "there": []}
     listener.subscribe(received["here"].append)
     listener._subscribers[received["there"].append] = -1  # another thread's fit
@@ -152,7 +152,7 @@ def test_warnings_are_routed_by_thread() -> None:
 def test_warnings_are_still_shown_where_nobody_has_set_up_logging(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    listener = WarningHandler()
+    listener = WarningForwardingHandler()
     listener.subscribe(lambda message: None)
     try:
         monkeypatch.setattr(logging.getLogger(), "handlers", [])

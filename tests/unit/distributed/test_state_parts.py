@@ -9,7 +9,7 @@ import pytest
 
 from sparkdl.distributed.driver.coordinator import RankMessage
 from sparkdl.distributed.protocol.messages import Message, MessageKind
-from sparkdl.distributed.state_parts import ModelPart, ParameterSlice, StatePartitionCollector, StatePartitioning
+from sparkdl.distributed.state_parts import ModelPartition, ParameterSlice, StatePartitionCollector, StatePartitioning
 from sparkdl.errors import TrainingError
 from sparkdl.nn import Layout
 from sparkdl.nn.initializers import Zeros
@@ -23,8 +23,8 @@ LEFT = Layout({"a": ParamSpec((2, 2), Zeros()), "mean": ParamSpec((2,), Zeros(),
 RIGHT = Layout({"a": ParamSpec((2, 4), Zeros()), "b": ParamSpec((3,), Zeros())})
 PARTS = StatePartitioning(
     (
-        ModelPart(LEFT, WHOLE, {"a": ParameterSlice((..., slice(0, 1)), (2, 2, 3))}),  # columns 0 and 3
-        ModelPart(RIGHT, WHOLE, {"a": ParameterSlice((..., slice(1, 3)), (2, 2, 3))}),
+        ModelPartition(LEFT, WHOLE, {"a": ParameterSlice((..., slice(0, 1)), (2, 2, 3))}),  # columns 0 and 3
+        ModelPartition(RIGHT, WHOLE, {"a": ParameterSlice((..., slice(1, 3)), (2, 2, 3))}),
     ),
     (0, 1, 0, 1),
     (0, 0, 1, 1),

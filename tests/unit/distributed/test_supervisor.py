@@ -17,7 +17,7 @@ from sparkdl.distributed.driver.supervisor import (
     AbortRanks,
     CancelJob,
     FinishLaunch,
-    SendMessage,
+    SendToRankZero,
     Supervisor,
 )
 from sparkdl.distributed.failure import LaunchFailure, RankFailure
@@ -107,17 +107,17 @@ class TestStopping:
     def test_a_state_is_answered_once(self, kind: MessageKind) -> None:
         launch = SimulatedLaunch()
         launch.report(0, kind)
-        assert launch.tick() == [SendMessage(MessageKind.GO, {"stop": None})]
+        assert launch.tick() == [SendToRankZero(MessageKind.GO, {"stop": None})]
         assert launch.tick() == []
         launch.report(0, kind)
-        assert launch.tick(stop="enough") == [SendMessage(MessageKind.GO, {"stop": "enough"})]
+        assert launch.tick(stop="enough") == [SendToRankZero(MessageKind.GO, {"stop": "enough"})]
         assert launch.tick(stop="enough") == []
 
     def test_stop_request_is_sent_once_after_rank_0_connects(self) -> None:
         launch = SimulatedLaunch(here=0)
         assert launch.tick(stop="enough") == []
         launch.report(0, MessageKind.HELLO, host="a", pid=1)
-        assert launch.tick(stop="enough") == [SendMessage(MessageKind.STOP, {"stop": "enough"})]
+        assert launch.tick(stop="enough") == [SendToRankZero(MessageKind.STOP, {"stop": "enough"})]
         assert launch.tick(stop="enough") == []
 
 

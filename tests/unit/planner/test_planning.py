@@ -14,7 +14,7 @@ import sparkdl
 from sparkdl.__main__ import main
 from sparkdl.config import load
 from sparkdl.planner import TrainingPlan, planning
-from sparkdl.planner.conditions import build_conditions_from_config
+from sparkdl.planner.conditions import build_cluster_profile_from_config
 from sparkdl.planner.limits import find_bottlenecks
 from sparkdl.planner.local_step import StepTime, interpolate_step_times
 from sparkdl.planner.scaling import ScalingEstimate
@@ -122,8 +122,8 @@ def test_memory_gb_excludes_strategies_that_replicate_the_model() -> None:
 def test_dynamic_allocation_keeps_all_strategies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         planning,
-        "build_conditions_from_config",
-        lambda *args: build_conditions_from_config(*args)._replace(dynamic=True),
+        "build_cluster_profile_from_config",
+        lambda *args: build_cluster_profile_from_config(*args)._replace(dynamic=True),
     )
     assert tuple(sparkdl.plan(load(CONF, [CLASSES, "simulate.compute_s=0.1"]), workers=(2,)).rows) == planning.MODES
 

@@ -17,7 +17,7 @@ from sparkdl.comm.compress import TopK
 from sparkdl.comm.cost import COSTS, LinkCost
 from sparkdl.config import load
 from sparkdl.errors import DataError
-from sparkdl.planner.local_step import StepTime, measure_step
+from sparkdl.planner.local_step import StepTime, measure_step_time
 from sparkdl.planner.scaling import ScalingEstimate, format_scaling_table, simulate_scaling
 from sparkdl.planner.task import build_benchmark_fit_spec
 from sparkdl.simulate import Cluster, ComputeTimeModel, SimulatedDriverAggregation, SimulatedHogwild, simulate
@@ -114,7 +114,7 @@ def test_compute_time_follows_the_per_worker_batch(
 @pytest.mark.parametrize("schedule", ["on_plateau", "cosine", "one_cycle"])
 def test_step_can_be_measured_with_a_stateful_schedule(schedule: str) -> None:
     task = build_benchmark_fit_spec(load(ROOT / "conf" / "wine.toml", [f"schedule.name={schedule}"]))
-    assert measure_step(task, 4).update_s > 0
+    assert measure_step_time(task, 4).update_s > 0
 
 
 @pytest.mark.parametrize("name", ["digits", "wine"])
@@ -124,7 +124,7 @@ def test_model_shape_is_inferred_from_the_data(name: str) -> None:
     task = build_benchmark_fit_spec(config)
     model = task.model
     assert (model.in_shape, model.out_shape) == {"digits": ((8, 8, 1), (10,)), "wine": ((13,), (3,))}[name]
-    step = measure_step(task, 4)
+    step = measure_step_time(task, 4)
     assert step.gradient_s > 0
     assert step.update_s > 0
     assert step.layers.keys() == {child.name for child in model.net.children(model.in_shape)}
@@ -151,7 +151,7 @@ def test_regression_and_token_models_can_be_simulated(tmp_path: Path) -> None:
     config = load(path)
     task = build_benchmark_fit_spec(config)
     assert task.model.out_shape == (10,)
-    assert measure_step(task, 3).gradient_s > 0
+    assert measure_step_time(task, 3).gradient_s > 0
 
 
 def test_data_is_not_needed_if_shape_and_classes_are_given(capsys: pytest.CaptureFixture[str]) -> None:

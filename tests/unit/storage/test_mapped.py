@@ -31,7 +31,7 @@ def in_a_file(array: np.ndarray[Any, Any]) -> bool:
 
 def test_file_backed_copy_has_the_same_values() -> None:
     array = np.array([[0, 0, 0, 1.5], [np.nan, 0, -2, 0]], np.float32)
-    result = mapped.spill_to_file(array)
+    result = mapped.spill_to_file_if_large(array)
     assert in_a_file(result)
     assert not in_a_file(array)
     np.testing.assert_array_equal(result, array)
@@ -44,7 +44,7 @@ def test_full_disk_falls_back_to_memory(monkeypatch: pytest.MonkeyPatch) -> None
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "posix_fallocate", full)
-    result = mapped.spill_to_file(np.arange(10.0))
+    result = mapped.spill_to_file_if_large(np.arange(10.0))
     assert not in_a_file(result)
     assert result.tolist() == list(range(10))
 
@@ -52,7 +52,7 @@ def test_full_disk_falls_back_to_memory(monkeypatch: pytest.MonkeyPatch) -> None
 def test_small_arrays_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mapped, "available_memory", lambda: 8 * 80)
     array = np.arange(10.0)
-    assert mapped.spill_to_file(array) is array
+    assert mapped.spill_to_file_if_large(array) is array
     assert not in_a_file(mapped.allocate_spillable_zeros((10,), np.float64))
     assert in_a_file(mapped.allocate_spillable_zeros((11,), np.float64))
 

@@ -12,11 +12,11 @@ from sparkdl.comm import CommError
 from sparkdl.comm.compress import Uncompressed
 from sparkdl.nn import Dense, Embedding, Flatten, Model, Sequential, SoftmaxCrossEntropy
 from sparkdl.nn.layout import ParameterSegment
-from sparkdl.strategies.allreduce.sharded_embeddings import EmbeddingShards
+from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
 from sparkdl.strategies.parameter_server.client import TAG, Request, RequestKind
 from sparkdl.strategies.parameter_server.tables import EmbeddingServer, EmbeddingServerShard
 from sparkdl.strategies.parameter_server.weights import AsynchronousShard, Update, WorkerPush
-from sparkdl.train.sparse.embedding_tables import SparseEmbedding, SparseEmbeddings
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddingGroup, SparseEmbeddings
 from tests.support.ranks import group
 
 ROWS = 10
@@ -33,7 +33,9 @@ def slice_of(rank: int) -> EmbeddingServerShard:
     """Build one of two server shards of a layer and an embedding (10, 2) whose entries equal their row index."""
     model = Model(Sequential([Embedding(ROWS, 2), Flatten(), Dense(3)]), SoftmaxCrossEntropy(), (1,))
     (name,) = (s.name for s in model.layout.segments if s.shape == (ROWS, 2))
-    shards = EmbeddingShards(model, SparseEmbeddings((SparseEmbedding((name,), (0,), ROWS),)), 2, divided=True)
+    shards = RoundRobinEmbeddingSharding(
+        model, SparseEmbeddings((SparseEmbeddingGroup((name,), (0,), ROWS),)), 2, divided=True
+    )
     vec = np.ones(model.layout.size)
     model.layout.view_by_name(vec)[name][...] = np.arange(ROWS)[:, None]
     return EmbeddingServerShard(

@@ -27,17 +27,19 @@ from sparkdl.storage.files import LocalFiles
 from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer, Strategy, TreeAggregate
 from sparkdl.train import Callback, CheckpointManager, TrainState
 from sparkdl.train.checkpoint import reader as checkpoint_files
-from sparkdl.train.checkpoint.reader import newest_checkpoint
+from sparkdl.train.checkpoint.reader import read_latest_checkpoint
 from sparkdl.train.sparse import dirty_rows as changed_rows
 from sparkdl.train.sparse import embedding_tables as tables
 from sparkdl.train.sparse.dirty_rows import DirtyRowTracker
-from sparkdl.train.sparse.embedding_tables import SparseEmbedding, SparseEmbeddings
+from sparkdl.train.sparse.embedding_tables import SparseEmbeddingGroup, SparseEmbeddings
 from tests.support.callbacks import Does
 from tests.support.case_groups import within
 
 SHAPES = {"a/W": (2, 3), "ids/E": (900, 3), "b/W": (4,), "words/E": (500, 1), "words/b": (500,)}
 LAYOUT = Layout({n: ParamSpec(s, Zeros()) for n, s in SHAPES.items()} | {"mean": ParamSpec((5,), Zeros(), False)})
-TABLES = SparseEmbeddings((SparseEmbedding(("ids/E",), (0,), 900), SparseEmbedding(("words/E", "words/b"), (1,), 500)))
+TABLES = SparseEmbeddings(
+    (SparseEmbeddingGroup(("ids/E",), (0,), 900), SparseEmbeddingGroup(("words/E", "words/b"), (1,), 500))
+)
 
 
 def begun() -> TrainState:
@@ -200,7 +202,7 @@ def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed:
         disk.broken = rng.random() < 0.1
         saved.save(run)
         found[run.step] = contents(run)
-        newest = newest_checkpoint(LocalFiles(), str(folder))
+        newest = read_latest_checkpoint(LocalFiles(), str(folder))
         assert newest is not None or not readable
         readable = newest is not None
         if rng.random() < 0.1 and newest is not None:  # the job is killed and a new one resumes
@@ -209,7 +211,7 @@ def test_no_full_disk_leaves_a_checkpoint_without_its_base(tmp_path: Path, seed:
             assert contents(run) == found[run.step]
     names = checkpoint_files.list_checkpoint_names(LocalFiles(), str(folder))
     for name in names:  # each can be read
-        assert newest_checkpoint(LocalFiles(), str(folder)) is not None
+        assert read_latest_checkpoint(LocalFiles(), str(folder)) is not None
         tensors = checkpoint_files._read_checkpoint(LocalFiles(), str(folder / name)).tensors
         own = {key: a.tobytes() for key, a in tensors.items()}
         assert own == found[checkpoint_files.parse_step(name)]

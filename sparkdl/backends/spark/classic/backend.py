@@ -93,7 +93,7 @@ class SparkBackend(BaseSparkBackend):
         assert isinstance(shards, SparkShards)
         assert isinstance(shards.kept, ShardLocationRdd)
         rdd, local = shards.kept.rdd, self._context._jsc.sc().isLocal()
-        writes_shards = not local and (self._needs_shard_rewrite(shards, rdd) or self._missed_shard)
+        writes_shards = not local and (self._rebuild_shards_and_detect_overload(shards, rdd) or self._missed_shard)
         if writes_shards:
             shards.kept.invalidate_cache()
         barrier = not uses_dynamic_allocation(self._conf.get)
@@ -113,7 +113,7 @@ class SparkBackend(BaseSparkBackend):
         copies = (locations.apply(block) for block in blocks)
         return Counter(None if each.isEmpty() else each.head().rpartition("_")[2] for each in copies)
 
-    def _needs_shard_rewrite(self, shards: Shards, rdd: RDD[ShardHandle]) -> bool:
+    def _rebuild_shards_and_detect_overload(self, shards: Shards, rdd: RDD[ShardHandle]) -> bool:
         """Return whether each training task must write its data shard again from Spark's shuffle files.
 
         That is necessary if an executor holds more shards than it has task slots, because some tasks then run on

@@ -135,7 +135,11 @@ class ConnectBackend(BaseSparkBackend):
         host = self.driver_host
         with listen(TransportOptions(route_to=host)) as listener:
             address = host, int(listener.getsockname()[1])
-            probes = self._spark.range(PROBE_ROWS).mapInArrow(partial(_probe_connection, address), REACHED).toArrow()
+            probes = (
+                self._spark.range(PROBE_ROWS)
+                .mapInArrow(partial(_probe_driver_reachability, address), REACHED)
+                .toArrow()
+            )
         cpus = int(conf.get("spark.task.cpus", "1") or 1)
         unreached = "" if all(probes["reached"].to_pylist()) else host
         return estimate_task_capacity(max(1, probes.num_rows // cpus), conf.get)._replace(unreached=unreached)
@@ -184,7 +188,7 @@ def _is_local_host(host: str) -> bool:
     return True
 
 
-def _probe_connection(address: tuple[str, int], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _probe_driver_reachability(address: tuple[str, int], batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for _ in batches:
         pass  # exhaust the input, or Spark will not reuse this Python worker
     context, reached = TaskContext.get(), True

@@ -144,12 +144,12 @@ def test_mid_sized_regression_gets_enough_updates(rng):
 def test_tiny_last_minibatch_is_skipped(rows, last):
     n = np.arange(rows)
     task = plan({"x": n, "y": n % 2}, {"valid_fraction": 0.0}, training={"batch_size": 128})
-    assert task.rows_in_update(task.steps_per_epoch - 1) == last
+    assert task.count_rows_in_step(task.steps_per_epoch - 1) == last
 
 
 def test_full_batch_training_skips_no_rows():
     n = np.arange(66)
-    assert plan({"x": n, "y": n}, {"valid_fraction": 0.0}, loss="mse", strategy="lbfgs").rows_in_update(0) == 66
+    assert plan({"x": n, "y": n}, {"valid_fraction": 0.0}, loss="mse", strategy="lbfgs").count_rows_in_step(0) == 66
 
 
 def test_fine_tuning_a_released_model_keeps_its_defaults():

@@ -10,7 +10,7 @@ import pytest
 
 from sparkdl.comm import RendezvousError, TransportOptions, allreduce, connect
 from sparkdl.comm.transport import tls
-from sparkdl.comm.transport.tls import attach_certificate, get_tls_factory
+from sparkdl.comm.transport.tls import get_tls_factory, load_or_generate_certificate
 from sparkdl.config import SCHEMA, ConfigLocation
 from sparkdl.errors import ConfigError
 from sparkdl.strategies import Strategy
@@ -32,19 +32,19 @@ def test_options_pickle_and_hide_the_key():
     options = TransportOptions(**tls_options())
     assert pickle.loads(pickle.dumps(options)) == options
     assert "PRIVATE" not in repr(options)
-    assert attach_certificate(options) is options
-    assert attach_certificate(TransportOptions()) == TransportOptions()
+    assert load_or_generate_certificate(options) is options
+    assert load_or_generate_certificate(TransportOptions()) == TransportOptions()
 
 
 def test_custom_certificate_chain_is_accepted(tmp_path):
     """An end certificate with those behind it in one file, as authorities hand them out."""
-    made = [tls_options(), attach_certificate(TransportOptions(tls=True))]
+    made = [tls_options(), load_or_generate_certificate(TransportOptions(tls=True))]
     (tmp_path / "chain.pem").write_text(made[0]["tls_certificate"] + "\n" + made[1].tls_certificate)
     (tmp_path / "key.pem").write_text(made[0]["tls_key"])
     options = TransportOptions(
         tls=True, tls_certificate=str(tmp_path / "chain.pem"), tls_key=str(tmp_path / "key.pem"), interface="lo"
     )
-    options = attach_certificate(options)
+    options = load_or_generate_certificate(options)
     allgather = thread_allgather(2)
     ranks = on_ranks(2, lambda rank: connect(rank, 2, allgather, SECRET, job_id="test", options=options))
     assert run(ranks, sum_of_ranks) == [[3.0]] * 2
@@ -54,7 +54,7 @@ def test_custom_certificate_chain_is_accepted(tmp_path):
 def test_another_certificate_is_refused(caplog):
     """Also where the rank behind it knows the secret."""
     allgather = thread_allgather(2)
-    own = [TransportOptions(**tls_options()), attach_certificate(TransportOptions(tls=True))]
+    own = [TransportOptions(**tls_options()), load_or_generate_certificate(TransportOptions(tls=True))]
 
     def connect_with_own(rank: int) -> None:
         options = TransportOptions(
@@ -71,7 +71,7 @@ def test_another_certificate_is_refused(caplog):
 def test_unusable_key_is_rejected_before_the_launch(tmp_path):
     options = tls_options()
     (tmp_path / "certificate").write_text(options["tls_certificate"])
-    (tmp_path / "other").write_text(attach_certificate(TransportOptions(tls=True)).tls_key)
+    (tmp_path / "other").write_text(load_or_generate_certificate(TransportOptions(tls=True)).tls_key)
     locked = subprocess.run(
         ["openssl", "pkey", "-aes128", "-passout", "pass:secret"],
         input=options["tls_key"], capture_output=True, text=True, check=True,
@@ -79,7 +79,7 @@ def test_unusable_key_is_rejected_before_the_launch(tmp_path):
     (tmp_path / "locked").write_text(locked)
     for key in ("other", "locked", "absent"):
         with pytest.raises(ConfigError, match="must be PEM files on the driver"):
-            attach_certificate(
+            load_or_generate_certificate(
                 TransportOptions(tls=True, tls_certificate=str(tmp_path / "certificate"), tls_key=str(tmp_path / key))
             )
 
@@ -87,7 +87,7 @@ def test_unusable_key_is_rejected_before_the_launch(tmp_path):
 def test_missing_openssl_error_gives_the_fix(monkeypatch):
     monkeypatch.setattr(tls, "MAKE", ("no-such-program",))
     with pytest.raises(ConfigError, match="Install it there, or give tls_certificate and tls_key"):
-        attach_certificate(TransportOptions(tls=True))
+        load_or_generate_certificate(TransportOptions(tls=True))
 
 
 def test_tls_without_a_shared_certificate_is_rejected():

@@ -5,7 +5,7 @@ import pytest
 
 import sparkdl
 from sparkdl.data import DataFiles, DataSpec, read_path
-from sparkdl.data.io.files import open_files
+from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import DataError
 from tests.support.text_files import CSV, ROWS, VARIANTS
 
@@ -20,20 +20,20 @@ def test_delta_table_is_read_as_parquet_only_on_request(tmp_path):
     for x in (1, 2):
         pytest.importorskip("deltalake").write_deltalake(tmp_path, pa.table({"x": [x]}), mode="overwrite")
     with pytest.raises(DataError, match="is a Delta table"):
-        open_files(tmp_path)
+        open_file_dataset(tmp_path)
     assert sum(map(len, read_path(DataFiles(tmp_path, "parquet")))) == 2
 
 
 def test_layout_warning_survives_a_second_scan(tmp_path, caplog):
     (tmp_path / "a.csv").write_bytes(b"Report\n" + VARIANTS["backslashes.csv"])
-    open_files(tmp_path)
+    open_file_dataset(tmp_path)
     assert "above the header" in caplog.text
 
 
 def test_keys_keep_leading_zeros_when_scoring(tmp_path):
     (tmp_path / "a.csv").write_text("id,x,y\n007,1,a\n008,2,b\n")
     model = sparkdl.fit(tmp_path, "mlp", DataSpec("x", "y", key=("id",)), training={"epochs": 1}, workers=1)
-    assert next(open_files(tmp_path, info=model.data).batches())["id"].to_pylist() == ["007", "008"]
+    assert next(open_file_dataset(tmp_path, info=model.data).batches())["id"].to_pylist() == ["007", "008"]
 
 
 @pytest.mark.parametrize(("name", "text"), [("a.csv", "x\n1\n"), ("a.txt", "x\n1\n"), ("a.json", '{"x": 1}\n')])
@@ -49,4 +49,4 @@ def test_backup_file_is_read_only_by_its_own_path(tmp_path):
     (tmp_path / "a.csv.bak").write_text("x\n1\n")
     assert sum(map(len, read_path(DataFiles(tmp_path / "a.csv.bak", "csv")))) == 1
     with pytest.raises(DataError, match="only backup or temporary files"):
-        open_files(DataFiles(tmp_path, "csv"))
+        open_file_dataset(DataFiles(tmp_path, "csv"))

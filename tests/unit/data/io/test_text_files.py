@@ -12,14 +12,14 @@ import pytest
 
 import sparkdl
 from sparkdl.data import DataFiles, DataSpec
-from sparkdl.data.io.files import open_files
+from sparkdl.data.io.files import open_file_dataset
 from sparkdl.errors import ConfigError, DataError
 from tests.support.s3 import run_s3_server
 from tests.support.text_files import CSV, FRAME, REJECTED, ROWS, SPEC, VARIANTS, to_csv
 
 
 def read_rows(path, options=None, **keywords):
-    table = open_files(DataFiles(path, options=options or {}), **keywords)
+    table = open_file_dataset(DataFiles(path, options=options or {}), **keywords)
     return [row for batch in table.batches() for row in batch.to_pylist()]
 
 
@@ -133,7 +133,7 @@ def test_saved_model_resolves_ambiguous_files_as_in_training(save, tmp_path):
 
 
 def test_decimal_comma_of_training_files_also_applies_to_their_integer_columns(save):
-    train = open_files(DataFiles(save("a;b\n1;0,5\n"), options={"sep": ";"}))
+    train = open_file_dataset(DataFiles(save("a;b\n1;0,5\n"), options={"sep": ";"}))
     assert read_rows(save("a;b\n1.234;2\n", "new.csv"), like=train) == [{"a": 1234, "b": 2}]
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from sparkdl.data import DataSpec, Placement, Shard, ShardFile, ShardHandle, ShardMissing, resolve_column_storage
+from sparkdl.data import DataSpec, Placement, Shard, ShardFileInfo, ShardHandle, ShardMissing, resolve_column_storage
 from sparkdl.data.shards import shard as shard_module
 from sparkdl.data.shards.pack import ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.writer import ShardWriter, TrainValidWriter
@@ -145,7 +145,7 @@ def test_closing_releases_the_map(made):
 
 def test_empty_shard_creates_no_file(tmp_path):
     piece = ShardWriter(str(tmp_path / "none.arrow")).close()
-    assert piece == ShardFile("", 0, 0, 0)
+    assert piece == ShardFileInfo("", 0, 0, 0)
     assert list(tmp_path.iterdir()) == []
     with Shard.open(piece) as shard:
         assert shard.rows == 0

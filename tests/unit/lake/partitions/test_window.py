@@ -12,7 +12,7 @@ import pytest
 from sparkdl.config import PromotionRulesConfig, TrainingWindowConfig
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition, PartitionChanges
-from sparkdl.lake.partitions.values import normalize_value
+from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.partitions.window import TrainingWindow, plan_training_window
 
 
@@ -39,8 +39,8 @@ def plan(seen: Manifest, champion: Manifest | None, holdout: int = 1, **window: 
     ],
 )
 def test_equivalent_spellings_have_one_canonical_value(kind: Any, texts: list[str], value: str) -> None:
-    assert [normalize_value(text, kind) for text in texts] == [value] * len(texts)
-    assert normalize_value(value, kind) == value
+    assert [normalize_partition_value(text, kind) for text in texts] == [value] * len(texts)
+    assert normalize_partition_value(value, kind) == value
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_equivalent_spellings_have_one_canonical_value(kind: Any, texts: list[st
 )
 def test_value_of_the_wrong_type_is_rejected(kind: Any, text: str) -> None:
     with pytest.raises(DataError, match=f'--as-of must be of lake.type "{kind}", such as .*; got'):
-        normalize_value(text, kind, "--as-of")
+        normalize_partition_value(text, kind, "--as-of")
 
 
 def test_partitions_are_ordered_by_type_and_unique() -> None:

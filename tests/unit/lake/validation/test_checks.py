@@ -12,13 +12,13 @@ import pytest
 
 from sparkdl.config import DataCheckThresholds
 from sparkdl.config.retraining import DataQualityChecksConfig
-from sparkdl.lake.report.charts import draw_drift
-from sparkdl.lake.validation.checks import CheckReport, run_data_quality_checks
+from sparkdl.lake.report.charts import draw_drift_histograms
+from sparkdl.lake.validation.checks import DataQualityReport, run_data_quality_checks
 from sparkdl.lake.validation.distribution import (
     CategoryCounts,
     NumericHistogram,
     choose_bucket_edges,
-    population_stability,
+    population_stability_index,
 )
 from sparkdl.lake.validation.statistics import ColumnNamesByType, DataProfile, merge_profiles
 from sparkdl.storage.files import LocalFiles
@@ -48,8 +48,8 @@ def make_profile(x: Any, c: Any = None, place: Any = "1", hashes: Any = None, ta
 
 
 def run_checks(
-    now: DataProfile, before: CheckReport | None = None, fresh: tuple[str, ...] = ("1",), **limits: Any
-) -> CheckReport:
+    now: DataProfile, before: DataQualityReport | None = None, fresh: tuple[str, ...] = ("1",), **limits: Any
+) -> DataQualityReport:
     old = None if before is None else json.loads(json.dumps(before.statistics))
     return run_data_quality_checks(now, fresh, "c", DataQualityChecksConfig(**limits), old)
 
@@ -57,9 +57,9 @@ def run_checks(
 def test_population_stability_matches_its_formula() -> None:
     p, q = (10.5 / 31, 20.5 / 31), (20.5 / 31, 10.5 / 31)
     expected = sum((b - a) * math.log(b / a) for a, b in zip(p, q, strict=True))
-    assert population_stability([10, 20], [20, 10]) == pytest.approx(expected)
-    assert population_stability([10, 20], [1000, 2000]) < 0.001
-    assert population_stability([10, 0], [0, 10]) > 1
+    assert population_stability_index([10, 20], [20, 10]) == pytest.approx(expected)
+    assert population_stability_index([10, 20], [1000, 2000]) < 0.001
+    assert population_stability_index([10, 0], [0, 10]) > 1
 
 
 def test_frequent_values_get_their_own_buckets() -> None:
@@ -170,7 +170,7 @@ def test_report_includes_plots_of_drifted_columns(tmp_path: Any) -> None:
     report.write_report(LocalFiles(), str(tmp_path))
     assert sorted(path.name for path in tmp_path.iterdir()) == ["checks.txt", "drift-x.svg"]
     assert (tmp_path / "checks.txt").read_text() == str(report)
-    picture = draw_drift("x", report.compared["x"])
+    picture = draw_drift_histograms("x", report.compared["x"])
     assert picture is not None
     assert picture == (tmp_path / "drift-x.svg").read_bytes()
     assert b"<svg" in picture
@@ -182,6 +182,6 @@ def test_plots_draw_user_text_literally_and_never_fail_the_run(tmp_path: Any, mo
     report = run_checks(make_profile([0.0] * 100, ["$\\東$"] * 100), before)
     report.write_report(LocalFiles(), str(tmp_path))
     assert "<svg" in (tmp_path / "drift-c.svg").read_text()
-    monkeypatch.setattr("sparkdl.lake.validation.checks.draw_drift", lambda *_: 1 / 0)
+    monkeypatch.setattr("sparkdl.lake.validation.checks.draw_drift_histograms", lambda *_: 1 / 0)
     report.write_report(LocalFiles(), str(tmp_path))
     assert "Could not plot the drift of column 'c'" in caplog.text

@@ -16,8 +16,8 @@ from sparkdl.ops.norm import (
     batch_norm_grad,
     batch_norm_grad_sums,
     channel_sum,
+    channel_sums_and_square_sums,
     compute_mean_var,
-    moment_sums,
 )
 from tests.support.onnx_node import channels_first, channels_last, run_node
 
@@ -168,7 +168,7 @@ def test_strides_do_not_matter(view: str) -> None:
 @pytest.mark.parametrize("mean", [0.0, 1e4])
 def test_small_variance_beside_a_large_mean_survives_in_float32(mean: float) -> None:
     x = (mean + RNG.standard_normal((50, 16, 16, 3))).astype(np.float32)
-    got_mean, got_var = compute_mean_var(moment_sums(x), x.size // 3)
+    got_mean, got_var = compute_mean_var(channel_sums_and_square_sums(x), x.size // 3)
     np.testing.assert_allclose(got_mean, x.astype(np.float64).mean((0, 1, 2)), rtol=1e-6, atol=1e-6)
     np.testing.assert_allclose(got_var, x.astype(np.float64).var((0, 1, 2)), rtol=1e-4)
 
@@ -179,7 +179,7 @@ def test_statistics_of_shards_add_up(cuts: tuple[int, ...]) -> None:
     x, dy = 5 + RNG.standard_normal((9, 4, 3)), RNG.standard_normal((9, 4, 3))
     p, n = params(3), 9 * 4
     xs, dys = np.split(x, cuts), np.split(dy, cuts)
-    mean, var = compute_mean_var(sum(map(moment_sums, xs)), n)
+    mean, var = compute_mean_var(sum(map(channel_sums_and_square_sums, xs)), n)
     inv = 1 / np.sqrt(var + 1e-5)
     scale = p["gamma"] * inv
     sums = sum(batch_norm_grad_sums(a, d, mean) for a, d in zip(xs, dys, strict=True))

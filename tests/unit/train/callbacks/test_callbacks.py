@@ -20,7 +20,7 @@ from sparkdl.train.callbacks.base import (
     StopAtValue,
     TimeBudget,
 )
-from sparkdl.train.callbacks.monitor import improvement_sign
+from sparkdl.train.callbacks.monitor import get_metric_direction
 from sparkdl.train.history import History
 from sparkdl.train.state import TrainState
 
@@ -254,12 +254,12 @@ def test_epoch_without_validation_is_ignored(callback: Callback) -> None:
 
 def test_direction_is_inferred_from_the_metric_name() -> None:
     names = ["loss", "val_loss", "mse", "val_mae", "accuracy", "val_top_5", "f1_micro", "precision", "auc", "r2"]
-    assert [improvement_sign(n) for n in names] == [-1] * 4 + [1] * 6
-    assert (improvement_sign("accuracy", "min"), improvement_sign("x", "max")) == (-1, 1)
+    assert [get_metric_direction(n) for n in names] == [-1] * 4 + [1] * 6
+    assert (get_metric_direction("accuracy", "min"), get_metric_direction("x", "max")) == (-1, 1)
     with pytest.raises(ConfigError, match="cannot infer whether to minimize or maximize 'val_gain'"):
-        improvement_sign("val_gain")
+        get_metric_direction("val_gain")
     with pytest.raises(ConfigError, match='"auto", "min" or "max"; got \'up\''):
-        improvement_sign("loss", "up")  # type: ignore[arg-type]
+        get_metric_direction("loss", "up")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
