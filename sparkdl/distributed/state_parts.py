@@ -114,8 +114,8 @@ class StatePartitioning:
     Attributes:
         parts: The distinct subsets of the model's parameters.
         of_rank: For each rank, the index of its subset in `parts`. Data-parallel replicas have the same index.
-        rows: For each rank, the row of the driver's array that receives the rank's error-feedback residuals. Ranks that
-            share a row write to different columns.
+        rows: With gradient compression, the driver stores the error-feedback residuals as a matrix with one column per
+            trainable parameter. This is the row that each rank writes, in the columns of its own parameters only.
     """
 
     parts: tuple[ModelPartition, ...]

@@ -69,8 +69,8 @@ class DriverConnection:
                 if time.monotonic() + RETRY_S >= deadline or isinstance(e, HandshakeRejected):
                     raise DriverUnreachableError(
                         f"rank {identity.rank} cannot reach the driver at {address[0]} port {address[1]}: {e}. "
-                        "Executors must be able to connect to spark.driver.host; a firewall may need "
-                        "network.port_range."
+                        "Executors must be able to connect to spark.driver.host. If a firewall is in the way, set "
+                        "network.port_range to ports that it allows."
                     ) from e
                 time.sleep(RETRY_S)
 

@@ -331,7 +331,7 @@ class Graph(Container):
                 if uses[owner]:  # more is to be added to the gradients of a shared layer
                     inner = replace(inner, exchange=replace(inner.exchange, ready=None))
                 dnode = run_backward(
-                    layers[owner], params, cache.layers[node.name], dnode, grads.get_gradient_accumulators(owner), inner
+                    layers[owner], params, cache.layers[node.name], dnode, grads.get_grad_and_buffer_sums(owner), inner
                 )
             if needs_dx:
                 parts = merge_inputs_grad(node.merge, cache.merges[node.name], dnode)
@@ -440,7 +440,7 @@ class _SharedLayerBufferAverager:
             if buffers:
                 self.redirected[owner] = self._create_temporary_accumulators(g[owner], buffers, uses[owner], "")
 
-    def get_gradient_accumulators(self, owner: str) -> Grads:
+    def get_grad_and_buffer_sums(self, owner: str) -> Grads:
         """Return the arrays that a layer adds its gradients to. `owner` names the node that defines the layer."""
         return self.redirected[owner] if owner in self.redirected else self.g.get(owner, {})
 

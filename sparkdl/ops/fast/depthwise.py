@@ -62,9 +62,10 @@ def _compute_output_or_grad(a: Array, b: Array, size: Pair, win: Window, roles: 
 
 @functools.lru_cache(maxsize=1024)
 def _list_operand_indices_per_output(size: Pair, win: Window, axis: int, roles: tuple[int, int, int]) -> Array:
-    """List the terms that each position of the result sums along one image axis.
+    """Build the index table of result[i] = sum_k a[a0 + k da] * b[b0 + k db] along one image axis.
 
-    Each row holds the number of terms, the first position in each of the two factors, and the step in each factor.
+    Row i is (number of terms, a0, b0, da, db). `roles` says which of the convolution's input, filter and output the
+    arrays a, b and result are.
     """
     lengths = size[axis], win.kernel[axis], win.out_size(size)[axis]
     tap, out = np.indices(lengths[1:]).reshape(2, -1)
