@@ -4,7 +4,7 @@ To record a release, run this from the root of its checkout, with CURRENT as the
 
     PYTHONPATH=CURRENT python -m tests.support.releases CURRENT/tests/golden/releases/COMMIT
 
-Golden files are never regenerated with later code.
+If that checkout has its own copy of this file, replace it first. Golden files are never regenerated with later code.
 """
 
 from __future__ import annotations
@@ -111,6 +111,39 @@ def predict(model):
     return model.predict(rows if tabular else np.column_stack([rows["a"], rows["b"]])).tolist()
 
 
+def make_mixed_rows(start=0):
+    """Add a column of each kind and a label for each task to the rows of `make_rows`."""
+    rows = make_rows(start).to_pandas()
+    rows["note"] = np.where(rows["a"] > 0, "my card is good", "the fee is wrong")
+    rows["time"] = np.datetime64("2024-01-01T00:00:00") + np.arange(start, start + 48) * np.timedelta64(7, "h")
+    rows["tags"] = [[color, label][: 1 + (a > 0)] for color, label, a in rows[["color", "label", "a"]].values]
+    rows["count"] = np.rint(3 * rows["b"] + 3)
+    return pa.Table.from_pandas(rows)
+
+
+def record_tasks(folder, scratch):
+    """Save a model for each task and each way to encode text. They exist since 0.2.0."""
+    encoder = str(shutil.copytree(GOLDEN.parent / "pretrained" / "bert", scratch / "bert"))
+    tabular = ["a", "color", "time"]
+    cases = {
+        "quantiles": (tabular, "value", None, nn.Quantile([0.1, 0.5, 0.9])),
+        "poisson": (tabular, "count", None, nn.Poisson()),
+        "targets": (tabular, ["value", "count"], None, nn.MSE()),
+        "tags": (tabular, "tags", None, None),
+        "ngrams": (["note"], "label", {"kind": "text", "hash": 32}, None),
+        "frozen_encoder": (["note"], "label", {"kind": "text", "encoder": encoder}, None),
+        "lora": (["note"], "label", {"kind": "text", "encoder": encoder, "tune": "lora"}, None),
+    }
+    expected = {}
+    for case, (features, label, note, loss) in cases.items():
+        spec = {"features": features, "label": label, "columns": {"note": note} if note else {}}
+        net = {"name": "tabular", "hidden": 4, "members": 2, "dim": 2} if features == tabular else "tabular"
+        model = sparkdl.fit(make_mixed_rows(), net, spec, loss=loss, training={"epochs": 3}, workers=1)
+        model.save(str(folder / "tasks" / case))
+        expected[f"tasks/{case}"] = model.predict(make_mixed_rows(100).slice(0, 6)).tolist()
+    return expected
+
+
 def search(folder, on_trial=None):
     from sparkdl import samplers, tuning
 
@@ -187,7 +220,7 @@ def record_spark(folder, scratch):
 
 
 def record(folder, scratch):
-    """Write the running release's models, checkpoints and predictions to a new folder."""
+    """Write the running release's models, checkpoints, predictions and job scripts to a new folder."""
     folder.mkdir(parents=True)
     first_release = not Path(sparkdl.__file__).with_name("tuning").exists()
     expected = {}
@@ -198,6 +231,9 @@ def record(folder, scratch):
         expected[case] = predict(model)
     if not first_release:
         expected |= record_search(folder, scratch) | record_spark(folder, scratch)
+    if not sparkdl.__version__.startswith("0.1."):
+        expected |= record_tasks(folder, scratch)
+    shutil.copytree(Path(sparkdl.__file__).parents[1] / "jobs", folder / "jobs", ignore=shutil.ignore_patterns("__*"))
     (folder / "predictions.json").write_text(json.dumps(expected) + "\n")
 
 

@@ -67,7 +67,8 @@ def test_every_conflict_is_documented():
 @pytest.mark.parametrize("release", [release for release in RELEASES if release != FIRST_RELEASE])
 def test_module_level_names_still_resolve(release):
     paths = [f"{module}:{name}" for module, names in read_snapshot(release)["modules"].items() for name in ("", *names)]
-    removed = re.findall(r"(?m)^sparkdl\S+", (GOLDEN / release / "removed.txt").read_text())
+    listing = GOLDEN / release / "removed.txt"
+    removed = re.findall(r"(?m)^sparkdl\S+", listing.read_text()) if listing.exists() else []
     assert {path for path in paths if find_break(path)} == set(removed)
 
 

@@ -31,6 +31,12 @@ def test_saved_model_predicts_the_same_before_and_after_resaving(release, case, 
     assert predict(sparkdl.load(str(tmp_path / "model"))) == predict(model)
 
 
+@pytest.mark.parametrize("path", sorted(GOLDEN.glob("*/tasks/*")), ids=lambda path: f"{path.parts[-3]}-{path.name}")
+def test_saved_model_of_each_task_predicts_the_same(path):
+    predictions = sparkdl.load(str(path)).predict(releases.make_mixed_rows(100).slice(0, 6))
+    np.testing.assert_allclose(predictions, read_expected(path.parts[-3], f"tasks/{path.name}"), rtol=1e-4)
+
+
 def test_load_accepts_custom_classes_by_kind():
     path = str(GOLDEN / "fa8dc0c/custom/model")
     model = sparkdl.load(path, layers={"affine": releases.Affine}, losses={"half_square": releases.HalfSquare})
