@@ -96,7 +96,9 @@ def render_deprecations() -> Iterator[str]:
         ("Modules", aliases.MOVED_MODULES),
     ):
         yield f"\n## {title}\n\n| Old | New |\n|---|---|"
-        yield from (f"| `{old}` | `{new}` |".replace(":", ".") for old, new in rows.items())
+        for old, new in rows.items():
+            is_private = new.startswith(("_", "sparkdl._compat"))
+            yield f"| `{old}` | {'No replacement' if is_private else f'`{new}`'} |".replace(":", ".")
 
 
 def render_messages() -> Iterator[str]:

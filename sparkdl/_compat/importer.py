@@ -172,7 +172,8 @@ def _resolve_deprecated_attribute(module: str, fallback: Callable[[str], Any] | 
         home, _, new = target.rpartition(":")
         home = resolve_moved_module(home or module)
         if not _is_lookup_by_import_system(sys._getframe(1)):
-            warn_deprecated(path, "your own implementation" if home == shims.__name__ else f"{home}.{new}")
+            is_private = home == shims.__name__ or new.startswith("_")
+            warn_deprecated(path, "your own implementation" if is_private else f"{home}.{new}")
         return functools.reduce(getattr, new.split("."), importlib.import_module(home))
     if resolve_moved_module(path) != path:
         return importlib.import_module(path)

@@ -6,6 +6,7 @@ Each `restore_*` function patches a class or function on import. `aliases.SHIMS`
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
 import json
 from collections.abc import Callable, Iterable
@@ -22,6 +23,22 @@ def digest(config: Any) -> str:
     sections = import_module("sparkdl.config").to_dict(config)
     relevant = {name: keys for name, keys in sections.items() if name not in ("checkpoint", "output", "simulate")}
     return hashlib.sha256(json.dumps(relevant, sort_keys=True).encode()).hexdigest()[:16]
+
+
+def _add_subcommand(name: str, commands: Any) -> Any:
+    """Add the parser of a sparkdl command to the subparsers of another program, and return that parser."""
+    command = import_module(f"sparkdl.cli.commands.{name}")
+    options = import_module("sparkdl.cli.command")
+    parser = commands.add_parser(name, description=command.__doc__)
+    command._add_arguments(parser)
+    options.add_master_option(parser)
+    options.add_verbose_option(parser)
+    return parser
+
+
+add_doctor_command = functools.partial(_add_subcommand, "doctor")
+add_plan_command = functools.partial(_add_subcommand, "plan")
+add_report_command = functools.partial(_add_subcommand, "report")
 
 
 def restore_deprecated_communication_hooks(cls: Any) -> Any:

@@ -27,18 +27,30 @@ MIN_JAVA = 17
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl doctor`."""
     parser = create_parser(__doc__, prog="sparkdl doctor")
-    parser.add_argument("conf", nargs="?", help="TOML configuration file")
-    parser.add_argument("--workers", type=int, default=0, help="worker count (default: training.workers, or all slots)")
-    parser.add_argument("--json", action="store_true", help="print the results as JSON")
-    add_config_options(parser)
+    _add_arguments(parser)
     add_master_option(parser)
     return parser.parse_args(argv)
 
 
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("conf", nargs="?", help="TOML configuration file")
+    parser.add_argument("--workers", type=int, default=0, help="worker count (default: training.workers, or all slots)")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
+    add_config_options(parser)
+
+
 def run(args: argparse.Namespace) -> int:
     """Run the cluster checks and print their results. Return exit code 1 if training cannot start, otherwise 0."""
+    text, code = _diagnose(args)
+    print(text)
+    return code
+
+
+def _diagnose(args: argparse.Namespace) -> tuple[str, int]:
+    """Run the cluster checks. Return their results as text, and the exit code."""
     config = load(args.conf, args.set, args.allow_code) if args.conf else None
-    spark = _try_start_spark_session(args.master)
+    master = getattr(args, "master", None)  # the job script of 0.1.0 has no such option
+    spark = _try_start_spark_session(master)
     if isinstance(spark, CheckResult):
         diagnosis = Diagnosis((spark,))
     else:
@@ -46,9 +58,9 @@ def run(args: argparse.Namespace) -> int:
         try:
             diagnosis = check_cluster_readiness(spark, workers, getattr(config and config.strategy, "network", None))
         except SPARK_ENDED as e:
-            diagnosis = Diagnosis((_describe_spark_failure(e, args.master),))
-    print(json.dumps(diagnosis.to_json(), indent=1) if args.json else diagnosis)
-    return 0 if diagnosis.is_ready_for_training else 1
+            diagnosis = Diagnosis((_describe_spark_failure(e, master),))
+    text = json.dumps(diagnosis.to_json(), indent=1) if args.json else str(diagnosis)
+    return text, 0 if diagnosis.is_ready_for_training else 1
 
 
 def _try_start_spark_session(master: str | None) -> SparkSession | CheckResult:

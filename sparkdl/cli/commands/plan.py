@@ -20,6 +20,12 @@ from sparkdl.train import Progress
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl plan`."""
     parser = create_parser(__doc__, prog="sparkdl plan")
+    _add_arguments(parser)
+    add_master_option(parser)
+    return parser.parse_args(argv)
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("conf", help="TOML configuration file")
     parser.add_argument(
         "--workers", type=parse_worker_counts, default=(), metavar="N,N", help="worker counts: 8,64 or 1..512"
@@ -28,20 +34,24 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--plot", metavar="FILE", help="plot throughput and efficiency to a .png, .svg or .pdf file")
     parser.add_argument("--json", action="store_true", help="print the plan as JSON")
     add_config_options(parser)
-    add_master_option(parser)
-    return parser.parse_args(argv)
 
 
 def run(args: argparse.Namespace) -> int:
     """Print the predicted epoch times and the recommended strategy and worker count. Plot them if requested."""
+    print(_make_plan(args))
+    return 0
+
+
+def _make_plan(args: argparse.Namespace) -> str:
+    """Plan the training, save the plot if one is requested, and return the plan as text."""
     overrides = [*args.set, *([f"simulate.link_file={args.links}"] if args.links else [])]
     config = load(args.conf, overrides, args.allow_code)
     hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)
-    spark = None if hypothetical else start_session("sparkdl plan", args.master)
+    master = getattr(args, "master", None)  # the job script of 0.1.0 has no such option
+    spark = None if hypothetical else start_session("sparkdl plan", master)
     with Progress() as progress:
         progress.start_phase("planning; the measurements may take a minute")
         result = plan(config, None if spark is None else open_splits(config.data, spark)[0], workers=args.workers)
     if args.plot is not None:
         result.plot(args.plot)
-    print(json.dumps(result.to_json(), indent=1) if args.json else result)
-    return 0
+    return json.dumps(result.to_json(), indent=1) if args.json else str(result)

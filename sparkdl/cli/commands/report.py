@@ -19,21 +19,29 @@ from sparkdl.errors import ConfigError
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl report`."""
     parser = create_parser(__doc__, prog="sparkdl report")
+    _add_arguments(parser)
+    return parser.parse_args(argv)
+
+
+def _add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("models", nargs="+", metavar="MODEL", help="model folder or report.html file")
     parser.add_argument("--output", default="report.html", metavar="FILE", help="file to write (default: report.html)")
     add_allow_code_option(parser)
-    return parser.parse_args(argv)
 
 
 def run(args: argparse.Namespace) -> int:
     """Write the report and print its path."""
+    print(f"report: {_write_report(args)}")
+    return 0
+
+
+def _write_report(args: argparse.Namespace) -> str:
     import_allowed_modules(args.allow_code)
     fits: list[dict[str, Any]] = []
     for path in args.models:
         fits += [{**fit, "name": _derive_model_display_name(path)} for fit in _read_training_runs_from_report(path)]
     ModelReport(tuple({**fit, "number": i} for i, fit in enumerate(fits, 1))).save(args.output)
-    print(f"report: {args.output}")
-    return 0
+    return str(args.output)
 
 
 def _read_training_runs_from_report(path: str) -> list[dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import dataclasses
 import importlib
 import inspect
@@ -182,6 +183,15 @@ def test_manual_training_step_of_the_first_release_works(tmp_path):
     sparkdl.train.apply_update(task, sparkdl.train.Run(params, task.optimizer.init(params)), vec=vector)
     assert params.any()
     np.testing.assert_allclose(params, expected, rtol=1e-6)
+
+
+@ignore_deprecations
+@pytest.mark.parametrize(("module", "command"), [("doctor", "doctor"), ("planning", "plan"), ("reporting", "report")])
+def test_commands_can_be_added_to_another_parser(module, command):
+    parser = argparse.ArgumentParser()
+    pkgutil.resolve_name(f"sparkdl.cli.{module}:add_{command}_command")(parser.add_subparsers())
+    args = parser.parse_args([command, "path", "--allow-code", "layers", "--verbose"])
+    assert (args.allow_code, args.verbose) == (["layers"], True)
 
 
 def test_missing_format_version_means_version_one():
