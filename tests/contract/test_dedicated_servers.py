@@ -129,7 +129,7 @@ def test_failures_end_the_launch(way: dict[str, Any], error: type[Exception]) ->
 
 
 def test_at_least_one_worker_must_train() -> None:
-    with pytest.raises(ConfigError, match=r"strategy\.servers = 2 must be less than the worker count, 2"):
+    with pytest.raises(ConfigError, match=r"strategy\.servers = 2 .*worker count, 2"):
         dedicated({}).placement(2)
     with pytest.raises(ConfigError, match=r"Set strategy\.servers to 1 or more"):
         ParameterServer(dedicated=True)

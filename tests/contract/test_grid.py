@@ -1,4 +1,4 @@
-"""Every strategy with every option: a pair trains unless the compatibility table lists it.
+"""Every strategy with every option: the option takes effect unless the compatibility table rejects the pair.
 
 A seeded sample of the supported pairs is trained; SPARKDL_GRID=all trains all of them.
 """
@@ -18,6 +18,7 @@ import sparkdl
 from sparkdl import nn, optim
 from sparkdl.api import CheckpointPlan
 from sparkdl.errors import ConfigError
+from sparkdl.strategies import ModelAveraging, TreeAggregate
 from sparkdl.strategies.compatibility import TrainingSetup, find_conflicts
 from sparkdl.train import EarlyStopping, Training
 from tests.catalogue import FREE, FULL_BATCH, RELAXED, STRATEGIES, StrategyCase
@@ -80,7 +81,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "warm-up": {"schedule": optim.WarmUp(epochs=1, then=optim.Cosine())},
     "plateau": {"schedule": optim.OnPlateau(patience=1), "spec": {"valid_fraction": 0.2}},
     "validation": {"spec": {"valid_fraction": 0.3}},
-    "early-stopping": {"callbacks": [EarlyStopping("loss", patience=1)]},
+    "early-stopping": {"callbacks": [EarlyStopping("loss", patience=1, min_delta=10)], "training": {"epochs": 5}},
     "weights": {"data": column("w", normalised), "spec": {"weight": "w"}},
     "mostly-weightless": {"data": column("w", lambda n: [float(i == 0) for i in range(n)]), "spec": {"weight": "w"}},
     "gaps-dropped": {"data": column("features", with_gaps), "spec": {"handle_invalid": "skip"}},
@@ -94,6 +95,15 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "frozen": {"freeze": ["dense_0"]},
     "checkpoints": {"checkpoints": {"every_steps": 3}},
 }
+# Options that leave this network's weights as they are, up to rounding.
+NEUTRAL = {"defaults", "virtual-workers", "sparse-embeddings", "dense-embeddings", "profile", "skip", "checkpoints"}
+NEUTRAL |= {"one-worker", "five-workers"}
+# Each worker draws the random numbers and computes the batch statistics of its own rows.
+PER_WORKER = {"mixup", "batch-norm-dropout"}
+# With these updates, the average of the workers' models differs from one update with the average gradient.
+NONLINEAR = {"clip-norm", "clip-value", "adamw-rates", "lars", "lamb", "adagrad", "nadam"}
+ONE_WORKER = StrategyCase("one-worker", TreeAggregate())
+ROUNDING = 1e-5
 
 
 def conflicts(mode, option):
@@ -119,7 +129,7 @@ def fit(mode: StrategyCase, folder: Path, **changes: Any) -> tuple[sparkdl.Train
     training = Training(**{"epochs": 2, "batch_size": 24, "seed": 3} | changes.pop("training", {}))
     if "checkpoints" in changes:
         changes["checkpoints"] = CheckpointPlan(str(folder), **changes["checkpoints"])
-    options: dict[str, Any] = {"optimizer": optim.Adam(0.02), "workers": 2} | changes
+    options: dict[str, Any] = {"optimizer": optim.SGD(0.1, momentum=0.5), "workers": 2} | changes
     options["workers"] = mode.workers(options["workers"])
     net = options.pop("net", mlp())
     return sparkdl.fit(
@@ -127,16 +137,39 @@ def fit(mode: StrategyCase, folder: Path, **changes: Any) -> tuple[sparkdl.Train
     ), table
 
 
+def train_with_one_worker(mode, option, folder):
+    return fit(mode, folder / f"{mode.id}-{option}", **OPTIONS[option] | {"workers": 1})[0].params
+
+
+def changes_the_weights(mode, option, folder):
+    """One worker makes asynchronous strategies repeatable, so any difference comes from the option."""
+    changed, plain = (train_with_one_worker(mode, name, folder) for name in (option, "defaults"))
+    return changed.shape != plain.shape or not np.allclose(changed, plain, rtol=0, atol=ROUNDING)
+
+
+def equals_one_worker(mode, option):
+    averages_models = isinstance(mode.strategy, ModelAveraging) and not mode.strategy.start_step
+    return mode in STRATEGIES and option not in PER_WORKER and not (averages_models and option in NONLINEAR)
+
+
+@pytest.mark.parametrize("option", OPTIONS)
+def test_option_takes_effect_on_one_worker(option, tmp_path):
+    assert changes_the_weights(ONE_WORKER, option, tmp_path) is (option not in NEUTRAL)
+
+
 @pytest.mark.parametrize(("mode", "option"), [pytest.param(m, o, id=f"{DRAW}-{m.id}-{o}") for m, o in PAIRS])
 def test_supported_pair_trains(mode: StrategyCase, option: str, tmp_path: Path) -> None:
     model, table = fit(mode, tmp_path, **OPTIONS[option])
     assert model.updates > 0
-    assert np.isfinite(model.params).all()
     assert 1 <= len(model.history["epoch"]) <= 2
-    assert np.isfinite(model.history["loss"]).all()
-    assert np.isfinite(model.evaluate(table)["loss"])
+    assert np.isfinite([*model.params, *model.history["loss"], model.evaluate(table)["loss"]]).all()
     if option == "checkpoints":
         assert any(path.name.startswith("step-") for path in tmp_path.iterdir())
+    if equals_one_worker(mode, option):
+        expected = train_with_one_worker(ONE_WORKER, option, tmp_path)
+        np.testing.assert_allclose(model.params, expected, rtol=0, atol=ROUNDING)
+    elif option not in NEUTRAL and mode not in FULL_BATCH:  # L-BFGS uses neither minibatches nor an optimizer
+        assert changes_the_weights(mode, option, tmp_path)
 
 
 @pytest.mark.parametrize(("mode", "option"), [pytest.param(m, o, id=f"{m.id}-{o}") for m, o in UNSUPPORTED])

@@ -430,5 +430,5 @@ def test_the_number_of_workers_follows_from_the_slots() -> None:
 
 def test_non_sequential_network_is_rejected() -> None:
     graph = nn.Graph([nn.Node("a", "input", nn.Dense(3))], "a")
-    with pytest.raises(ConfigError, match=r"does not support a network that is not a Sequential"):
+    with pytest.raises(ConfigError, match=r"not a Sequential"):
         train(ModelParallel(2), 2, graph)

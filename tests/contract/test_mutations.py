@@ -1,4 +1,4 @@
-"""Randomly corrupted configurations and models either load or raise a clear error.
+"""Randomly corrupted configurations and models either load or raise an error that locates the fault.
 
 Set SPARKDL_DRAW=7 to try other mutations.
 """
@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import copy
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -17,7 +18,7 @@ import pytest
 
 import sparkdl
 from sparkdl.config import from_dict
-from sparkdl.errors import ConfigError, SparkdlError
+from sparkdl.errors import ConfigError, ModelFormatError, SparkdlError
 from sparkdl.train import Training
 from sparkdl.versions import tomllib
 from tests.conftest import DRAW
@@ -27,7 +28,9 @@ pytestmark = pytest.mark.long
 
 CONFIGURATIONS = sorted((Path(__file__).parents[2] / "conf").glob("*.toml"))
 CHANGES = 120
-VALUES = (None, True, -1, 0, 3, 2**70, 1e300, "", "x", "../x", [], [1], ["a", "a"], {}, {"kind": "x"}, [[[]]], 0.5)
+DELETED = "(deleted)"
+PLAIN_VALUES = (True, -1, 0, 3, 0.5, "", "x", "../x")  # messages quote these literally
+VALUES = (*PLAIN_VALUES, None, 2**70, 1e300, [], [1], ["a", "a"], {}, {"kind": "x"}, [[[]]])
 
 
 def places(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
@@ -38,8 +41,25 @@ def places(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ...]]:
         yield from places(inner, (*path, key))
 
 
-def changed(value: Any, rng: np.random.Generator) -> tuple[Any, str]:
-    """Replace or delete one random entry in a copy. Return the copy and a description of the change."""
+class Mutation(NamedTuple):
+    path: tuple[Any, ...]
+    value: Any
+
+    def check_message(self, message: str) -> None:
+        """Assert that an error names the changed key or its table, and that a rejected value is quoted."""
+        keys = [key for key in self.path if isinstance(key, str)]
+        assert any(re.search(rf"\b{re.escape(key)}\b", message) for key in keys[-2:]), (self, message)
+        may_hold_secret = self.path == ("lake", "sql")
+        if (
+            self.value in PLAIN_VALUES
+            and not may_hold_secret
+            and re.search(rf"\b{re.escape(keys[-1])}\S* must ", message)
+        ):
+            assert json.dumps(self.value) in message or repr(self.value) in message, (self, message)
+
+
+def changed(value: Any, rng: np.random.Generator) -> tuple[Any, Mutation]:
+    """Replace or delete one random entry in a copy. Return the copy and the change."""
     value, entry_paths = copy.deepcopy(value), list(places(value))
     path, new = entry_paths[rng.integers(len(entry_paths))], VALUES[rng.integers(len(VALUES))]
     parent = value
@@ -47,9 +67,9 @@ def changed(value: Any, rng: np.random.Generator) -> tuple[Any, str]:
         parent = parent[key]
     if rng.random() < 0.2:
         del parent[path[-1]]
-        return value, f"without {path}"
+        return value, Mutation(path, DELETED)
     parent[path[-1]] = new
-    return value, f"{path} = {new!r}"
+    return value, Mutation(path, new)
 
 
 @pytest.mark.parametrize("path", CONFIGURATIONS, ids=lambda path: path.stem)
@@ -60,7 +80,7 @@ def test_mutated_config_loads_or_raises_config_error(path: Path) -> None:
         try:
             from_dict(other, "c.toml", folder=str(path.parent))
         except ConfigError as e:
-            assert len(str(e)) > 15, what  # noqa: PT017
+            what.check_message(str(e))
         except Exception as e:
             pytest.fail(f"{what} (SPARKDL_DRAW={DRAW}): {type(e).__name__}: {e}")
 
@@ -93,7 +113,9 @@ def check_models(folder: Path, rows: pa.Table) -> None:
         try:
             with np.errstate(all="ignore"):
                 sparkdl.load(str(folder)).predict(rows)
-        except SparkdlError as e:
-            assert len(str(e)) > 15, what  # noqa: PT017
+        except ModelFormatError as e:
+            assert str(folder) in str(e), what  # noqa: PT017
+        except SparkdlError as e:  # the model is consistent, but does not fit the rows
+            assert re.search(r"column|data\.\w+", str(e)), (what, e)  # noqa: PT017
         except Exception as e:
             pytest.fail(f"{what} (SPARKDL_DRAW={DRAW}): {type(e).__name__}: {e}")

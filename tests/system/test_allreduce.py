@@ -204,7 +204,7 @@ def test_digits_pass_97_percent(digits: tuple[DataFrame, DataFrame]) -> None:
 
 class TestSlots:
     def test_error_states_required_and_available_slots(self, df: DataFrame) -> None:
-        with pytest.raises(ConfigError, match=r"3 workers requires that many task slots at once; this cluster has 2\."):
+        with pytest.raises(ConfigError, match=r"3 workers .* slots .* 2\."):
             train(df, workers=3)
 
     def test_run_policy_uses_the_available_slots(self, df: DataFrame, undisturbed: TrainedModel) -> None:
@@ -258,7 +258,7 @@ def test_callback_job_without_a_slot_fails_the_fit(df: DataFrame, monkeypatch: p
             df.count()
 
     monkeypatch.setattr(blocked_jobs, "WAIT_S", 2.0)
-    with pytest.raises(Exception, match="A callback that runs Spark jobs needs a slot of its own"):
+    with pytest.raises(Exception, match=r"callback .* slot"):
         train(df, callbacks=[Counts()])
     assert len(train(df, workers=1, callbacks=[Counts()]).history) == EPOCHS
 

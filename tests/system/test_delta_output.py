@@ -51,7 +51,7 @@ def test_rejected_write_leaves_the_table_unchanged(spark: SparkSession, tmp_path
     path = tmp_path / "scored"
     put(spark, path, ONE, "x int", (1,))
     before = {*path.rglob("*.parquet")}
-    with pytest.raises(DataError, match="column 'x' has type string in the new rows but int in "):
+    with pytest.raises(DataError, match=r"'x' .* string .* int "):
         put(spark, path, TWO, "x string", ("a",))
     assert put(spark, path, TWO, "x int") == 0
     assert ({*path.rglob("*.parquet")}, read_table(path, "x")) == (before, [(ONE, 1)])

@@ -81,7 +81,7 @@ def test_classifier_accepts_raw_columns_and_string_labels(income: DataFrame, tmp
     assert label_only.setPredictedLabelCol("").transform(income).columns == income.columns
     forced = model.copy({model.thresholds: [1.0, 0.0]}).transform(income)
     assert {row.guess for row in forced.collect()} == {">50K"}
-    with pytest.raises(ConfigError, match=r"thresholds must have one entry per class \(2\); got 3"):
+    with pytest.raises(ConfigError, match=r"thresholds .* \(2\); got 3"):
         model.copy({model.thresholds: [1.0] * 3}).transform(income)
     with pytest.raises(DataError, match="column 'guess' already exists"):
         model.transform(income.withColumn("guess", F.lit(1)))

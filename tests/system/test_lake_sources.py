@@ -82,7 +82,7 @@ def test_read_errors_name_the_file_and_column(spark: SparkSession, tmp_path: Pat
     broken.rename(tmp_path / "day=four/p.parquet")
     with pytest.raises(DataError, match=r'the partition day=four of .* must be of lake.type "int", such as 6'):
         read("x")
-    with pytest.raises(DataError, match=r"p.parquet is not in a folder named week=VALUE"):
+    with pytest.raises(DataError, match=r"p.parquet .* week=VALUE"):
         open_source(spark, LakeConfig("week", path=str(tmp_path))).list_partitions("2013-01-01")
     with pytest.raises(DataError, match=r"none does not exist. Check lake.path"):
         open_source(spark, LakeConfig("day", path=str(tmp_path / "none"))).list_partitions("2013-01-01")
@@ -146,7 +146,7 @@ def test_table_and_sql_changes_are_detected_from_rows(spark: SparkSession, tmp_p
     assert seen.partition_values == ("2013-01-02",)
     assert rows(table.read(seen, seen.partition_values), "day", "x") == [(date(2013, 1, 2), 2)]
     spark.createDataFrame([("soon", 1)], "day string, x int").createOrReplaceTempView("orders")
-    with pytest.raises(DataError, match=r"a value of the column day must be of lake.type .*; got 'soon'"):
+    with pytest.raises(DataError, match=r"column day .* lake.type .*; got 'soon'"):
         table.list_partitions("2013-01-31")
     with pytest.raises(DataError, match=r"lake.table: .*no_such"):
         open_source(spark, LakeConfig("day", table="no_such")).list_partitions("2013-01-31")

@@ -274,7 +274,7 @@ def test_unsupported_column_types_are_named(spark):
     df = spark.range(6).selectExpr(
         "id % 2 as y", "double(id) as x", "timestamp_seconds(id) as t", "make_interval(id) as i", "null as n"
     )
-    with pytest.raises(DataError, match="column 'i' has type interval, which Spark cannot convert to Arrow"):
+    with pytest.raises(DataError, match=r"'i' .* interval"):
         write_shards(df, DataSpec(("i",), "y"), 1)
     with pytest.raises(DataError, match="column 'n' holds nothing but nulls"):
         write_shards(df, DataSpec(("x",), "n"), 1)

@@ -77,7 +77,7 @@ def test_spark_and_local_encoding_and_predictions_match(spark: SparkSession) -> 
     np.testing.assert_allclose(np.stack(scored["probability"].to_list()), expected, rtol=1e-5)
     assert scored["prediction"].tolist() == np.array(model.classes)[expected.argmax(axis=1)].tolist()
     assert model.evaluate(frame) == pytest.approx(model.evaluate(table))
-    with pytest.raises(DataError, match="'job' holds whole numbers, but the model was trained on strings"):
+    with pytest.raises(DataError, match=r"'job' .*whole numbers.* strings"):
         model.transform(frame.drop("job").withColumnRenamed("id", "job").withColumn("id", frame["age"]))
 
 

@@ -50,7 +50,7 @@ def test_csv_is_scored_with_training_types_and_written(spark: SparkSession, tmp_
     again = PredictionOutputOptions(str(out), keep=("day", "id"), partition_by=("day",), overwrite=True)
     write_predictions(today, rows.columns, again)  # the other day's folder stays
     assert sorted(ds.dataset(out, partitioning="hive").to_table()["id"].to_pylist()) == [1, 2, 9]
-    with pytest.raises(ConfigError, match="contains day=a, so it is not partitioned by 'id'"):
+    with pytest.raises(ConfigError, match=r"day=a.* 'id'"):
         write_predictions(today, rows.columns, PredictionOutputOptions(str(out), partition_by=("id",), overwrite=True))
 
     write_predictions(

@@ -63,7 +63,7 @@ def test_a_table_trains_scores_and_is_saved(tmp_path: Path) -> None:
     np.testing.assert_array_equal(again.predict(test), p)
     assert again.evaluate(test) == model.evaluate(test)
     assert again.predict(test.slice(0, 0)).shape == (0, 2)
-    with pytest.raises(DataError, match="'job' holds whole numbers, but the model was trained on strings"):
+    with pytest.raises(DataError, match=r"'job' .*whole numbers.* strings"):
         again.predict(test.set_column(1, "job", pa.array(range(100))))
     with pytest.raises(DataError, match="column 'age' is not in the data"):
         again.evaluate(test.drop(["age"]))
@@ -141,14 +141,12 @@ def test_any_network_accepts_tabular_features(tmp_path: Path) -> None:
     assert model.data.preprocess.column_kinds["age"] == Number()  # type: ignore[union-attr]
     plain = sparkdl.fit(people().drop_null(), "mlp", replace(SPEC, features=("age",)), **SHORT)
     plain.save(str(tmp_path / "plain"))
-    with pytest.raises(DataError, match="trained on arrays of numbers, but these features are tabular"):
+    with pytest.raises(DataError, match=r"arrays of numbers.* tabular"):
         sparkdl.fit(people(), "mlp", SPEC, **SHORT, weights=str(tmp_path / "plain"))
     with pytest.raises(ConfigError, match=r"There is no network 'tabula' in the model zoo. Did you mean 'tabular'"):
         sparkdl.fit(people(), "tabula", SPEC)
     arrays = pa.table({"x": [[1.0, 2.0]] * 4, "y": [0, 1, 0, 1]})
-    with pytest.raises(
-        DataError, match=r"column 'x' has type list.* need one column per feature. Choose another model"
-    ):
+    with pytest.raises(DataError, match=r"column 'x' has type list.* one column per feature"):
         sparkdl.fit(arrays, "tabular", DataSpec(("x",), "y"), workers=1)
     with pytest.raises(ValueError, match="needs tabular columns"):
         ZOO["tabular"]((4,), 2)

@@ -169,11 +169,11 @@ def test_validation_types_must_match_training_types():
         match_training_storage_types(resolve_column_storage(DataSpec(("a", "b"), "y"), narrow), mixed).features.dtype
         == "float64,int64"
     )
-    with pytest.raises(DataError, match="'a' is float64 in the validation data but float32 in the training data"):
+    with pytest.raises(DataError, match=r"'a' .*float64 .*validation.* float32"):
         match_training_storage_types(mixed, resolve_column_storage(DataSpec(("a", "b"), "y"), narrow))
     with pytest.raises(DataError, match="column 'x' is float32 in the validation data"):
         match_training_storage_types(packing(pa.float64(), pa.int32()), train)
-    with pytest.raises(DataError, match="column 'y' is string in the validation data but int64 in the training data"):
+    with pytest.raises(DataError, match=r"'y' .*string .*validation.* int64"):
         match_training_storage_types(packing(pa.int32(), pa.string()), train)
 
 

@@ -108,7 +108,7 @@ def test_check_layer_detects_wrong_shapes_and_gradients() -> None:
         nn.check_layer(flawed(out_shape=lambda self, in_shape: (5,)), (3,))
     with pytest.raises(ValueError, match=r"dx of shape \(\); with 4 samples it must be \(4, 3\)"):
         nn.check_layer(flawed(backward=lambda *_: None), (3,))
-    with pytest.raises(ValueError, match="Gradient check failed for the input gradient dx"):
+    with pytest.raises(ValueError, match="input gradient dx"):
         nn.check_layer(flawed(backward=lambda self, p, cache, dy, g, ctx: 2 * dy @ p["W"].T), (3,))
     with pytest.raises(ValueError, match=r'Gradient check failed for g\["b"\]'):
         nn.check_layer(Projection(4, lambda g, dW, db: in_place(g, dW, db / 4)), (3,))

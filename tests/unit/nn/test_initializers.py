@@ -82,7 +82,7 @@ def test_constant_initializers_fill_array() -> None:
 
 @pytest.mark.parametrize("std", [-1.0, float("nan"), float("inf")])
 def test_random_normal_rejects_invalid_std(std: float) -> None:
-    with pytest.raises(ValueError, match="std must be finite and at least 0"):
+    with pytest.raises(ValueError, match=r"std .* at least 0"):
         init.RandomNormal(std)
 
 

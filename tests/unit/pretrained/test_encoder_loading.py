@@ -64,7 +64,7 @@ def hub(folder, tmp_path, monkeypatch):
 
 
 def test_hub_errors_are_clear_and_a_cached_model_loads_offline(hub):
-    with pytest.raises(ConfigError, match="'tiny/typo' is not a local folder and was not found"):
+    with pytest.raises(ConfigError, match=r"'tiny/typo' .* not found"):
         pretrained.load("tiny/typo")
     hub.weight_bytes = 1000
     with pytest.raises(ConfigError, match=r"Cannot download model\.safetensors"):

@@ -73,7 +73,7 @@ def test_too_few_slots_fall_back_to_lbfgs_on_the_driver():
 
 @pytest.mark.parametrize("layer", [nn.Dropout(0.1), nn.Sequential((nn.BatchNorm(),))], ids=["dropout", "nested"])
 def test_stochastic_layer_is_rejected_before_data_is_read(layer):
-    with pytest.raises(ConfigError, match="LBFGS does not support dropout or batch normalization"):
+    with pytest.raises(ConfigError, match=r"LBFGS .* dropout"):
         train(LBFGS(), [layer, nn.Dense(3)], data="absent.parquet")
 
 

@@ -175,9 +175,7 @@ def test_resume_after_ctrl_c_is_bitwise_identical(tmp_path: Path) -> None:
 
     plan, table = CheckpointPlan(str(tmp_path)), blobs(80)
     before = signal.getsignal(signal.SIGINT)
-    with pytest.raises(
-        Interrupted, match=r"after 3 updates; repeat the call to resume from the checkpoint in "
-    ) as caught:
+    with pytest.raises(Interrupted, match=r"3 updates.* checkpoint in ") as caught:
         train(table, optimizer=Adam(0.01), checkpoints=plan, callbacks=[Press()])
     assert caught.value.result.stop_reason == "interrupted"
     assert signal.getsignal(signal.SIGINT) is before

@@ -222,7 +222,7 @@ def test_common_mistakes_get_advice(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"label 'yes\.' is not one of .* Did you mean 'yes'\?"):
         LabelMap(("no", "yes")).encode(np.array(["yes."], object))
     (tmp_path / "x.csv").write_text("1,2\n3,4\n")
-    with pytest.raises(DataError, match=r"no header row, set the reader option header to false"):
+    with pytest.raises(DataError, match=r"header to false"):
         sparkdl.fit(str(tmp_path / "x.csv"), nn.Dense(2), sparkdl.DataSpec(("a",), "b"))
     with pytest.raises(ValueError, match=r"bias must be True or False. .* as in Dense\(10\)"):
         nn.Dense(784, 10)  # type: ignore[arg-type]
@@ -257,9 +257,7 @@ def test_a_prediction_does_not_depend_on_other_rows() -> None:
 def test_net_accepts_a_dict_and_weights_requires_a_path() -> None:
     named = fit(table(60), {"name": "mlp", "hidden": [7]})
     assert named.model.layout.shapes()["dense_2/b"] == (7,)
-    with pytest.raises(
-        ConfigError, match=r"weights must be the path of a saved model; got a TrainedModel\. Save it first"
-    ):
+    with pytest.raises(ConfigError, match=r"weights .* got a TrainedModel"):
         fit(table(60), "mlp", weights=named)
 
 

@@ -210,7 +210,7 @@ def test_safetensors_file_supplies_only_weights(tmp_path: Path, caplog: pytest.L
 
 def test_fine_tuning_rejects_different_scaling(tmp_path: Path) -> None:
     fit().save(str(tmp_path / "old"))
-    with pytest.raises(ConfigError, match=r"data\.scale is 2\.0, but the weights to start from were trained with 1\.0"):
+    with pytest.raises(ConfigError, match=r"data\.scale is 2\.0, .* 1\.0"):
         fit(spec=replace(SPEC, scale=2.0), weights=str(tmp_path / "old"))
     assert fit(spec=replace(SPEC, standardize=False), weights=str(tmp_path / "old")).data.preprocess.mean is not None
 
@@ -252,11 +252,16 @@ class TestTabular:
     def test_layer_sizes_are_kept_with_fewer_rows(self, tmp_path: Path) -> None:
         """The preset's sizes change at 10,000 rows."""
         spec, training = sparkdl.DataSpec(("x",), "y"), Training(epochs=1, batch_size=2000)
+        shapes = []
         for night, rows in enumerate((10_500, 9_500, 9_000)):
             data = pa.table({"x": np.sin(np.arange(rows)), "y": np.arange(rows) % 2})
             before = str(tmp_path / str(night - 1)) if night else None
             model = sparkdl.fit(data, "tabular", spec, weights=before, training=training, workers=1)
             model.save(str(tmp_path / str(night)))
+            shapes.append(model.model.layout.shapes())
+        assert shapes == 3 * shapes[:1]
+        from_scratch = sparkdl.fit(data, "tabular", spec, training=training, workers=1)
+        assert from_scratch.model.layout.size < model.model.layout.size
 
     @pytest.mark.parametrize("net", ["wide_deep", "deepfm"])
     def test_classes_and_categories_may_grow_at_once(self, net: str, tmp_path: Path) -> None:

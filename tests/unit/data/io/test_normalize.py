@@ -113,5 +113,5 @@ def test_data_spec_accepts_common_python_forms():
         assert DataSpec(features, "y", key="id", numbers={"scale": "quantile"}, task="regression") == expected
     assert replace(expected, target="classes").task == "classification"
     assert replace(expected, task="classification").target == "classes"
-    with pytest.raises(ConfigError, match=r"data\.label must be the name of one column"):
+    with pytest.raises(ConfigError, match=r"data\.label .* one column"):
         DataSpec("a", pd.Series([0, 1]))

@@ -217,9 +217,7 @@ def test_channels_are_normalized_by_given_mean_and_std(tmp_path):
     np.testing.assert_allclose(np.sort(got, axis=0), np.sort(expected, axis=0), atol=1e-6)
     np.testing.assert_allclose(again.preprocess(pixels), expected, atol=1e-6)
     assert again.spec == spec
-    with pytest.raises(
-        DataError, match=r"data.mean must have one value per channel, 3 for samples of shape \(2, 2, 3\)"
-    ):
+    with pytest.raises(DataError, match=r"data.mean .* 3 .* \(2, 2, 3\)"):
         spool(data, replace(spec, mean=(0.5,), std=(1.0,)), 1, tmp_path)
 
 

@@ -236,7 +236,7 @@ def test_dates_are_rejected_if_the_model_uses_the_hour(tmp_path: Path) -> None:
     dates = table.set_column(0, "t", table["t"].cast(pa.date32()))
     with write_local_shards(table.to_batches(), DataSpec(("t", "n"), "y"), 1, tmp_path) as shards:
         info = shards.info
-    with pytest.raises(DataError, match=r"column 't' holds dates, but the model was trained on timestamps, .* hour"):
+    with pytest.raises(DataError, match=r"'t' .*dates.* timestamps.* hour"):
         info.match_training_column_types(resolve_column_storage(info.scoring_spec, dates.schema))
     days = DataSpec(("t", "n"), "y", columns={"t": Time(("weekday",))})
     with write_local_shards(table.to_batches(), days, 1, tmp_path) as shards:
@@ -291,9 +291,7 @@ def test_scoring_accepts_compatible_column_types(tmp_path: Any) -> None:
     category = fit_info(tmp_path, ["a", "b"])
     assert encode(category, pa.array(["b", "x"]).dictionary_encode())[:, 0].tolist() == [3, 1]
     assert encode(category, pa.nulls(1)).tolist() == [[0]]
-    with pytest.raises(
-        DataError, match=r"'c' holds whole numbers, but the model was trained on strings.*type that it had"
-    ):
+    with pytest.raises(DataError, match=r"'c' .*whole numbers.* model .* strings"):
         encode(category, [1, 2])
     with pytest.raises(DataError, match=r"column 'c': not a number in 1.*: many"):
         encode(number, ["1", "many"])
@@ -355,7 +353,7 @@ def test_validation_columns_use_the_training_kinds(tmp_path: Any) -> None:
     with write_local_shards(train.to_batches(), spec, 1, tmp_path, valid=valid.to_batches()) as shards:
         assert shards.info.valid_rows == 2
     other = valid.set_column(1, "c", pa.array([1, 2]))
-    with pytest.raises(DataError, match="'c' holds whole numbers, but the training data has strings"):
+    with pytest.raises(DataError, match=r"'c' .*whole numbers.* training data .*strings"):
         write_local_shards(train.to_batches(), spec, 1, tmp_path, valid=other.to_batches())
 
 

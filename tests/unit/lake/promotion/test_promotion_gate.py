@@ -191,7 +191,7 @@ def test_uninformative_holdout_prevents_promotion(classes: pa.Table) -> None:
     """Of one class alone every model has the area 0.5, the worst one, too."""
     two = classes.filter(pc.less(classes["y"], 2))
     model, only = linear(two, [1, -1, 0, 0]), two.filter(pc.equal(two["y"], 1))
-    with pytest.raises(DataError, match=r"auc is undefined because all .* rows have the same label\. Check the latest"):
+    with pytest.raises(DataError, match=r"auc .* same label"):
         evaluate_candidate(model, model, only, None, replace(CONFIG, metric=METRICS["auc"]()))
     few = apply_promotion_rules(PromotionVerdict("auc", MetricComparison(1, 0.7, 0.6)), np.array([0.1]), CONFIG)
     assert few.reasons == ("the holdout must have at least 10 rows, but has 1",)

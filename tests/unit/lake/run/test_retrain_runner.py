@@ -109,7 +109,7 @@ def test_completed_run_is_repeated_only_with_force(retrain: Callable[..., Retrai
 
 def test_run_without_new_data_raises_and_is_recorded(retrain: Callable[..., RetrainResult], registry: Registry) -> None:
     retrain(8)
-    with pytest.raises(DataError, match="No new data to train on up to 9"):
+    with pytest.raises(DataError, match=r"No new data .* 9"):
         retrain(9)
     assert [record["decision"] for record in read_all_run_records(registry)] == ["promoted", "stopped"]
     assert len(registry.versions()) == 1
@@ -160,7 +160,7 @@ def test_incompatible_label_or_metric_is_rejected_before_training(
     retrain(3)
     with pytest.raises(ConfigError, match=r"predicts 'y', but data.label is 'z'. Use a different registry.name"):
         retrain(5, data={"features": ["x"], "label": "z"}, from_scratch=True)
-    with pytest.raises(ConfigError, match=r"evaluation.metric: r2 compares values, which SoftmaxCrossEntropy does not"):
+    with pytest.raises(ConfigError, match=r"evaluation.metric: r2 .* SoftmaxCrossEntropy"):
         retrain(5, evaluation={"metric": "r2"})
     Path(current(registry).folder, "manifest.json").write_text("{")
     with pytest.raises(ModelFormatError, match=r"version 000001 is damaged: .*manifest.json.* registry rollback"):

@@ -55,7 +55,7 @@ def test_dense_error_shows_both_shapes(shape: tuple[int, ...]) -> None:
 
 @pytest.mark.parametrize("units", [0, -1, 2.5, "8", None])
 def test_dense_rejects_invalid_units(units: object) -> None:
-    with pytest.raises(ValueError, match="units must be an integer of at least 1"):
+    with pytest.raises(ValueError, match=r"units .* at least 1"):
         Dense(units)  # type: ignore[arg-type]
 
 

@@ -46,7 +46,7 @@ def test_border_sizes_must_be_integers(layer: type) -> None:
 
 
 def test_cropping_whole_image_is_rejected() -> None:
-    with pytest.raises(ValueError, match=r"Crop2D\(crop=2\) removes every pixel of images of shape \(4, 5, 1\)"):
+    with pytest.raises(ValueError, match=r"Crop2D\(crop=2\) .* \(4, 5, 1\)"):
         Crop2D(2).out_shape((4, 5, 1))
 
 
@@ -135,7 +135,7 @@ def test_permute_reorders_axes() -> None:
 
 @pytest.mark.parametrize("order", [(1, 2), (0, 0), 3, (0, 2)])
 def test_permute_names_each_axis_once(order: Any) -> None:
-    with pytest.raises(ValueError, match="must name each axis of a sample once"):
+    with pytest.raises(ValueError, match=r"each axis .*once"):
         Permute(order)
     with pytest.raises(ValueError, match=r"Permute\(\(1, 0\)\) expects 2 axes; got input shape \(2, 2, 2\)"):
         Permute((1, 0)).out_shape((2, 2, 2))

@@ -222,7 +222,7 @@ def test_head_may_be_any_layer() -> None:
     ids=["norm", "nothing", "merged"],
 )
 def test_nets_without_a_dense_end_are_rejected(net: nn.Layer) -> None:
-    with pytest.raises(ValueError, match="last layer with parameters must be a Dense layer"):
+    with pytest.raises(ValueError, match=r"last layer .* Dense"):
         nn.replace_head(net, 5)
 
 

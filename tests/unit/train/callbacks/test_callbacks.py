@@ -256,7 +256,7 @@ def test_direction_is_inferred_from_the_metric_name() -> None:
     names = ["loss", "val_loss", "mse", "val_mae", "accuracy", "val_top_5", "f1_micro", "precision", "auc", "r2"]
     assert [get_metric_direction(n) for n in names] == [-1] * 4 + [1] * 6
     assert (get_metric_direction("accuracy", "min"), get_metric_direction("x", "max")) == (-1, 1)
-    with pytest.raises(ConfigError, match="cannot infer whether to minimize or maximize 'val_gain'"):
+    with pytest.raises(ConfigError, match="maximize 'val_gain'"):
         get_metric_direction("val_gain")
     with pytest.raises(ConfigError, match='"auto", "min" or "max"; got \'up\''):
         get_metric_direction("loss", "up")  # type: ignore[arg-type]

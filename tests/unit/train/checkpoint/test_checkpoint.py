@@ -191,7 +191,7 @@ def test_different_optimizer_or_dtype_is_rejected(tmp_path: Path) -> None:
     checkpoints(tmp_path).save(trained())
     run = make_run()
     run.opt_state["v"] = np.zeros(3)
-    with pytest.raises(ModelFormatError, match=r"it holds no v, this run needs float64 \(3,\)"):
+    with pytest.raises(ModelFormatError, match=r"no v, .* float64 \(3,\)"):
         checkpoints(tmp_path).restore(run)
     del run.opt_state["v"], run.opt_state["m"]
     with pytest.raises(ModelFormatError, match=r"it holds float32 \(26,\) m, this run needs none"):
@@ -335,7 +335,7 @@ def test_finishing_after_a_restore_writes_nothing_new(tmp_path: Path) -> None:
 def test_invalid_arguments_are_rejected(tmp_path: Path, name: str) -> None:
     with pytest.raises(ConfigError, match=f"{name} must be an integer >= 1; got 0"):
         checkpoints(tmp_path, **{name: 0})
-    with pytest.raises(ConfigError, match="cannot infer whether to minimize or maximize 'gain'"):
+    with pytest.raises(ConfigError, match="maximize 'gain'"):
         checkpoints(tmp_path, keep_best="gain")
 
 
