@@ -33,6 +33,7 @@ __all__ = ["LaunchMonitor"]
 log = logging.getLogger(__name__)
 
 TICK_S = 0.05
+EXIT_TICK_S = 0.005  # once every rank has disconnected, no message is in flight and the job is about to end
 POLL_INTERVAL_S = 2.0  # interval for asking the backend whether the ranks have started
 NOTICE_S = 20.0  # waiting this long for task slots is logged
 MAX_TICK_S = 1.0  # cap on the time that one iteration of the event loop adds to the clock
@@ -89,8 +90,12 @@ class LaunchMonitor:
     def _process_worker_messages(self) -> FinishLaunch:
         """Handle worker messages, timeouts and failures until the workers' job ends, and return its outcome."""
         run = self._loop.run
+        disconnected: set[int] = set()
         while True:
-            report = self._coordinator.receive_next_report(TICK_S)
+            tick_s = EXIT_TICK_S if len(disconnected) == self._coordinator.size else TICK_S
+            report = self._coordinator.receive_next_report(tick_s)
+            if report is not None and report.message.kind == GONE:
+                disconnected.add(report.rank)
             if report is not None and self._parts is not None:
                 report = self._parts.collect_rank_report(report)
             if report is not None:
