@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Build .venv/spark.jsa, a class data sharing archive for the installed Java and Spark. It halves Spark's startup work
-# when passed with -XX:SharedArchiveFile. An incompatible JVM ignores it.
+# when passed with -XX:SharedArchiveFile. An incompatible JVM ignores it. Also precompile PySpark for the workers.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -10,6 +10,7 @@ fits="$PWD $(${JAVA_HOME:+"$JAVA_HOME/bin/"}java -version 2>&1 | cksum) $(ls -d 
 
 echo "Archiving Spark's classes, which halves the time that Spark takes to start (once; half a minute) ..."
 rm -f "$archive"
+.venv/bin/python scripts/compile_pyspark_zip.py
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 export SPARK_LOCAL_IP=127.0.0.1 PYSPARK_PYTHON=$PWD/.venv/bin/python SPARK_LOCAL_DIRS=$scratch

@@ -344,6 +344,7 @@ def test_when_one_rank_raises_the_others_do_too(kind, name):
         assert any(f"rank {rank}: " in note for note in results[rank].__notes__)
 
 
+@pytest.mark.long
 @by_kind
 def test_absent_rank_causes_a_timeout(kind):
     finished = threading.Barrier(3, timeout=SOON_S)

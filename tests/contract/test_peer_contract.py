@@ -123,6 +123,7 @@ CLIPS = [Clip(), Clip(value=0.02), Clip(norm=0.05), Clip(value=0.02, norm=0.05)]
 class TestShardedOptimizer:
     """A sharded optimizer computes the same update as an unsharded one."""
 
+    @pytest.mark.long
     @pytest.mark.parametrize("case", [pytest.param(c, id=c.id) for c in OPTIMIZERS])
     def test_every_optimizer_matches_its_unsharded_form(self, case: OptimizerCase) -> None:
         self.equal(case.optimizer, Clip())
@@ -407,6 +408,7 @@ class TestFailure:
         assert "in fail" in note
         assert "ValueError: the layer says no" in note
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("error", "settings", "every_steps"),
         [

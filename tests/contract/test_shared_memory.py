@@ -324,6 +324,7 @@ def test_peer_that_finishes_between_two_polls_is_not_a_mismatch(monkeypatch):
         run(ranks, work)
 
 
+@pytest.mark.long
 def test_allreduce_times_out_if_a_live_rank_never_joins():
     come = threading.Event()
 
@@ -359,6 +360,7 @@ def test_allreduce_fails_if_a_rank_has_closed():
     assert any(isinstance(result, PeerLost) for result in results)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["close", "abort", "error"])
 def test_nothing_leaks(how):
     with group("shm", 3):

@@ -119,6 +119,7 @@ def test_exception_during_reduction_stops_all_ranks(layer: int) -> None:
         train(strategy, 8, nn.Sequential(layers), training={"epochs": 5})
 
 
+@pytest.mark.long
 @GRIDS
 @pytest.mark.parametrize("compressor", [TopK(1.0), RandomK(1.0)], ids=["gathered", "summed"])
 def test_lossless_compressor_does_not_change_the_result(

@@ -66,9 +66,16 @@ def alone(case: StrategyCase, dtype: str) -> Array:
     return train(case, blobs(100), 1, dtype).params
 
 
-@pytest.mark.parametrize("case", CASES)
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@pytest.mark.parametrize("workers", [1, 2, 3, 5])
+# Pairwise coverage: each strategy meets each worker count and each dtype, and each worker count meets each dtype.
+@pytest.mark.parametrize(
+    ("case", "workers", "dtype"),
+    [
+        pytest.param(case, workers, dtype, id=f"{case.id}-{workers}-{dtype}")
+        for i, case in enumerate(STRATEGIES)
+        for j, workers in enumerate([1, 2, 3, 5])
+        for dtype in [("float32", "float64")[(i + j) % 2]]
+    ],
+)
 def test_any_number_of_workers_equals_a_plain_loop(
     case: StrategyCase, workers: int, dtype: str, tmp_path: Path
 ) -> None:

@@ -299,6 +299,7 @@ class TestErrors:
             with pytest.raises(PeerAborted, match="rank 0 expects message 0"):
                 ranks[1].recv(0, 0, sent)
 
+    @pytest.mark.long
     def test_recv_from_a_silent_live_peer_times_out(self, kind):
         with group(kind, 2, operation_timeout_s=0.5) as ranks, pytest.raises(OperationTimeout) as caught:
             ranks[0].recv(1, 7, np.zeros(3, np.float32))
@@ -308,6 +309,7 @@ class TestErrors:
         assert str(error).endswith(f", after {error.elapsed_s:.1f} s")
         assert error.elapsed_s >= 0.5
 
+    @pytest.mark.long
     def test_unreceived_send_times_out(self, kind):
         with group(kind, 2, operation_timeout_s=0.3) as ranks:
             pending = ranks[0].isend(1, 0, np.zeros(64 * MIB, np.uint8))
@@ -373,6 +375,7 @@ class TestErrors:
 
 
 class TestResources:
+    @pytest.mark.long
     @pytest.mark.parametrize("how", ["close", "abort", "error"])
     def test_nothing_leaks(self, kind, how):
         with group(kind, 3):  # whatever is made once per process is made now
@@ -387,6 +390,7 @@ class TestResources:
                     ranks[1].abort("test")
             del pending
 
+    @pytest.mark.long
     @pytest.mark.parametrize("failing", ["interface", "peer"])
     def test_nothing_leaks_when_the_ranks_cannot_connect(self, failing):
         settings = {"interface": "nosuch0"} if failing == "interface" else {}

@@ -26,6 +26,8 @@ from sparkdl.train import Callback
 
 DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
 SPEC = sparkdl.DataSpec(features=("pixels",), label="label", scale=1 / 16, valid_fraction=0.1)
+# The backend has two ways to run: as Spark jobs of the driver, and as peers. Hogwild also needs shared memory.
+COMPARED = ("tree_aggregate", "allreduce", "parameter_server", "model_parallel", "hogwild")
 
 
 @dataclass(frozen=True)
@@ -108,7 +110,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     spark = SparkSession.builder.remote(master).getOrCreate()
     train_df, test_df = (spark.read.parquet(str(DIGITS / f"{part}.parquet")) for part in ("train", "test"))
     results: dict[str, Any] = {}
-    for name in STRATEGIES:
+    for name in COMPARED:
         callbacks = [LosesShards(spark, folder)] if name == "tree_aggregate" else []
         model = train(train_df, strategy=create_strategy(name), workers=2, callbacks=callbacks)
         np.save(folder / f"{name}.npy", model.params)

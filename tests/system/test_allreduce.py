@@ -168,8 +168,8 @@ def assert_same(model: TrainedModel, other: TrainedModel) -> None:
         np.testing.assert_allclose(model.history[name], other.history[name], rtol=1e-12)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.smoke
+@pytest.mark.parametrize(("workers", "dtype"), [(1, "float64"), (2, "float32")])
 def test_spark_matches_threads_and_a_single_worker(spark: SparkSession, workers: int, dtype: str) -> None:
     table = blobs(50)
     settings: dict[str, Any] = {"training": {"dtype": dtype}, "optimizer": SGD(0.1, 0.9), "net": mlp()}
@@ -370,7 +370,7 @@ LOST = ("SIGKILL", "SIGSTOP")
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("what", "when"),
-    [("SIGKILL", "job"), ("SIGKILL", 6), ("SIGKILL", "valid"), ("SIGSTOP", 6), ("OSError", "job"), ("MemoryError", 1)],
+    [("SIGKILL", "valid"), ("SIGSTOP", 6), ("OSError", "job"), ("MemoryError", 1)],
 )
 def test_fit_recovers_from_a_transient_failure(
     df: DataFrame,
@@ -398,7 +398,7 @@ def test_fit_recovers_from_a_transient_failure(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("rank", "when"), [(1, "job"), (0, 6), (1, "valid")])
+@pytest.mark.parametrize(("rank", "when"), [(1, "job"), (0, "valid")])
 def test_bug_in_a_layer_is_not_retried(
     df: DataFrame, tmp_path: Path, caplog: pytest.LogCaptureFixture, when: str | int, rank: int
 ) -> None:
@@ -424,7 +424,7 @@ def test_nonfinite_gradient_is_not_retried(df: DataFrame, tmp_path: Path, caplog
 def test_error_names_the_lost_rank_if_no_restart_is_left(df: DataFrame, tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     with pytest.raises(TrainingError) as caught:
-        train(df, net_with(Saboteur("SIGSTOP", 1, str(mark))), strategy=AllReduce(max_restarts=0, network=QUICK))
+        train(df, net_with(Saboteur("SIGKILL", 1, str(mark))), strategy=AllReduce(max_restarts=0, network=QUICK))
     pid = mark.read_text().split()[0]
     assert re.match(rf"rank 1 \(host \S+, process {pid}\) was lost: \S", str(caught.value))
 

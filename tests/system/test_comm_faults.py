@@ -121,6 +121,7 @@ class TestProcesses:
             ranks.signal(2, signal.SIGCONT)  # it finds that the others have left without it
             assert isinstance(ranks.heard(2), CommError)
 
+    @pytest.mark.long
     def test_brief_suspension_is_tolerated(self, kind):
         with Processes(2, circulate, 1000, 12, 0.05, kind=kind, timeout_s=60.0) as ranks:
             for rank in range(2):
@@ -174,6 +175,7 @@ class TestSharing:
             ranks.signal(2, signal.SIGCONT)
             assert isinstance(ranks.heard(2), CommError)
 
+    @pytest.mark.long
     def test_brief_suspension_is_tolerated(self):
         with Processes(2, share, 100_000, 12, 0.05, kind="shm", timeout_s=60.0) as ranks:
             for rank in range(2):
@@ -243,6 +245,7 @@ class TestHosts:
             assert first == second != third
             assert ranks.heard(1) == ranks.heard(2) == (first, second, third)
 
+    @pytest.mark.long
     def test_both_sides_detect_a_cut_link(self, two_hosts):
         here, there = two_hosts
         with Processes(

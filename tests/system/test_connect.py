@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from sparkdl.strategies import STRATEGIES
 from tests.support import connect_client
 from tests.support.spark_processes import environment
 
@@ -38,7 +37,7 @@ def results(folder: Path) -> dict[str, Any]:
     return json.loads((folder / "results.json").read_text())
 
 
-@pytest.mark.parametrize("name", sorted(set(STRATEGIES) - {"hogwild"}))
+@pytest.mark.parametrize("name", sorted(set(connect_client.COMPARED) - {"hogwild"}))
 def test_deterministic_strategy_matches_threads_bitwise(folder: Path, name: str) -> None:
     strategy = connect_client.create_strategy(name)
     expected = connect_client.train(str(connect_client.DIGITS / "train.parquet"), strategy=strategy, workers=2)

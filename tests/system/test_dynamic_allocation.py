@@ -31,7 +31,7 @@ from sparkdl import Callback, DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.comm import TransportOptions
 from sparkdl.data.spark import session
 from sparkdl.errors import TrainingError
-from sparkdl.strategies import AllReduce, Gossip, ModelAveraging, ParameterServer
+from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
 from sparkdl.versions import create_dataframe
 from tests.support.callbacks import Does
 from tests.support.reference import blobs
@@ -140,7 +140,7 @@ def auto_scales_up_from_zero_executors_and_uses_allreduce(driver: Driver) -> Non
 
 @scenario
 def other_strategies_match_fixed_workers(driver: Driver) -> None:
-    for strategy in (ModelAveraging(period=2), Gossip(), ParameterServer("bsp")):
+    for strategy in (ModelAveraging(period=2), ParameterServer("bsp")):
         assert_matches_fixed_workers(train(driver.df, strategy=strategy), strategy=strategy)
 
 

@@ -241,7 +241,8 @@ def test_custom_layer_trains_with_the_package_shipped_as_a_zip(tmp_path: Path) -
     archive = shutil.make_archive(str(tmp_path / "sparkdl"), "zip", ROOT, "sparkdl")
     (tmp_path / "script.py").write_text(MAIN)
     command = [*SUBMIT, "--py-files", archive, "script.py"]
-    done = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=800)
+    env = environment(SPARKDL_COMPILED="0")  # the archive has no kernel cache, and compiling is tested elsewhere
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stderr
     assert "rows 40" in done.stdout
     assert "sparkdl.zip" in done.stdout

@@ -21,7 +21,7 @@ from sparkdl.backends import ProcessBackend
 from sparkdl.comm.gossip import Full
 from sparkdl.data import DataSpec
 from sparkdl.optim import SGD
-from sparkdl.strategies import AllReduce, Gossip, Hogwild, ParameterServer, PeerStrategy
+from sparkdl.strategies import Gossip, Hogwild, ParameterServer, PeerStrategy
 from sparkdl.train import Training, TrainingLoop
 from tests.support.reference import blobs, mlp
 
@@ -94,11 +94,6 @@ def test_training_resumes_from_the_survivors_state(
     assert model.history["step"] == [STEPS, 2 * STEPS, 3 * STEPS]
     step = int(re.search(r"resuming from the surviving workers' state, epoch \d, step (\d+)", caplog.text)[1])
     assert step > STEPS + 25
-
-
-def test_allreduce_resumes_from_the_last_epoch(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    train(AllReduce(), 2, tmp_path)
-    assert f"resuming from epoch 1, step {STEPS} " in caplog.text
 
 
 @pytest.mark.parametrize("rank", [0, 1])

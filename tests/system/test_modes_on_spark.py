@@ -20,8 +20,6 @@ from sparkdl.errors import TrainingError
 from sparkdl.optim import SGD, Adam
 from sparkdl.strategies import (
     AllReduce,
-    Gossip,
-    ModelAveraging,
     ModelParallel,
     ParameterServer,
     PeerStrategy,
@@ -33,9 +31,10 @@ from sparkdl.versions import create_dataframe
 from tests.catalogue import FREE, RELAXED, STRATEGIES, StrategyCase
 from tests.support.reference import blobs
 
-ELSEWHERE = ModelAveraging | Gossip | ParameterServer
-STAGES = (ModelParallel(2), ModelParallel(2, asynchronous=True))
-MODES = [c for c in (*STRATEGIES, *RELAXED) if isinstance(c.strategy, ELSEWHERE) or c.strategy in STAGES]
+# One configuration for each way of placing ranks and moving state. The contract tests cover the others on threads.
+ON_SPARK = {"model_averaging-4", "model_averaging-driver", "gossip-push_sum", "model_parallel-asynchronous"}
+ON_SPARK |= {"parameter_server-bsp", "parameter_server-dedicated", "parameter_server-window"}
+MODES = [case for case in (*STRATEGIES, *RELAXED) if case.id in ON_SPARK]
 
 
 @pytest.fixture(scope="module")
@@ -87,9 +86,8 @@ def test_shards_of_dedicated_servers_stay_empty(df: DataFrame) -> None:
     [
         (ParameterServer("async", network=QUICK), False),
         (ParameterServer("bsp", replicate=True, network=QUICK), True),
-        (Gossip(network=QUICK), True),
     ],
-    ids=["async", "replicated", "gossip"],
+    ids=["async", "replicated"],
 )
 def test_a_worker_that_dies_is_replaced(
     strategy: PeerStrategy, kept: bool, df: DataFrame, tmp_path: Path, caplog: pytest.LogCaptureFixture

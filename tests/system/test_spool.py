@@ -304,6 +304,7 @@ def test_handle_invalid_controls_which_rows_remain(spark, caplog, policy, rows):
     assert f'data.handle_invalid = "{policy}"' in caplog.text
 
 
+@pytest.mark.smoke
 def test_a_damaged_parquet_file_is_named(spark, tmp_path):
     for name in ("good", "bad"):
         pq.write_table(table(), tmp_path / f"{name}.parquet", compression="none")
@@ -408,6 +409,7 @@ def test_mnist_is_ingested_completely(spark, shared_data: Path):
         assert y.dtype == np.int64
 
 
+@pytest.mark.smoke
 def test_column_statistics_reach_only_the_driver(spark):
     df = spark.range(30).selectExpr("string(id % 7) as x", "id % 2 as y")
     with write_shards(df, DataSpec(("x",), "y"), 2) as shards:

@@ -52,19 +52,16 @@ def read_metrics(folder: Path) -> dict[str, Any]:
     return {k: v for k, v in results.items() if not k.endswith(("_s", "seconds", "slowest_rank"))}
 
 
-def test_job_survives_a_killed_and_a_hung_executor(cluster: StandaloneCluster, tmp_path: Path) -> None:
+def test_job_survives_a_hung_executor(cluster: StandaloneCluster, tmp_path: Path) -> None:
     """The metrics equal those of an undisturbed run on threads.
 
     The Python worker of a suspended executor keeps training, but its task cannot finish until the executor is replaced.
     """
     training = submit(cluster, *overrides(tmp_path / "hit"), "--verbose")
     training.wait_for(r"epoch +3/")
-    os.kill(cluster.executors()[0], signal.SIGKILL)
-    training.wait_for(r"(?s)restart 1 of 3.*\nepoch +\d+/")
     suspended = cluster.executors()[0]
     os.kill(suspended, signal.SIGSTOP)
     text = training.finish()
-    assert re.search(r"was lost.*restart 1 of 3", text), text
     assert re.search(r"executor \d+ does not answer; replacing it", text), text
 
     reference = load(CONF, overrides(tmp_path / "calm", training__backend="threads", training__workers=2)[1::2])

@@ -117,6 +117,7 @@ def test_resumed_run_is_bitwise_identical(spark: SparkSession, tmp_path: Path, a
     assert resumed.history["loss"] == whole.history["loss"]
 
 
+@pytest.mark.smoke
 def test_digits_pass_97_percent_and_survive_saving(
     spark: SparkSession, digits: tuple[DataFrame, DataFrame], tmp_path: Path
 ) -> None:
@@ -212,6 +213,7 @@ class Broken(nn.Layer):
         return dy
 
 
+@pytest.mark.smoke
 @pytest.mark.versions
 def test_worker_exception_reaches_the_caller(spark: SparkSession) -> None:
     df = create_dataframe(spark, blobs(40))
@@ -343,6 +345,7 @@ def test_early_stopping_returns_the_best_weights(spark: SparkSession) -> None:
     assert min(losses) == losses[-3]
 
 
+@pytest.mark.smoke
 def test_regression_and_string_labels_train_and_score(spark: SparkSession) -> None:
     root = Path(__file__).resolve().parents[2] / "data" / "wine"
     train_df, test_df = (spark.read.parquet(str(root / f"{part}.parquet")) for part in ("train", "test"))

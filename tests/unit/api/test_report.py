@@ -58,6 +58,7 @@ def test_images_are_shown_as_png(model: sparkdl.TrainedModel) -> None:
         assert np.array_equal(np.asarray(image.open(io.BytesIO(data))), pixels)
 
 
+@pytest.mark.long
 def test_report_command_compares_a_report_with_a_model_folder(
     model: sparkdl.TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 
 import sparkdl
+from tests.support.spark_processes import environment
 
 
 @pytest.mark.long
@@ -19,7 +20,7 @@ def test_unseen_categories_are_reported_once(tmp_path: Path) -> None:
     sparkdl.fit(rows, "mlp", sparkdl.DataSpec(["city"], "y"), training={"epochs": 1}, workers=1).save(model)
     data.write_text("id,city\n1,Ulm\n2,Kiel\n")
     command = [sys.executable, "-m", "sparkdl", "predict", *map(str, (model, data, out)), "--master", "local[1]"]
-    stderr = subprocess.run(command, capture_output=True, text=True, check=True, timeout=180).stderr
+    stderr = subprocess.run(command, env=environment(), capture_output=True, text=True, check=True, timeout=180).stderr
     assert stderr.count("'city'") == 1, stderr
     assert "50% of rows" in stderr
     assert out.read_text().startswith("id,city,prediction,probability\n")

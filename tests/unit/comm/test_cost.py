@@ -23,6 +23,7 @@ ETHERNET = LinkCost(alpha=30e-6, beta=4e-10, gamma=1e-10)
 SIZES = [*range(1, 18), 23, 31, 32, 33, 64]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ALLREDUCE)
 def test_formula_equals_simulation(name):
     for size in SIZES:

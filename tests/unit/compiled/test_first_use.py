@@ -70,6 +70,7 @@ def run(package_zip: Path, tmp_path: Path) -> RunProgram:
     return run_program
 
 
+@pytest.mark.long
 def test_concurrent_processes_compile_only_the_needed_kernel_and_only_once(run: RunProgram, tmp_path: Path) -> None:
     with ThreadPoolExecutor(2) as pool:
         reports = list(pool.map(run, [SUM] * 2))
@@ -99,6 +100,7 @@ def test_command_compiles_both_dtypes(run: RunProgram) -> None:
     assert (report["compiled"], report["result"]) == (2, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("setup", "fix"),
     [

@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from sparkdl.dashboard.collector import Collector
 from sparkdl.dashboard.page import render_page
@@ -29,6 +30,7 @@ def record_fit(name: str = "digits") -> Collector:
     return collector
 
 
+@pytest.mark.long
 def test_markup_in_names_is_rendered_as_text(tmp_path: Path) -> None:
     dom = opened(render_page({"fits": [record_fit(MARKUP).to_json()]}), tmp_path)
     assert ">&lt;/script&gt;&lt;script&gt;" in dom

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from sparkdl import limits
 
 SCRIPT = """
@@ -43,6 +45,7 @@ assert fit(c=("a", "x" * 1_000_000)).data.train_rows == 4
 """
 
 
+@pytest.mark.long
 def test_oversized_inputs_are_rejected_under_a_memory_cap(tmp_path):
     # Thread stacks and allocator arenas count toward the cap, although they are mostly untouched.
     env = os.environ | {"ARROW_DEFAULT_MEMORY_POOL": "system", "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}

@@ -452,6 +452,7 @@ class TestMalformedMessages:
 
 
 class TestTimeouts:
+    @pytest.mark.long
     def test_rank_without_heartbeats_is_reported_gone(self) -> None:
         with Coordinator(identity(SIZE), options(2.0), MAX_BYTES) as driver, ExitStack() as stack:
             stack.enter_context(links(driver, 1, timeout_s=0.3)[0])
@@ -472,6 +473,7 @@ class TestTimeouts:
             with pytest.raises(TrainingError, match=r"rank 0 has lost the driver: it has been silent for 0\.5 s"):
                 link.receive()
 
+    @pytest.mark.long
     def test_rank_waits_for_a_busy_driver(self) -> None:
         """The reply takes longer than the timeout, but heartbeats keep arriving."""
         with Coordinator(identity(SIZE), options(3.0), MAX_BYTES) as driver, links(driver, 1, timeout_s=3.0)[0] as link:

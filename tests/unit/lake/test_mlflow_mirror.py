@@ -20,6 +20,8 @@ from tests.support.lakes import TABLES, Tables, day, run_night
 mlflow = pytest.importorskip("mlflow")
 pytest.importorskip("sqlalchemy")  # for MLflow's SQLite store
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.filterwarnings("ignore")
 def test_alias_follows_promotion_and_rollback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -215,6 +215,7 @@ TORCH = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rule", "name", "arguments"), TORCH, ids=[repr(rule) for rule, *_ in TORCH])
 def test_torch_agrees_over_20_updates(rule: Rule, name: str, arguments: Any) -> None:
     torch = pytest.importorskip("torch")

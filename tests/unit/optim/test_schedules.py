@@ -48,6 +48,7 @@ def test_factors_match_the_formulas(schedule: Schedule, per_epoch: int, expected
     assert factors(schedule, 6, per_epoch) == pytest.approx(expected, rel=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("total", [2, 3, 7, 100])
 @pytest.mark.parametrize(
     ("schedule", "name", "arguments"),

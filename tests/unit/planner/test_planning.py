@@ -52,6 +52,7 @@ def test_plan_uses_configured_speeds_without_a_cluster(capsys: pytest.CaptureFix
     assert picture.stat().st_size > 0
 
 
+@pytest.mark.long
 def test_larger_batches_are_never_predicted_slower() -> None:
     """Interpolation caps the growth of the step time, whatever was measured."""
     result = sparkdl.plan(load(CONF, [CLASSES, *FREE]), workers=(1,))

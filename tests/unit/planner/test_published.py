@@ -33,6 +33,7 @@ def efficiency(mode: SimulatedStrategy, cluster: Cluster, net: str, seconds: flo
     return simulate(mode, cluster, ComputeTimeModel(seconds), 4 * PARAMETERS[net], steps=4).throughput.efficiency
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("net", "images_per_s", "hosts", "published"),
     [

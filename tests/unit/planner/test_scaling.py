@@ -278,6 +278,7 @@ def test_missing_command_prints_the_available_commands(capsys: pytest.CaptureFix
 # ---- what strategies are to the simulator
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", [*catalogue.STRATEGIES, *catalogue.RELAXED, *catalogue.FREE], ids=lambda case: case.id)
 def test_every_strategy_can_be_simulated(case: Any) -> None:
     assert type(case.strategy) in STRATEGIES.values()

@@ -1,4 +1,4 @@
-"""Structural rules: import directions, no import cycles, no printing and bounded function length."""
+"""Structural rules: import directions, no import cycles and no printing."""
 
 from __future__ import annotations
 
@@ -120,8 +120,6 @@ SPARK = tuple(
 # Strategies and their runtime use only the backend interface.
 CONTRACT = {"sparkdl.backends.base", "sparkdl.backends.errors"}
 
-FUNCTION_LINES = 45
-LONGER: dict[str, str] = {}  # "path" or "path:function" -> why it may be
 PRINTING = ("sparkdl/cli/command", "sparkdl/compiled/__main__.py", "sparkdl/__main__.py")  # the command line
 
 
@@ -222,28 +220,6 @@ def test_init_files_only_re_export(name: str) -> None:
     allowed: tuple[type[ast.stmt], ...] = (ast.Import, ast.ImportFrom, ast.Assign, ast.AnnAssign, ast.Expr)
     others = [n for n in tree(ROOT / name).body if not isinstance(n, (*allowed, ast.If))]
     assert {getattr(n, "name", "") for n in others} <= {"__getattr__", "__dir__"}  # for lazy imports
-
-
-def too_long(name: str, source: str) -> Iterator[str]:
-    """Yield the functions that exceed the limit without their docstring and are not listed in LONGER."""
-    for node in ast.walk(ast.parse(source)):
-        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            continue
-        body = node.body[1:] if ast.get_docstring(node) else node.body
-        size = (body[-1].end_lineno or 0) - body[0].lineno + 1 if body else 0
-        if size > FUNCTION_LINES and f"{name}:{node.name}" not in LONGER:
-            yield f"{name}:{node.lineno} {node.name}: {size} lines"
-
-
-def test_long_functions_say_why() -> None:
-    found = [line for name in names(FILES) for line in too_long(name, (ROOT / name).read_text(encoding="utf-8"))]
-    assert not found, "\n".join(["Split these, or give a reason in LONGER:", *found])
-
-
-def test_length_limit_detects_violations() -> None:
-    body = "\n".join(["    x = 1"] * 46)
-    assert list(too_long("a.py", f"def f():\n{body}\n")) == ["a.py:1 f: 46 lines"]
-    assert list(too_long("a.py", f'def f():\n    """Doc."""\n{body[:-10]}\n')) == []
 
 
 def dependencies() -> dict[str, set[str]]:

@@ -11,7 +11,7 @@ from sparkdl.config import from_dict
 from sparkdl.versions import tomllib
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")]
+PAGES = [ROOT / name for name in ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md")]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))
 FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"(?<!`)\[[^\]\[]*\]\(([^)\s]+)\)")
@@ -39,6 +39,7 @@ def test_only_marked_blocks_are_found_at_their_lines() -> None:
     assert blocks(text, "python run") == ["\n\na = 1\n", "\n" * 11 + "d = 3\n"]
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("spark")
 @pytest.mark.parametrize(
     "page",

@@ -12,6 +12,8 @@ from sparkdl.samplers import OptunaSearch, Trial
 
 optuna = pytest.importorskip("optuna")
 
+pytestmark = pytest.mark.long
+
 
 def test_optuna_learns_from_finished_trials() -> None:
     finished = play(OptunaSearch(40), PROBLEM, slots=2)

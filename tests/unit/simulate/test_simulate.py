@@ -161,6 +161,7 @@ def test_sent_bytes_match_the_formulas():
     assert simulate(SimulatedAveraging(5), Cluster(1), STEP, N).throughput.sent_bytes == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [8, 64, 512, 4096])
 @pytest.mark.parametrize("name", ["ring", "rabenseifner", "recursive_doubling", "tree", "star"])
 def test_allreduce_of_up_to_4096_ranks_takes_as_long_as_the_formula(name, size):

@@ -46,6 +46,7 @@ def test_distbelief_rank_pushes_only_its_partition():
     assert first_stage_mb < model.history["sent_mb"][0] < 1.1 * first_stage_mb
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", [DistBelief(consistency="bsp"), MultiSite()], ids=["distbelief", "multi_site"])
 def test_restart_after_a_lost_worker_is_bitwise_identical(strategy):
     calls = itertools.count()

@@ -22,7 +22,7 @@ from sparkdl.train import Callback, TrainState
 
 mlflow = pytest.importorskip("mlflow")
 pytest.importorskip("sqlalchemy")
-pytestmark = pytest.mark.filterwarnings("ignore")  # mlflow's own
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]  # mlflow's own
 
 SPEC = sparkdl.DataSpec(features=("size", "count", "colour"), label="big", valid_fraction=0.2)
 
@@ -147,6 +147,7 @@ def test_job_logs_test_metrics_and_registers_the_model(uri: str, tmp_path: Path)
     assert run.data.metrics["test.accuracy"] == outcome.metrics["test.accuracy"]
 
 
+@pytest.mark.long
 def test_trackers_store_no_credentials(uri: str, tmp_path: Path) -> None:
     pytest.importorskip("tensorboardX")
 

@@ -14,7 +14,7 @@ from tests.support.reference import blobs, mlp
 
 pytest.importorskip("tensorboardX")
 accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-pytestmark = pytest.mark.filterwarnings("ignore")  # the packages' own
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore")]  # the packages' own
 
 SPEC = sparkdl.DataSpec(features=("features",), label="label", valid_fraction=0.25)
 

@@ -123,6 +123,7 @@ def test_oversized_vocabulary_is_rejected_before_training(monkeypatch: pytest.Mo
     assert records.MOST_BYTES >= 4 * (256 << 20), "characters beyond ASCII take six bytes of JSON for two or three"
 
 
+@pytest.mark.long
 def test_process_backend_reports_a_missing_main_guard(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(

@@ -31,6 +31,7 @@ def test_windows_match_the_definition(size: tuple[int, int]) -> None:
         assert np.array_equal(largest[:, i, j], x[:, rows, cols].max((1, 2)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", SIZES, ids=str)
 @pytest.mark.parametrize("kind", ["avg", "max"])
 def test_matches_torch(size: tuple[int, int], kind: str) -> None:

@@ -84,6 +84,7 @@ def test_attention_matches_definition(heads: int, causal: bool, masked: bool) ->
     assert (y[~keep] == 9).all()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("causal", [True, False])
 @pytest.mark.parametrize("masked", [True, False])
 @pytest.mark.usefixtures("blocks")
@@ -126,6 +127,7 @@ def test_cross_attention_equals_masked_self_attention() -> None:
     np.testing.assert_allclose(layer.forward(p, x, Ctx())[0], expected, rtol=1e-11, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("masked", [True, False])
 def test_cross_attention_matches_torch(masked: bool) -> None:
     torch = pytest.importorskip("torch")
@@ -167,6 +169,7 @@ def test_cross_attention_requires_context_steps(in_shape: tuple[int, int]) -> No
         CrossAttention(2, 2).out_shape(in_shape)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pre_norm", [True, False])
 @pytest.mark.parametrize("activation", ["gelu", "relu"])
 def test_block_matches_torch(pre_norm: bool, activation: str) -> None:

@@ -86,6 +86,7 @@ def test_training_gradient_goes_through_the_statistics(shape: tuple[int, ...], a
         np.testing.assert_allclose(got.g["beta"], dy.sum(axes), rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.long
 @each_shape
 def test_training_matches_torch(shape: tuple[int, ...]) -> None:
     torch = pytest.importorskip("torch")

@@ -49,6 +49,7 @@ def test_gradients_are_adjoints(case: Case) -> None:
     np.testing.assert_allclose(np.vdot(dW, other_W), expected_W, rtol=1e-11, atol=1e-11)
 
 
+@pytest.mark.long
 @each_case
 def test_gradients_match_torch(case: Case) -> None:
     torch = pytest.importorskip("torch")

@@ -65,6 +65,7 @@ def test_unknown_padding_mode_is_rejected(layer: type) -> None:
         layer(2, 3, padding_mode="mirror")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES)
 def test_padding_modes_matches_torch(mode: str) -> None:
     torch = pytest.importorskip("torch")
@@ -130,6 +131,7 @@ def test_transposed_matches_definition() -> None:
     assert layer.count_multiply_adds((2, 3, 3)) == 2 * 3 * 3 * 9 * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "theirs"),
     [

@@ -101,6 +101,7 @@ def test_model_of_words_trains() -> None:
     assert rows.tolist() == [v in x for v in range(9)]
 
 
+@pytest.mark.long
 def test_gradient_matches_torch() -> None:
     torch = pytest.importorskip("torch")
     rng = np.random.default_rng(3)

@@ -89,6 +89,7 @@ def test_one_channel_per_group_matches_onnx_instance_norm() -> None:
     np.testing.assert_allclose(channels_first(y), expected, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [None, 1, 2, 6])
 @pytest.mark.usefixtures("blocks")
 def test_gradients_match_torch(groups: int | None) -> None:
@@ -110,6 +111,7 @@ def test_gradients_match_torch(groups: int | None) -> None:
         np.testing.assert_allclose(ours, theirs.numpy(), rtol=1e-9, atol=1e-10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("affine", [True, False])
 @pytest.mark.usefixtures("blocks")
 def test_rms_norm_matches_definition_and_torchs(affine: bool) -> None:

@@ -151,6 +151,7 @@ SYMMETRIC = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", SYMMETRIC.values(), ids=SYMMETRIC)
 @each_size
 @pytest.mark.parametrize("kind", ["max", "average", "average-of-padding"])

@@ -99,6 +99,7 @@ def test_matches_onnxruntime(layer: Layer, op: str, attributes: dict[str, float]
     np.testing.assert_allclose(run(layer, x)[0], run_node(op, x, **attributes), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["leaky_relu", "elu", "gelu", "gelu-tanh", "silu", "softplus", "logsigmoid", "atanh"])
 def test_matches_torch(name: str) -> None:
     torch = pytest.importorskip("torch")

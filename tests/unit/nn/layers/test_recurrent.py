@@ -111,6 +111,7 @@ def test_float32_matches_onnxruntime(cls: type) -> None:
     np.testing.assert_allclose(ours, y.transpose(2, 0, 1, 3).reshape(3, T, 2 * H), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.long
 @each_layer
 @pytest.mark.parametrize("bidirectional", [True, False])
 @pytest.mark.parametrize("return_sequences", [True, False])

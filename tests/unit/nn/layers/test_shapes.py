@@ -83,6 +83,7 @@ def test_bilinear_matches_worked_example() -> None:
     assert run(UpSample2D((1, 2), "bilinear"), x).ravel().tolist() == [0, 1, 3, 4]
 
 
+@pytest.mark.long
 def test_bilinear_matches_torch() -> None:
     torch = pytest.importorskip("torch")
     x, dy = RNG.standard_normal((2, 3, 5, 2)), RNG.standard_normal((2, 9, 10, 2))

@@ -36,6 +36,7 @@ CONVOLUTIONS: dict[str, tuple[Conv3D, dict[str, Any]]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("few", [True, False], ids=["sample-by-sample", "at-once"])
 @pytest.mark.parametrize(("layer", "options"), CONVOLUTIONS.values(), ids=CONVOLUTIONS)
 def test_convolution_matches_torch(
@@ -74,6 +75,7 @@ POOLS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", POOLS.values(), ids=POOLS)
 @pytest.mark.parametrize("kind", ["max", "gaps", "average", "average-of-padding"])
 def test_pooling_matches_torch(options: dict[str, Any], kind: str) -> None:

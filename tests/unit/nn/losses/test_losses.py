@@ -116,6 +116,7 @@ def test_weights_smoothing_and_ignored_rows_follow_the_formula() -> None:
     assert not got[2][[3, 5]].any()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("smoothing", [0.0, 0.1, 1.0])
 @pytest.mark.parametrize("class_weights", [None, (0.2, 0.0, 3.0, 1.0)], ids=["plain", "weighted"])
 @pytest.mark.parametrize("ignore_index", [None, 2, -5])
@@ -220,6 +221,7 @@ def test_mean_is_over_entries_weighted_by_row() -> None:
     assert dz.tolist() == [[4, 12], [0, 0]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loss", [MSE(), MAE(), Huber(0.7), BinaryCrossEntropy()], ids=repr)
 def test_regression_losses_match_torch(loss: Loss) -> None:
     torch = pytest.importorskip("torch")

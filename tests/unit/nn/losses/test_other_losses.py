@@ -98,6 +98,7 @@ def test_kl_divergence_matches_scipy() -> None:
     assert KLDivergence()(np.log(y[1:]), y[1:], None)[0] == pytest.approx(0, abs=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["hinge", "hinge-squared", "triplet", "cosine", "kl"])
 def test_matches_torch(name: str) -> None:
     torch = pytest.importorskip("torch")

@@ -218,6 +218,7 @@ def torch_vgg11(nn: Any, torch: Any) -> Any:
     return VGG()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "build"), [("resnet18", torch_resnet18), ("vgg11", torch_vgg11)])
 def test_converted_network_matches_torch(name: str, build: Any) -> None:
     torch = pytest.importorskip("torch")
