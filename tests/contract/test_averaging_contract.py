@@ -167,6 +167,7 @@ class Interrupted(Callback):
             run.stop("interrupted")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "strategy",
     [

@@ -127,6 +127,7 @@ def test_allreduce_supports_all_dtypes_and_reductions(size, op, dtype):
     run_or_raise(size, work)
 
 
+@pytest.mark.long
 @by_kind
 @pytest.mark.parametrize("size", [2, 3, 4, 7])
 def test_allreduce_over_all_transports(kind, size):
@@ -141,6 +142,7 @@ def test_allreduce_over_all_transports(kind, size):
     run_or_raise(size, work, kind)
 
 
+@pytest.mark.long
 @by_kind
 @pytest.mark.parametrize("function", NAMED, ids=lambda f: f.__name__)
 def test_chunks_of_16_mib_do_not_deadlock(kind, function):
@@ -323,6 +325,7 @@ def test_invalid_arguments_are_rejected():
             allgather(t, np.zeros(3), bounds)
 
 
+@pytest.mark.long
 @by_kind
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_when_one_rank_raises_the_others_do_too(kind, name):

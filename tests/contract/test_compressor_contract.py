@@ -149,6 +149,7 @@ def test_compression_is_scale_invariant(case: CompressorCase, dtype: Any) -> Non
         np.testing.assert_allclose(back, plain, rtol=1e-5 if dtype == np.float32 else 1e-12, atol=1e-7)
 
 
+@pytest.mark.long
 @of(lambda case: case.unbiased)
 @pytest.mark.parametrize("count", [1, 150])
 def test_unbiased_compressors_match_the_input_on_average(case: CompressorCase, count: int) -> None:
@@ -364,6 +365,7 @@ def suboptimality(compressor: Compressor) -> float:
     return float((np.sum((whole @ x - values) ** 2) - loss["best"]) / (loss["start"] - loss["best"]))
 
 
+@pytest.mark.long
 @of(lambda case: case.id in ("int8", "one_bit", "power_sgd", "top_k", "random_k", "dgc-no-momentum"))
 def test_with_feedback_the_dense_optimum_is_reached(case: CompressorCase) -> None:
     assert suboptimality(case.compressor) < 3e-3

@@ -73,6 +73,7 @@ def alone() -> TrainedModel:
     return train(TreeAggregate(), 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("replicas", "stages", "slices"), GRIDS)
 def test_every_grid_equals_one_worker(replicas: int, stages: int, slices: int, alone: TrainedModel) -> None:
     """Callback logs match too, and each rank holds only its partition."""
@@ -88,6 +89,7 @@ def test_every_grid_equals_one_worker(replicas: int, stages: int, slices: int, a
     assert max(sizes) < alone.params.size or parts == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schedule", ["1f1b", "gpipe"])
 @pytest.mark.parametrize(("recompute", "microbatches"), [(False, 1), (True, 3), (False, 40), (True, 40)])
 def test_microbatch_count_does_not_change_the_result(
@@ -158,6 +160,7 @@ MIXED = {  # nets for samples (6,) of integers below 9, and the layers to split,
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", MIXED)
 @pytest.mark.parametrize("grid", [(1, 2), (1, 3), (2, 2)])
 def test_tensor_parallel_layers_equal_unsharded_layers(kind: str, grid: tuple[int, int]) -> None:
@@ -171,6 +174,7 @@ def test_tensor_parallel_layers_equal_unsharded_layers(kind: str, grid: tuple[in
     assert max(peer.run.params.size for peer in strategy.peers[0]) < train(TreeAggregate(), 1, **settings).params.size
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("loss", "metrics"),
     [
@@ -233,6 +237,7 @@ def test_recomputation_reuses_dropout_masks() -> None:
     assert plain.params.tobytes() == again.params.tobytes()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "then"),
     [
@@ -285,6 +290,7 @@ def test_history_and_profile_cover_the_stages() -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["forward", "backward"])
 @pytest.mark.parametrize("layer", [0, 1, 2, 3])
 def test_an_exception_in_one_stage_ends_all(place: str, layer: int) -> None:

@@ -128,6 +128,7 @@ class TestShardedOptimizer:
     def test_every_optimizer_matches_its_unsharded_form(self, case: OptimizerCase) -> None:
         self.equal(case.optimizer, Clip())
 
+    @pytest.mark.long
     @pytest.mark.parametrize("clip", CLIPS, ids=str)
     @pytest.mark.parametrize("optimizer", [SGD(0.1, 0.9), LAMB(0.01)], ids=["elementwise", "by tensor"])
     def test_clipping_matches_the_unsharded_optimizer(self, optimizer: Optimizer, clip: Clip) -> None:
@@ -199,6 +200,7 @@ def test_skipped_local_updates_are_summed_over_the_ranks() -> None:
 
 
 class TestRankAgreement:
+    @pytest.mark.long
     @pytest.mark.parametrize("workers", WORKERS)
     @pytest.mark.parametrize("settings", [{}, {"bucket_mb": 1e-4}, {"algorithm": "ring"}, {"algorithm": "star"}])
     def test_all_ranks_hold_identical_weights(self, workers: int, settings: dict[str, Any]) -> None:
@@ -207,6 +209,7 @@ class TestRankAgreement:
         model = train(blobs(70), strategy, workers, net, VALID, training={"dtype": "float32", "clip": Clip(norm=1.0)})
         assert_ranks_agree(strategy, model, workers)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("workers", [2, 3, 5])
     def test_weights_do_not_depend_on_the_bucket_size(self, workers: int) -> None:
         net = nn.Sequential((nn.Dense(40), nn.Tanh(), nn.Dense(30), nn.Tanh(), nn.Dense(3)))
@@ -312,6 +315,7 @@ class Interrupted(Callback):
 
 
 class TestStopping:
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("callback", "why"),
         [
@@ -343,6 +347,7 @@ class TestStopping:
         )
         np.testing.assert_allclose(best.params, alone.params, rtol=0, atol=1e-9)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("settings", [{}, {"shard_optimizer": True}], ids=["plain", "sharded"])
     @pytest.mark.parametrize(("after", "every_steps"), [(2, 2), (4, None), (6, 3), (7, None)], ids=str)
     def test_resumed_fit_gives_identical_weights(

@@ -98,6 +98,7 @@ def test_short_and_long_vectors_use_the_same_reduction_order(size):
             assert set(run(ranks, work)) == {in_order(rows, "sum").tobytes()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 def test_vector_larger_than_the_buffers_is_reduced(size, dtype):

@@ -132,6 +132,7 @@ def test_lossless_compressor_does_not_change_the_result(
 LOSSY = [Float16(), BFloat16(), OneBit(), TopK(0.1), DGC(0.1), PowerSGD(1)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("compressor", LOSSY, ids=lambda c: type(c).__name__)
 def test_one_stage_compresses_as_allreduce_does(compressor: Compressor) -> None:
     settings: dict[str, Any] = {"optimizer": SGD(0.1), "training": {"epochs": 3}}

@@ -87,6 +87,7 @@ def test_any_number_of_workers_equals_a_plain_loop(
     np.testing.assert_allclose(model.params, alone(case, dtype), rtol=0, atol=tolerance(dtype))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_training_works_with_an_empty_shard(case: StrategyCase) -> None:
     table = blobs(7)
@@ -96,6 +97,7 @@ def test_training_works_with_an_empty_shard(case: StrategyCase) -> None:
     np.testing.assert_allclose(model.params, single.params, rtol=0, atol=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_sample_weights_count_as_repeated_rows(case: StrategyCase, tmp_path: Path) -> None:
     table = blobs(60, weights=True)
@@ -105,6 +107,7 @@ def test_sample_weights_count_as_repeated_rows(case: StrategyCase, tmp_path: Pat
     np.testing.assert_allclose(model.params, expected, rtol=0, atol=1e-11)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_accumulation_equals_one_big_batch(case: StrategyCase, tmp_path: Path) -> None:
     table = blobs(100)
@@ -126,6 +129,7 @@ def test_two_runs_are_bitwise_identical(case: StrategyCase) -> None:
     assert first.history["loss"] == second.history["loss"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_every_row_counts_once_an_epoch(case: StrategyCase, tmp_path: Path) -> None:
     table = blobs(50)
@@ -134,6 +138,7 @@ def test_every_row_counts_once_an_epoch(case: StrategyCase, tmp_path: Path) -> N
     assert rows == Counter(np.asarray(x, float).tobytes() for x in table["features"].to_pylist())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_statistics_of_batch_norm_are_the_means_over_shards(case: StrategyCase, tmp_path: Path) -> None:
     """One full batch: running mean = momentum 0 + (1 - momentum) mean of all rows, whatever the shards."""

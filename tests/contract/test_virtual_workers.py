@@ -103,6 +103,7 @@ IMAGE_NET = nn.Sequential(
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("freeze", [(), ("conv2d_1/*", "dense_7/W")], ids=["all", "frozen"])
 def test_batched_layers_are_batch_invariant(dtype: str, freeze: tuple[str, ...]) -> None:
@@ -116,6 +117,7 @@ def test_batched_layers_are_batch_invariant(dtype: str, freeze: tuple[str, ...])
         assert_same_bits(model, models[0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("on", [True, False], ids=["compiled", "numpy"])
 @pytest.mark.parametrize(
     "net",

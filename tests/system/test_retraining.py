@@ -80,7 +80,6 @@ def test_delta_scoring_is_idempotent(spark: SparkSession, registry: Registry, tm
     assert deltalake.DeltaTable(out).version() == 0  # the repeated call is no transaction
 
 
-@pytest.mark.smoke
 @pytest.mark.versions
 def test_rescoring_replaces_only_its_partition(
     spark: SparkSession, registry: Registry, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -14,7 +14,6 @@ from sparkdl.nn import MSE, Dense
 from sparkdl.versions import create_dataframe
 
 
-@pytest.mark.smoke
 @pytest.mark.versions
 def test_spark_evaluators_agree_with_evaluate(spark: SparkSession) -> None:
     rng = np.random.default_rng(0)

@@ -409,7 +409,6 @@ def test_mnist_is_ingested_completely(spark, shared_data: Path):
         assert y.dtype == np.int64
 
 
-@pytest.mark.smoke
 def test_column_statistics_reach_only_the_driver(spark):
     df = spark.range(30).selectExpr("string(id % 7) as x", "id % 2 as y")
     with write_shards(df, DataSpec(("x",), "y"), 2) as shards:

@@ -446,6 +446,7 @@ def test_ranks_of_a_host_share_its_port():
 # ---- parameter server
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("servers", [1, 4, 16])
 @pytest.mark.parametrize("workers", [64, 512, 4096])
 def test_bsp_takes_all_pushes_and_pulls_through_the_servers(workers, servers):
@@ -490,6 +491,7 @@ def test_backup_workers_hide_stragglers(backup):
     assert through.samples_per_s == pytest.approx((8 - backup) / seconds, rel=0.01)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("needed", [4, 12])
 def test_backup_step_time_is_bounded_by_order_statistics(needed):
     """A step takes at least H(N + b) - H(b) mean times, the expected N-th of N + b exponential times."""
@@ -621,6 +623,7 @@ def test_slower_links_and_slower_workers_never_help(mode):
     assert base <= rate(pause=0.5, pause_s=0.2) * 1.0001
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", MODES, ids=repr)
 def test_efficiency_falls_with_the_workers(mode):
     compute, sizes = ComputeTimeModel(0.1, "exponential"), (1, 4, 32, 256)
@@ -646,6 +649,7 @@ def test_same_seed_same_report_and_efficiency():
     assert t.efficiency == pytest.approx(0.1 / t.step_s)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mode",
     [

@@ -25,6 +25,7 @@ def train(strategy, workers=4, net=None, epochs=3, batch_size=20, on_nonfinite="
     return sparkdl.fit(ROWS, net or mlp(), spec, strategy=strategy, training=training, workers=workers, **options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("pipeline", "tensor", "workers"), [(2, 1, 4), (1, 2, 6), (2, 2, 8), (3, 1, 6)])
 def test_distbelief_bsp_equals_one_process(pipeline, tensor, workers):
     model, expected = train(DistBelief(pipeline, tensor, consistency="bsp"), workers), train(TreeAggregate(), 1)
@@ -74,6 +75,7 @@ class LinearLoss(nn.SoftmaxCrossEntropy):
         return float(z.sum()), float(len(z)), np.ones_like(z)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("threshold", [0.05, 1, 1e9])
 def test_no_update_is_lost(threshold):
     options = {"net": [nn.Dense(3)], "loss": LinearLoss(), "workers": 5}

@@ -12,6 +12,7 @@ from sparkdl.data.shards.shard import Shard
 from sparkdl.strategies import AllReduce
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("buckets", "shard_tables"), [(0, False), (50_000, False), (50_000, True)])
 def test_reading_ahead_keeps_the_weights(monkeypatch, buckets, shard_tables):
     rng = np.random.default_rng(0)

@@ -157,6 +157,7 @@ def test_any_number_of_workers_leaves_the_same_rows(rows: pa.Table) -> None:
         np.testing.assert_allclose(fit(rows, adam, strategy, 3)[0].params, expected, rtol=0, atol=1e-9)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "strategy",
     [TreeAggregate(), AllReduce(), AllReduce(shard_tables=True), ParameterServer("bsp")],
@@ -195,6 +196,7 @@ def test_sharded_tables_clip_evaluate_and_resume_like_replicated_tables(rows: pa
         np.testing.assert_allclose(actual.history[name], expected.history[name], rtol=1e-9)
 
 
+@pytest.mark.long
 def test_sharded_tables_survive_a_worker_failure(rows: pa.Table, caplog: pytest.LogCaptureFixture) -> None:
     count = [0]
 

@@ -123,6 +123,7 @@ def test_same_seed_gives_the_same_trials_on_any_slots() -> None:
     }
 
 
+@pytest.mark.long
 def test_failed_trials_are_recorded_and_search_continues() -> None:
     """Trials run in processes, and one process is killed."""
     ways = ["diverges", "killed", "cannot be built", "well"]
@@ -164,6 +165,7 @@ def interrupt_after(records: list[TrialRecord], count: int, monkeypatch: pytest.
     return on_trial
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sampler", [SuccessiveHalving(8, reduction=2, rungs=3), PopulationBased(4, 2)], ids=str)
 def test_interrupted_search_resumes_without_repeating_trials(
     sampler: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

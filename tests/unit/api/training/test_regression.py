@@ -38,6 +38,7 @@ def compute_r2(model: sparkdl.TrainedModel, rows: pa.Table) -> float:
     return 1 - float(((model.predict(rows).ravel() - y) ** 2).mean() / y.var())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("net", ["mlp", SMALL], ids=["mlp", "tabular"])
 @pytest.mark.parametrize(("mean", "std"), [(1000, 50), (0, 1e-6), (0, 1e12), (1.7e9, 1)])
 def test_targets_of_any_scale_are_learned(net: Any, mean: float, std: float) -> None:
@@ -52,6 +53,7 @@ def test_targets_of_any_scale_are_learned(net: Any, mean: float, std: float) -> 
         assert figures["loss"] == pytest.approx(figures["mse"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loss", [nn.MSE(), nn.MAE(), nn.Huber(2.0)], ids=repr)
 def test_rescaling_targets_rescales_predictions(loss: nn.Loss) -> None:
     """Powers of two are exact: the same net comes out, and the loss is that of the data's units."""

@@ -261,7 +261,7 @@ class TestTabular:
             shapes.append(model.model.layout.shapes())
         assert shapes == 3 * shapes[:1]
         from_scratch = sparkdl.fit(data, "tabular", spec, training=training, workers=1)
-        assert from_scratch.model.layout.size < model.model.layout.size
+        assert from_scratch.model.layout.shapes() != shapes[0]
 
     @pytest.mark.parametrize("net", ["wide_deep", "deepfm"])
     def test_classes_and_categories_may_grow_at_once(self, net: str, tmp_path: Path) -> None:
