@@ -4,28 +4,54 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
+from sparkdl.data._tables.opening import open_storage_from_options
+from sparkdl.storage._location import Location
 from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote, open_filesystem
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
 
 __all__ = ["resolve_filesystem", "resolve_read_path"]
 
 
-def resolve_filesystem(path: str) -> Files:
-    """Return the file system (local, Hadoop or object store) for a path, using the active Spark session if any."""
+def get_active_session() -> SparkSession | None:
+    """Return the active Spark session, or None. PySpark is not imported if the program has not done so."""
     if sys.modules.get("pyspark.sql") is None:
-        return open_filesystem(path)
+        return None
     from pyspark.errors import PySparkException
     from pyspark.sql import SparkSession
 
     try:
-        spark = SparkSession.active()  # unlike getActiveSession, this also works in other driver threads
+        return SparkSession.active()  # unlike getActiveSession, this also works in other driver threads
     except PySparkException:
+        return None
+
+
+def resolve_filesystem(path: str) -> Files:
+    """Return the file system (local, Hadoop or object store) for a path, using the active Spark session if any."""
+    spark = get_active_session()
+    if spark is None:
         return open_filesystem(path)
-    from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
+    from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 
     return get_session_filesystem(path, spark)
+
+
+def identify(path: str, options: Mapping[str, Any] | None = None) -> Location:
+    """Identify what a path holds. `options` may have storage settings of deltalake or pyiceberg."""
+    return Location(open_storage_from_options(path, options or {}) or resolve_filesystem(path), path)
+
+
+def resolve_output_filesystem(path: str, key: str = "") -> Files:
+    """Return the file system for writing to a path, raising ConfigError if the path belongs to a table."""
+    location = identify(path)
+    location.require_outside_tables(key)
+    return location.files
 
 
 def resolve_read_path(path: str) -> str:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from sparkdl._typing import Array, Label
-from sparkdl.api._filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_output_filesystem, resolve_read_path
 from sparkdl.api.inference import embeddings
 from sparkdl.api.inference.inputs import convert_prediction_input
 from sparkdl.api.inference.scoring import OutputColumns, Scorer
@@ -439,9 +439,11 @@ class TrainedModel:
             overwrite: Replace an existing model's whole folder, once the new one is completely written.
 
         Raises:
-            ConfigError: If the path exists and `overwrite` is false, or if it holds other files and no model.
+            ConfigError: If the path exists and `overwrite` is false, if it holds other files and no model,
+                or if it belongs to a Delta or Iceberg table.
         """
         path = os.fspath(path)
+        identify(path).require_room_for_model()
         if overwrite and is_occupied_by_non_model(path):
             raise ConfigError(
                 f"{path} exists and is not a model, so saving there would delete other files. Choose another path."
@@ -479,8 +481,9 @@ class TrainedModel:
         path = os.fspath(path)
         sidecar = describe_inputs(self.data, input_dtype)
         proto = export_model(self.model, self.params, self.data, input_dtype)
-        resolve_filesystem(path).write_bytes(path, proto.SerializeToString())
-        resolve_filesystem(path).write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
+        files = resolve_output_filesystem(path)
+        files.write_bytes(path, proto.SerializeToString())
+        files.write_bytes(f"{path}.json", json.dumps(sidecar, indent=1).encode())
 
     @cached_property
     def _row_encoder(self) -> RowEncoder:
@@ -562,13 +565,12 @@ def parse_data_info(data: Any, path: str) -> DataInfo:
 
 def is_occupied_by_non_model(path: str, allowed_names: Collection[str] = ()) -> bool:
     """Return whether `path` is a file, or a folder with no model but with entries other than `allowed_names`."""
-    files = resolve_filesystem(path)
-    try:
-        names = set(files.listdir(path))
-    except OSError:
-        return files.exists(path)
-    if len(names.intersection(FILES)) > 1:  # a damaged model may lack a file, but a single match may be a coincidence
+    location = identify(path)
+    if location.entries is None:
+        return location.files.exists(path)
+    if location.is_model:
         return False
+    names = set(location.entries)
     known = {*FILES, *allowed_names, ".DS_Store", ".gitkeep"}
     hidden_prefixes = tuple(f".{name}." for name in known)  # checksums and temporary files
     return any(not name.startswith(hidden_prefixes) for name in names - known)

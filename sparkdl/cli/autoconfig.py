@@ -17,7 +17,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
-from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.cli.command import add_reader_options, parse_columns
 from sparkdl.config import DataConfig
 from sparkdl.credentials import redact
@@ -27,6 +26,7 @@ from sparkdl.data.io.files import open_file_dataset
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.data.tabular.column_types import infer_column_kind, kind_to_json
 from sparkdl.data.text.detection import detect_text_or_sparse_vector
 from sparkdl.errors import DataError
@@ -73,7 +73,9 @@ class InferredConfig:
 
 def add_data_options(parser: argparse.ArgumentParser, *, required: bool) -> None:
     """Add the command-line options for training data. If `required`, `--data` and `--label` are mandatory."""
-    parser.add_argument("--data", required=required, metavar="PATH", help="training data file or folder")
+    parser.add_argument(
+        "--data", required=required, metavar="PATH", help="training data: a file, a folder, or a table's path or name"
+    )
     parser.add_argument(
         "--label", required=required, action="append", metavar="COLUMN", help="column to predict; may be repeated"
     )
@@ -142,7 +144,7 @@ def _read_sample_rows_and_labels(
     The first rows alone would misjudge the task when a file is sorted by its label.
     """
 
-    path, labels = str(data.train), data.spec.label_columns
+    path, labels = data.train or "", data.spec.label_columns
     if spark is None:
         source = open_file_dataset(DataFiles(path, data.format, data.options), expected_columns=labels)
         require_columns_exactly_once(labels, source.schema.names)

@@ -10,7 +10,7 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -42,6 +42,7 @@ __all__ = [
 
 MAX_WORKERS = 1 << 16
 INTERRUPT_CODE = Interrupted.exit_code
+CATALOG_KEY = "spark.sql.catalogImplementation"
 RESEND_DELAY_S = 0.1
 
 
@@ -85,7 +86,10 @@ def add_allow_code_option(parser: argparse.ArgumentParser) -> None:
 
 def add_reader_options(parser: argparse.ArgumentParser) -> None:
     """Add `--format` and `--option` for commands that read data files."""
-    parser.add_argument("--format", help="input format, such as csv or parquet (default: from the file extension)")
+    parser.add_argument(
+        "--format",
+        help="input format, such as csv, parquet or delta (default: from the table's log or the file extension)",
+    )
     add_key_value_option(parser, "--option", "reader option, such as sep=';'")
 
 
@@ -157,21 +161,40 @@ def build_quiet_jvm_env_vars() -> dict[str, str]:
 def start_session(name: str, master: str | None = None) -> SparkSession:
     """Get or create the Spark session of a command. Spark runs locally unless a master is configured."""
     level = "WARN" if logging.getLogger().isEnabledFor(logging.INFO) else "OFF"
-    builder = SparkSession.builder.appName(name)
-    if master is not None:
-        builder = builder.master(master)
+    settings = {"spark.app.name": name} | ({} if master is None else {"spark.master": master})
     launched = {"PYSPARK_GATEWAY_PORT", "SPARK_REMOTE", "SPARK_CONNECT_MODE_ENABLED"} & os.environ.keys()
-    if not launched and SparkSession.getActiveSession() is None:  # this process starts the JVM
+    is_new = SparkSession.getActiveSession() is None
+    if is_new and not launched:  # this process starts the JVM
         os.environ.update(build_quiet_jvm_env_vars())
         # PySpark's default, "pyspark-shell", would turn on a progress bar that overwrites ours.
-        builder = builder.config("spark.ui.showConsoleProgress", "false")
-    spark = builder.getOrCreate()
+        settings["spark.ui.showConsoleProgress"] = "false"
+    if is_new and launched <= {"PYSPARK_GATEWAY_PORT"} and _has_unused_hive_metastore(settings):
+        settings[CATALOG_KEY] = "hive"
+    spark = SparkSession.builder.config(map=dict[str, Any](settings)).getOrCreate()
     use_driver_python(spark)
     if threading.current_thread() is threading.main_thread():  # Spark's SIGINT handler is not reentrant
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if not is_connect_session(spark):
         spark.sparkContext.setLogLevel(level)
     return spark
+
+
+def _has_unused_hive_metastore(settings: Mapping[str, str]) -> bool:
+    """Start the JVM, and return whether a Hive metastore is configured while no catalog is chosen.
+
+    Unlike Spark's shells, an application must ask for the metastore. Asking without one would create an embedded
+    database in the working directory, which only one process can open.
+    """
+    from pyspark import SparkConf, SparkContext
+
+    SparkContext._ensure_initialized(conf=SparkConf().setAll(list(settings.items())))
+    jvm: Any = SparkContext._jvm
+    keys = [key for key, _ in SparkConf().getAll()]
+    find_resource = jvm.Thread.currentThread().getContextClassLoader().getResource
+    if CATALOG_KEY in keys or find_resource("org/apache/hadoop/hive/conf/HiveConf.class") is None:
+        return False
+    is_configured = any("hive.metastore." in key or "javax.jdo." in key for key in keys)
+    return is_configured or find_resource("hive-site.xml") is not None or os.path.isdir("metastore_db")
 
 
 @contextmanager

@@ -12,10 +12,9 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
-from sparkdl.api._filesystem import resolve_filesystem, resolve_read_path
+from sparkdl.api._filesystem import identify, resolve_filesystem, resolve_read_path
 from sparkdl.api.model import TrainedModel, parse_data_info
 from sparkdl.api.training.from_config import build_checkpoint_config, fit_from_config
-from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.cli.saving import (
     METRICS,
     check_model_can_be_saved,
@@ -30,6 +29,7 @@ from sparkdl.data import DataFiles, DataInfo, synthetic
 from sparkdl.data.io.files import require_local_path
 from sparkdl.data.io.options import detect_format
 from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.data.spark.materialize import resolve_dataframe_storage
 from sparkdl.data.synthetic import SYNTHETIC_CLASSES, SYNTHETIC_SHAPE
 from sparkdl.errors import ConfigError, SparkdlError
@@ -142,6 +142,7 @@ def create_trackers(tracking: TrackingConfig) -> list[Tracker]:
     if tracking.mlflow is not None:
         trackers.append(MlflowRun(tracking.mlflow, tracking.experiment, register=tracking.register))
     if tracking.tensorboard is not None:
+        identify(tracking.tensorboard).require_outside_tables("tracking.tensorboard")
         trackers.append(TensorBoard(tracking.tensorboard))
     return trackers
 
@@ -194,7 +195,7 @@ def open_dataset(
     An explicit `schema` replaces type detection and uses Spark's own parser.
     """
     if spark is None:
-        if not is_remote(path):
+        if not is_remote(path) and file_format != "iceberg":  # an Iceberg table may be named instead
             require_local_path(path)  # report a missing test set before training
         return DataFiles(path, file_format, options or {})
     path = to_spark_url(path, spark)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from pyspark.ml.functions import vector_to_array
@@ -13,15 +13,19 @@ from pyspark.sql import Column, DataFrame, DataFrameWriter, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
-from sparkdl.api._filesystem import resolve_filesystem
+from sparkdl.api._filesystem import get_active_session, resolve_filesystem
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.data import DataInfo
 from sparkdl.data.io.options import merge_options
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spark._file_options import check_file_options
+from sparkdl.data.spark._location import locate
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.errors import ConfigError
+from sparkdl.lake._output.folders import list_marker_columns, require_earlier_predictions
+from sparkdl.lake._output.tables import TableOutput, find_table_output
 from sparkdl.storage.files import Files, make_temporary_path
 from sparkdl.storage.folders import replace_folder
 
@@ -39,8 +43,8 @@ class PredictionOutputOptions:
     """Destination and format of predictions.
 
     Args:
-        path: Output folder, or file if `single_file` is set.
-        format: Format of Spark's writer.
+        path: Output folder, table, or file if `single_file` is set.
+        format: Format of Spark's writer. With "parquet", an existing Delta or Iceberg table keeps its own format.
         options: Options of Spark's writer. In CSV output, text that a spreadsheet would evaluate gets a leading
             apostrophe unless `escapeFormulas` is false.
         keep: Input columns to copy to the output. Defaults to all.
@@ -61,13 +65,22 @@ class PredictionOutputOptions:
         """Check that predictions can be written to `path`, without writing anything.
 
         Raises:
-            ConfigError: If `single_file` is combined with `partition_by` or a table format such as Delta, or if the
-                path exists and `overwrite` is not set.
+            ConfigError: If `single_file` is combined with `partition_by` or a table format such as Delta, if the path
+                is inside a table or is a table that cannot be written, or if it exists and `overwrite` is not set.
         """
-        if self.single_file and (self.partition_by or self.format not in FILES):
+        self._find_table(get_active_session())
+
+    def _find_table(self, spark: SparkSession | None) -> TableOutput | None:
+        """Make the checks of `check_can_write`, and return the table to write to, if the output is a table."""
+        file_format = self.format.lower()
+        if self.single_file and (self.partition_by or file_format not in FILES):
             raise ConfigError(f"Partitioned output and table formats need a folder, but {self.path} names a file.")
-        if not self.overwrite and resolve_filesystem(self.path).exists(self.path):
+        table = None if spark is None else find_table_output(spark, self.path, file_format, self.options)
+        if not self.overwrite and (
+            resolve_filesystem(self.path).exists(self.path) if table is None else table.exists()
+        ):
             raise ConfigError(f"{self.path} exists. Choose another output path, or pass --overwrite.")
+        return table
 
 
 def read_with_training_schema(
@@ -81,7 +94,9 @@ def read_with_training_schema(
     return read_files(spark, to_spark_url(path, spark), file_format, options, info=info)
 
 
-def write_predictions(scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions) -> None:
+def write_predictions(
+    scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions, *, input_rows: DataFrame | None = None
+) -> None:
     """Write predictions. Existing output is replaced only after the new output is complete.
 
     Vectors are written as arrays. In CSV files, nested values are written as JSON.
@@ -90,19 +105,49 @@ def write_predictions(scored: DataFrame, inputs: Sequence[str], output: Predicti
         scored: Input rows with the prediction columns appended.
         inputs: Names of the input columns.
         output: Destination and format.
+        input_rows: The rows before scoring. They save a second pass of the model when table partitions are replaced.
 
     Raises:
-        ConfigError: If the output exists, or a partition column is not part of the output.
+        ConfigError: If the output exists and may not be replaced, or a partition column is not part of the output.
     """
-    output.check_can_write()
+    table = output._find_table(scored.sparkSession)
     kept = inputs if output.keep is None else output.keep
     require_columns_exactly_once(kept, inputs)
     names = [*kept, *(name for name in scored.columns if name not in inputs)]
     for name in output.partition_by:
         if name not in names:
             raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
+    markers = list_marker_columns(scored, inputs)
+    if table is None:
+        is_file_format = output.format.lower() in FILES
+        _write_files(
+            scored, names, markers, replace(output, format=output.format.lower()) if is_file_format else output
+        )
+        return
+    rows = scored.select(*map(quote_column, names))
+    table.require_predictions_or_same_columns(rows, markers)
+    table.write(rows, output.partition_by, input_rows)
+
+
+def _write_files(
+    scored: DataFrame, names: Sequence[str], markers: Collection[str], output: PredictionOutputOptions
+) -> None:
+    """Write plain files, or hand the rows to the connector of another format than Delta and Iceberg."""
+    spark = scored.sparkSession
+    options = {name.lower(): str(value).lower() for name, value in output.options.items()}
+    check_file_options(spark, output.format, [name for name in output.options if name.lower() != "escapeformulas"])
+    location = locate(spark, output.path)
+    if output.format not in FILES and output.partition_by and location.kind not in ("missing", "empty"):
+        raise ConfigError(
+            f"The {output.format} writer might replace all of {location}, and not only the written partitions. "
+            "Choose another output path, or write Parquet, Delta or Iceberg."
+        )
+    if output.format in FILES or not location.is_table:
+        has_header = options.get("header") != "false"
+        require_earlier_predictions(location, scored, markers, output.partition_by, has_header=has_header)
     writer = _create_dataframe_writer(scored, names, output)
-    files, path = resolve_filesystem(output.path), to_spark_url(output.path, scored.sparkSession)
+    files = resolve_filesystem(output.path)
+    path = to_spark_url(output.path, spark)
     with translate_spark_errors():
         if output.single_file:
             _write_single_file(writer, files, path)
@@ -111,7 +156,6 @@ def write_predictions(scored: DataFrame, inputs: Sequence[str], output: Predicti
         elif not files.exists(path):
             writer.save(path)
         elif output.partition_by:
-            _check_partition_folders(files.listdir(path), output)
             writer.option("partitionOverwriteMode", "dynamic").mode("overwrite").save(path)
         else:
             with replace_folder(files, path) as draft:
@@ -157,13 +201,3 @@ def _write_single_file(writer: DataFrameWriter, files: Files, path: str) -> None
         files.rename(path, f"{draft}/previous")
     files.rename(f"{draft}/{part}", path)
     files.delete(draft)
-
-
-def _check_partition_folders(entries: Sequence[str], output: PredictionOutputOptions) -> None:
-    """Raise ConfigError if the output folder holds data that is not partitioned by the first partition column."""
-    first = output.partition_by[0]
-    for entry in entries:
-        if not entry.startswith((f"{first}=", "_", ".")):
-            raise ConfigError(
-                f"{output.path} contains {entry}, so it is not partitioned by {first!r}. Choose another output path."
-            )

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from sparkdl.api._filesystem import resolve_filesystem
+from sparkdl.api._filesystem import identify, resolve_filesystem
 from sparkdl.api.model import TrainedModel, is_occupied_by_non_model, write_model_folder
 from sparkdl.config import OutputConfig
 from sparkdl.errors import ConfigError, TrainingError
@@ -33,6 +33,11 @@ def check_output_paths(output: OutputConfig, *, checkpoints: str | None = None) 
 
     A path that holds something other than a model and this job's `checkpoints` folder is never overwritten.
     """
+    if output.model is not None:
+        identify(output.model).require_room_for_model("output.model")
+    for key, path in (("output.metrics", output.metrics), ("output.history", output.history)):
+        if path is not None:
+            identify(path).require_outside_tables(key)
     if output.model is not None and _contains_non_model_files(output.model, output, checkpoints):
         raise ConfigError(
             f"output.model: {output.model} exists and is not a model, so saving there would delete other files. "
@@ -44,8 +49,9 @@ def check_output_paths(output: OutputConfig, *, checkpoints: str | None = None) 
     }
     for name, exists in existing.items():
         if exists and not output.overwrite:
-            path = getattr(output, name)
-            raise ConfigError(f"output.{name}: {path} exists. Choose another path, or set output.overwrite = true.")
+            raise ConfigError(
+                f"output.{name}: {getattr(output, name)} exists. Choose another path, or set output.overwrite = true."
+            )
 
 
 def _contains_non_model_files(path: str, output: OutputConfig, checkpoints: str | None) -> bool:

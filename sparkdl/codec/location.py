@@ -223,7 +223,17 @@ def resolve_path(path: str, folder: str) -> str:
     Returns:
         The joined and normalized path. Absolute paths and URIs are returned unchanged.
     """
-    return path if os.path.isabs(path) or URI.match(path) else os.path.normpath(os.path.join(folder, path))
+    if os.path.isabs(path) or URI.match(path):
+        return path
+    resolved = _ResolvedPath(os.path.normpath(os.path.join(folder, path)))
+    resolved.as_written = getattr(path, "as_written", path)
+    return resolved
+
+
+class _ResolvedPath(str):
+    """A resolved path that remembers the user's text, because a data path may turn out to be a table's name."""
+
+    as_written: str
 
 
 def format_choices(options: Iterable[Any], *, python: bool = False) -> str:

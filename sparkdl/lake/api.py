@@ -13,6 +13,7 @@ from sparkdl.lake.partitions.dataset import LakeTable
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 from sparkdl.lake.registry.store import Registry
 from sparkdl.lake.run.runner import RetrainResult, RetrainRun
+from sparkdl.storage._location import Location
 
 __all__ = ["retrain", "retrain_range"]
 
@@ -71,6 +72,7 @@ def retrain(
     spark = spark or SparkSession.builder.getOrCreate()
     partition = _parse_partition_argument(as_of, config, "as_of")
     registry = Registry.at(config.registry.path, config.registry.name)
+    Location(registry.files, registry.root).require_outside_tables("registry.path")
     with LakeTable(config, spark) as lake:
         run = RetrainRun(config, registry, lake, partition, force, from_scratch)
         return run.dry_run() if dry_run else run.run()

@@ -9,16 +9,21 @@ from collections.abc import Mapping
 from contextlib import closing
 from typing import Any, Literal
 
-from pyspark.sql import DataFrame, Observation, SparkSession
+from pyspark.sql import Column, DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F
+from pyspark.sql.types import IntegralType, StructField, TimestampNTZType, TimestampType
 
 from sparkdl.api import TrainedModel, load
 from sparkdl.backends.spark.errors import translate_spark_errors
-from sparkdl.backends.spark.hadoop_fs import to_spark_url
 from sparkdl.config import LakeConfig
 from sparkdl.credentials import SQL_MASK, is_masked, redact
+from sparkdl.data.spark._file_options import check_file_options
+from sparkdl.data.spark._location import locate
 from sparkdl.data.spark.columns import quote_column
+from sparkdl.data.spark.hadoop_fs import to_spark_url
 from sparkdl.errors import ConfigError, DataError
+from sparkdl.lake._output.folders import require_earlier_predictions
+from sparkdl.lake._output.tables import TableOutput, find_table_output
 from sparkdl.lake.delta_output import DeltaOutput
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.registry.store import Registry
@@ -30,7 +35,7 @@ __all__ = ["ServedModel", "score_partition"]
 log = logging.getLogger(__name__)
 
 VERSION = "model_version"
-OutputForm = Literal["parquet", "delta"]
+OutputForm = Literal["parquet", "delta", "iceberg"]
 
 
 class ServedModel:
@@ -105,33 +110,34 @@ def score_partition(
     Args:
         served: Model to score with.
         as_of: Value of the partition to score.
-        out: Output folder or Delta table. Its other partitions are left unchanged.
+        out: Output folder, or the path or catalog name of a table. Its other partitions are left unchanged.
         lake: Path to read instead of the training lake, with the same layout and format.
-        form: "parquet" for partition folders, or "delta" for one Delta transaction per call.
-        options: Storage options for writing Delta output.
+        form: "parquet" for partition folders, or "delta" or "iceberg" for one transaction per call. With "parquet", an
+            existing table keeps its own format.
+        options: Options of the writer, such as `compression` or deltalake's storage settings.
         lake_options: Additions to the version's stored `lake.options`. Credentials are never stored, so pass them here
             or in environment variables.
         lake_sql: Query to run instead of the stored `lake.sql`. Required if credentials were masked in that query.
         spark: Session to use. Defaults to the active session or a new local one.
 
     Returns:
-        The version's name and the number of rows written. The number is None if the Delta table was up to date.
+        The version's name and the number of rows written. The number is None if a Delta table was up to date.
 
     Raises:
         DataError: If the partition is missing or empty, or its rows violate a constraint of the Delta table.
-        ConfigError: If no version is in production, `out` is the lake, a required `lake_sql` is missing, or the Delta
-            table cannot be written.
+        ConfigError: If no version is in production, a required `lake_sql` is missing, or `out` is the lake, holds other
+            files or is a table that cannot be written.
     """
     version, model = served.load_production_model()
     stored = served.registry.version(version).about["config"]["lake"]
     config = _restore_lake_config(stored if lake_sql is None else {**stored, "sql": lake_sql}, lake, lake_options or {})
-    if config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out)):
+    is_lake_path = config.path is not None and is_within(str(out), config.path) and is_within(config.path, str(out))
+    if is_lake_path or str(out).lower() == (config.table or "").lower():
         raise ConfigError(f"{out} is the lake itself, whose rows would be replaced. Choose another output path.")
-    spark, value = (
-        spark or SparkSession.builder.getOrCreate(),
-        normalize_partition_value(str(as_of), config.type, "as_of"),
-    )
+    spark = spark or SparkSession.builder.getOrCreate()
+    value = normalize_partition_value(str(as_of), config.type, "as_of")
     with closing(open_source(spark, config, info=model.data)) as source:
+        table = find_table_output(spark, str(out), form, options or {})
         manifest = source.list_partitions(value)
         digest = next((p.digest for p in manifest.partitions if p.value == value), None)
         if digest is None:
@@ -139,13 +145,15 @@ def score_partition(
             raise DataError(f"The lake has no partition {value}.{latest} Set as_of (--as-of) to an existing partition.")
         weights = zlib.crc32(model.params.tobytes())  # a recreated registry reuses version names
         inputs = f"{version} {weights}{served.int8 * ' int8'} {config.path or config.table} {digest}"
-        table = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})
-        if form == "delta" and table.is_up_to_date():
+        delta = DeltaOutput(str(out), config.partition, value, f"sparkdl {served.registry.name}", inputs, options or {})
+        if table is not None and table.prefers_deltalake() and delta.is_up_to_date():
             return version, None
-        scored = _predict_with_version_column(source.read(manifest, [value]), version, model)
-        if form == "delta" and config.type == "timestamp":  # TIMESTAMP_NTZ would require a newer Delta protocol
-            scored = scored.withColumn(config.partition, quote_column(config.partition).cast("timestamp"))
-        rows = table.write(scored) if form == "delta" else _write_parquet(scored, str(out), config.partition)
+        features = source.read(manifest, [value])
+        scored = _predict_with_version_column(features, version, model)
+        if table is None:
+            rows = _write_parquet(scored, str(out), config.partition, value, options or {})
+        else:
+            rows = _write_table(scored, features, table, delta)
     if not rows:
         raise DataError(f"Partition {value} of the lake has no rows to score. The output {out} is unchanged.")
     return version, rows
@@ -168,10 +176,43 @@ def _restore_lake_config(stored: Mapping[str, Any], path: str | None, overrides:
     return LakeConfig(**settings)
 
 
-def _write_parquet(scored: DataFrame, path: str, partition: str) -> int:
+def _write_table(scored: DataFrame, features: DataFrame, table: TableOutput, delta: DeltaOutput) -> int:
+    """Replace one partition of a table, and return the number of rows written.
+
+    deltalake is preferred, because the connector cannot record which model and input a partition came from.
+    """
+    partition = _convert_partition_column(scored.schema[delta.column], table)
+    scored = scored.withColumn(delta.column, partition)
+    table.require_predictions_or_same_columns(scored, ["prediction"])
+    if table.prefers_deltalake(scored):
+        return delta.write(scored)
+    with translate_spark_errors():
+        rows = features.count()
+    if rows:
+        table.write(scored, [delta.column], features.withColumn(delta.column, partition))
+    return rows
+
+
+def _convert_partition_column(field: StructField, table: TableOutput) -> Column:
+    """Convert the lake's partition column, which is a 64-bit integer or a time without a zone, to the table's type."""
+    column = quote_column(field.name)
+    stored = next((other.dataType for other in table.schema if other.name.lower() == field.name.lower()), None)
+    if isinstance(field.dataType, IntegralType) and isinstance(stored, IntegralType):
+        return column.cast(stored)
+    is_new_delta = stored is None and table.format == "delta"  # TIMESTAMP_NTZ would require a newer Delta protocol
+    if isinstance(field.dataType, TimestampNTZType) and (is_new_delta or isinstance(stored, TimestampType)):
+        return F.concat(column.cast("string"), F.lit("Z")).cast("timestamp")  # partition values are in UTC
+    return column
+
+
+def _write_parquet(scored: DataFrame, path: str, partition: str, value: str, options: Mapping[str, str]) -> int:
     """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
+    check_file_options(scored.sparkSession, "parquet", options)
+    require_earlier_predictions(locate(scored.sparkSession, path), scored, ["prediction"], [partition], value=value)
     observation = Observation()
-    writer = scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition)
+    writer = (
+        scored.observe(observation, F.count(F.lit(1)).alias("rows")).write.partitionBy(partition).options(**options)
+    )
     with translate_spark_errors():
         writer.mode("overwrite").option("partitionOverwriteMode", "dynamic").parquet(
             to_spark_url(path, scored.sparkSession)

@@ -16,10 +16,11 @@ from pyspark.ml.util import DefaultParamsReader, DefaultParamsWriter, MLReader, 
 
 from sparkdl._compat import check_format_version
 from sparkdl.api import TrainedModel, load
-from sparkdl.backends.spark.hadoop_fs import get_session_filesystem
+from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import ConfigError, ModelFormatError
 from sparkdl.ml.summary import TrainingSummary
+from sparkdl.storage._location import Location
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.records import stringify_non_finite
 
@@ -47,6 +48,7 @@ class StageWriter(MLWriter):
         """
         path = os.fspath(path)
         files, contents = get_session_filesystem(path, self.sparkSession), self.serialize_to_files()
+        Location(files, path).require_replaceable()
         try:
             publish_folder(files, path, contents, self.shouldOverwrite)
         except FileExistsError as e:

@@ -26,6 +26,7 @@ from sparkdl.pretrained.images import ImageProcessor
 from sparkdl.pretrained.source import WEIGHTS
 from sparkdl.pretrained.tokenizer import Tokenizer
 from sparkdl.pretrained.weights import merge_lora_adapters, to_transformers
+from sparkdl.storage._location import Location
 from sparkdl.storage.filesystems import open_filesystem
 from sparkdl.storage.folders import publish_folder
 from sparkdl.storage.tensors import select_and_strip_prefix
@@ -193,6 +194,7 @@ class Encoder:
         files = open_filesystem(path)
         if files.exists(path) and not (overwrite and files.exists(f"{path}/{CONFIG}")):
             raise ConfigError(f"{path} exists. Choose another path, or pass overwrite=True if it is an exported model.")
+        Location(files, path).require_replaceable()
         config = {key: value for key, value in self.configs[CONFIG].items() if key not in ("dtype", "torch_dtype")}
         config["architectures"] = [ARCHITECTURES[config["model_type"]].model_class]
         configs = {**self.configs, CONFIG: config}

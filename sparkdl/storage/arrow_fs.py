@@ -6,10 +6,12 @@ import errno
 import posixpath
 import re
 import sys
+from collections.abc import Iterator
 
 from pyarrow import fs
 
 from sparkdl.storage.files import (
+    FileInfo,
     NotARegularFileError,
     PathExistsError,
     PathIsFolderError,
@@ -76,6 +78,13 @@ class ArrowFiles:
 
     def listdir(self, path: str) -> list[str]:
         return sorted(info.base_name for info in self._fs.get_file_info(fs.FileSelector(self._to_arrow_path(path))))
+
+    def walk(self, path: str) -> Iterator[FileInfo]:
+        """Yield all files under a folder, from one recursive listing."""
+        root = self._to_arrow_path(path).strip("/")
+        for info in self._fs.get_file_info(fs.FileSelector(self._to_arrow_path(path), recursive=True)):
+            if info.is_file:
+                yield FileInfo(info.path.lstrip("/")[len(root) :].lstrip("/"), info.size, (info.mtime_ns or 0) // 10**6)
 
     def mkdirs(self, path: str) -> None:
         self._fs.create_dir(self._to_arrow_path(path), recursive=True)

@@ -34,6 +34,7 @@ from sparkdl.limits import MAX_TRIALS, check_limit
 from sparkdl.nn import Layer
 from sparkdl.resources import available_cpus
 from sparkdl.samplers import Distribution, Evolution, GridSearch, Sampler, Space, Trial
+from sparkdl.storage._location import Location
 from sparkdl.storage.files import LocalFiles
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.tensors import to_safetensors
@@ -224,6 +225,8 @@ def run_search(
     start = find_starting_point(None, None if weights is None else os.fspath(weights), {}, None, backend)
     with ExitStack() as stack:
         files = backend.files(tune.folder) if tune.folder else LocalFiles()
+        if tune.folder:
+            Location(files, tune.folder).require_outside_tables("tune.folder")
         folder = tune.folder or stack.enter_context(tempfile.TemporaryDirectory(prefix="sparkdl-search-"))
         stack.enter_context(Lock(files, posixpath.join(folder, ".lock"), f"tune.folder {folder}"))
         searches_networks = bool({"model", "model.name"} & {*tune.space.distributions})

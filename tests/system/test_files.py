@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import sparkdl
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles, get_session_filesystem, to_spark_url
+from sparkdl.data.spark.hadoop_fs import HadoopFiles, get_session_filesystem, to_spark_url
 from sparkdl.errors import ConfigError
 from sparkdl.storage.arrow_fs import ArrowFiles
 from sparkdl.storage.files import Files, LocalFiles, NotARegularFileError, make_temporary_path

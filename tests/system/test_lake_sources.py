@@ -13,8 +13,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles
 from sparkdl.config import LakeConfig
+from sparkdl.data.spark.hadoop_fs import HadoopFiles
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
 from sparkdl.lake.sources import open_source
@@ -149,7 +149,7 @@ def test_table_and_sql_changes_are_detected_from_rows(spark: SparkSession, tmp_p
     spark.createDataFrame([("soon", 1)], "day string, x int").createOrReplaceTempView("orders")
     with pytest.raises(DataError, match=r"column day .* lake.type .*; got 'soon'"):
         table.list_partitions("2013-01-31")
-    with pytest.raises(DataError, match=r"lake.table: .*no_such"):
+    with pytest.raises(DataError, match=r"table no_such"):
         open_source(spark, LakeConfig("day", table="no_such")).list_partitions("2013-01-31")
 
 
@@ -283,5 +283,5 @@ def test_listing_skips_markers_and_documents_and_rejects_delta_tables(spark: Spa
         (tmp_path / name).touch()
     assert [file.name for file in list_files(spark, str(tmp_path))] == ["day=1/000000_0"]
     delta_log(tmp_path, 0)
-    with pytest.raises(DataError, match=r'Set lake\.format = "delta"'):
+    with pytest.raises(DataError, match=r'lake\.format = "delta"'):
         list_files(spark, str(tmp_path))

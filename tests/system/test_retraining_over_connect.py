@@ -9,9 +9,13 @@ from tests.support.spark_processes import ROOT, environment
 
 CLIENT = """
 import sys
+from pathlib import Path
 import pyarrow.parquet as pq
+import pytest
 from pyspark.sql import SparkSession
 from sparkdl.config import from_dict
+from sparkdl.data.spark.files import read_files
+from sparkdl.errors import DataError
 from sparkdl.lake import Registry, ServedModel, retrain, score_partition
 from tests.support.lakes import ROWS, TABLES, day
 
@@ -24,6 +28,9 @@ assert (result.decision, result.record["rows"]) == ("promoted", 2 * ROWS), resul
 served = ServedModel(Registry.at(f"{folder}/registry", "blobs"))
 for form in ("parquet", "delta"):
     assert score_partition(served, "4", f"{folder}/{form}", form=form, spark=spark) == ("000001", ROWS)
+assert read_files(spark, f"{folder}/delta").count() == ROWS
+with pytest.raises(DataError, match="files of the Delta table"):
+    read_files(spark, next(Path(folder).glob("delta/scored-*")))
 query = TABLES["lake"] | {"sql": "SELECT * FROM {lake} WHERE y RLIKE '.{1}' AND day <= :end"}
 assert retrain(from_dict(TABLES | {"lake": query}, folder=folder), "4", dry_run=True).record["rows"] == ROWS
 spark.stop()

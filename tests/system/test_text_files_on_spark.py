@@ -181,6 +181,6 @@ def test_readme_and_deleted_delta_rows_are_not_data(spark, tmp_path):
     (tmp_path / "README.md").write_text("# Sales\nExported daily\n")
     assert to_arrow(read_files(spark, tmp_path, spec=SPEC)).to_pylist() == ROWS
     pytest.importorskip("deltalake").write_deltalake(tmp_path / "delta", pa.table({"x": [1]}))
-    with pytest.raises(DataError, match="is a Delta table"):
-        read_files(spark, tmp_path / "delta")
-    assert read_files(spark, tmp_path / "delta/*.parquet").columns == ["x"]
+    with pytest.raises(DataError, match="files of the Delta table"):
+        read_files(spark, tmp_path / "delta/*.parquet")
+    assert read_files(spark, tmp_path / "delta/*.parquet", "parquet").columns == ["x"]

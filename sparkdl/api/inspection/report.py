@@ -12,7 +12,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from sparkdl.api._filesystem import resolve_filesystem
+from sparkdl.api._filesystem import resolve_output_filesystem
 from sparkdl.api.inference.scoring import Scorer
 from sparkdl.api.inspection.error_analysis import analyze_errors, sample_rows
 from sparkdl.api.inspection.importance import permutation_importance
@@ -54,7 +54,7 @@ class ModelReport:
             OSError: If the file cannot be written.
         """
         path = os.fspath(path)
-        resolve_filesystem(path).write_bytes(path, self.html.encode())
+        resolve_output_filesystem(path).write_bytes(path, self.html.encode())
 
     def _repr_html_(self) -> str:
         return f'<iframe srcdoc="{html.escape(self.html)}" style="width:100%;height:640px;border:0"></iframe>'

@@ -27,6 +27,7 @@ from sparkdl.errors import ConfigError
 from sparkdl.inputs import Inputs
 from sparkdl.nn import Layout, freeze
 from sparkdl.nn.codec import decode_layer
+from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
 from sparkdl.train.callbacks.monitor import MonitorMode
@@ -336,7 +337,9 @@ def lock_checkpoint_folder(plan: CheckpointPlan | None, backend: Backend) -> Ite
         yield None
         return
     path = posixpath.join(plan.folder, ".lock")
-    with Lock(backend.files(plan.folder), path, f"checkpoint.folder {plan.folder}") as lock:
+    files = backend.files(plan.folder)
+    Location(files, plan.folder).require_outside_tables("checkpoint.folder")
+    with Lock(files, path, f"checkpoint.folder {plan.folder}") as lock:
         yield lock
 
 

@@ -105,7 +105,7 @@ def _read_label_column(data: Any, spec: DataSpec, *, parse_text: bool) -> Iterab
         file_format = find_format(data)
     except DataError:  # a missing path is reported when the rows are read, after the other arguments are validated
         return ()
-    if file_format not in (("parquet", "json") if parse_text else ("parquet",)):
+    if file_format not in ("parquet", "delta", "iceberg") and not (parse_text and file_format == "json"):
         return ()
     files = open_file_dataset(data, spec=spec, columns=spec.label_columns)
     return files.batches() if spec.label in files.schema.names else ()

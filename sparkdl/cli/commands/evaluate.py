@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 
 import sparkdl
-from sparkdl.api._filesystem import resolve_filesystem
+from sparkdl.api._filesystem import identify, resolve_filesystem
 from sparkdl.cli.command import (
     add_allow_code_option,
     add_master_option,
@@ -27,7 +27,7 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments of `sparkdl evaluate`."""
     parser = create_parser(__doc__, prog="sparkdl evaluate")
     parser.add_argument("model", help="model folder")
-    parser.add_argument("data", help="file or folder with the feature and label columns used in training")
+    parser.add_argument("data", help="file, folder or table with the feature and label columns used in training")
     parser.add_argument("--importance", action="store_true", help="also print permutation feature importance")
     parser.add_argument(
         "--calibration", action="store_true", help="also print calibration and thresholds (binary classification)"
@@ -42,6 +42,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Evaluate the model and print one metric per line."""
     spark = start_session("sparkdl evaluate", args.master)
+    if args.json is not None:
+        identify(args.json).require_outside_tables("--json")
     import_allowed_modules(args.allow_code)
     model = sparkdl.load(args.model)
     data = read_with_training_schema(model.data, spark, args.data, args.format, args.option)

@@ -17,7 +17,10 @@ from sparkdl.cli.autoconfig import add_data_options, infer_config
 from sparkdl.cli.command import create_parser, start_session
 from sparkdl.config import DataConfig
 from sparkdl.data import DataSpec
+from sparkdl.data._tables.opening import is_table_name
 from sparkdl.errors import ConfigError
+from sparkdl.storage._location import Location
+from sparkdl.storage.files import LocalFiles
 
 FORMATS_WITHOUT_SPARK = (None, "csv", "json", "parquet")
 
@@ -35,11 +38,12 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def run(args: argparse.Namespace) -> int:
     """Write the configuration and print the command that trains with it."""
     target = Path(args.output)
+    Location(LocalFiles(), args.output).require_outside_tables("--output")
     if target.exists() and not args.overwrite:
         raise ConfigError(f"{target} already exists. Choose another --output, or pass --overwrite.")
-    spark = (
-        start_session("sparkdl init", args.master) if args.master or args.format not in FORMATS_WITHOUT_SPARK else None
-    )
+    in_catalog = _is_in_catalog(args.data)
+    needs_spark = args.master or in_catalog or args.format not in FORMATS_WITHOUT_SPARK
+    spark = start_session("sparkdl init", args.master) if needs_spark else None
     data = DataConfig(DataSpec(("",), args.label), args.data, format=args.format, options=args.option)
     inferred = infer_config(args, spark, data)
     data = replace(
@@ -55,4 +59,10 @@ def run(args: argparse.Namespace) -> int:
 
 def _make_path_relative_to(path: str | None, folder: Path) -> str | None:
     """Express a path that is relative to the working directory as relative to `folder`."""
-    return path if path is None or urlsplit(path).scheme or os.path.isabs(path) else os.path.relpath(path, folder)
+    if path is None or urlsplit(path).scheme or os.path.isabs(path) or _is_in_catalog(path):
+        return path
+    return os.path.relpath(path, folder)
+
+
+def _is_in_catalog(path: str) -> bool:
+    return is_table_name(path) and not os.path.exists(path)

@@ -14,6 +14,8 @@ from sparkdl.cli.command import add_config_options, add_master_option, create_pa
 from sparkdl.cli.job import open_splits
 from sparkdl.config import load
 from sparkdl.planner import plan
+from sparkdl.storage._location import Location
+from sparkdl.storage.files import LocalFiles
 from sparkdl.train import Progress
 
 
@@ -44,6 +46,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _make_plan(args: argparse.Namespace) -> str:
     """Plan the training, save the plot if one is requested, and return the plan as text."""
+    if args.plot is not None:
+        Location(LocalFiles(), args.plot).require_outside_tables("--plot")
     overrides = [*args.set, *([f"simulate.link_file={args.links}"] if args.links else [])]
     config = load(args.conf, overrides, args.allow_code)
     hypothetical = config.training.backend or any(key.startswith("simulate") for key in config.given)

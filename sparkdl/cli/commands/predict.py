@@ -52,8 +52,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(registry=None)
     parser.add_argument("model", help="model folder")
-    parser.add_argument("data", metavar="in", help="file or folder with the feature columns used in training")
-    parser.add_argument("out", help="output file (.csv, .parquet or .jsonl), or a folder to write in parallel")
+    parser.add_argument("data", metavar="in", help="file, folder or table with the feature columns used in training")
+    parser.add_argument("out", help="output file (.csv, .parquet or .jsonl), a folder to write in parallel, or a table")
     add_reader_options(parser)
     parser.add_argument("--keep", type=parse_columns, metavar="A,B", help="input columns to copy (default: all)")
     parser.add_argument("--prediction", default="prediction", metavar="NAME", help="name of the prediction column")
@@ -64,12 +64,16 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--attributions", action="store_true", help="add each feature's contribution to the prediction")
     parser.add_argument("--target", metavar="NAME", help="class, tag, label or quantile that --attributions explains")
     add_key_value_option(parser, "--baseline", "feature value of the row that --attributions compares with")
-    parser.add_argument("--output-format", metavar="FORMAT", help="write a folder in this format (default: parquet)")
+    parser.add_argument(
+        "--output-format",
+        metavar="FORMAT",
+        help="write a folder or table in this format (default: parquet, or the format of an existing table)",
+    )
     parser.add_argument("--partition-by", type=parse_columns, default=(), metavar="A,B", help="partition columns")
     parser.add_argument(
         "--overwrite",
         action="store_true",
-        help="replace the output, or only the written partitions with --partition-by",
+        help="replace earlier predictions, or only the written partitions with --partition-by",
     )
 
 
@@ -80,8 +84,13 @@ def _add_registry_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--lake", metavar="PATH", help="lake to read (default: the one used in training)")
     parser.add_argument("--lake-sql", metavar="QUERY", help="query to run instead of the stored lake.sql")
     add_key_value_option(parser, "--lake-option", "lake reader option, such as a storage credential")
-    parser.add_argument("out", help="partitioned output folder")
-    parser.add_argument("--output-format", default="parquet", choices=("parquet", "delta"), help="default: parquet")
+    parser.add_argument("out", help="partitioned output folder, or a table")
+    parser.add_argument(
+        "--output-format",
+        default="parquet",
+        choices=("parquet", "delta", "iceberg"),
+        help="default: parquet, or the format of an existing table",
+    )
 
 
 def run(args: argparse.Namespace) -> int:
@@ -127,7 +136,7 @@ def _score_files(args: argparse.Namespace) -> str:
             log.warning(
                 "column %r: %.3g%% of rows have a category that was not seen in training", column, 100 * fraction
             )
-    write_predictions(scored, rows.columns, output)
+    write_predictions(scored, rows.columns, output, input_rows=rows)
     return f"predictions: {args.out}"
 
 

@@ -20,7 +20,8 @@ from sparkdl.credentials import redact_text
 from sparkdl.errors import ConfigError, DataError
 from sparkdl.lake import Registry, RetrainResult, retrain, retrain_range
 from sparkdl.lake.registry.run_records import RunRecord, read_all_run_records
-from sparkdl.storage.files import LocalFiles
+from sparkdl.storage._location import Location
+from sparkdl.storage.files import Files, LocalFiles
 from sparkdl.storage.filesystems import is_remote
 from sparkdl.storage.records import write_json
 
@@ -54,6 +55,8 @@ def run(args: argparse.Namespace) -> int:
         raise ConfigError("--dry-run and --from-scratch cannot be used in a backfill. Use --as-of instead of --from.")
     config = load(args.conf, args.set, args.allow_code)
     spark = start_session("sparkdl retrain", args.master)
+    if args.json is not None:
+        Location(_open_summary_filesystem(args.json), args.json).require_outside_tables("--json")
     started = datetime.now(timezone.utc).isoformat(timespec="seconds")
     if args.as_of is not None:
         try:
@@ -83,8 +86,13 @@ def _find_latest_run_record(config: Config, since: str) -> RunRecord | None:
 
 
 def _write_run_summary_json(record: RunRecord | None, path: str | None) -> None:
-    if record is not None and path is not None:  # schedulers read a plain path from the driver's disk
-        write_json(resolve_filesystem(path) if is_remote(path) else LocalFiles(), path, record)
+    if record is not None and path is not None:
+        write_json(_open_summary_filesystem(path), path, record)
+
+
+def _open_summary_filesystem(path: str) -> Files:
+    """Return the file system of --json. Schedulers read a plain path from the driver's disk."""
+    return resolve_filesystem(path) if is_remote(path) else LocalFiles()
 
 
 def _report_retraining_result(result: RetrainResult | DataError, json_path: str | None) -> int:

@@ -14,6 +14,8 @@ from pathlib import Path
 from sparkdl.cli.command import add_config_options, create_parser, parse_worker_counts
 from sparkdl.config import load
 from sparkdl.planner.scaling import format_scaling_table, simulate_scaling
+from sparkdl.storage._location import Location
+from sparkdl.storage.files import LocalFiles
 
 
 def parse_args(argv: Sequence[str]) -> argparse.Namespace:
@@ -31,6 +33,8 @@ def parse_args(argv: Sequence[str]) -> argparse.Namespace:
 
 def run(args: argparse.Namespace) -> int:
     """Print the simulated throughput for each configuration and worker count, and plot it if requested."""
+    if args.plot is not None:
+        Location(LocalFiles(), args.plot).require_outside_tables("--plot")
     stems = [Path(conf).stem for conf in args.conf]
     names = [stem if stems.count(stem) == 1 else conf for stem, conf in zip(stems, args.conf, strict=True)]
     configs = [load(conf, args.set, args.allow_code) for conf in args.conf]  # validate all before simulating any

@@ -28,11 +28,13 @@ from sparkdl.cli.command import add_key_value_option, build_quiet_jvm_env_vars, 
 from sparkdl.cli.spark_install import find_spark_submit, read_spark_defaults
 from sparkdl.config import find_relative_paths, load
 from sparkdl.credentials import redact_text
+from sparkdl.data._tables.opening import is_table_name
 from sparkdl.errors import ConfigError
 
 SPARK_COMMANDS = ("train", "evaluate", "predict", "tune", "retrain", "doctor", "plan")
 SWITCHES = ("-h", "--help", "-v", "--verbose", "--supervise", "--load-spark-defaults", "--dry-run", "--no-package")
 PATH_ARGUMENTS = ("model", "data", "out", "registry", "lake", "json", "plot", "links")
+TABLE_ARGUMENTS = ("data", "out", "data.train", "data.valid", "data.test")
 LAUNCHER = 'from sparkdl.__main__ import main\n\nif __name__ == "__main__":\n    raise SystemExit(main())\n'
 SHIPPED_CONFIG = "sparkdl-config.toml"
 
@@ -155,11 +157,15 @@ def _reject_relative_paths(job_args: argparse.Namespace) -> None:
         path = getattr(job_args, name, None)
         if isinstance(path, str) and not (urlsplit(path).scheme or os.path.isabs(path) or path in relative.values()):
             relative[name] = path
+    for name in TABLE_ARGUMENTS:  # a qualified name, such as shop.orders, refers to the catalog
+        if "." in relative.get(name, "") and is_table_name(relative[name]) and not os.path.exists(relative[name]):
+            del relative[name]
     if relative:
         listing = ", ".join(f"{name} = {path!r}" for name, path in relative.items())
         raise ConfigError(
             "Relative paths cannot be used in cluster deploy mode, because the driver runs in a temporary container; "
-            f"got {listing}. Use locations on shared storage, such as hdfs:///data/train or s3a://bucket/model."
+            f"got {listing}. Use locations on shared storage, such as hdfs:///data/train or s3a://bucket/model, "
+            "and qualify a table's name, as in default.orders."
         )
 
 

@@ -1,4 +1,4 @@
-"""Streaming reader for Parquet, CSV and JSON Lines files, on disk or in an object store, without Spark."""
+"""Streaming reader for Parquet, CSV and JSON Lines files and for Delta and Iceberg tables, without Spark."""
 
 from __future__ import annotations
 
@@ -17,6 +17,15 @@ from pyarrow import fs
 
 from sparkdl._text import format_suggestion
 from sparkdl.credentials import redact
+from sparkdl.data._tables.opening import (
+    find_table_source,
+    is_table_name,
+    open_storage_from_options,
+    open_table,
+    reject_table_files,
+    to_plain_type,
+)
+from sparkdl.data._tables.scans import TableSource, run_scan, sum_file_row_counts
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io import decoding
 from sparkdl.data.io.arrow import find_common_type, get_logical_type
@@ -24,13 +33,11 @@ from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partiti
 from sparkdl.data.io.normalize import decode_arrow_encodings
 from sparkdl.data.io.options import (
     COMPRESSIONS,
-    DELTA_LOG,
     NEVER_DATA,
     OPTION_FIELDS,
     TEXT_FORMATS,
     DataFiles,
     SavedReaderSettings,
-    build_delta_table_error,
     detect_format,
     is_backup_file,
     report_skipped_backups,
@@ -39,7 +46,8 @@ from sparkdl.data.io.text_table import CsvJsonReader, FileSplit, SchemaScanResul
 from sparkdl.data.schema import require_columns_exactly_once
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import ConfigError, DataError
-from sparkdl.storage.filesystems import arrow_filesystem
+from sparkdl.storage._location import Location, find_nested_table
+from sparkdl.storage.filesystems import arrow_filesystem, open_filesystem
 
 __all__ = [
     "FileDataset",
@@ -164,6 +172,8 @@ def open_file_dataset(
         ConfigError: If the format or a reader option is invalid or needs Spark.
     """
     source = path if isinstance(path, DataFiles) else DataFiles(path)
+    if table := _find_table(source):
+        return _open_table_dataset(table, columns)
     files = _list_files(os.fspath(source), source.format)
     file_format = detect_format([file.path for file in files], source.format) or "parquet"
     choices = None if like is None else like.choices
@@ -190,15 +200,41 @@ def open_file_dataset(
 
 def find_format(path: str | os.PathLike[str]) -> str:
     """Detect the format of the data at a path, such as "csv", from its file extensions or declared format."""
-    declared = path.format if isinstance(path, DataFiles) else None
-    return detect_format([file.path for file in _list_files(os.fspath(path), declared)], declared) or "parquet"
+    source = path if isinstance(path, DataFiles) else DataFiles(path)
+    if table := _find_table(source):
+        return table.format
+    files = _list_files(os.fspath(source), source.format)
+    return detect_format([file.path for file in files], source.format) or "parquet"
+
+
+def _find_table(source: DataFiles) -> TableSource | None:
+    path = os.fspath(source)
+    name = getattr(path, "as_written", path)
+    if source.format == "iceberg" and is_table_name(name) and not os.path.exists(path):
+        return TableSource("iceberg", None, name, source.options)
+    files = open_storage_from_options(path, source.options) or open_filesystem(path)
+    return find_table_source(Location(files, path), source.format, source.options)
+
+
+def _open_table_dataset(source: TableSource, columns: Collection[str] | None) -> FileDataset:
+    def read_batches(_: _DataFile, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        for scan, files in reader.plan_scans(reader.files, slots=1):
+            yield from run_scan(str(source), scan, sum_file_row_counts(files), schema)
+
+    reader = open_table(source)
+    selected = [field for field in reader.schema if columns is None or field.name in columns]
+    schema = pa.schema([(field.name, get_logical_type(to_plain_type(field.type))) for field in selected])
+    whole_table = _DataFile(str(source), fs.LocalFileSystem(), "", {})
+    return FileDataset(schema, reader.schema.names, SavedReaderSettings(), [whole_table], read_batches)
 
 
 def _check_readable_without_spark(reader: CsvJsonReader, options: Mapping[str, object]) -> None:
     """Raise ConfigError for a format or option that only Spark implements."""
     advice = "Pass a Spark DataFrame, or remove training.backend from the configuration."
     if reader.format not in ("parquet", *TEXT_FORMATS):
-        raise ConfigError(f"Without Spark, the format must be parquet, csv or json; got {reader.format!r}. {advice}")
+        raise ConfigError(
+            f"Without Spark, the format must be parquet, csv, json, delta or iceberg; got {reader.format!r}. {advice}"
+        )
     if reader.format == "parquet" and options:
         raise ConfigError(f"Reader options for Parquet files require Spark; got {', '.join(options)}. {advice}")
     for name in reader.options.unsupported:
@@ -303,13 +339,14 @@ def _list_files(path: str, declared_format: str | None) -> list[_DataFile]:
     relative = sorted(
         (entry.path[len(root) :].lstrip("/").split("/"), entry.path) for entry in entries if entry.is_file
     )
-    if declared_format is None and any(parts[0] == DELTA_LOG for parts, _ in relative):
-        raise build_delta_table_error(name)
     files = [
         _DataFile("/".join([name, *parts]), filesystem, full_path, parse_partitions(parts[:-1]))
         for parts, full_path in relative
         if not any(map(_is_hidden, parts)) and not re.fullmatch(NEVER_DATA, parts[-1])
     ]
+    nested = find_nested_table(name, ("/".join(parts) for parts, _ in relative))
+    if nested is not None and nested.path != name:
+        reject_table_files(name, nested, declared_format)
     if not files:
         raise DataError(f"{name} is a folder without files to read. Check the data path.")
     return files

@@ -27,7 +27,6 @@ BACKUP_NAME = re.compile(
     r"(?i)(.*~|#.*#|~\$.*|.*\.(bak|backup|bkp|old|orig|rej|save|sw[op]|te?mp)([._-]?\d[\d._-]*)?"
     r"|.*\.(part|partial|crdownload|_copying_))(\.(gz|bz2|zst))?"
 )
-DELTA_LOG = "_delta_log"
 OPTION_HELP = "Set reader options in DataFiles(path, options={...}), data.options or --option."
 
 # Option name, as in Spark where Spark has the option -> field of ReaderOptions.
@@ -59,7 +58,8 @@ class DataFiles:
 
     Args:
         path: File, folder or object-store URL.
-        format: "parquet", "csv" or "json". By default the file extension decides.
+        format: "parquet", "csv", "json", "delta" or "iceberg". By default a table is recognized by its log, and a
+            file by its extension.
         options: Reader options such as `sep`, `encoding`, `decimal` and `dateFormat`. Omitted options are detected.
 
     Example:
@@ -216,11 +216,3 @@ def detect_format(paths: Iterable[str], requested: str | None = None) -> str | N
     formats = {EXTENSIONS.get(extension) for extension in extensions}
     known = next((name for name in ("parquet", "orc", "avro", *TEXT_FORMATS) if name in formats), None)
     return known or ("csv" if extensions == {"txt"} else None)
-
-
-def build_delta_table_error(path: str) -> DataError:
-    """Build the error for a Delta table that was about to be read as a folder of Parquet files."""
-    return DataError(
-        f"{path} is a Delta table, whose files include deleted rows. Read it with the deltalake package, or set the "
-        'format to "delta" on Spark with the Delta connector. To read all files anyway, set the format to "parquet".'
-    )

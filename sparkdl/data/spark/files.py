@@ -25,17 +25,18 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as T
 
 from sparkdl.credentials import redact
+from sparkdl.data._tables.opening import COLUMNAR_FORMATS, find_table_source, is_table_name, reject_table_files
+from sparkdl.data._tables.scans import TableSource
 from sparkdl.data.info import DataInfo
 from sparkdl.data.io.decoding import BLOCK_BYTES, TextFileLayout, TextParserState
 from sparkdl.data.io.files import cast_batch_to_schema
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partitions
 from sparkdl.data.io.inference import ColumnTypeCandidates
 from sparkdl.data.io.options import (
-    DELTA_LOG,
     NEVER_DATA,
+    OPTION_FIELDS,
     TEXT_FORMATS,
     SavedReaderSettings,
-    build_delta_table_error,
     detect_format,
     is_backup_file,
     is_file_listing_option,
@@ -49,10 +50,13 @@ from sparkdl.data.io.text_table import (
     TextFileDataset,
     merge_type_candidates,
 )
+from sparkdl.data.spark._file_options import check_file_options
+from sparkdl.data.spark._location import find_catalog_table, locate
+from sparkdl.data.spark._tables import read_catalog_table, read_table
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.native_csv import read_with_spark_parser
-from sparkdl.data.spark.session import is_connect_session, use_driver_python
+from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spec import DataSpec
 from sparkdl.errors import DataError
 from sparkdl.versions import from_arrow_schema, to_arrow_schema
@@ -62,6 +66,7 @@ __all__ = ["CHOICES_KEY", "get_saved_reader_settings", "read_files"]
 log = logging.getLogger(__name__)
 
 CHOICES_KEY = "sparkdl.reader"  # column metadata that carries reader settings from `read_files` to the model
+MAX_CHECKED_FOLDERS = 64  # on an object store, each check for a table costs several requests
 LINE = "_sparkdl_line"  # Spark's default name, "value", could clash with a partition column
 
 
@@ -78,14 +83,15 @@ def read_files(
     expected_columns: Collection[str] = (),
     text_columns: Collection[str] = (),
 ) -> DataFrame:
-    """Read data files as a Spark DataFrame.
+    """Read data files, or a Delta, Iceberg or catalog table, as a Spark DataFrame.
 
     CSV and JSON files are scanned completely during this call, to validate them and infer their column types.
 
     Args:
         spark: Spark session.
-        path: File, folder or glob pattern, or a list of them.
-        format: Any Spark format. By default the file extensions decide, and unknown ones mean Parquet.
+        path: File, folder or glob pattern, or a list of them. Also the root folder or catalog name of a table.
+        format: Any Spark format. By default a table is recognized by its log. Otherwise the file extensions decide,
+            and unknown ones mean Parquet.
         options: Reader options.
         spec: Data spec for training. It restricts the types of the columns that it describes.
         info: Data description of a trained model (`model.data`), whose column types and reader options apply.
@@ -101,13 +107,17 @@ def read_files(
     """
     paths = [os.fspath(path)] if isinstance(path, str | os.PathLike) else list(path)
     name, options = redact(paths[0]) + (", ..." if len(paths) > 1 else ""), options or {}
+    table = _read_if_table(spark, paths[0], format, options) if len(paths) == 1 else None
+    if table is not None:
+        return table
     listing = {key: value for key, value in options.items() if is_file_listing_option(key)}
     file_format = detect_format(paths, format)
     try:
         if not file_format:
             file_format = detect_format(map(unquote, _load_raw_lines(spark, paths, listing).inputFiles())) or "parquet"
-        if format is None and file_format == "parquet" and _has_delta_log(spark, paths[0]):
-            raise build_delta_table_error(name)
+        check_file_options(
+            spark, file_format, [key for key in options if key.lower() not in _list_own_options(file_format)]
+        )
         content = {key: options[key] for key in options if key not in listing and file_format in TEXT_FORMATS}
         choices = None if like is None else get_saved_reader_settings(like)
         reader = CsvJsonReader(
@@ -121,7 +131,7 @@ def read_files(
             text_columns=text_columns,
         )
         if file_format not in TEXT_FORMATS:
-            return _read_self_describing_format(spark, paths, reader, options)
+            return _read_self_describing_format(spark, paths, reader, options, format)
         lines = _load_raw_lines(spark, paths, listing)
         uris = lines.inputFiles()
         backups = _find_backup_files(uris, paths)
@@ -156,17 +166,46 @@ def _store_reader_options_in_metadata(
     return df.select(*(quote_column(n).alias(n, metadata=metadata if n == carrier else {}) for n in df.columns))
 
 
-def _has_delta_log(spark: Any, path: str) -> bool:
-    """Return whether a folder is a Delta table. Always False on Spark Connect, which cannot check for `_delta_log`."""
-    if is_connect_session(spark):
-        return False
-    folder = spark._jvm.org.apache.hadoop.fs.Path(path)
-    filesystem = folder.getFileSystem(spark._jsparkSession.sessionState().newHadoopConf())
-    return bool(filesystem.isDirectory(folder) and filesystem.exists(folder.suffix(f"/{DELTA_LOG}")))
+def _list_own_options(file_format: str) -> list[str]:
+    """Return the options that sparkdl's own parser applies to a format, in lower case."""
+    return [name.lower() for name in OPTION_FIELDS] if file_format in TEXT_FORMATS else []
+
+
+def _read_if_table(
+    spark: SparkSession, path: str, file_format: str | None, options: Mapping[str, Any]
+) -> DataFrame | None:
+    """Read the table that a path or a catalog name refers to. Return None for plain files."""
+    if name := find_catalog_table(spark, path):
+        return read_catalog_table(spark, name, options)
+    location = locate(spark, path, options)
+    name = getattr(path, "as_written", path)
+    if file_format == "iceberg" and is_table_name(name) and not location.files.exists(path):
+        return read_table(spark, TableSource("iceberg", None, name, options))
+    source = find_table_source(location, file_format, options)
+    return None if source is None else read_table(spark, source)
+
+
+def _reject_tables_below(spark: SparkSession, paths: list[str], uris: Sequence[str], file_format: str | None) -> None:
+    """Raise DataError if a pattern, a list of paths or a parent folder selected the data files of a table."""
+    if not uris:
+        return
+    folders = [unquote(uri.rpartition("/")[0]) for uri in (min(uris), max(uris), *uris)]
+    without_partitions = sorted({re.sub(r"(/[^/]+=[^/]*)+$", "", folder) for folder in folders})
+    sample = without_partitions[:: 1 + len(without_partitions) // MAX_CHECKED_FOLDERS]
+    for folder in dict.fromkeys([*folders[:2], *sample]):
+        table = locate(spark, folder).table
+        if table is not None:
+            if len(paths) > 1 or locate(spark, paths[0]).table is None:  # else the user has been warned
+                reject_table_files(str(redact(paths[0])), table, file_format)
+            return
 
 
 def _read_self_describing_format(
-    spark: SparkSession, paths: list[str], reader: CsvJsonReader, options: Mapping[str, Any]
+    spark: SparkSession,
+    paths: list[str],
+    reader: CsvJsonReader,
+    options: Mapping[str, Any],
+    declared_format: str | None,
 ) -> DataFrame:
     """Read Parquet, ORC or another self-describing format with Spark.
 
@@ -174,10 +213,12 @@ def _read_self_describing_format(
     """
     source = spark.read.format(reader.format).options(**options)
     rows = source.load(paths[0] if len(paths) == 1 else paths)
-    if reader.format in ("parquet", "orc", "avro"):
-        _reject_backup_files(_find_backup_files(rows.inputFiles(), paths), f"{reader.format} reader")
+    if reader.format in COLUMNAR_FORMATS:
+        uris = rows.inputFiles()
+        _reject_tables_below(spark, paths, uris, declared_format)
+        _reject_backup_files(_find_backup_files(uris, paths), f"{reader.format} reader")
     text = {f.name for f in rows.schema if f.name in reader.text_columns and f.dataType != T.StringType()}
-    if not text or reader.format not in ("parquet", "orc", "avro"):
+    if not text or reader.format not in COLUMNAR_FORMATS:
         return rows
     text &= set(_load_raw_lines(spark, paths, options).columns)
     fields = [T.StructField(f.name, T.StringType()) if f.name in text else f for f in rows.schema]

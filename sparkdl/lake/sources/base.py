@@ -6,11 +6,12 @@ import logging
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime, timezone
 from hashlib import blake2b
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from pyspark.sql import DataFrame
 
 from sparkdl.config.retraining import LakeConfig
+from sparkdl.data._tables.scans import LakeFile, sum_file_row_counts
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value, parse_partition_value
 
@@ -64,24 +65,6 @@ class LakeSource(Protocol):
         """Release cached data. DataFrames that were already returned remain usable."""
 
 
-class LakeFile(NamedTuple):
-    """The path, size and other metadata of one data file in a partitioned table.
-
-    Attributes:
-        name: Path, relative to the lake's folder for plain files and absolute for Delta and Iceberg.
-        bytes: File size.
-        modified: Modification time in milliseconds since the Unix epoch, or 0 if unknown.
-        state: Identifies the deletion vector or delete files that apply, if any.
-        rows: Number of undeleted rows according to the table's metadata, or None if unknown.
-    """
-
-    name: str
-    bytes: int
-    modified: int = 0
-    state: str = ""
-    rows: int | None = None
-
-
 def group_by_partition(
     lake: LakeConfig, until: str, files: Iterable[tuple[str | None, LakeFile]]
 ) -> dict[str, list[LakeFile]]:
@@ -117,9 +100,3 @@ def summarize_partition(value: str, files: Sequence[LakeFile]) -> Partition:
     newest = datetime.fromtimestamp(latest / 1000, timezone.utc).isoformat(timespec="seconds") if latest else ""
     digest = blake2b(text.encode(), digest_size=8).hexdigest()
     return Partition(value, digest, len(files), sum(f.bytes for f in files), newest, sum_file_row_counts(files))
-
-
-def sum_file_row_counts(files: Sequence[LakeFile]) -> int | None:
-    """Return the total row count of data files, or None if any file's count is unknown."""
-    counts = [file.rows for file in files if file.rows is not None]
-    return sum(counts) if len(counts) == len(files) else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -9,16 +10,22 @@ from pyspark.sql import SparkSession
 
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
+from sparkdl.data._tables.options import reject_options
+from sparkdl.data._tables.scans import TableSource
+from sparkdl.data.spark._location import locate
+from sparkdl.data.spark._tables import add_session_settings
 from sparkdl.lake.sources.base import LakeSource
 from sparkdl.lake.sources.delta import DeltaSnapshot
 from sparkdl.lake.sources.files import FileSource
 from sparkdl.lake.sources.iceberg import IcebergSnapshot
 from sparkdl.lake.sources.query import QuerySource
 from sparkdl.lake.sources.snapshots import Snapshot, SnapshotSource
+from sparkdl.storage.files import to_local_path
+from sparkdl.storage.filesystems import is_remote
 
 __all__ = ["open_source"]
 
-SNAPSHOTS: dict[str, Callable[[LakeConfig, str | None], Snapshot]] = {
+SNAPSHOTS: dict[str, Callable[..., Snapshot]] = {
     "delta": DeltaSnapshot,
     "iceberg": IcebergSnapshot,
 }
@@ -46,7 +53,19 @@ def open_source(
     """
     base: LakeSource | None = None
     if lake.format in SNAPSHOTS:
-        base = SnapshotSource(spark, lake, partial(SNAPSHOTS[lake.format], lake))
+        table = add_session_settings(
+            spark, TableSource(lake.format, _resolve_path(spark, lake), lake.table, lake.options)
+        )
+        base = SnapshotSource(spark, lake, partial(SNAPSHOTS[lake.format], lake, source=table))
     elif lake.path is not None:
         base = FileSource(spark, lake) if lake.sql else FileSource(spark, lake, required_columns, spec=spec, info=info)
+    elif lake.table is None:
+        reject_options(lake.options, "lake.sql without lake.path or lake.table")
     return base if base is not None and lake.sql is None else QuerySource(spark, lake, base)
+
+
+def _resolve_path(spark: SparkSession, lake: LakeConfig) -> str | None:
+    """Return a table's path as a URL if the path has no scheme and the table is on Hadoop's default file system."""
+    if lake.path is None or is_remote(lake.path) or os.path.exists(to_local_path(lake.path)):
+        return lake.path
+    return locate(spark, lake.path).path

@@ -10,13 +10,14 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructField, StructType
 
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles, to_spark_url
 from sparkdl.config.retraining import LakeConfig
 from sparkdl.data import DataInfo, DataSpec
 from sparkdl.data.io.hive_partitions import infer_partition_types, parse_partition_values
 from sparkdl.data.io.options import FORMAT_NAMES
+from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.hadoop_fs import HadoopFiles, to_spark_url
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest
@@ -58,6 +59,8 @@ class FileSource:
             wanted,
         )
         self._spec, self.info = spec, info
+        if lake.format not in FORMAT_NAMES:  # read_files checks the options of text formats
+            check_file_options(spark, lake.format, lake.options)
         self.is_text = lake.format in FORMAT_NAMES
         self._listed: list[tuple[dict[str, str | None], LakeFile]] | None = None
         self._schemas: dict[str, StructType] = {}  # by file path

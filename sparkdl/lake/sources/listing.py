@@ -11,12 +11,15 @@ from collections.abc import Iterator
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from sparkdl.backends.spark.hadoop_fs import HadoopFiles
-from sparkdl.data.io.options import DELTA_LOG, NEVER_DATA, is_backup_file
+from sparkdl.data._tables.scans import LIBRARIES
+from sparkdl.data.io.options import NEVER_DATA, is_backup_file
+from sparkdl.data.spark._location import escape_glob, locate
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
+from sparkdl.data.spark.hadoop_fs import HadoopFiles
 from sparkdl.data.spark.session import is_connect_session
 from sparkdl.errors import DataError
 from sparkdl.lake.sources.base import LakeFile
+from sparkdl.storage._location import TABLE_LOGS, TableRoot, find_nested_table
 from sparkdl.storage.files import to_local_path
 
 __all__ = ["BINARY_FORMATS", "escape_glob", "list_files"]
@@ -26,6 +29,7 @@ log = logging.getLogger(__name__)
 LISTING_ERRORS: tuple[type[Exception], ...] = (OSError, *SPARK_ERRORS)
 BINARY_FORMATS = ("parquet", "orc", "avro")
 STREAM_LOG = "_spark_metadata"
+LOG_FOLDERS = (STREAM_LOG, *(folder for folder, _ in TABLE_LOGS.values()))
 DOCUMENT_SUFFIXES = (".txt", ".json", ".yaml", ".yml", ".html", ".pdf", ".log", ".sql", ".avsc")
 
 
@@ -36,8 +40,11 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
     also skips folder markers and documentation.
 
     Raises:
-        DataError: If the folder does not exist, cannot be listed, or is a Delta table.
+        DataError: If the folder does not exist, cannot be listed, or has the files of a table with a transaction log.
     """
+    location = locate(spark, path)
+    if location.table is not None and (location.is_table or format in BINARY_FORMATS):
+        raise _build_table_error(path, location.table)
     try:
         if is_connect_session(spark):
             files = _list_files_with_spark(spark, path)
@@ -53,20 +60,21 @@ def list_files(spark: SparkSession, path: str, *, format: str = "parquet") -> li
         raise DataError(f"{e.filename or path} does not exist. Check lake.path.") from e
     except LISTING_ERRORS as e:
         raise DataError(f"Cannot list {path}: {summarize_error(e)}") from e
-    if DELTA_LOG in folders:
-        raise DataError(f'{path} is a Delta table, whose files include deleted rows. Set lake.format = "delta".')
+    if nested := find_nested_table(path, (file.name for file in files)):
+        raise _build_table_error(path, nested)
     return sorted(file for file in files if _is_data_file(file.name, format))
 
 
-def escape_glob(path: str) -> str:
-    """Escape the characters that Spark's readers interpret as a glob pattern."""
-    return re.sub(r"([\\{}\[\]*?])", r"\\\1", path)
+def _build_table_error(path: str, table: TableRoot) -> DataError:
+    setting = f'lake.path to that root folder and lake.format = "{table.format}"'
+    advice = setting if table.format in LIBRARIES else "lake.table, and install the format's Spark connector"
+    return DataError(f"{path} has files of {table}, which may hold deleted and uncommitted rows. Set {advice}.")
 
 
 def _walk_local_files(folder: str, prefix: str) -> Iterator[LakeFile]:
     for entry in list(os.scandir(folder)):
         name = prefix + entry.name
-        if _is_hidden(entry.name) and name not in (STREAM_LOG, DELTA_LOG):
+        if _is_hidden(entry.name) and entry.name not in LOG_FOLDERS:
             continue
         if entry.is_dir():
             yield from _walk_local_files(entry.path, f"{name}/")

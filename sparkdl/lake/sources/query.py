@@ -13,11 +13,9 @@ from pyspark.sql import functions as F
 
 from sparkdl.backends.spark.errors import translate_spark_errors
 from sparkdl.config.retraining import LakeConfig
-from sparkdl.credentials import redact_text
 from sparkdl.data.schema import require_columns_exactly_once
+from sparkdl.data.spark._tables import convert_catalog_error, read_catalog_table
 from sparkdl.data.spark.columns import quote_column
-from sparkdl.data.spark.errors import summarize_error
-from sparkdl.errors import DataError
 from sparkdl.lake.partitions.manifest import Manifest, Partition
 from sparkdl.lake.partitions.values import normalize_partition_value
 from sparkdl.lake.sources.base import LakeSource
@@ -135,7 +133,7 @@ class QuerySource:
         bounds = {"start": manifest.since or FIRST[lake.type], "end": manifest.until}
         try:
             if sql is None:
-                df = self._spark.table(lake.table or "")
+                df = self._read_table(manifest)
             else:
                 rows = {} if "{lake}" not in sql else {"lake": self._read_query_input_table(manifest)}
                 parameters = {
@@ -143,14 +141,18 @@ class QuerySource:
                 }
                 df = self._spark.sql(escape_sql_braces(self._spark, sql, bool(rows)), parameters or None, **rows)
         except PySparkException as e:
-            reason = redact_text(summarize_error(e))  # Spark quotes the query, so the cause is not chained either
-            raise DataError(f"lake.{'table' if sql is None else 'sql'}: {reason}") from None
+            raise convert_catalog_error("lake.sql", e) from None
         require_columns_exactly_once((lake.partition,), df.columns)
         return df.where(self._build_partition_range_filter(df, manifest))
 
+    def _read_table(self, manifest: Manifest) -> DataFrame:
+        if self._base is not None:
+            return self._base.read_all(manifest)
+        return read_catalog_table(self._spark, self._lake.table or "", self._lake.options)
+
     def _read_query_input_table(self, manifest: Manifest) -> DataFrame:
         """Return the DataFrame that replaces `{lake}` in the user's SQL, limited to the listed partition range."""
-        df = self._base.read_all(manifest) if self._base is not None else self._spark.table(self._lake.table or "")
+        df = self._read_table(manifest)
         return df.where(self._build_partition_range_filter(df, manifest)) if self._lake.partition in df.columns else df
 
     def _build_partition_range_filter(self, df: DataFrame, manifest: Manifest) -> Column:

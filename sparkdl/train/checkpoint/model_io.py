@@ -29,6 +29,7 @@ from sparkdl.nn import Layer, Loss, Model
 from sparkdl.nn.codec import decode_layer, decode_loss, encode
 from sparkdl.nn.layout import FrozenParameters
 from sparkdl.nn.transforms.quantize import export_int8_tensors, split_int8_tensors
+from sparkdl.storage._location import MODEL_FILES
 from sparkdl.storage.files import Files
 from sparkdl.storage.folders import find_complete_folder, publish_folder
 from sparkdl.storage.records import encode_checksummed_json, read_checksummed_json
@@ -50,7 +51,7 @@ log = logging.getLogger(__name__)
 
 FLOATS_VERSION = 1  # written for models without int8 weights, so that older releases can read them
 HISTORY = "history.json"
-FILES = (WEIGHTS, HISTORY, MODEL)
+FILES = MODEL_FILES
 MAX_NET_CHARS = 1 << 20  # enough for thousands of layers
 MAX_HISTORY_BYTES = 1 << 30
 HEADER_BYTES = 100_000_000  # maximum size of a safetensors header

@@ -97,10 +97,10 @@ LIBRARIES = {
     "onnx": {"nn"},
     "optuna": {"samplers"},
     "pandas": {"tracking", "api", "tuning"},
-    "deltalake": {"lake"},
+    "deltalake": {"data", "lake"},
     "mlflow": {"lake", "tracking"},
     "tensorboardX": {"tracking"},
-    "pyiceberg": {"lake"},
+    "pyiceberg": {"data"},
 }
 SPARK = tuple(
     f"sparkdl/{place}"

@@ -16,12 +16,12 @@ def test_readme_is_not_data(tmp_path):
     assert pa.Table.from_batches(read_path(tmp_path)).to_pylist() == ROWS
 
 
-def test_delta_table_is_read_as_parquet_only_on_request(tmp_path):
+def test_delta_table_is_read_as_parquet_only_on_request(tmp_path, caplog):
     for x in (1, 2):
         pytest.importorskip("deltalake").write_deltalake(tmp_path, pa.table({"x": [x]}), mode="overwrite")
-    with pytest.raises(DataError, match="is a Delta table"):
-        open_file_dataset(tmp_path)
+    assert pa.Table.from_batches(read_path(tmp_path)).to_pydict() == {"x": [2]}
     assert sum(map(len, read_path(DataFiles(tmp_path, "parquet")))) == 2
+    assert "deleted and uncommitted rows" in caplog.text
 
 
 def test_layout_warning_survives_a_second_scan(tmp_path, caplog):

@@ -56,6 +56,11 @@ S3A_ONLY_SETTINGS = re.compile(
 STANDARD_PROVIDERS = re.compile(
     r"\.(SimpleAWS|TemporaryAWS|EnvironmentVariable|IAMInstance|InstanceProfile)Credentials"
 )
+HDFS_CLIENT_SETTINGS = (
+    r"^(fs\.(defaultFS|viewfs\.mounttable\..*)|hadoop\.(security\.authentication|rpc\.protection)"
+    r"|dfs\.(nameservices|ha\.namenodes\..*|namenode\.rpc-address.*|client\.(failover\..*|use\.datanode\.hostname)"
+    r"|data\.transfer\.protection|replication))$"
+)
 # FileStatus.toString(). Parsing the text of a whole listing takes one py4j call instead of several per file.
 STATUS = re.compile(r"Status\{path=(.*?); isDirectory=false; length=(\d+);.*?; modification_time=(\d+);", re.DOTALL)
 
@@ -148,6 +153,16 @@ class HadoopFiles:
             if region := re.search(r"s3[.-]([a-z]+(?:-[a-z]+)+-\d)\.", endpoint):
                 options.setdefault("aws_region", region[1])
         return options
+
+    def _get_hdfs_client_settings(self) -> dict[str, str]:
+        """Return the settings that another HDFS client needs to find the name nodes and to authenticate."""
+        names = self._conf.getValByRegex(HDFS_CLIENT_SETTINGS).keySet().toString()[1:-1].split(", ")
+        return {name: str(self._conf.get(name)) for name in names if name}
+
+    def _qualify(self, path: str) -> str:
+        """Return a path as a complete URL, with the default file system and the working directory filled in."""
+        with _translate_java_errors(path):
+            return str(self._get_filesystem(path).makeQualified(self._to_hadoop_path(path)).toString())
 
     def walk(self, path: str) -> Iterator[FileInfo]:
         """Yield all files under a folder, from one recursive listing."""

@@ -1,0 +1,1 @@
+"""Writing of predictions to folders and tables, without replacing anything else."""

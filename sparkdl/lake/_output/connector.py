@@ -1,0 +1,87 @@
+"""Transactional writes to Delta and Iceberg tables through Spark's connectors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from operator import and_, or_
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructField, TimestampType
+
+from sparkdl.data.spark.columns import quote_column
+from sparkdl.errors import ConfigError
+from sparkdl.lake.sources.spark_conf import _override_spark_setting
+
+
+def write_delta_path(rows: DataFrame, url: str, partition_by: Sequence[str], options: Mapping[str, str]) -> None:
+    """Replace the partitions that occur in `rows`, or else the whole table. The connector checks the partitioning.
+
+    `options` has lower-case names. With `replacewhere`, that condition selects the rows to replace.
+    """
+    defaults = {} if "overwriteschema" in options else {"mergeschema": "true"}
+    if partition_by and "replacewhere" not in options:
+        defaults["partitionoverwritemode"] = "dynamic"
+    writer = rows.write.format("delta").options(**defaults | dict(options)).mode("overwrite")
+    (writer.partitionBy(*partition_by) if partition_by else writer).save(url)
+
+
+def write_named_table(
+    rows: DataFrame, name: str, table_format: str, partitions: DataFrame, options: Mapping[str, str]
+) -> None:
+    """Create a catalog table, or replace its rows that match a row of `partitions`.
+
+    `partitions` has the partition columns of `rows`. Without any column, all rows are replaced. Spark's dynamic
+    overwrite would follow the table's own partitioning, which may be coarser or may have changed over time.
+    """
+    spark = rows.sparkSession
+    partition_by = partitions.columns
+    if not spark.catalog.tableExists(name):
+        creator = rows.writeTo(name).using(table_format).options(**options)
+        (creator.partitionedBy(*map(quote_column, partition_by)) if partition_by else creator).create()
+        return
+    condition = _match_partitions(partitions) if partition_by else F.lit(True)
+    if condition is None:
+        return
+    present = {column.lower() for column in rows.columns}
+    missing = [field for field in spark.table(name).schema if field.name.lower() not in present]
+    rows = rows.select("*", *(F.lit(None).cast(field.dataType).alias(field.name) for field in missing))
+    defaults = {"mergeschema": "true"} if table_format == "delta" else {}
+    # Spark's default policy would round probabilities to fit an integer column.
+    with _override_spark_setting(spark, "spark.sql.storeAssignmentPolicy", "STRICT"):
+        rows.writeTo(name).options(**defaults | dict(options)).overwrite(condition)
+
+
+def _match_partitions(rows: DataFrame) -> Column | None:
+    """Build the condition that selects each combination of values in `rows`. None if there are no rows."""
+    fields = rows.schema.fields
+    for field in fields:
+        if field.dataType.typeName() in ("binary", "array", "map", "struct"):
+            raise ConfigError(
+                f"A partition column must have a scalar type; {field.name!r} is {field.dataType.typeName()}."
+            )
+    partitions = rows.select(*map(_encode_value, fields)).distinct().collect()
+    matches = [_combine(and_, list(map(_match_value, fields, values))) for values in partitions]
+    return _combine(or_, matches) if matches else None
+
+
+def _encode_value(field: StructField) -> Column:
+    """Convert a partition column to values that survive the trip through Python, in every time zone."""
+    column = quote_column(field.name)
+    return F.unix_micros(column) if isinstance(field.dataType, TimestampType) else column.cast("string")
+
+
+def _match_value(field: StructField, value: int | str | None) -> Column:
+    column = quote_column(field.name)
+    if value is None:
+        return column.isNull()
+    is_instant = isinstance(field.dataType, TimestampType)
+    return column == (F.timestamp_micros(F.lit(value)) if is_instant else F.lit(value).cast(field.dataType))
+
+
+def _combine(operator: Callable[[Column, Column], Column], conditions: Sequence[Column]) -> Column:
+    """Combine conditions in a balanced tree, because a chain of thousands overflows the JVM's stack."""
+    if len(conditions) == 1:
+        return conditions[0]
+    middle = len(conditions) // 2
+    return operator(_combine(operator, conditions[:middle]), _combine(operator, conditions[middle:]))

@@ -1,0 +1,118 @@
+"""Checks that a plain output folder holds nothing but earlier predictions."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Collection, Sequence
+from urllib.parse import unquote
+
+from pyspark.sql import DataFrame, SparkSession
+
+from sparkdl.data._tables.opening import COLUMNAR_FORMATS
+from sparkdl.data.io.options import NEVER_DATA, detect_format, is_backup_file
+from sparkdl.data.spark._location import escape_glob, to_url
+from sparkdl.data.spark.errors import SPARK_ERRORS
+from sparkdl.errors import ConfigError
+from sparkdl.storage._location import PART_FILE, Location
+
+MAX_INSPECTED_JOBS = 8  # each inspected file costs a Spark job
+INSPECTED_LINES = 100  # JSON omits a null prediction
+WRITE_JOB_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+
+
+def list_marker_columns(scored: DataFrame, inputs: Collection[str]) -> set[str]:
+    """Return the column names by which earlier predictions are recognized. Other data may have a probability too."""
+    added = {name for name in scored.columns if name not in inputs}
+    return {"prediction"} | (added - {"probability", "attributions", "model_version"})
+
+
+def require_earlier_predictions(
+    location: Location,
+    scored: DataFrame,
+    markers: Collection[str],
+    partition_by: Sequence[str],
+    *,
+    value: str | None = None,
+    has_header: bool = True,
+) -> None:
+    """Raise ConfigError if writing to a folder would delete other files than predictions, or mix with other data.
+
+    The files that `scored` reads may be replaced too, because the output holds their rows.
+
+    Args:
+        location: Output folder.
+        scored: Rows to write.
+        markers: Columns of which earlier predictions have at least one.
+        partition_by: Partition columns. Without any, the whole folder is replaced.
+        value: The only partition value that is written, if it is known.
+        has_header: Whether CSV output has a header. Without one, Spark's file names must suffice.
+    """
+    location.require_replaceable()
+    if location.kind == "model":
+        raise ConfigError(f"{location} is a model, which writing there would delete. Choose another output path.")
+    names = [name for name in location.contents if not partition_by or _is_affected(name, partition_by[0], value)]
+    for name in names if partition_by else ():
+        if _list_partition_columns(name) != list(partition_by):
+            raise ConfigError(
+                f"{location} contains {name}, so it is not partitioned by {', '.join(map(repr, partition_by))}. "
+                "Choose another output path."
+            )
+    if names:
+        inputs = {_strip_scheme(unquote(uri)) for uri in scored.inputFiles()}
+        names = [name for name in names if not _is_input(f"{_strip_scheme(location.path)}/{name}", inputs)]
+    foreign = [name for name in names if not PART_FILE.fullmatch(name)]
+    if not foreign:
+        sample = _sample_part_files(names)
+        foreign = [name for name in sample if not _has_marker(scored.sparkSession, location, name, markers, has_header)]
+    if foreign:
+        raise ConfigError(
+            f"{location} holds other files than predictions, such as {foreign[0]}, which writing there could delete. "
+            "Choose another output path."
+        )
+
+
+def _is_affected(name: str, column: str, value: str | None) -> bool:
+    """Return whether a partitioned write could replace a file, or whether readers would combine the file with it."""
+    folder, slash, _ = name.partition("/")
+    if not (slash and "=" in folder):
+        is_ignored = folder.startswith(("_", ".")) or re.fullmatch(NEVER_DATA, folder)
+        return not is_ignored or folder == "_spark_metadata"  # readers of a stream's output see only the logged files
+    if value is None or PART_FILE.fullmatch(name):
+        return True
+    return not unquote(folder).startswith(f"{column}=") or unquote(folder) == f"{column}={value}"
+
+
+def _list_partition_columns(name: str) -> list[str]:
+    return [unquote(folder.partition("=")[0]) for folder in name.split("/")[:-1]]
+
+
+def _strip_scheme(path: str) -> str:
+    return re.sub(r"^[\w+.-]+:(//[^/]*)?", "", path)
+
+
+def _is_input(path: str, inputs: Collection[str]) -> bool:
+    is_skipped = re.fullmatch(NEVER_DATA, posixpath.basename(path)) or is_backup_file(path)
+    return path in inputs and not is_skipped
+
+
+def _sample_part_files(names: Sequence[str]) -> list[str]:
+    """Choose the last file of each of a few Spark jobs. The files of one job have the same columns."""
+    last_files = {(match := WRITE_JOB_ID.search(name)) and match[0]: name for name in names}
+    files = list(last_files.values())
+    return files[:: -1 - len(files) // MAX_INSPECTED_JOBS]
+
+
+def _has_marker(spark: SparkSession, location: Location, name: str, markers: Collection[str], has_header: bool) -> bool:
+    """Return whether a part file has one of the marker columns, or has no content that could be lost."""
+    file_format = detect_format([name]) or detect_format([name.rpartition(".")[0]])  # without a codec's extension
+    if set(markers).intersection(_list_partition_columns(name)) or (file_format == "csv" and not has_header):
+        return True
+    url = escape_glob(to_url(spark, f"{location.path}/{name}"))
+    try:
+        if file_format in COLUMNAR_FORMATS:
+            return bool(set(markers).intersection(spark.read.load(url, file_format).columns))
+        lines = [row[0] for row in spark.read.text(url).head(1 if file_format == "csv" else INSPECTED_LINES)]
+    except SPARK_ERRORS:
+        return False
+    return not lines or any(re.search(rf"(?<!\w){re.escape(marker)}(?!\w)", "\n".join(lines)) for marker in markers)

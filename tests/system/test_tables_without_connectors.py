@@ -1,0 +1,127 @@
+"""The commands on a plain Spark: tables through deltalake, Hive tables, and folders that must not be replaced."""
+
+import shutil
+import subprocess
+import sys
+
+import deltalake
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from sparkdl.config import LakeConfig
+from sparkdl.data.spark._tables import get_hdfs_settings
+from sparkdl.data.spark.files import read_files as read_data
+from sparkdl.errors import ConfigError
+from sparkdl.lake.sources import open_source
+from tests.support.commands import read_files, require_success, run_command
+from tests.support.releases import GOLDEN, make_rows
+from tests.support.spark_processes import environment
+
+pytestmark = pytest.mark.usefixtures("spark")
+
+MODEL = GOLDEN / "aff6cf51/classification/model"
+
+
+@pytest.fixture
+def rows(tmp_path):
+    pq.write_table(make_rows(), tmp_path / "rows.parquet")
+    return tmp_path / "rows.parquet"
+
+
+def count_colors(path):
+    return pa.table(deltalake.DeltaTable(path).scan()).to_pandas()["color"].value_counts().to_dict()
+
+
+@pytest.mark.versions
+def test_delta_table_is_read_and_only_its_written_partitions_are_replaced(tmp_path):
+    data, out = tmp_path / "data", tmp_path / "out"
+    deltalake.write_deltalake(data, make_rows())
+    require_success("predict", MODEL, data, out, "--output-format", "delta", "--partition-by", "color")
+    deltalake.DeltaTable(data).delete("color = 'blue' OR label = 'no'")
+    require_success("predict", MODEL, data, out, "--partition-by", "color", "--overwrite")
+    assert count_colors(out) == count_colors(data) | {"blue": 16}
+    require_success("predict", MODEL, data, out, "--overwrite")
+    assert count_colors(out) == count_colors(data)
+
+
+def test_iceberg_output_requires_the_connector(rows, tmp_path):
+    result = run_command("predict", MODEL, rows, tmp_path / "out", "--output-format", "iceberg")
+    assert (result.code, "connector" in result.text, (tmp_path / "out").exists()) == (2, True, False)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ["--output-format", "csv"],
+        ["--output-format", "csv", "--output-option", "header=false"],
+        ["--output-format", "json", "--output-option", "compression=gzip", "--prediction", "guess"],
+        ["--output-format", "orc", "--partition-by", "prediction"],
+    ],
+    ids=" ".join,
+)
+def test_earlier_predictions_are_replaced_but_not_a_file_beside_them(rows, tmp_path, options):
+    out = tmp_path / "out"
+    require_success("predict", MODEL, rows, out, *options)
+    first = read_files(out)
+    require_success("predict", MODEL, rows, out, *options, "--overwrite")
+    assert {name for name in read_files(out) if "part-" in name}.isdisjoint(first)
+    (next(out.rglob("part-*")).parent / "notes.txt").write_text("the only copy")
+    before = read_files(out)
+    result = run_command("predict", MODEL, rows, out, *options, "--overwrite")
+    assert (result.code, "notes.txt" in result.text, read_files(out) == before) == (2, True, True)
+
+
+def test_folder_with_the_name_of_a_file_is_not_replaced(spark, rows, tmp_path):
+    spark.range(3).write.parquet(str(tmp_path / "sales.parquet"))
+    assert run_command("predict", MODEL, rows, tmp_path / "sales.parquet", "--overwrite").code == 2
+    assert pq.read_table(tmp_path / "sales.parquet").num_rows == 3
+
+
+def test_folder_can_be_scored_in_place(rows, tmp_path):
+    (tmp_path / "data").mkdir()
+    shutil.copy(rows, tmp_path / "data")
+    require_success("predict", MODEL, tmp_path / "data", tmp_path / "data", "--overwrite")
+    assert pq.read_table(tmp_path / "data").column_names == [*make_rows().column_names, "prediction", "probability"]
+
+
+@pytest.mark.versions
+def test_option_that_a_file_format_would_ignore_is_rejected(spark, rows, tmp_path):
+    assert read_data(spark, rows, options={"mergeSchema": True, "pathGlobFilter": "*", "fs.any": 1}).count() == 48
+    (tmp_path / "a.csv").write_text("x\n1\n")
+    for read in (
+        lambda options: read_data(spark, rows, options=options),
+        lambda options: read_data(spark, tmp_path / "a.csv", options=options),
+        lambda options: open_source(spark, LakeConfig("day", path=str(tmp_path), options=options)),
+        lambda options: open_source(spark, LakeConfig("day", sql="SELECT 1 day", options=options)),
+    ):
+        with pytest.raises(ConfigError, match="'branch'"):
+            read({"branch": "b"})
+    result = run_command("predict", MODEL, rows, tmp_path / "out", "--output-option", "replaceWhere=day = 2")
+    assert (result.code, "'replaceWhere'" in result.text) == (2, True)
+
+
+def test_deltalake_receives_the_hdfs_settings_of_the_session(spark):
+    session = spark.newSession()
+    session.conf.set("dfs.nameservices", "lake")
+    settings = get_hdfs_settings(session, "hdfs:///sales")
+    assert settings["dfs.nameservices"] == "lake"
+    assert {"fs.defaultFS", "hadoop.security.authentication"} <= settings.keys()
+    assert get_hdfs_settings(spark, "s3://bucket/sales") == {}
+
+
+CREATE_HIVE_TABLE = """
+from pyspark.sql import SparkSession
+spark = SparkSession.builder.master("local[1]").enableHiveSupport().getOrCreate()
+spark.read.parquet("rows.parquet").write.saveAsTable("orders")
+"""
+
+
+def test_commands_see_the_hive_metastore(rows, tmp_path):
+    predict = ["-m", "sparkdl", "predict", str(MODEL), "orders", "out.parquet", "--master", "local[1]"]
+    for command in (["-c", CREATE_HIVE_TABLE], predict):
+        done = subprocess.run(
+            [sys.executable, *command], cwd=tmp_path, env=environment(), capture_output=True, timeout=800
+        )
+        assert done.returncode == 0, done.stderr[-3000:]
+    assert pq.read_table(tmp_path / "out.parquet").num_rows == 48
