@@ -55,7 +55,13 @@ def _no_dashboard() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
+def spark_settings() -> dict[str, str]:
+    """Further settings of the shared Spark session, which a folder of tests may override."""
+    return {}
+
+
+@pytest.fixture(scope="session")
+def spark(tmp_path_factory: pytest.TempPathFactory, spark_settings: dict[str, str]) -> Iterator[SparkSession]:
     """The shared Spark session: two local task slots, two attempts per task, no files in the project."""
     from pyspark.sql import SparkSession
 
@@ -75,7 +81,7 @@ def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
         "spark.ui.showConsoleProgress": False,
     }
     builder = SparkSession.builder.master("local[2,2]").appName("sparkdl tests")
-    for key, value in settings.items():
+    for key, value in (settings | spark_settings).items():
         builder = builder.config(key, str(value).lower() if isinstance(value, bool) else str(value))
     session = builder.getOrCreate()
     yield session

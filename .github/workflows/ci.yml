@@ -49,6 +49,19 @@ jobs:
       - run: bash .ci/heavy_packages
       - run: make test-long
 
+  connectors:
+    runs-on: ubuntu-24.04
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size=2g
+    timeout-minutes: 30
+    env:
+      PYTEST_ADDOPTS: --strict-skips
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update && apt-get install -y --no-install-recommends maven
+      - run: make test-connectors
+
   versions:
     runs-on: ubuntu-24.04
     timeout-minutes: 20

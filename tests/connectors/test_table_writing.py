@@ -1,0 +1,126 @@
+"""What Spark's connectors read after predictions were written to tables with particular features."""
+
+import pytest
+
+from sparkdl.cli.predicting import PredictionOutputOptions, write_predictions
+from sparkdl.errors import SparkdlError
+from sparkdl.lake.sources.spark_conf import _override_spark_setting
+from tests.support.commands import read_files, require_success, run_command
+from tests.support.connectors import ROWS
+
+EARLIER = f"SELECT *, 'earlier' prediction FROM ({ROWS})"
+DELTALAKE = {"timeout": "60s"}  # a storage setting, which the connector cannot apply
+
+
+def write(spark, query, out, partition_by=(), file_format="parquet", options=None):
+    rows = spark.sql(query)
+    output = PredictionOutputOptions(str(out), file_format, options or {}, partition_by=partition_by, overwrite=True)
+    write_predictions(rows, [name for name in rows.columns if name != "prediction"], output)
+
+
+def count_by_prediction(spark, table):
+    return dict(spark.sql(f"SELECT prediction = 'earlier', count(*) FROM {table} GROUP BY 1").collect())
+
+
+@pytest.mark.parametrize("writer", ["deltalake", "delta", "iceberg"])
+def test_only_the_written_combinations_of_partition_values_are_replaced(spark, warehouse, writer):
+    """The two times are 01:30 before and after New York's clocks go back."""
+    times = "array(timestamp'2024-11-03 05:30:00Z', timestamp'2024-11-03 06:30:00Z')"
+    grid = f"SELECT t, s FROM explode({times}) a(t), explode(array('it\\'s a/b%20', 'x', NULL)) b(s)"
+    written = "(t = timestamp'2024-11-03 05:30:00Z') = (s <=> 'x')"
+    out, table_format = warehouse / "grid" / writer, writer.removesuffix("lake")
+    table = f"ice.grid.{writer}" if writer == "iceberg" else f"delta.`{out}`"
+    earlier = f"SELECT *, 'earlier' prediction FROM ({grid})"
+    with _override_spark_setting(spark, "spark.sql.session.timeZone", "UTC"):
+        spark.sql(f"CREATE TABLE {table} USING {table_format} PARTITIONED BY (t, s) AS {earlier}")
+    zone = "UTC" if writer == "delta" else "America/New_York"  # Delta's connector itself confuses the two times
+    with _override_spark_setting(spark, "spark.sql.session.timeZone", zone):
+        for _ in range(2):  # the second write replaces files of the first
+            options = DELTALAKE if writer == "deltalake" else {}
+            write(spark, f"SELECT *, 'new' prediction FROM ({grid}) WHERE {written}", out, ("t", "s"), options=options)
+        rows = spark.sql(f"SELECT {written}, prediction FROM {table}").collect()
+    assert sorted(map(tuple, rows)) == 3 * [(False, "earlier")] + 3 * [(True, "new")]
+
+
+def test_deltalake_replaces_files_with_deletion_vectors_and_keeps_the_table_properties(spark, tmp_path):
+    table = f"delta.`{tmp_path}`"
+    properties = "delta.enableDeletionVectors = true, delta.enableChangeDataFeed = true, owner_team = 'risk'"
+    spark.sql(f"CREATE TABLE {table} USING delta PARTITIONED BY (day) TBLPROPERTIES ({properties}) AS {EARLIER}")
+    spark.sql(f"DELETE FROM {table} WHERE x < 30")
+    before = spark.sql(f"DESCRIBE DETAIL {table}").select("id", "properties").first()
+    new = f"SELECT x X, y, day, 'new' prediction, 1 added FROM ({ROWS}) WHERE day > 1"
+    write(spark, new, tmp_path, ["day"], options=DELTALAKE)
+    assert count_by_prediction(spark, table) == {True: 90, False: 200}
+    assert spark.table(table).columns == ["x", "y", "day", "prediction", "added"]
+    assert spark.sql(f"DESCRIBE DETAIL {table}").select("id", "properties").first() == before
+    write(spark, new, tmp_path, options=DELTALAKE)
+    assert count_by_prediction(spark, table) == {False: 200}
+
+
+def test_deltalake_refuses_to_remove_a_file_whose_name_it_would_change(spark, tmp_path):
+    query = "SELECT 'Köln' city, '{}' prediction"
+    spark.sql(query.format("earlier")).write.partitionBy("city").save(str(tmp_path), "delta")
+    for columns in (["city"], []):
+        with pytest.raises(SparkdlError, match=r"cannot remove city=Köln.* connector"):
+            write(spark, query.format("new"), tmp_path, columns, options=DELTALAKE)
+    assert count_by_prediction(spark, f"delta.`{tmp_path}`") == {True: 1}
+
+
+def test_deltalake_writes_times_without_a_zone_only_where_spark_can_read_them(spark, tmp_path):
+    new = f"SELECT *, timestamp_ntz'2024-01-01' t FROM ({EARLIER})"
+    write(spark, new, tmp_path / "new", file_format="delta", options=DELTALAKE)
+    assert spark.read.load(str(tmp_path / "new"), "delta").where("year(t) = 2024").count() == 300
+    spark.sql(EARLIER).write.save(str(tmp_path / "old"), "delta")
+    with pytest.raises(SparkdlError, match="timestampNtz"):
+        write(spark, new, tmp_path / "old", options=DELTALAKE)
+
+
+@pytest.mark.parametrize("options", [{}, DELTALAKE], ids=["connector", "deltalake"])
+@pytest.mark.parametrize("columns", [[], ["y"], ["day", "y"]], ids=str)
+def test_delta_table_with_other_partition_columns_is_left_alone(spark, tmp_path, columns, options):
+    spark.sql(EARLIER).write.partitionBy(*columns).save(str(tmp_path), "delta")
+    with pytest.raises(SparkdlError, match=r"(?i)partition"):
+        write(spark, f"{EARLIER} WHERE day = 2", tmp_path, ["day"], options=options)
+    assert count_by_prediction(spark, f"delta.`{tmp_path}`") == {True: 300}
+
+
+def test_iceberg_table_whose_partitioning_changed_keeps_its_other_days(spark, warehouse):
+    spark.sql(f"CREATE TABLE ice.db.evolved USING iceberg PARTITIONED BY (day) AS {EARLIER}")
+    spark.sql("ALTER TABLE ice.db.evolved DROP PARTITION FIELD day")
+    new = f"SELECT *, 'new' prediction FROM ({ROWS}) WHERE day = 2"
+    write(spark, new, warehouse / "db/evolved", ["day"])
+    assert count_by_prediction(spark, "ice.db.evolved") == {True: 200, False: 100}
+    spark.sql(f"INSERT INTO ice.db.evolved {EARLIER}")  # files that mix the days
+    with pytest.raises(SparkdlError, match="some, but not all"):
+        write(spark, new, warehouse / "db/evolved", ["day"])
+    assert count_by_prediction(spark, "ice.db.evolved") == {True: 500, False: 100}
+
+
+@pytest.mark.parametrize(("name", "provider"), [("ice.db.scores", "iceberg"), ("default.scores", "delta")])
+def test_catalog_table_is_written_by_name(spark, workspace, name, provider):
+    earlier = f"SELECT *, true prediction, 7 note FROM ({ROWS})"
+    spark.sql(f"CREATE TABLE {name} USING {provider} PARTITIONED BY (day) AS {earlier}")
+    assert run_command(*workspace.predict(name)).code == 2
+    command = workspace.predict(name, "--partition-by", "day", "--overwrite")
+    if provider == "iceberg":
+        assert "ADD COLUMNS (probability array<double>)" in run_command(*command).text
+        spark.sql(f"ALTER TABLE {name} ADD COLUMN probability array<double>")
+    require_success(*command)
+    assert dict(spark.sql(f"SELECT note, count(*) FROM {name} GROUP BY 1").collect()) == {7: 200, None: 100}
+
+
+def test_values_are_not_rounded_to_fit_a_column(spark):
+    spark.sql("CREATE TABLE ice.db.whole USING iceberg AS SELECT 1 prediction")
+    with pytest.raises(SparkdlError, match="prediction"):
+        write(spark, "SELECT 0.7d prediction", "ice.db.whole")
+    assert spark.table("ice.db.whole").first().prediction == 1
+
+
+@pytest.mark.parametrize("provider", ["delta", "iceberg"])
+def test_table_of_other_data_is_not_replaced(spark, warehouse, workspace, provider):
+    out = warehouse / "customers" / provider
+    name = f"delta.`{out}`" if provider == "delta" else "ice.customers.iceberg"
+    spark.sql(f"CREATE TABLE {name} USING {provider} AS SELECT 'Ulm' city")
+    before = read_files(out)
+    result = run_command(*workspace.predict(out, "--overwrite"))
+    assert (result.code, "city" in result.text, read_files(out) == before) == (2, True, True), result.text
