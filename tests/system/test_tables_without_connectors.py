@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from sparkdl.config import LakeConfig
-from sparkdl.data.spark._tables import get_hdfs_settings
+from sparkdl.data.spark._tables import resolve_for_deltalake
 from sparkdl.data.spark.files import read_files as read_data
 from sparkdl.errors import ConfigError
 from sparkdl.lake.sources import open_source
@@ -103,11 +103,17 @@ def test_option_that_a_file_format_would_ignore_is_rejected(spark, rows, tmp_pat
 
 def test_deltalake_receives_the_hdfs_settings_of_the_session(spark):
     session = spark.newSession()
-    session.conf.set("dfs.nameservices", "lake")
-    settings = get_hdfs_settings(session, "hdfs:///sales")
-    assert settings["dfs.nameservices"] == "lake"
-    assert {"fs.defaultFS", "hadoop.security.authentication"} <= settings.keys()
-    assert get_hdfs_settings(spark, "s3://bucket/sales") == {}
+    session.conf.set("dfs.replication", "2")
+    session.conf.set("fs.defaultFS", "hdfs://localhost:8020")
+    url, settings = resolve_for_deltalake(session, "hdfs:///sales")
+    assert (url, settings["dfs.replication"], settings["fs.defaultFS"]) == (
+        "hdfs:///sales",
+        "2",
+        "hdfs://localhost:8020",
+    )
+    session.conf.set("hadoop.security.authentication", "kerberos")  # no connection is made
+    assert resolve_for_deltalake(session, "hdfs:///sales")[0] == "hdfs://127.0.0.1:8020/sales"
+    assert resolve_for_deltalake(session, "s3://bucket/sales") == ("s3://bucket/sales", {})
 
 
 CREATE_HIVE_TABLE = """

@@ -176,14 +176,18 @@ def add_session_settings(spark: SparkSession, source: TableSource) -> TableSourc
             raise ValueError(text)
         return int(time_ms)
 
-    return replace(source, hadoop=get_hdfs_settings(spark, source.path or ""), to_epoch_ms=to_epoch_ms)
+    if source.format != "delta" or source.path is None:
+        return replace(source, to_epoch_ms=to_epoch_ms)
+    path, hadoop = resolve_for_deltalake(spark, source.path)
+    return replace(source, path=path, hadoop=hadoop, to_epoch_ms=to_epoch_ms)
 
 
-def get_hdfs_settings(spark: SparkSession, path: str) -> dict[str, str]:
-    """Return the session's settings for reaching `path` if it is on HDFS, and otherwise none."""
-    if not path.startswith(("hdfs:", "viewfs:")) or is_connect_session(spark):
-        return {}
-    return HadoopFiles(spark)._get_hdfs_client_settings()
+def resolve_for_deltalake(spark: SparkSession | None, path: str) -> tuple[str, dict[str, str]]:
+    """Return the URL and the settings with which deltalake reaches a path as the session does. Only HDFS needs any."""
+    if spark is None or is_connect_session(spark) or not path.startswith(("hdfs:", "viewfs:")):
+        return path, {}
+    hadoop = HadoopFiles(spark)
+    return hadoop._to_token_url(path), hadoop._get_hdfs_client_settings()
 
 
 def scan_files(

@@ -159,6 +159,17 @@ class HadoopFiles:
         names = self._conf.getValByRegex(HDFS_CLIENT_SETTINGS).keySet().toString()[1:-1].split(", ")
         return {name: str(self._conf.get(name)) for name in names if name}
 
+    def _to_token_url(self, path: str) -> str:
+        """On a cluster with Kerberos, address an HDFS path by the name that its delegation token was issued for.
+
+        That is the name node's IP address by default. deltalake finds a token only under the exact name in the URL.
+        """
+        if not path.startswith("hdfs:") or self._conf.get("hadoop.security.authentication").lower() != "kerberos":
+            return path
+        with _translate_java_errors(path):
+            service = str(self._get_filesystem(path).getCanonicalServiceName())
+        return path if service.startswith("ha-hdfs:") else re.sub(r"^hdfs:(//[^/]*)?", f"hdfs://{service}", path)
+
     def _qualify(self, path: str) -> str:
         """Return a path as a complete URL, with the default file system and the working directory filled in."""
         with _translate_java_errors(path):

@@ -27,11 +27,11 @@ from sparkdl.data._tables.options import (
 )
 from sparkdl.data.spark._location import find_catalog_table, locate, to_url
 from sparkdl.data.spark._tables import (
-    get_hdfs_settings,
     get_provider,
     has_connector,
     name_hadoop_table,
     read_catalog_table,
+    resolve_for_deltalake,
 )
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import summarize_error
@@ -252,11 +252,10 @@ def create_delta_writer(location: Location, options: Mapping[str, Any]) -> Delta
     """Create the deltalake writer for a table's folder. Raises ConfigError for an option that it cannot apply."""
     advice = "Other options need Delta's Spark connector, which takes storage settings from the Spark configuration."
     reject_options(find_unknown_options(options, DELTALAKE_OPTIONS), f"deltalake, which writes {location},", advice)
-    spark = get_active_session()
-    settings = {} if spark is None else get_hdfs_settings(spark, location.path)
+    uri, settings = resolve_for_deltalake(get_active_session(), location.path)
     settings |= to_text_options(options)
     codec = settings.pop("compression", "snappy").lower()
-    return DeltaWriter(location.path, settings, "none" if codec == "uncompressed" else codec)
+    return DeltaWriter(uri, settings, "none" if codec == "uncompressed" else codec)
 
 
 def vectors_to_arrays(rows: DataFrame) -> DataFrame:
