@@ -4,13 +4,14 @@
 set -eu
 cd "$(dirname "$0")/.."
 
+.venv/bin/python scripts/compile_pyspark_zip.py || echo "Precompiling PySpark failed; its workers will start more slowly." >&2
+
 archive=$PWD/.venv/spark.jsa
 fits="$PWD $(${JAVA_HOME:+"$JAVA_HOME/bin/"}java -version 2>&1 | cksum) $(ls -d .venv/lib/python*/site-packages/pyspark-*.dist-info)"
 [ -f "$archive" ] && [ "$(cat "$archive.for" 2>/dev/null)" = "$fits" ] && exit 0
 
 echo "Archiving Spark's classes, which halves the time that Spark takes to start (once; half a minute) ..."
 rm -f "$archive"
-.venv/bin/python scripts/compile_pyspark_zip.py
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 export SPARK_LOCAL_IP=127.0.0.1 PYSPARK_PYTHON=$PWD/.venv/bin/python SPARK_LOCAL_DIRS=$scratch

@@ -14,19 +14,18 @@ __all__ = ["add_bytecode"]
 
 def add_bytecode(archive: Path) -> None:
     """Store a .pyc file beside each module of a zip archive. Another Python version ignores these files."""
+    with zipfile.ZipFile(archive) as modules:
+        names = modules.namelist()
+    if any(name.endswith(".pyc") for name in names):
+        return
+    mode = py_compile.PycInvalidationMode.UNCHECKED_HASH  # modification times in a zip file are imprecise
     with tempfile.TemporaryDirectory(dir=archive.parent) as scratch:
         copy = shutil.copy(archive, scratch)
         with zipfile.ZipFile(copy, "a") as modules:
-            names = set(modules.namelist())
-            for name in sorted(names):
-                if not name.endswith(".py") or "/tests/" in name or f"{name}c" in names:
-                    continue
+            for name in (name for name in names if name.endswith(".py") and "/tests/" not in name):
                 source = modules.extract(name, scratch)
-                mode = py_compile.PycInvalidationMode.UNCHECKED_HASH  # modification times in a zip file are imprecise
-                if bytecode := py_compile.compile(
-                    source, f"{source}c", f"{archive}/{name}", quiet=2, invalidation_mode=mode
-                ):
-                    modules.write(bytecode, f"{name}c")
+                if py_compile.compile(source, f"{source}c", f"{archive}/{name}", quiet=2, invalidation_mode=mode):
+                    modules.write(f"{source}c", f"{name}c")
         Path(copy).replace(archive)
 
 

@@ -74,13 +74,18 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "skip": {"training": {"on_nonfinite": "skip"}},
     "momentum": {"optimizer": optim.SGD(0.05, momentum=0.9, nesterov=True)},
     "adamw-rates": {"optimizer": optim.AdamW(0.01, rates={"dense_0/*": 0.1})},
+    "adamw": {"optimizer": optim.AdamW(0.01)},
     "lars": {"optimizer": optim.LARS(0.1)},
     "lamb": {"optimizer": optim.LAMB(0.01)},
     "adagrad": {"optimizer": optim.AdaGrad(0.05)},
     "nadam": {"optimizer": optim.Nadam(0.01)},
     "warm-up": {"schedule": optim.WarmUp(epochs=1, then=optim.Cosine())},
-    "plateau": {"schedule": optim.OnPlateau(patience=1), "spec": {"valid_fraction": 0.2}},
-    "validation": {"spec": {"valid_fraction": 0.3}},
+    "plateau": {
+        "schedule": optim.OnPlateau(patience=1, min_delta=10),
+        "spec": {"valid_fraction": 0.2},
+        "training": {"epochs": 4},
+    },
+    "validation": {"spec": {"valid_fraction": 0.2}, "training": {"epochs": 4}},
     "early-stopping": {"callbacks": [EarlyStopping("loss", patience=1, min_delta=10)], "training": {"epochs": 5}},
     "weights": {"data": column("w", normalised), "spec": {"weight": "w"}},
     "mostly-weightless": {"data": column("w", lambda n: [float(i == 0) for i in range(n)]), "spec": {"weight": "w"}},
@@ -101,7 +106,9 @@ NEUTRAL |= {"one-worker", "five-workers"}
 # Each worker draws the random numbers and computes the batch statistics of its own rows.
 PER_WORKER = {"mixup", "batch-norm-dropout"}
 # With these updates, the average of the workers' models differs from one update with the average gradient.
-NONLINEAR = {"clip-norm", "clip-value", "adamw-rates", "lars", "lamb", "adagrad", "nadam"}
+NONLINEAR = {"clip-norm", "clip-value", "adamw", "adamw-rates", "lars", "lamb", "adagrad", "nadam"}
+# The option to compare with, where "defaults" would differ in more than one setting.
+BASELINES = {"adamw-rates": "adamw", "plateau": "validation"}
 ONE_WORKER = StrategyCase("one-worker", TreeAggregate())
 ROUNDING = 1e-5
 
@@ -143,7 +150,7 @@ def train_with_one_worker(mode, option, folder):
 
 def changes_the_weights(mode, option, folder):
     """One worker makes asynchronous strategies repeatable, so any difference comes from the option."""
-    changed, plain = (train_with_one_worker(mode, name, folder) for name in (option, "defaults"))
+    changed, plain = (train_with_one_worker(mode, name, folder) for name in (option, BASELINES.get(option, "defaults")))
     return changed.shape != plain.shape or not np.allclose(changed, plain, rtol=0, atol=ROUNDING)
 
 
@@ -161,7 +168,7 @@ def test_option_takes_effect_on_one_worker(option, tmp_path):
 def test_supported_pair_trains(mode: StrategyCase, option: str, tmp_path: Path) -> None:
     model, table = fit(mode, tmp_path, **OPTIONS[option])
     assert model.updates > 0
-    assert 1 <= len(model.history["epoch"]) <= 2
+    assert 1 <= len(model.history["epoch"]) <= (4 if option in ("plateau", "validation") else 2)
     assert np.isfinite([*model.params, *model.history["loss"], model.evaluate(table)["loss"]]).all()
     if option == "checkpoints":
         assert any(path.name.startswith("step-") for path in tmp_path.iterdir())

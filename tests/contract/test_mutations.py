@@ -49,6 +49,8 @@ class Mutation(NamedTuple):
         """Assert that an error names the changed key or its table, and that a rejected value is quoted."""
         keys = [key for key in self.path if isinstance(key, str)]
         assert any(re.search(rf"\b{re.escape(key)}\b", message) for key in keys[-2:]), (self, message)
+        if self.value in PLAIN_VALUES and "; got " in message:
+            assert keys[-1] in message, (self, message)
         may_hold_secret = self.path == ("lake", "sql")
         if (
             self.value in PLAIN_VALUES

@@ -21,13 +21,13 @@ from pyspark.sql import SparkSession
 import sparkdl
 from sparkdl import nn, optim, tuning
 from sparkdl.errors import SparkdlError
-from sparkdl.strategies import STRATEGIES, AllReduce, ModelParallel, ParameterServer
+from sparkdl.strategies import STRATEGIES, AllReduce, ParameterServer
 from sparkdl.train import Callback
 
 DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
 SPEC = sparkdl.DataSpec(features=("pixels",), label="label", scale=1 / 16, valid_fraction=0.1)
 # The backend has two ways to run: as Spark jobs of the driver, and as peers. Hogwild also needs shared memory.
-COMPARED = ("tree_aggregate", "allreduce", "parameter_server", "model_parallel", "hogwild")
+COMPARED = ("tree_aggregate", "allreduce", "parameter_server", "lbfgs", "hogwild")
 
 
 @dataclass(frozen=True)
@@ -50,9 +50,7 @@ WIDE = nn.Sequential((nn.Dense(1024), nn.ReLU(), nn.Dense(1024), nn.ReLU(), nn.D
 
 def create_strategy(name: str) -> Any:
     """Return the named strategy, in a deterministic configuration if it has one."""
-    return {"model_parallel": ModelParallel(2), "parameter_server": ParameterServer("bsp")}.get(name) or STRATEGIES[
-        name
-    ]()
+    return ParameterServer("bsp") if name == "parameter_server" else STRATEGIES[name]()
 
 
 def train(data: Any, net: Any = NET, epochs: int = 2, **options: Any) -> sparkdl.TrainedModel:

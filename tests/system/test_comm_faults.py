@@ -236,6 +236,7 @@ def ip(line: str) -> None:
 
 
 class TestHosts:
+    @pytest.mark.long
     def test_network_namespaces_count_as_separate_hosts(self, two_hosts):
         here, there = two_hosts
         with Processes(3, report_hosts, kind="shm", networks=[here, here, there], interface=None) as ranks:

@@ -27,7 +27,14 @@ class Place(NamedTuple):
     folder: Path  # the same folder
 
 
-@pytest.fixture(params=["local", "local-uri", "hadoop", "hadoop-uri", "arrow-uri"])
+@pytest.fixture(
+    params=[
+        "local",
+        "local-uri",
+        "arrow-uri",
+        *(pytest.param(kind, marks=pytest.mark.long) for kind in ("hadoop", "hadoop-uri")),
+    ]
+)
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> Place:
     kind, _, uri = request.param.partition("-")
     if kind == "hadoop":

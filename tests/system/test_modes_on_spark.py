@@ -34,6 +34,7 @@ from tests.support.reference import blobs
 # One configuration for each way of placing ranks and moving state. The contract tests cover the others on threads.
 ON_SPARK = {"model_averaging-4", "model_averaging-driver", "gossip-push_sum", "model_parallel-asynchronous"}
 ON_SPARK |= {"parameter_server-bsp", "parameter_server-dedicated", "parameter_server-window"}
+ON_SPARK |= {"multi_site", "distbelief-bsp"}
 MODES = [case for case in (*STRATEGIES, *RELAXED) if case.id in ON_SPARK]
 
 

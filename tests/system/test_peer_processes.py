@@ -113,9 +113,12 @@ def test_restart_after_a_lost_worker_gives_identical_weights(
 
 
 @pytest.mark.long
-def test_model_parallel_fit_survives_a_hung_worker(caplog: pytest.LogCaptureFixture) -> None:
-    """Its neighbours wait for it in channels of their own."""
-    stages = {"mode": ModelParallel, "pipeline": 3, "microbatches": 2}
+@pytest.mark.parametrize(
+    "stages", [{"pipeline": 3, "microbatches": 2}, {"pipeline": 1, "bucket_mb": 1e-4}], ids=["stages", "replicas"]
+)
+def test_model_parallel_fit_survives_a_hung_worker(stages: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    """Its neighbours wait for it in channels of their own, and its replicas in threads."""
+    stages = {"mode": ModelParallel, **stages}
     strike = AtEpoch(7, lambda: os.kill(rank_process(1), signal.SIGSTOP))
     with caplog.at_level(logging.WARNING, "sparkdl"):
         model = train("processes", (strike,), **stages)
