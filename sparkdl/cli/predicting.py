@@ -95,7 +95,12 @@ def read_with_training_schema(
 
 
 def write_predictions(
-    scored: DataFrame, inputs: Sequence[str], output: PredictionOutputOptions, *, input_rows: DataFrame | None = None
+    scored: DataFrame,
+    inputs: Sequence[str],
+    output: PredictionOutputOptions,
+    *,
+    input_rows: DataFrame | None = None,
+    in_place: bool = False,
 ) -> None:
     """Write predictions. Existing output is replaced only after the new output is complete.
 
@@ -106,6 +111,7 @@ def write_predictions(
         inputs: Names of the input columns.
         output: Destination and format.
         input_rows: The rows before scoring. They save a second pass of the model when table partitions are replaced.
+        in_place: Whether `scored` has all current rows of the output table, which may then be replaced.
 
     Raises:
         ConfigError: If the output exists and may not be replaced, or a partition column is not part of the output.
@@ -118,24 +124,30 @@ def write_predictions(
         if name not in names:
             raise ConfigError(f"--partition-by must name one of the output columns {', '.join(names)}; got {name!r}.")
     markers = list_marker_columns(scored, inputs)
+    keeps_input = {*inputs} <= {*kept}
     if table is None:
-        is_file_format = output.format.lower() in FILES
-        _write_files(
-            scored, names, markers, replace(output, format=output.format.lower()) if is_file_format else output
-        )
+        if output.format.lower() in FILES:
+            output = replace(output, format=output.format.lower())
+        _write_files(scored, names, markers, keeps_input, output)
         return
-    rows = scored.select(*map(quote_column, names))
-    table.require_predictions_or_same_columns(rows, markers)
-    table.write(rows, output.partition_by, input_rows)
+    if not (in_place and keeps_input):
+        table.require_earlier_predictions(markers)
+    table.write(scored.select(*map(quote_column, names)), output.partition_by, input_rows)
 
 
 def _write_files(
-    scored: DataFrame, names: Sequence[str], markers: Collection[str], output: PredictionOutputOptions
+    scored: DataFrame,
+    names: Sequence[str],
+    markers: Collection[str],
+    keeps_input: bool,
+    output: PredictionOutputOptions,
 ) -> None:
     """Write plain files, or hand the rows to the connector of another format than Delta and Iceberg."""
     spark = scored.sparkSession
     options = {name.lower(): str(value).lower() for name, value in output.options.items()}
-    check_file_options(spark, output.format, [name for name in output.options if name.lower() != "escapeformulas"])
+    check_file_options(
+        spark, output.format, [name for name in output.options if name.lower() != "escapeformulas"], writing=True
+    )
     location = locate(spark, output.path)
     if output.format not in FILES and output.partition_by and location.kind not in ("missing", "empty"):
         raise ConfigError(
@@ -144,7 +156,9 @@ def _write_files(
         )
     if output.format in FILES or not location.is_table:
         has_header = options.get("header") != "false"
-        require_earlier_predictions(location, scored, markers, output.partition_by, has_header=has_header)
+        require_earlier_predictions(
+            location, scored, markers, output.partition_by, has_header=has_header, keeps_input=keeps_input
+        )
     writer = _create_dataframe_writer(scored, names, output)
     files = resolve_filesystem(output.path)
     path = to_spark_url(output.path, spark)

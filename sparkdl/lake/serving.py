@@ -183,7 +183,7 @@ def _write_table(scored: DataFrame, features: DataFrame, table: TableOutput, del
     """
     partition = _convert_partition_column(scored.schema[delta.column], table)
     scored = scored.withColumn(delta.column, partition)
-    table.require_predictions_or_same_columns(scored, ["prediction"])
+    table.require_earlier_predictions(["prediction"])
     if table.prefers_deltalake(scored):
         return delta.write(scored)
     with translate_spark_errors():
@@ -207,7 +207,7 @@ def _convert_partition_column(field: StructField, table: TableOutput) -> Column:
 
 def _write_parquet(scored: DataFrame, path: str, partition: str, value: str, options: Mapping[str, str]) -> int:
     """Overwrite only the partitions that occur in `scored`, and return the number of rows written."""
-    check_file_options(scored.sparkSession, "parquet", options)
+    check_file_options(scored.sparkSession, "parquet", options, writing=True)
     require_earlier_predictions(locate(scored.sparkSession, path), scored, ["prediction"], [partition], value=value)
     observation = Observation()
     writer = (

@@ -99,7 +99,7 @@ def test_options_select_the_version(read, first_commit, table_format, option, va
     assert read(table_format, {option: value.format(**first_commit)} if option else {}) == expected
 
 
-@pytest.mark.parametrize(("table_format", "option"), [("delta", "branch"), ("iceberg", "brnach")])
+@pytest.mark.parametrize(("table_format", "option"), [("delta", "use_branch"), ("iceberg", "brnach")])
 def test_option_that_cannot_be_applied_is_rejected(read, table_format, option):
     with pytest.raises(ConfigError, match=f"'{option}'"):
         read(table_format, {option: "b"})
@@ -166,3 +166,4 @@ def test_missing_table_is_a_configuration_error(spark, workspace, tmp_path):
     (tmp_path / "retrain.toml").write_text(config)
     result = run_command("retrain", tmp_path / "retrain.toml", "--as-of", 3, *ALLOW_CODE)
     assert (result.code, "absent" in result.text) == (2, True), result.text
+    assert run_command("evaluate", workspace.model, "default.absent", *ALLOW_CODE).code == 2

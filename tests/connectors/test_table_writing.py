@@ -1,5 +1,7 @@
 """What Spark's connectors read after predictions were written to tables with particular features."""
 
+import shutil
+
 import pytest
 
 from sparkdl.cli.predicting import PredictionOutputOptions, write_predictions
@@ -123,4 +125,28 @@ def test_table_of_other_data_is_not_replaced(spark, warehouse, workspace, provid
     spark.sql(f"CREATE TABLE {name} USING {provider} AS SELECT 'Ulm' city")
     before = read_files(out)
     result = run_command(*workspace.predict(out, "--overwrite"))
-    assert (result.code, "city" in result.text, read_files(out) == before) == (2, True, True), result.text
+    assert (result.code, "other data" in result.text, read_files(out) == before) == (2, True, True), result.text
+
+
+def test_input_table_is_replaced_only_by_all_its_rows_and_columns(spark, workspace, tmp_path):
+    spark.sql(f"{ROWS} WHERE id < 100").write.save(str(tmp_path), "delta")
+    spark.sql(f"{ROWS} WHERE id >= 100").write.save(str(tmp_path), "delta", "append")
+    command = workspace.predict(tmp_path, "--overwrite", data=tmp_path)
+    for options in (["--option", "versionAsOf=0"], ["--keep", "x"]):
+        assert run_command(*command, *options).code == 2
+    require_success(*command)
+    assert spark.read.load(str(tmp_path), "delta").select("x", "y", "prediction").dropna().count() == 300
+
+
+def test_new_table_is_created_by_name_and_an_empty_partition_value_is_replaced(spark, workspace):
+    assert "no table default.fresh" in run_command(*workspace.predict("default.fresh")).text
+    for _ in range(2):
+        write(spark, "SELECT explode(array('', 'a')) region, 1 prediction", "default.fresh", ["region"], "delta")
+    assert dict(spark.sql("SELECT region, count(*) FROM default.fresh GROUP BY 1").collect()) == {None: 1, "a": 1}
+
+
+def test_copy_of_an_iceberg_table_is_not_written(spark, warehouse, tmp_path):
+    spark.sql(f"CREATE TABLE ice.db.original USING iceberg AS {EARLIER}")
+    copy = shutil.copytree(warehouse / "db/original", tmp_path / "copy")
+    with pytest.raises(SparkdlError, match=r"copy of .*db/original"):
+        write(spark, EARLIER, copy)

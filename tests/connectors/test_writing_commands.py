@@ -24,8 +24,8 @@ BY_DAY = ["--partition-by", "day"]
 DELTALAKE = ["--output-option", "timeout=60s"]  # a storage setting, which the connector cannot apply
 TABLES = {"delta", "mapped_delta", "iceberg"}
 FOLDERS = {"in_delta", "new_in_delta", "in_iceberg", "parent_of_table", "other_files", "spark_data"}
-LOCATIONS = sorted({"missing", "model", "predictions", *TABLES, *FOLDERS})
-OUTSIDE_TABLES = set(LOCATIONS) - TABLES - {"in_delta", "new_in_delta", "in_iceberg"}
+LOCATIONS = sorted({"missing", "model", "predictions", "raw_delta", *TABLES, *FOLDERS})
+OUTSIDE_TABLES = set(LOCATIONS) - TABLES - {"raw_delta", "in_delta", "new_in_delta", "in_iceberg"}
 numbers = itertools.count()
 
 
@@ -117,7 +117,7 @@ def create_place(spark, warehouse, workspace, tmp_path_factory):
     @functools.cache
     def write_template(kind):
         folder = tmp_path_factory.mktemp("template") / "rows"
-        writer = spark.sql(ROWS if kind == "spark_data" else EARLIER).write.partitionBy("day")
+        writer = spark.sql(ROWS if kind in ("spark_data", "raw_delta") else EARLIER).write.partitionBy("day")
         if kind == "mapped_delta":
             writer = writer.option("delta.columnMapping.mode", "name")
         writer.save(str(folder), "delta" if "delta" in kind else "parquet")

@@ -81,6 +81,7 @@ def test_folder_with_the_name_of_a_file_is_not_replaced(spark, rows, tmp_path):
 def test_folder_can_be_scored_in_place(rows, tmp_path):
     (tmp_path / "data").mkdir()
     shutil.copy(rows, tmp_path / "data")
+    assert run_command("predict", MODEL, tmp_path / "data", tmp_path / "data", "--overwrite", "--keep", "a").code == 2
     require_success("predict", MODEL, tmp_path / "data", tmp_path / "data", "--overwrite")
     assert pq.read_table(tmp_path / "data").column_names == [*make_rows().column_names, "prediction", "probability"]
 

@@ -13,6 +13,8 @@ import logging
 import posixpath
 from collections.abc import Sequence
 
+from pyspark.sql import SparkSession
+
 import sparkdl
 from sparkdl.cli.command import (
     add_allow_code_option,
@@ -25,12 +27,15 @@ from sparkdl.cli.command import (
     start_session,
 )
 from sparkdl.cli.predicting import PredictionOutputOptions, read_with_training_schema, write_predictions
+from sparkdl.data._tables.options import SELECTORS
+from sparkdl.data.spark._location import find_catalog_table
 from sparkdl.errors import ConfigError
 from sparkdl.storage.filesystems import is_within
 
 log = logging.getLogger(__name__)
 
 UNSEEN_COLUMN = "__sparkdl_unseen"
+INCREMENTAL_OPTIONS = ("readchangefeed", "start-snapshot-id")
 FILE_FORMATS = {".csv": "csv", ".parquet": "parquet", ".jsonl": "json"}
 
 
@@ -73,7 +78,7 @@ def _add_file_scoring_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--overwrite",
         action="store_true",
-        help="replace earlier predictions, or only the written partitions with --partition-by",
+        help="replace the output file or earlier predictions; with --partition-by, only the written partitions",
     )
 
 
@@ -101,11 +106,11 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _score_files(args: argparse.Namespace) -> str:
-    in_place = is_within(args.out, args.data)  # the output then holds the input rows
-    for source in (args.model,) if in_place or args.partition_by else (args.model, args.data):
+    for source in (args.model,) if is_within(args.out, args.data) or args.partition_by else (args.model, args.data):
         if is_within(source, args.out):
             raise ConfigError(f"Writing to {args.out} would delete {source}. Choose another output path.")
     spark = start_session("sparkdl predict", args.master)
+    in_place = _is_in_place(args, spark)
     inferred = None if args.output_format else FILE_FORMATS.get(posixpath.splitext(args.out)[1].lower())
     output = PredictionOutputOptions(
         args.out,
@@ -136,8 +141,24 @@ def _score_files(args: argparse.Namespace) -> str:
             log.warning(
                 "column %r: %.3g%% of rows have a category that was not seen in training", column, 100 * fraction
             )
-    write_predictions(scored, rows.columns, output, input_rows=rows)
+    write_predictions(scored, rows.columns, output, input_rows=rows, in_place=in_place)
     return f"predictions: {args.out}"
+
+
+def _is_in_place(args: argparse.Namespace, spark: SparkSession) -> bool:
+    """Return whether the output is the input. Raise ConfigError if replacing the input would lose or hide rows."""
+    if not (is_within(args.out, args.data) and is_within(args.data, args.out)):
+        return False
+    if selectors := [name for name in args.option if name.lower() in (*SELECTORS["iceberg"], *INCREMENTAL_OPTIONS)]:
+        raise ConfigError(
+            f"With {selectors[0]}, writing to the input {args.out} would discard its other rows. Choose another output."
+        )
+    if "." not in args.out and find_catalog_table(spark, args.out):
+        raise ConfigError(
+            f"The output {args.out} would be a folder that hides the table of that name. Qualify both names, as in "
+            f"default.{args.out}."
+        )
+    return True
 
 
 def _score_lake_partition(args: argparse.Namespace) -> str:

@@ -34,7 +34,7 @@ from sparkdl.errors import ConfigError
 SPARK_COMMANDS = ("train", "evaluate", "predict", "tune", "retrain", "doctor", "plan")
 SWITCHES = ("-h", "--help", "-v", "--verbose", "--supervise", "--load-spark-defaults", "--dry-run", "--no-package")
 PATH_ARGUMENTS = ("model", "data", "out", "registry", "lake", "json", "plot", "links")
-TABLE_ARGUMENTS = ("data", "out", "data.train", "data.valid", "data.test")
+TABLE_ARGUMENTS = ("data", "data.train", "data.valid", "data.test")
 LAUNCHER = 'from sparkdl.__main__ import main\n\nif __name__ == "__main__":\n    raise SystemExit(main())\n'
 SHIPPED_CONFIG = "sparkdl-config.toml"
 
@@ -157,7 +157,9 @@ def _reject_relative_paths(job_args: argparse.Namespace) -> None:
         path = getattr(job_args, name, None)
         if isinstance(path, str) and not (urlsplit(path).scheme or os.path.isabs(path) or path in relative.values()):
             relative[name] = path
-    for name in TABLE_ARGUMENTS:  # a qualified name, such as shop.orders, refers to the catalog
+    writes_table = getattr(job_args, "output_format", None) in ("delta", "iceberg")
+    for name in (*TABLE_ARGUMENTS, "out") if writes_table else TABLE_ARGUMENTS:
+        # a qualified name, such as shop.orders, refers to the catalog
         if "." in relative.get(name, "") and is_table_name(relative[name]) and not os.path.exists(relative[name]):
             del relative[name]
     if relative:

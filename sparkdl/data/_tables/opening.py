@@ -77,7 +77,8 @@ def find_table_source(location: Location, file_format: str | None, options: Mapp
     """
     if file_format in (None, "iceberg") and is_metadata_file(location.path):
         return TableSource("iceberg", location.path, options=options)
-    if detect_format([location.path], file_format) in TEXT_FORMATS:  # no table stores its rows as text
+    is_text = detect_format([location.path], file_format) in TEXT_FORMATS  # no table stores its rows as text
+    if is_text and (file_format or not location.is_table):
         return None
     table = location.table
     if table is None:  # with a declared format, the table's own reader may have better credentials

@@ -25,9 +25,12 @@ SELECTORS: dict[str, dict[str, Literal["version", "branch", "tag", "timestamp", 
 LIBRARY_OPTIONS = {
     "delta": (
         r"(aws|azure|google|fabric|unity|databricks|delta_dynamo|dynamo|http[12]|pool|proxy|msi|sse|object_store)_\w+"
-        r"|(dfs|hadoop|ipc)\..+|fs\.(defaultfs|viewfs\..+)|(\w+_)?(timeout|endpoint|endpoint_url|region|token|key)"
+        r"|(dfs|hadoop|ipc)\..+|fs\.(defaultfs|viewfs\..+)|((connect|read|retry)_)?timeout|(default_)?region"
+        r"|((sts|metadata|identity)_)?endpoint(_url)?|((session|bearer|sas)_)?token"
+        r"|((secret_)?access|account|master|sas|encryption)_key"
         r"|(access_key|client|tenant|object|authority)_id|(account|bucket|container)(_name)?|client_secret|user_agent"
-        r"|allow_\w+|use_\w+|disable_\w+|service_account\w*|application_credentials|authority_host|\w+_token_file"
+        r"|allow_(http|invalid_certificates|unsafe_rename)|use_(azure_cli|emulator|fabric_endpoint)"
+        r"|disable_(tagging|bulk_delete)|service_account\w*|application_credentials|authority_host|\w+_token_file"
         r"|skip_signature|unsigned_payload|virtual_hosted_style_request|conditional_put|copy_if_not_exists|s3_express"
         r"|checksum_algorithm|request_payer|role_arn|role_session_name|server_side_encryption|imdsv1_fallback"
         r"|max_retries|backoff_config\.\w+|mount_allow_unsafe_rename|default_content_type|randomize_addresses"

@@ -46,6 +46,20 @@ def find_catalog_table(spark: SparkSession, path: str) -> str | None:
         return None
 
 
+def is_in_catalog_namespace(spark: SparkSession, path: str) -> bool:
+    """Return whether `path` is no file, and is a name in a catalog or database of the session, such as "shop.new"."""
+    name = getattr(path, "as_written", path)
+    if "." not in name or not is_table_name(name) or get_session_filesystem(path, spark).exists(path):
+        return False
+    qualifier = re.sub(r"\.?(\w+|`[^`]+`)$", "", name)
+    if spark.conf.get(f"spark.sql.catalog.{qualifier.partition('.')[0].strip('`')}", None):
+        return True
+    try:
+        return spark.catalog.databaseExists(qualifier)
+    except PySparkException:
+        return False
+
+
 def to_url(spark: SparkSession, path: str) -> str:
     """Convert the path of a `Location` to a URL that means the same to Spark, whatever its default file system."""
     return to_spark_url(path, spark) if is_remote(path) or is_connect_session(spark) else f"file:{path}"

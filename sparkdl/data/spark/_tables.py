@@ -66,9 +66,14 @@ def has_connector(spark: SparkSession, table_format: str) -> bool:
 
 def get_provider(spark: SparkSession, name: str) -> str:
     """Return the format of a catalog table in lower case, such as "delta", or "" if it has none."""
+    return describe_table(spark, name, "Provider").lower()
+
+
+def describe_table(spark: SparkSession, name: str, key: str) -> str:
+    """Return one entry of a catalog table's description, such as "Location", or "" if there is none."""
     _ = spark.table(name).schema  # rejects anything but a name, before the name becomes part of a statement
     rows = spark.sql(f"DESCRIBE TABLE EXTENDED {name}").collect()
-    return next((str(row[1]).lower() for row in reversed(rows) if row[0] == "Provider"), "")
+    return next((str(row[1]) for row in reversed(rows) if row[0] == key), "")
 
 
 def read_table(spark: SparkSession, source: TableSource) -> DataFrame:

@@ -51,14 +51,14 @@ from sparkdl.data.io.text_table import (
     merge_type_candidates,
 )
 from sparkdl.data.spark._file_options import check_file_options
-from sparkdl.data.spark._location import find_catalog_table, locate
-from sparkdl.data.spark._tables import read_catalog_table, read_table
+from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate
+from sparkdl.data.spark._tables import get_provider, read_catalog_table, read_table
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.native_csv import read_with_spark_parser
 from sparkdl.data.spark.session import use_driver_python
 from sparkdl.data.spec import DataSpec
-from sparkdl.errors import DataError
+from sparkdl.errors import ConfigError, DataError
 from sparkdl.versions import from_arrow_schema, to_arrow_schema
 
 __all__ = ["CHOICES_KEY", "get_saved_reader_settings", "read_files"]
@@ -175,12 +175,17 @@ def _read_if_table(
     spark: SparkSession, path: str, file_format: str | None, options: Mapping[str, Any]
 ) -> DataFrame | None:
     """Read the table that a path or a catalog name refers to. Return None for plain files."""
-    if name := find_catalog_table(spark, path):
+    name = getattr(path, "as_written", path)
+    if find_catalog_table(spark, path):
+        provider = file_format and get_provider(spark, name)
+        if provider != file_format:
+            raise ConfigError(f"The table {name} has the format {provider!r}; got {file_format!r}. Remove the format.")
         return read_catalog_table(spark, name, options)
     location = locate(spark, path, options)
-    name = getattr(path, "as_written", path)
     if file_format == "iceberg" and is_table_name(name) and not location.files.exists(path):
         return read_table(spark, TableSource("iceberg", None, name, options))
+    if is_in_catalog_namespace(spark, path):
+        return read_catalog_table(spark, name, {})  # raises the error for a missing table
     source = find_table_source(location, file_format, options)
     return None if source is None else read_table(spark, source)
 

@@ -7,7 +7,7 @@ from operator import and_, or_
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import StructField, TimestampType
+from pyspark.sql.types import StringType, StructField, TimestampType
 
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.errors import ConfigError
@@ -36,6 +36,9 @@ def write_named_table(
     """
     spark = rows.sparkSession
     partition_by = partitions.columns
+    if table_format == "delta":
+        rows = _replace_empty_strings(rows, partition_by)
+        partitions = _replace_empty_strings(partitions, partition_by)
     if not spark.catalog.tableExists(name):
         creator = rows.writeTo(name).using(table_format).options(**options)
         (creator.partitionedBy(*map(quote_column, partition_by)) if partition_by else creator).create()
@@ -50,6 +53,14 @@ def write_named_table(
     # Spark's default policy would round probabilities to fit an integer column.
     with _override_spark_setting(spark, "spark.sql.storeAssignmentPolicy", "STRICT"):
         rows.writeTo(name).options(**defaults | dict(options)).overwrite(condition)
+
+
+def _replace_empty_strings(rows: DataFrame, columns: Sequence[str]) -> DataFrame:
+    """Replace empty strings with null, as Delta does when it stores a partition value."""
+    for name in columns:
+        if isinstance(rows.schema[name].dataType, StringType):
+            rows = rows.withColumn(name, F.when(quote_column(name) != "", quote_column(name)))
+    return rows
 
 
 def _match_partitions(rows: DataFrame) -> Column | None:

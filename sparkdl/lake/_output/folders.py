@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import posixpath
 import re
 from collections.abc import Collection, Sequence
@@ -35,10 +36,9 @@ def require_earlier_predictions(
     *,
     value: str | None = None,
     has_header: bool = True,
+    keeps_input: bool = False,
 ) -> None:
     """Raise ConfigError if writing to a folder would delete other files than predictions, or mix with other data.
-
-    The files that `scored` reads may be replaced too, because the output holds their rows.
 
     Args:
         location: Output folder.
@@ -47,6 +47,7 @@ def require_earlier_predictions(
         partition_by: Partition columns. Without any, the whole folder is replaced.
         value: The only partition value that is written, if it is known.
         has_header: Whether CSV output has a header. Without one, Spark's file names must suffice.
+        keeps_input: Whether the output has every input column. A folder with the whole input may then be replaced.
     """
     location.require_replaceable()
     if location.kind == "model":
@@ -58,9 +59,11 @@ def require_earlier_predictions(
                 f"{location} contains {name}, so it is not partitioned by {', '.join(map(repr, partition_by))}. "
                 "Choose another output path."
             )
-    if names:
-        inputs = {_strip_scheme(unquote(uri)) for uri in scored.inputFiles()}
-        names = [name for name in names if not _is_input(f"{_strip_scheme(location.path)}/{name}", inputs)]
+    if names and keeps_input:
+        folder = f"{_strip_scheme(location.path)}/"
+        inputs = {_resolve_uri(uri) for uri in scored.inputFiles()}
+        if all(path.startswith(folder) for path in inputs):
+            names = [name for name in names if not _is_input(folder + name, inputs)]
     foreign = [name for name in names if not PART_FILE.fullmatch(name)]
     if not foreign:
         sample = _sample_part_files(names)
@@ -68,7 +71,8 @@ def require_earlier_predictions(
     if foreign:
         raise ConfigError(
             f"{location} holds other files than predictions, such as {foreign[0]}, which writing there could delete. "
-            "Choose another output path."
+            f"Earlier predictions are part files with a column {' or '.join(map(repr, sorted(markers)))}. Choose "
+            "another output path, or delete the folder first."
         )
 
 
@@ -89,6 +93,12 @@ def _list_partition_columns(name: str) -> list[str]:
 
 def _strip_scheme(path: str) -> str:
     return re.sub(r"^[\w+.-]+:(//[^/]*)?", "", path)
+
+
+def _resolve_uri(uri: str) -> str:
+    """Convert the URI of an input file to a path without a scheme, with its folder's symbolic links resolved."""
+    folder, name = posixpath.split(_strip_scheme(unquote(uri)))
+    return posixpath.join(os.path.realpath(folder) if uri.startswith("file:") else folder, name)
 
 
 def _is_input(path: str, inputs: Collection[str]) -> bool:

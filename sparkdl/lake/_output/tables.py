@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -16,8 +17,8 @@ from pyspark.sql.types import StructType
 
 from sparkdl.api._filesystem import get_active_session
 from sparkdl.backends.spark.errors import translate_spark_errors
+from sparkdl.credentials import redact
 from sparkdl.data._tables.iceberg_metadata import is_hadoop_table
-from sparkdl.data._tables.opening import is_table_name
 from sparkdl.data._tables.options import (
     CONNECTOR_WRITE_OPTIONS,
     LIBRARY_OPTIONS,
@@ -25,8 +26,9 @@ from sparkdl.data._tables.options import (
     reject_options,
     to_text_options,
 )
-from sparkdl.data.spark._location import find_catalog_table, locate, to_url
+from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate, to_url
 from sparkdl.data.spark._tables import (
+    describe_table,
     get_provider,
     has_connector,
     name_hadoop_table,
@@ -81,20 +83,28 @@ class TableOutput:
 
     def can_use_connector(self) -> bool:
         """Return whether the session's connector can write the table. deltalake's storage settings rule it out."""
-        is_delta_path = isinstance(self.target, Location) and self.format == "delta"
-        if is_delta_path and find_unknown_options(self.options, CONNECTOR_WRITE_OPTIONS["delta"]):
-            return False
+        if isinstance(self.target, Location) and self.format == "delta":
+            unknown = find_unknown_options(self.options, CONNECTOR_WRITE_OPTIONS["delta"])
+            if unknown and not find_unknown_options(unknown, DELTALAKE_OPTIONS):
+                return False
         return has_connector(self.spark, self.format)
 
-    def require_predictions_or_same_columns(self, rows: DataFrame, markers: Collection[str]) -> None:
-        """Raise ConfigError if the table has no column among `markers` and has columns that `rows` lacks."""
-        existing = self.schema.names
-        lost = [name for name in existing if name.lower() not in map(str.lower, rows.columns)]
-        if lost and not {name.lower() for name in markers} & {name.lower() for name in existing}:
+    def require_earlier_predictions(self, markers: Collection[str]) -> None:
+        """Raise ConfigError if the table has rows but no column among `markers`. A schema option overrides this."""
+        columns = {name.lower() for name in self.schema.names}
+        changes_schema = any(re.fullmatch("(merge|overwrite)-?schema", name, re.IGNORECASE) for name in self.options)
+        if columns and columns.isdisjoint(map(str.lower, markers)) and not changes_schema and self._has_rows():
             raise ConfigError(
-                f"The table {self.target} holds no predictions, and writing there would delete values of "
-                f"{', '.join(lost)}. Choose another output."
+                f"The table {self.target} holds other data than predictions: it has no column "
+                f"{' or '.join(map(repr, sorted(markers)))}. Writing there would delete its rows. "
+                "Choose another output."
             )
+
+    def _has_rows(self) -> bool:
+        if self.can_use_connector():
+            return not self.spark.table(self._get_name()).isEmpty()
+        assert isinstance(self.target, Location)
+        return bool(create_delta_writer(self.target, self.options).open_table().file_uris())
 
     def write(self, rows: DataFrame, partition_by: Sequence[str], input_rows: DataFrame | None = None) -> None:
         """Replace the partitions that occur in `rows`, or all rows if `partition_by` is empty, in one transaction.
@@ -183,7 +193,13 @@ def find_table_output(
     """
     name = _find_table_name(spark, path, output_format)
     if name is not None:
-        table_format = get_provider(spark, name) if find_catalog_table(spark, name) else output_format
+        exists = find_catalog_table(spark, name) is not None
+        if not exists and output_format not in TABLE_FORMATS:
+            raise ConfigError(
+                f"The catalog has no table {name}. Pass --output-format delta or iceberg to create the table, or write "
+                f"./{name} for a folder."
+            )
+        table_format = get_provider(spark, name) if exists else output_format
         _require_table_format(f"The table {name}", table_format, output_format)
         _require_iceberg_connector(spark, name, table_format)
         return TableOutput(spark, table_format, name, options)
@@ -196,23 +212,33 @@ def find_table_output(
     require_room_for_table(location, table_format)
     _require_table_format(str(location), table_format, output_format)
     _require_iceberg_connector(spark, path, table_format)
-    if table_format == "iceberg" and location.is_table and not is_hadoop_table(location.read_iceberg_log()[0]):
+    if table_format == "iceberg" and location.is_table:
+        _require_writable_by_path(spark, location)
+    return TableOutput(spark, table_format, location, options)
+
+
+def _require_writable_by_path(spark: SparkSession, location: Location) -> None:
+    if not is_hadoop_table(location.read_iceberg_log()[0]):
         raise ConfigError(
             f"A catalog manages the Iceberg table {location}, and would not see a write to its folder. Pass the "
             "table's name in the session's catalog instead."
         )
-    return TableOutput(spark, table_format, location, options)
+    original = describe_table(spark, name_hadoop_table(spark, to_url(spark, location.path)), "Location")
+    if locate(spark, original).path != location.path:
+        raise ConfigError(
+            f"The Iceberg table {location} is a copy of {redact(original)}, where new data files would be written. "
+            "Choose another output."
+        )
 
 
 def _find_table_name(spark: SparkSession, path: str, output_format: str) -> str | None:
-    """Return `path` if it names a catalog table.
+    """Return `path` if it names a catalog table, existing or new, and not a folder.
 
-    A name without a dot means a folder, even if the catalog has such a table. With the format "iceberg", any existing
-    table counts, and so does a new table with a qualified name.
+    A name without a dot means a folder, unless the format is "iceberg" and the catalog has such a table.
     """
-    if output_format == "iceberg" and "." in path and is_table_name(path) and locate(spark, path).kind == "missing":
-        return path
-    return find_catalog_table(spark, path) if output_format == "iceberg" or "." in path else None
+    if "." not in path:
+        return find_catalog_table(spark, path) if output_format == "iceberg" else None
+    return path if is_in_catalog_namespace(spark, path) else None
 
 
 def require_room_for_table(location: Location, table_format: str) -> None:

@@ -104,6 +104,14 @@ def test_tag_metrics_match_scikit_learn(tagger):
     assert scores["recall_at_2"] == pytest.approx(recall, abs=1e-3)
 
 
+def test_tags_above_one_half_are_predicted():
+    model = fit_quickly(ROWS, "tags", training={"epochs": 1})
+    probabilities = model.predict(ROWS)
+    assert ((probabilities > 0.5) & (probabilities < 0.6)).any()
+    expected = [[tag for tag, p in zip(model.targets, row, strict=True) if p > 0.5] for row in probabilities]
+    assert model.predict_labels(ROWS).tolist() == expected
+
+
 def test_tags_are_read_from_files_and_from_integer_lists(tmp_path):
     ROWS.to_parquet(tmp_path / "rows.parquet")
     ROWS.to_json(tmp_path / "rows.jsonl", orient="records", lines=True)

@@ -1,5 +1,7 @@
 """Files beside the data, and what survives a second scan or scoring."""
 
+import json
+
 import pyarrow as pa
 import pytest
 
@@ -50,3 +52,9 @@ def test_backup_file_is_read_only_by_its_own_path(tmp_path):
     assert sum(map(len, read_path(DataFiles(tmp_path / "a.csv.bak", "csv")))) == 1
     with pytest.raises(DataError, match="only backup or temporary files"):
         open_file_dataset(DataFiles(tmp_path, "csv"))
+
+
+def test_multiline_option_reads_an_indented_json_object(tmp_path):
+    (tmp_path / "a.json").write_text(json.dumps({"x": 1, "y": "a"}, indent=2))
+    rows = read_path(DataFiles(tmp_path / "a.json", options={"multiLine": True}))
+    assert pa.Table.from_batches(rows).to_pylist() == [{"x": 1, "y": "a"}]

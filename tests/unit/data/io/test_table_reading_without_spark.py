@@ -150,3 +150,8 @@ def test_library_errors_have_no_terminal_colors():
     with pytest.raises(DataError) as caught, reraise_as_data_error("Cannot open t"):
         raise OSError("Generic error\n  \x1b[31m↳\x1b[0m no setting")
     assert str(caught.value) == "Cannot open t: OSError: Generic error ↳ no setting"
+
+
+def test_table_may_be_named_like_a_text_file(tmp_path):
+    deltalake.write_deltalake(tmp_path / "sales.csv", ROWS)
+    assert read(tmp_path / "sales.csv") == [1, 2, 3, 4]
