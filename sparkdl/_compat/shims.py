@@ -25,6 +25,13 @@ def digest(config: Any) -> str:
     return hashlib.sha256(json.dumps(relevant, sort_keys=True).encode()).hexdigest()[:16]
 
 
+def write_parquet(df: Any, path: str, overwrite: bool = False) -> None:
+    """Write scored rows as a folder of Parquet files."""
+    predicting = import_module("sparkdl.cli.predicting")
+    inputs = [name for name in df.columns if name not in ("prediction", "probability")]
+    predicting.write_predictions(df, inputs, predicting.PredictionOutputOptions(path, overwrite=overwrite))
+
+
 def _add_subcommand(name: str, commands: Any) -> Any:
     """Add the parser of a sparkdl command to the subparsers of another program, and return that parser."""
     command = import_module(f"sparkdl.cli.commands.{name}")

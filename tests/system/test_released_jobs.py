@@ -87,7 +87,7 @@ def test_tune(run_job, tmp_path):
 @releases_with("plan")
 def test_plan(run_job, tmp_path):
     output = run_job("plan", write_config(tmp_path), "--set", "training.master=threads", "--workers", "2", "--json")
-    assert json.loads(output)["workers"] in (1, 2)
+    assert 2 in {row["workers"] for row in json.loads(output)["epochs"]}
 
 
 @releases_with("doctor")
