@@ -145,5 +145,5 @@ def test_non_image_file_is_reported_or_dropped(spark: SparkSession, folder: Path
 
 
 def test_image_format_is_rejected_without_spark(folder: Path) -> None:
-    with pytest.raises(ConfigError, match=r"format must be parquet, csv or json.*training\.backend"):
+    with pytest.raises(ConfigError, match=r"format .* got .image.*training\.backend"):
         list(read_path(job.open_dataset(None, str(folder), "image")))
