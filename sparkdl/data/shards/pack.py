@@ -102,6 +102,7 @@ def encode_rows_and_group_by_shard(
     """
     packer = _ShardFormatConverter(packing, partition_index, is_validation)
     pending: list[tuple[pa.RecordBatch, Array]] = []
+    pending_bytes = 0
     for batch in batches:
         offset = 0
         while offset < batch.num_rows:
@@ -111,9 +112,11 @@ def encode_rows_and_group_by_shard(
                 rows, in_valid = packed
                 shard = placement.assign_rows_to_ranks(rows.column("h").to_numpy())
                 pending.append((rows, 2 * shard + in_valid))
-            if sum(r.nbytes for r, _ in pending) >= FLUSH_BYTES:
+                pending_bytes += rows.nbytes
+            if pending_bytes >= FLUSH_BYTES:
                 yield from _split_by_shard(pending)
                 pending.clear()
+                pending_bytes = 0
     if pending:
         yield from _split_by_shard(pending)
     yield ShardWriterMessage(partition_index % len(placement.parts), False, None, packer.stats.to_json())

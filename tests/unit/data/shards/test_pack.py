@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import datetime
 import decimal
 import io
@@ -776,3 +777,15 @@ def test_distinct_labels_are_capped(monkeypatch):
     assert pack(batch([[1.0]] * 3, y=[5, 6, 7]))[1].labels == {5: 1, 6: 1, 7: 1}
     assert pack(batch([[1.0]] * 4, y=[5, 6, 7, 8]))[1].labels is None
     assert pack([batch([[1.0]] * 2, y=[5, 6]), batch([[1.0]] * 2, y=[7, 8])])[1].labels is None
+
+
+def test_work_is_linear_in_the_number_of_small_batches():
+    """Counts Python calls instead of time. Each small input file is one batch."""
+
+    def count_calls(batches):
+        data, profiler = [batch([1.0, 2.0])] * batches, cProfile.Profile()
+        profiler.runcall(pack, data)
+        return sum(entry.callcount for entry in profiler.getstats())
+
+    count_calls(1)  # imports and kernel lookups happen once
+    assert count_calls(600) < 11 * count_calls(60)
