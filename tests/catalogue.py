@@ -749,6 +749,7 @@ OPTIMIZERS = [
     OptimizerCase("lars-no-decay", optim.LARS(weight_decay=0.0)),
     OptimizerCase("lamb", optim.LAMB()),
     OptimizerCase("lamb-no-decay", optim.LAMB(weight_decay=0.0)),
+    OptimizerCase("muon", optim.Muon()),
 ]
 
 OUTER = [

@@ -7,6 +7,7 @@ from sparkdl.optim.base import Optimizer, Segment, State
 from sparkdl.optim.blocks import ParameterSpan
 from sparkdl.optim.clip import Clip, clip_by_norm, clip_by_value, norm
 from sparkdl.optim.layerwise import LAMB, LARS
+from sparkdl.optim.muon import Muon
 from sparkdl.optim.outer import BMUF, OUTER, Average, DiLoCo, Elastic, OuterOptimizer, SlowMo
 from sparkdl.optim.registry import OPTIMIZERS, SCHEDULES
 from sparkdl.optim.rmsprop import RMSProp
@@ -44,6 +45,7 @@ __all__ = [
     "ElementwiseRule",
     "Interval",
     "MultiStep",
+    "Muon",
     "Nadam",
     "OnPlateau",
     "OneCycle",

@@ -6,6 +6,7 @@ from sparkdl.optim.adagrad import AdaGrad
 from sparkdl.optim.adam import Adam, AdamW, Nadam
 from sparkdl.optim.base import Optimizer
 from sparkdl.optim.layerwise import LAMB, LARS
+from sparkdl.optim.muon import Muon
 from sparkdl.optim.rmsprop import RMSProp
 from sparkdl.optim.schedules import (
     ConstantRate,
@@ -30,6 +31,7 @@ OPTIMIZERS: dict[str, type[Optimizer]] = {
     "nadam": Nadam,
     "lars": LARS,
     "lamb": LAMB,
+    "muon": Muon,
 }
 
 # WarmUp is not listed, because it wraps one of these schedules.

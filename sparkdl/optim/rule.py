@@ -47,17 +47,21 @@ class Rule(Optimizer):
 
     def __post_init__(self) -> None:
         check_fields(self)
-        patterns: object = self.exclude
-        if not isinstance(patterns, (list, tuple)) or not all(isinstance(p, str) for p in patterns):
-            kind = type(self).__name__
-            raise InvalidValueError(
-                f'{kind}(exclude={patterns!r}): exclude must be a tuple of patterns, such as ("*/b",).'
-            )
-        object.__setattr__(self, "exclude", tuple(patterns))
+        self._check_patterns("exclude", "*/b")
         if not all(isinstance(f, int | float) and 0 <= f < math.inf for f in self.rates.values()):
             raise InvalidValueError(
                 f"{type(self).__name__}(rates={self.rates!r}): learning rate multipliers must be finite numbers >= 0."
             )
+
+    def _check_patterns(self, name: str, example: str) -> None:
+        """Convert the field `name` to a tuple of glob patterns, or raise ValueError."""
+        patterns: object = getattr(self, name)
+        if not isinstance(patterns, (list, tuple)) or not all(isinstance(p, str) for p in patterns):
+            kind = type(self).__name__
+            raise InvalidValueError(
+                f'{kind}({name}={patterns!r}): {name} must be a tuple of patterns, such as ("{example}",).'
+            )
+        object.__setattr__(self, name, tuple(patterns))
 
     @property
     @abstractmethod

@@ -16,7 +16,7 @@ from sparkdl.comm.gossip import OnePeerExponential
 from sparkdl.data import Placement
 from sparkdl.errors import ConfigError
 from sparkdl.nn import BatchNorm, Dropout, Layer, Sequential
-from sparkdl.optim import Optimizer
+from sparkdl.optim import Muon, Optimizer
 from sparkdl.optim.rule import ElementwiseRule
 from sparkdl.strategies.base import Strategy
 from sparkdl.train import FitSpec, Training
@@ -86,8 +86,9 @@ DENSE = Option('embedding_updates="dense"', lambda s: s.training.embedding_updat
 CLIP_NORM = Option("gradient clipping by norm", lambda s: s.training.clip.norm is not None)
 SKIP = Option('on_nonfinite="skip"', lambda s: s.training.on_nonfinite == "skip")
 LAYERWISE = Option(
-    "a layer-wise optimizer (LARS, LAMB)", lambda s: s.optimizer and not isinstance(s.optimizer, ElementwiseRule)
+    "a layer-wise optimizer (LARS, LAMB)", lambda s: s.optimizer and not isinstance(s.optimizer, ElementwiseRule | Muon)
 )
+_MUON = Option("Muon", lambda s: isinstance(s.optimizer, Muon))
 DISTILLATION = Option("distillation", lambda s: s.distillation)
 NOT_SEQUENTIAL = Option(
     "a network that is not a Sequential", lambda s: isinstance(s.net, Layer) and not isinstance(s.net, Sequential)
@@ -102,6 +103,7 @@ BUCKETS, SHARD_OPTIMIZER, SHARD_TABLES = (
 _PER_WORKER = "the result depends on the number of workers"
 _WHOLE_VECTOR = "the parameters are exchanged as one dense vector"
 _TENSOR_NORM = "the optimizer needs the norm of each whole tensor"
+_WHOLE_MATRIX = "the optimizer orthogonalizes whole matrices"
 
 CONFLICTS = (
     Conflict(None, VIRTUAL, (SPARSE,), "virtual workers sum dense gradients"),
@@ -164,6 +166,7 @@ CONFLICTS = (
     Conflict("Hogwild", None, (SPARSE,), "each worker runs the optimizer on all parameters"),
     Conflict("ParameterServer", None, (VIRTUAL,), _PER_WORKER),
     Conflict("ParameterServer", SPARSE, (COMPRESSOR, _make_boolean_option("replicate")), _WHOLE_VECTOR),
+    Conflict("ParameterServer", SPARSE, (_MUON,), f"the servers split every parameter by rows, but {_WHOLE_MATRIX}"),
     Conflict(
         "ParameterServer",
         _make_count_option("window"),
@@ -184,6 +187,7 @@ CONFLICTS = (
     Conflict("ModelParallel", None, (DISTILLATION,), "the last stage does not have the teacher's inputs"),
     Conflict("ModelParallel", None, (NOT_SEQUENTIAL,), "stages are cut between the layers of a Sequential"),
     Conflict("ModelParallel", _make_count_option("tensor"), (LAYERWISE,), _TENSOR_NORM),
+    Conflict("ModelParallel", _make_count_option("tensor"), (_MUON,), _WHOLE_MATRIX),
     Conflict("ModelParallel", BUCKETS, (COMPRESSOR,), "compressed gradients are sent after the backward pass"),
     Conflict(
         "ModelParallel",
@@ -290,6 +294,16 @@ def check_fit_compatibility(strategy: Strategy, task: FitSpec) -> None:
     check_compatibility(
         strategy, task.training, optimizer=task.optimizer, net=task.model.net, distillation=distillation
     )
+    if task.sparse_embeddings is None:
+        return
+    # With "auto", a strategy falls back to dense updates because of its own options, but not because of the optimizer.
+    sparse = TrainingSetup(strategy, replace(task.training, embedding_updates="sparse"), task.optimizer)
+    conflicts = list(find_conflicts(sparse))
+    if [option for _, option in conflicts] == [_MUON]:
+        raise ConfigError(
+            f"{type(strategy).__name__} cannot combine sparse embedding updates with Muon, because "
+            f'{conflicts[0][0].reason}. Set the training option embedding_updates="dense", or use AdamW.'
+        )
 
 
 def warn_of_dense_updates(strategy: Strategy, task: FitSpec) -> None:

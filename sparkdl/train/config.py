@@ -13,8 +13,9 @@ from sparkdl.fields import COUNT, POSITIVE, Interval, OverridableDefaultInt, che
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
-from sparkdl.optim import Clip, ConstantRate, Optimizer, Schedule
+from sparkdl.optim import Clip, ConstantRate, Muon, Optimizer, Schedule
 from sparkdl.optim.rule import ElementwiseRule
+from sparkdl.train._matrices import bind_to_model
 from sparkdl.train.metrics import MetricSet
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
 from sparkdl.train.step.distillation import Teacher
@@ -106,7 +107,8 @@ class FitSpec:
         teacher: Teacher model for knowledge distillation.
 
     Raises:
-        ConfigError: If a training option is incompatible with the data or with distillation.
+        ConfigError: If a training option is incompatible with the data or with distillation, or the optimizer names a
+            matrix that the network lacks.
     """
 
     fit_id: str
@@ -119,6 +121,8 @@ class FitSpec:
     teacher: Teacher | None = None
 
     def __post_init__(self) -> None:
+        if isinstance(self.optimizer, Muon):
+            object.__setattr__(self, "optimizer", bind_to_model(self.optimizer, self.model))
         if self.teacher is not None and self.training.mixup is not None:
             raise ConfigError("training.mixup cannot be combined with distillation from a teacher. Remove mixup.")
         if self.training.augment and len(self.info.shape) != 3:
@@ -145,7 +149,7 @@ class FitSpec:
         if (
             t.embedding_updates == "dense"
             or t.virtual_workers is not None
-            or not isinstance(self.optimizer, ElementwiseRule)
+            or not isinstance(self.optimizer, ElementwiseRule | Muon)
         ):
             return None
         return SparseEmbeddings.find_in_model(self.model, t.batch_size * t.accumulate)

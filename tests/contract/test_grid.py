@@ -77,6 +77,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "adamw": {"optimizer": optim.AdamW(0.01)},
     "lars": {"optimizer": optim.LARS(0.1)},
     "lamb": {"optimizer": optim.LAMB(0.01)},
+    "muon": {"optimizer": optim.Muon(0.01)},
     "adagrad": {"optimizer": optim.AdaGrad(0.05)},
     "nadam": {"optimizer": optim.Nadam(0.01)},
     "warm-up": {"schedule": optim.WarmUp(epochs=1, then=optim.Cosine())},
@@ -106,7 +107,7 @@ NEUTRAL |= {"one-worker", "five-workers"}
 # Each worker draws the random numbers and computes the batch statistics of its own rows.
 PER_WORKER = {"mixup", "batch-norm-dropout"}
 # With these updates, the average of the workers' models differs from one update with the average gradient.
-NONLINEAR = {"clip-norm", "clip-value", "adamw", "adamw-rates", "lars", "lamb", "adagrad", "nadam"}
+NONLINEAR = {"clip-norm", "clip-value", "adamw", "adamw-rates", "lars", "lamb", "muon", "adagrad", "nadam"}
 # The option to compare with, where "defaults" would differ in more than one setting.
 BASELINES = {"adamw-rates": "adamw", "plateau": "validation"}
 ONE_WORKER = StrategyCase("one-worker", TreeAggregate())

@@ -1,0 +1,206 @@
+"""The Muon optimizer, which orthogonalizes the updates of hidden weight matrices."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from functools import cached_property
+from typing import NamedTuple, cast
+
+import numpy as np
+
+from sparkdl._typing import Array
+from sparkdl.errors import InvalidValueError
+from sparkdl.fields import FRACTION, NON_NEGATIVE, POSITIVE
+from sparkdl.optim.adam import AdamW, update_moments
+from sparkdl.optim.base import Segment, State
+from sparkdl.optim.blocks import norm
+from sparkdl.optim.rule import (
+    ParameterGroups,
+    Rule,
+    _group_params_by_decay_and_lr,
+    decay_and_update_weights,
+    increment_step,
+)
+
+__all__ = ["Muon"]
+
+_ITERATIONS = 5
+_LINEAR, _CUBIC, _QUINTIC = 3.4445, -4.7750, 2.0315
+_UPDATE_RMS = 0.2  # typical of AdamW
+_ROUNDER = 1.5 * 2.0**28  # float64 values near this one are multiples of 2^-24
+
+
+class _MatrixRole(NamedTuple):
+    """How a network uses a parameter: as a stack of `depth` matrices, which may be those of a hidden layer."""
+
+    depth: int
+    hidden: bool
+
+
+@dataclass(frozen=True)
+class Muon(Rule):
+    """Orthogonalized momentum for hidden weight matrices, and AdamW for all other parameters (arXiv:2502.16982).
+
+    A matrix w with gradient g is updated as m <- momentum m + (1 - momentum) g; w <- w - lr (0.2 sqrt(max(rows,
+    columns)) O + weight_decay w). O is the Nesterov momentum, momentum m + (1 - momentum) g, after five Newton-Schulz
+    iterations have moved its singular values close to 1. The factor gives the update the size of AdamW's, so both share
+    one learning rate. See `Rule` for per-parameter options.
+
+    The hidden matrices are the weights of dense, convolutional, recurrent and attention layers, except the output
+    layers. A kernel is flattened to (inputs, filters), and each ensemble member's matrix is orthogonalized on its own.
+
+    Args:
+        lr: Base learning rate.
+        beta1: Decay rate of AdamW's first moment.
+        beta2: Decay rate of AdamW's second moment.
+        eps: Lower limit of the denominators, for numerical stability.
+        weight_decay: Strength of the decoupled weight decay.
+        momentum: Decay rate of the matrices' momentum.
+        matrices: Glob patterns of the parameters to orthogonalize instead of the hidden matrices. A leading "!"
+            excludes, and the last match applies. If the first pattern excludes, the others modify the default choice.
+            Vectors and the tables that the inputs index always use AdamW.
+
+    Raises:
+        ValueError: If a hyperparameter is out of range.
+
+    Example:
+        >>> Muon(0.02, matrices=("!dense_0/*",)).momentum
+        0.95
+    """
+
+    lr: float = field(default=0.001, metadata=POSITIVE)
+    beta1: float = field(default=0.9, metadata=FRACTION)
+    beta2: float = field(default=0.999, metadata=FRACTION)
+    eps: float = field(default=1e-8, metadata=POSITIVE)
+    weight_decay: float = field(default=0.01, kw_only=True, metadata=NON_NEGATIVE)
+    momentum: float = field(default=0.95, kw_only=True, metadata=FRACTION)
+    matrices: tuple[str, ...] = field(default=(), kw_only=True)
+
+    # The number of stacked matrices in each orthogonalized parameter. It is None until `_bind` supplies the network.
+    _depths = cast("Mapping[str, int] | None", None)  # not annotated, since it is no configuration key
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_patterns("matrices", "*/W")
+
+    @property
+    def state_vector_names(self) -> tuple[str, ...]:
+        return ("m", "v")
+
+    def step(self, params: Array, grad: Array, state: State, lr: float, segments: Sequence[Segment]) -> None:
+        assert params.shape == grad.shape, (params.shape, grad.shape)
+        t = increment_step(state)
+        lr = float(lr)
+        slots = {name: state[name] for name in self.state_vector_names}
+        groups = _group_params_by_decay_and_lr(self._adamw, params.size, tuple(segments))
+        done = 0
+        for segment in segments:
+            if segment.start < segment.stop <= params.size and (depth := self._count_matrices(segment)):
+                before = _restrict_groups(groups, done, segment.start)
+                decay_and_update_weights(self._adamw, params, grad, slots, before, lr, t)
+                self._update_matrices(params, grad, slots, lr, segment, depth)
+                done = segment.stop
+        decay_and_update_weights(self._adamw, params, grad, slots, _restrict_groups(groups, done, params.size), lr, t)
+
+    def _update_matrices(self, params: Array, grad: Array, slots: State, lr: float, at: Segment, depth: int) -> None:
+        """Update one parameter, which is a stack of `depth` matrices, and its optimizer state in place."""
+        w, g, m, v = (vec[at.start : at.stop] for vec in (params, grad, slots["m"], slots["v"]))
+        scratch = np.empty_like(w)
+        # The second moment is not used here. With it, AdamW can continue from this state, as in retraining.
+        update_moments(m, v, g, scratch, self.momentum, self.beta2)
+        g *= 1.0 - self.momentum
+        g += np.multiply(m, self.momentum, out=scratch)
+        lr *= self.get_lr_multiplier(at)
+        if self.weight_decay and not self.is_exempt_from_decay(at):
+            w *= 1.0 - lr * self.weight_decay
+        shape = (depth, -1, at.shape[-1])
+        for matrix, direction in zip(w.reshape(shape), g.reshape(shape), strict=True):
+            update = _orthogonalize(direction, self.eps)
+            update *= lr * _UPDATE_RMS * math.sqrt(max(matrix.shape))
+            matrix -= update
+
+    @cached_property
+    def _adamw(self) -> AdamW:
+        return AdamW(
+            self.lr,
+            self.beta1,
+            self.beta2,
+            self.eps,
+            weight_decay=self.weight_decay,
+            exclude=self.exclude,
+            exclude_vectors=self.exclude_vectors,
+            rates=self.rates,
+        )
+
+    def _bind(self, roles: Mapping[str, _MatrixRole]) -> Muon:
+        """Return an equal optimizer that knows the network's matrices. Raise ValueError if a pattern matches none."""
+        for pattern in self.matrices:
+            if not any(fnmatchcase(name, pattern.removeprefix("!")) for name in roles):
+                raise InvalidValueError(
+                    f"each pattern must match a matrix; got {pattern!r}. Choose from: {', '.join(roles) or 'none'}."
+                )
+        bound = copy.copy(self)
+        depths = {name: role.depth for name, role in roles.items() if self._is_selected(name, role.hidden)}
+        object.__setattr__(bound, "_depths", depths)
+        return bound
+
+    def _count_matrices(self, segment: Segment) -> int:
+        """Count the matrices to orthogonalize in a parameter. Without a network, any layer counts as hidden."""
+        if self._depths is not None:
+            return self._depths.get(segment.name, 0)
+        return int(len(segment.shape) > 1 and self._is_selected(segment.name, _is_weight_name(segment.name)))
+
+    def _is_selected(self, name: str, hidden: bool) -> bool:
+        for pattern in reversed(self.matrices):
+            if fnmatchcase(name, pattern.removeprefix("!")):
+                return not pattern.startswith("!")
+        return hidden and (not self.matrices or self.matrices[0].startswith("!"))
+
+
+def _is_weight_name(name: str) -> bool:
+    """Return whether layers give this name to a matrix that multiplies their input or state."""
+    return name.rpartition("/")[2] in ("W", "U", "Wq", "Wo")
+
+
+def _restrict_groups(groups: ParameterGroups, start: int, stop: int) -> ParameterGroups:
+    """Return the parts of the parameter groups that lie in the index range [start, stop)."""
+    first = int(groups.bounds.searchsorted(start, side="right")) - 1
+    last = int(groups.bounds.searchsorted(stop))
+    bounds = groups.bounds[first : last + 1].copy()
+    bounds[0] = start
+    bounds[-1] = stop
+    return ParameterGroups(bounds, groups.lr_multipliers[first:last], groups.weight_decays[first:last])
+
+
+def _orthogonalize(matrix: Array, eps: float) -> Array:
+    """Move the singular values of a matrix close to 1 by Newton-Schulz iteration. Return a new float64 matrix.
+
+    Replicas must stay bitwise identical, but a BLAS adds in an order that depends on the CPU and the thread count. The
+    products here are therefore exact. Each operand is rounded to a multiple of 2^-24, so each term is a multiple of
+    2^-48. By the Cauchy-Schwarz inequality no partial sum exceeds the product of the operands' spectral norms, which is
+    below 5, so it fits the 53 bits of a float64.
+    """
+    x = matrix.astype(np.float64)
+    x /= max(norm(matrix.reshape(-1)), eps)
+    tall = x.shape[0] > x.shape[1]
+    for _ in range(_ITERATIONS):
+        _round_in_place(x)
+        gram = _round_in_place(x.T @ x if tall else x @ x.T)
+        factor = gram @ gram.T  # NumPy computes only half of a symmetric product
+        factor *= _QUINTIC
+        gram *= _CUBIC
+        factor += gram
+        factor.reshape(-1)[:: len(factor) + 1] += _LINEAR
+        _round_in_place(factor)
+        x = x @ factor if tall else factor @ x
+    return _round_in_place(x)
+
+
+def _round_in_place(x: Array) -> Array:
+    x += _ROUNDER
+    x -= _ROUNDER
+    return x
