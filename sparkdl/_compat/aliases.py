@@ -23,6 +23,7 @@ MOVED_MODULES = {
     "sparkdl.api.sql_function": "sparkdl.api.inference.udf",
     "sparkdl.api.start": "sparkdl.api.training.resume",
     "sparkdl.api.trained": "sparkdl.api.model",
+    "sparkdl.api.training.tabular_rules": "sparkdl.api.training.defaults.tabular",
     "sparkdl.backends.arrow_files": "sparkdl.storage.arrow_fs",
     "sparkdl.backends.connecting": "sparkdl.backends.rendezvous",
     "sparkdl.backends.local": "sparkdl.backends.threads",
@@ -303,7 +304,10 @@ RENAMED_NAMES: dict[str, str] = {
     "sparkdl.api.sources:spooled": "materialize_shards",
     "sparkdl.api.training.display:FitDisplay": "FitProgressDisplay",
     "sparkdl.api.training.finetune:begin": "fit_output_layer",
-    "sparkdl.api.training.finetune:complete": "fill_finetuning_defaults",
+    "sparkdl.api.training.finetune:complete": "sparkdl.api.training.defaults.finetuning:fill_finetuning_defaults",
+    "sparkdl.api.training.finetune:fill_finetuning_defaults": (
+        "sparkdl.api.training.defaults.finetuning:fill_finetuning_defaults"
+    ),
     "sparkdl.api.training.fit:train_task": "train_on_shards",
     "sparkdl.api.training.fit:with_directions": "explain_unsupported_keywords",
     "sparkdl.api.training.from_config:checkpoint_plan": "build_checkpoint_config",
@@ -317,6 +321,9 @@ RENAMED_NAMES: dict[str, str] = {
     "sparkdl.api.training.resume:locked_folder": "lock_checkpoint_folder",
     "sparkdl.api.training.settings:loss_for": "resolve_loss",
     "sparkdl.api.training.settings:named": "resolve_component",
+    "sparkdl.api.training.text:choose_default_hyperparameters_and_network": (
+        "sparkdl.api.training.defaults.selection:choose_default_hyperparameters_and_network"
+    ),
     "sparkdl.api:on_first_use": "make_lazy_getattr",
     "sparkdl.backends.base:Endpoint": "GroupMembership",
     "sparkdl.backends.base:GroupId": "ProcessGroupCredentials",
@@ -2114,7 +2121,7 @@ RENAMED_ARGUMENTS: dict[str, dict[str, str]] = {
     "sparkdl.api.inspection.calibration:Calibration.curve": {"levels": "num_bins"},
     "sparkdl.api.inspection.importance:Importance.plot": {"most": "max_features"},
     "sparkdl.api.sources:to_arrow_table": {"needed": "required_columns"},
-    "sparkdl.api.training.finetune:fill_finetuning_defaults": {"chosen": "components"},
+    "sparkdl.api.training.defaults.finetuning:fill_finetuning_defaults": {"chosen": "components"},
     "sparkdl.api.training.fit:fit": {"master": "backend"},
     "sparkdl.api.training.presets:TabularModelPreset.apply_preprocessing_defaults": {"held_out": "has_validation_set"},
     "sparkdl.api.training.presets:TabularModelPreset.choose_metrics": {"given": "requested", "chosen": "user_loss"},

@@ -1,4 +1,4 @@
-"""Fine-tuning of pretrained encoders: default hyperparameters, initial weights and frozen parameters."""
+"""Fine-tuning of pretrained encoders: initial weights and frozen parameters."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import math
 import operator
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,48 +18,23 @@ from sparkdl.api.training.linear_probe import fit_linear_probe
 from sparkdl.backends.base import Backend, BroadcastRef, Shards
 from sparkdl.data import DataInfo, ShardHandle, ShardReader
 from sparkdl.errors import ConfigError
-from sparkdl.fields import OverridableDefaultInt
 from sparkdl.nn import Layer, Model
-from sparkdl.nn.layers.encoders import ImageEncoder, find_encoders
-from sparkdl.nn.layers.packed_transformer import PackedTransformer
+from sparkdl.nn.layers.encoders import find_encoders
 from sparkdl.nn.transforms.features import find_linear_head, remove_head
-from sparkdl.optim import AdamW, Polynomial, WarmUp
 from sparkdl.train import FitSpec, TrainState
 
 if TYPE_CHECKING:
-    from sparkdl.api.training.presets import FitComponents
     from sparkdl.pretrained import Encoder
 
 __all__ = [
     "copy_pretrained_encoder_weights",
-    "fill_finetuning_defaults",
     "fit_output_layer",
     "list_frozen_encoder_param_globs",
 ]
 
 log = logging.getLogger(__name__)
 
-EPOCHS, WARM_UP_FRACTION = 2, 0.1
-FULL_LR, FULL_LR_WIDTH = 5e-5, 384  # wider transformers get a proportionally lower rate
-LORA_LR, RESNET_LR, NEW_LAYER_LR = 5e-4, 5e-5, 1e-3
 PROBE_ROWS = 20_000  # most rows whose features the driver collects
-
-
-def fill_finetuning_defaults(net: Layer, info: DataInfo, components: FitComponents) -> FitComponents:
-    """Fill in fine-tuning defaults for the optimizer, schedule and epochs if the network has a pretrained encoder."""
-    encoders = find_encoders(net, info.shape)
-    if not encoders:
-        return components
-    lrs = {f"{glob.escape(prefix)}*": _choose_finetuning_lr(child.layer) for prefix, child in encoders.items()}
-    base, training = min(lrs.values()), components.training
-    rates = {pattern: lr / base for pattern, lr in (lrs | {"*": NEW_LAYER_LR}).items()}
-    if isinstance(training.epochs, OverridableDefaultInt):
-        training = replace(training, epochs=EPOCHS)
-    return components._replace(
-        optimizer=components.optimizer or AdamW(base, weight_decay=0.0, rates=rates),
-        schedule=components.schedule or WarmUp(epochs=WARM_UP_FRACTION * training.epochs, then=Polynomial()),
-        training=training,
-    )
 
 
 def list_frozen_encoder_param_globs(net: Layer, in_shape: Shape) -> list[str]:
@@ -111,13 +85,6 @@ def fit_output_layer(
         batches = backend.tree_aggregate(shards, partial(_compute_output_layer_inputs, broadcast), operator.add, 1)
     x, y, w = (np.concatenate(arrays) for arrays in zip(*batches, strict=True))
     views[f"{head}W"][...], views[f"{head}b"][...] = fit_linear_probe(model.loss, x, y, w, model.out_shape[0])
-
-
-def _choose_finetuning_lr(encoder: Layer) -> float:
-    body = encoder.body if isinstance(encoder, ImageEncoder) else encoder
-    if not isinstance(body, PackedTransformer):
-        return RESNET_LR
-    return LORA_LR if body.lora_rank else FULL_LR * min(1.0, FULL_LR_WIDTH / body.width)
 
 
 def _compute_output_layer_inputs(

@@ -10,11 +10,11 @@ from typing import Any, cast
 
 from sparkdl._text import format_suggestion
 from sparkdl._typing import Shape
-from sparkdl.api.training import finetune
+from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
+from sparkdl.api.training.defaults.selection import choose_default_hyperparameters_and_network
 from sparkdl.api.training.presets import RECIPES, FitComponents, TabularModelPreset, find_hyperparameter_preset
 from sparkdl.api.training.text import (
     check_network_supports_columns,
-    choose_default_hyperparameters_and_network,
     list_finetuned_encoders,
     replace_input_layer_with_column_encoders,
 )
@@ -187,9 +187,7 @@ class FitSettings:
             )
         elif list_finetuned_encoders(info):
             chosen = self._apply_defaults(
-                finetune.fill_finetuning_defaults(
-                    _build_network(cast(Any, net), info, 1), info, self._user_specified_components
-                )
+                fill_finetuning_defaults(_build_network(cast(Any, net), info, 1), info, self._user_specified_components)
             )
         loss, optimizer, schedule, training, callbacks = chosen
         assert loss is not None

@@ -1,0 +1,66 @@
+"""Defaults for data that has only hashed n-grams, sparse vectors and the outputs of frozen encoders."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.data import DataInfo, DataSpec, SparseVector
+from sparkdl.data.tabular.column_types import PretrainedKind
+from sparkdl.fields import OverridableDefaultInt
+from sparkdl.optim import Adam, Cosine
+from sparkdl.optim.rule import Rule
+
+BAG_LR = 0.01
+FROZEN_HIDDEN = 512
+FROZEN_LR = 3e-3
+UPDATES = 750  # the step budget, from which the epochs are derived
+MIN_EPOCHS, MAX_EPOCHS = 3, 20
+MIN_BATCH, MAX_BATCH = 16, 128
+MIN_STEPS_PER_EPOCH = 30
+MANY_CLASSES = 64  # with fewer classes each output gets more updates, so the learning rate is reduced
+HOLDOUT = 0.05
+MIN_STOPPING_ROWS = 30  # fewer validation rows are too noisy to select an epoch
+
+
+def choose_valid_fraction(spec: DataSpec, has_monitored_metric: bool) -> float:
+    """Return the share of rows to hold out. Fine-tuning trains on all rows unless a metric is monitored."""
+    return 0.0 if has_finetuned_encoder(spec) and not has_monitored_metric else HOLDOUT
+
+
+def add_embedding_bag_rates(optimizer: Rule, info: DataInfo) -> Rule:
+    """Adapt the tabular network's optimizer to a table that also has text or sparse vector columns."""
+    rates = {f"*{pattern}": rate for pattern, rate in optimizer.rates.items()}  # the layers are now inside a Graph
+    bags = {"*_bag/E": BAG_LR * _compute_lr_factor_from_class_count(info) / optimizer.lr}
+    return replace(optimizer, rates=bags | rates)
+
+
+def has_finetuned_encoder(spec: DataSpec) -> bool:
+    """Return whether the pretrained encoder of any column is trained with the network."""
+    return any(isinstance(kind, PretrainedKind) and kind.is_fine_tuned for kind in spec.columns.values())
+
+
+def needs_text_defaults(spec: DataSpec) -> bool:
+    """Return whether the data has a fine-tuned encoder, or nothing but text, images and sparse vectors."""
+    kinds = map(spec.columns.get, spec.features)
+    return has_finetuned_encoder(spec) or all(isinstance(kind, PretrainedKind | SparseVector) for kind in kinds)
+
+
+def fill_components(components: FitComponents, info: DataInfo, lr: float) -> FitComponents:
+    """Fill in Adam with cosine decay, and a batch size and number of epochs that suit the data."""
+    training, rows = components.training, info.train_rows
+    if isinstance(training.batch_size, OverridableDefaultInt):
+        training = replace(training, batch_size=min(max(rows // MIN_STEPS_PER_EPOCH, MIN_BATCH), MAX_BATCH))
+    if isinstance(training.epochs, OverridableDefaultInt):
+        epochs = round(UPDATES * training.batch_size / rows)
+        training = replace(training, epochs=min(max(epochs, MIN_EPOCHS), MAX_EPOCHS))
+    optimizer = components.optimizer or Adam(
+        lr * _compute_lr_factor_from_class_count(info), rates={"*_bag/E": BAG_LR / lr}
+    )
+    return components._replace(optimizer=optimizer, schedule=components.schedule or Cosine(), training=training)
+
+
+def _compute_lr_factor_from_class_count(info: DataInfo) -> float:
+    """Return a learning rate multiplier that grows with the class count, up to 1. Regression counts as 2 classes."""
+    return math.sqrt(min(1.0, (2 if info.labels is None else len(info.labels.classes)) / MANY_CLASSES))

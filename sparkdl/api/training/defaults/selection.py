@@ -1,0 +1,53 @@
+"""Selection of the rules that give a fit its default network and hyperparameters."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from sparkdl.api.training.defaults import _text as text_defaults
+from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.api.training.defaults.finetuning import fill_finetuning_defaults
+from sparkdl.api.training.presets import TabularModelPreset
+from sparkdl.api.training.text import (
+    _build_input_layers_by_column,
+    _build_shallow_network,
+    replace_input_layer_with_column_encoders,
+)
+from sparkdl.config.settings import Settings
+from sparkdl.data import DataInfo
+from sparkdl.data.text.encoders import list_pretrained_features
+from sparkdl.optim.rule import Rule
+
+__all__ = ["choose_default_hyperparameters_and_network"]
+
+
+def choose_default_hyperparameters_and_network(
+    preset: TabularModelPreset, info: DataInfo, components: FitComponents, saved_network_config: Settings | None
+) -> tuple[FitComponents, Any]:
+    """Return the hyperparameters and the network builder of the default model.
+
+    Data with a fine-tuned encoder, or with nothing but text, images and sparse vectors, gets a shallow network and
+    its own hyperparameters. Other data gets those of `preset`. Whatever the user set in `components` is kept.
+    """
+    if not text_defaults.needs_text_defaults(info.spec):
+        completed = preset.fill_unset_components(info, components)
+        optimizer = completed.optimizer
+        if components.optimizer is None and isinstance(optimizer, Rule) and _build_input_layers_by_column(info):
+            completed = completed._replace(optimizer=text_defaults.add_embedding_bag_rates(optimizer, info))
+        return completed, preset.make_network_builder(info, saved_network_config)
+    tuned = text_defaults.has_finetuned_encoder(info.spec)
+    frozen = bool(list_pretrained_features(info)) and not tuned
+    if tuned:
+        net = replace_input_layer_with_column_encoders(_build_shallow_network(info.shape, 1), info)
+        components = fill_finetuning_defaults(net, info, components)
+    else:
+        lr = text_defaults.FROZEN_LR if frozen else text_defaults.BAG_LR
+        components = text_defaults.fill_components(components, info, lr)
+    completed = preset.fill_unset_components(info, components)._replace(training=components.training)
+    if tuned or info.valid_rows < text_defaults.MIN_STOPPING_ROWS:
+        completed = completed._replace(callbacks=components.callbacks)
+    if preset.args:  # the user has sized the tabular network
+        return completed, preset.make_network_builder(info, saved_network_config)
+    build_network = partial(_build_shallow_network, hidden=text_defaults.FROZEN_HIDDEN if frozen else 0)
+    return completed._replace(loss=components.loss), build_network

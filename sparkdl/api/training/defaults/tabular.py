@@ -1,0 +1,166 @@
+"""Defaults of the "tabular" network, tuned on data sets of 5,000 to 130,000 rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from sparkdl.api.training.defaults.components import FitComponents
+from sparkdl.data import DataInfo, DataSpec, Number
+from sparkdl.fields import OverridableDefaultFloat, OverridableDefaultInt
+from sparkdl.nn import MSE, Loss, MemberMean, SoftmaxCrossEntropy
+from sparkdl.optim import AdamW, Cosine, WarmUp
+from sparkdl.train import EarlyStopping, Metric, Training
+from sparkdl.train.metrics import LogLoss, MeanSquaredError, find_metric_for_loss
+
+__all__ = ["MANY_COLUMNS", "Hyperparameters", "select_hyperparameters"]
+
+FEW_ROWS, MANY_ROWS = 10_000, 100_000
+MANY_COLUMNS, MANY_CLASSES = 64, 10
+NUMBERS = "table_embedding_*/numbers"
+CATEGORY_DEFAULTS = {"min_category_count": OverridableDefaultInt(10), "category_dropout": OverridableDefaultFloat(10.0)}
+MIN_LAST_BATCH = 0.25  # an epoch skips its last minibatch if that is a smaller share of the batch size
+
+
+class Hyperparameters(NamedTuple):
+    """Hyperparameters for one data set.
+
+    `updates` is the step budget from which the epochs are derived, `rates` holds learning rate multipliers by parameter
+    name, and `patience_share` is the patience of early stopping as a share of the epochs.
+    """
+
+    members: int
+    hidden: int
+    batch_size: int
+    lr: float
+    updates: int
+    dim: int
+    dropout: float
+    rates: Mapping[str, float]
+    weight_decay: float
+    beta2: float
+    max_epochs: int
+    min_epochs: int = 3
+    patience_share: float = 0.0
+    label_smoothing: float = 0.0
+
+
+def select_hyperparameters(info: DataInfo) -> Hyperparameters:
+    """Choose the tabular network's hyperparameters from the numbers of rows, columns and classes.
+
+    The high learning rate and Adam's low beta2 follow arXiv:2407.04491.
+    """
+    rows, wide = info.train_rows + info.valid_rows, len(info.spec.features) > MANY_COLUMNS
+    classes = 0 if info.labels is None else len(info.labels.classes)
+    if info.spec.defaults_version == 1:
+        return _select_legacy_hyperparameters(rows, wide, classes)
+    scale = min(1.0, MANY_ROWS / rows)  # beyond MANY_ROWS, the number of updates grows with the rows
+    return Hyperparameters(
+        members=4 if rows < FEW_ROWS else 2,
+        hidden=192 if classes > MANY_CLASSES else 128,
+        batch_size=512 if rows > MANY_ROWS else min(max(32 * (rows // 512), 32), 256),
+        lr=0.003 if wide or rows > MANY_ROWS else 0.015,
+        updates=500 if rows < FEW_ROWS else 800 if classes == 2 or wide else 1200,
+        dim=4 if wide else 8,
+        dropout=0.1 if classes else 0.0,
+        # A fast output bias learns the class frequencies. Otherwise the hidden units do, and die on a rare class.
+        rates={f"{NUMBERS}/w": 1.0 if wide else 2.0, f"{NUMBERS}/l": 10.0 if wide else 5.0, "member_dense_*/b": 10.0},
+        weight_decay=0.1 * scale,
+        beta2=0.95,
+        max_epochs=30,
+        patience_share=0.4,  # much of the gain comes late, when the learning rate has decayed
+    )
+
+
+def _select_legacy_hyperparameters(num_rows: int, has_many_columns: bool, num_classes: int) -> Hyperparameters:
+    large = (1, 128, 512, 8e-3, 450) if num_classes else (4, 128, 256, 2e-3, 900)
+    members, hidden, batch_size, lr, updates = (8, 256, 128, 5e-3, 900) if num_rows < FEW_ROWS else large
+    return Hyperparameters(
+        members=members,
+        hidden=hidden,
+        batch_size=batch_size,
+        lr=lr,
+        updates=updates,
+        dim=8 if has_many_columns else 16,
+        dropout=0.1 if num_classes else 0.0,
+        rates={f"{NUMBERS}/*": 10.0},
+        weight_decay=0.01,
+        beta2=0.999,
+        max_epochs=25,
+        label_smoothing=0.1 if num_classes > 2 else 0.0,
+    )
+
+
+def fill_preprocessing(spec: DataSpec, has_validation_set: bool) -> DataSpec:
+    """Bin numeric features by quantile, and hold out 15 % of the rows if there is no other validation data."""
+    current = spec.defaults_version > 1
+    spec = fill_unset_spec_fields(spec, CATEGORY_DEFAULTS) if current else spec
+    bins = Number(scale="bins", bins=128 if len(spec.features) > MANY_COLUMNS else 256, adaptive=current)
+    explicit = (
+        has_validation_set
+        or spec.valid_column is not None
+        or not isinstance(spec.valid_fraction, OverridableDefaultFloat)
+    )
+    return replace(spec, numbers=spec.numbers or bins, valid_fraction=spec.valid_fraction if explicit else 0.15)
+
+
+def fill_components(info: DataInfo, components: FitComponents) -> FitComponents:
+    """Add the default loss, optimizer, schedule, batch size, epochs and early stopping where the user set none."""
+    preset = select_hyperparameters(info)
+    training = _fill_batch_size_and_epochs(components.training, info, preset)
+    loss = components.loss or SoftmaxCrossEntropy(label_smoothing=preset.label_smoothing)
+    optimizer = AdamW(
+        preset.lr, beta2=preset.beta2, weight_decay=preset.weight_decay, exclude=("members_*",), rates=preset.rates
+    )
+    patience = max(8, round(preset.patience_share * training.epochs))
+    stopping = EarlyStopping(choose_monitored_metric(loss, info.spec.defaults_version), patience=patience)
+    keep_callbacks = not info.valid_rows or any(isinstance(c, EarlyStopping) for c in components.callbacks)
+    return FitComponents(
+        MemberMean(loss),
+        components.optimizer or optimizer,
+        components.schedule or WarmUp(epochs=0.05 * training.epochs, then=Cosine()),
+        training,
+        components.callbacks if keep_callbacks else (*components.callbacks, stopping),
+    )
+
+
+def choose_monitored_metric(loss: Loss | None, defaults_version: int) -> str:
+    metric = find_metric_matching_loss(loss or SoftmaxCrossEntropy(), defaults_version)
+    return "val_loss" if metric is None or getattr(loss, "class_weights", None) is not None else f"val_{metric.name}"
+
+
+def find_metric_matching_loss(loss: Loss, defaults_version: int) -> Metric | None:
+    """Return the metric that computes the training loss from final predictions, or None if there is none.
+
+    Version 1 of the preset's defaults returns log loss or MSE instead of None.
+    """
+    metric = find_metric_for_loss(loss)
+    if type(loss) in (SoftmaxCrossEntropy, MSE) or (defaults_version == 1 and metric in (None, LogLoss())):
+        return LogLoss() if loss.target == "classes" else MeanSquaredError()
+    return metric
+
+
+def _fill_batch_size_and_epochs(training: Training, info: DataInfo, preset: Hyperparameters) -> Training:
+    """Fill in the batch size and number of epochs unless the user set them.
+
+    Also drop each epoch's last minibatch if it is so small that its gradient would be mostly noise.
+    """
+    rows = preset.batch_size if isinstance(training.batch_size, OverridableDefaultInt) else training.batch_size
+    epochs = min(max(round(preset.updates * rows / info.train_rows), preset.min_epochs), preset.max_epochs)
+    full_steps, rest = divmod(info.train_rows, rows * training.accumulate)
+    if info.spec.defaults_version > 1 and full_steps and 0 < rest < MIN_LAST_BATCH * rows:
+        training = replace(training, steps_per_epoch=training.steps_per_epoch or full_steps)
+    return replace(
+        training,
+        batch_size=rows,
+        epochs=epochs if isinstance(training.epochs, OverridableDefaultInt) else training.epochs,
+    )
+
+
+def fill_unset_spec_fields(spec: DataSpec, values: Mapping[str, Any]) -> DataSpec:
+    """Return a copy of a `DataSpec` in which the fields that the user left unset are taken from `values`."""
+    unset = [
+        name for name in values if isinstance(getattr(spec, name), OverridableDefaultInt | OverridableDefaultFloat)
+    ]
+    return replace(spec, **{name: values[name] for name in unset})
