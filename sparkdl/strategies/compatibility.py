@@ -89,6 +89,7 @@ LAYERWISE = Option(
     "a layer-wise optimizer (LARS, LAMB)", lambda s: s.optimizer and not isinstance(s.optimizer, ElementwiseRule | Muon)
 )
 _MUON = Option("Muon", lambda s: isinstance(s.optimizer, Muon))
+_EMA = Option("ema_decay", lambda s: s.training.ema_decay)
 DISTILLATION = Option("distillation", lambda s: s.distillation)
 NOT_SEQUENTIAL = Option(
     "a network that is not a Sequential", lambda s: isinstance(s.net, Layer) and not isinstance(s.net, Sequential)
@@ -104,6 +105,7 @@ _PER_WORKER = "the result depends on the number of workers"
 _WHOLE_VECTOR = "the parameters are exchanged as one dense vector"
 _TENSOR_NORM = "the optimizer needs the norm of each whole tensor"
 _WHOLE_MATRIX = "the optimizer orthogonalizes whole matrices"
+_NO_SHARED_WEIGHTS = "the workers do not hold one model after every update"
 
 CONFLICTS = (
     Conflict(None, VIRTUAL, (SPARSE,), "virtual workers sum dense gradients"),
@@ -115,9 +117,11 @@ CONFLICTS = (
         "virtual workers need one exact reduction in a fixed order",
     ),
     Conflict("AllReduce", SHARD_OPTIMIZER, (COMPRESSOR, SHARD_TABLES, SPARSE), "it reduce-scatters a dense gradient"),
+    Conflict("AllReduce", SHARD_OPTIMIZER, (_EMA,), "the average includes buffers, which belong to no shard"),
     Conflict("AllReduce", SHARD_TABLES, (COMPRESSOR, LAYERWISE, DENSE), "workers exchange and update single rows"),
     Conflict("AllReduce", COMPRESSOR, (SPARSE,), _WHOLE_VECTOR),
     Conflict("ModelAveraging", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("ModelAveraging", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict(
         "ModelAveraging",
         _make_choice_option("through", "driver"),
@@ -141,6 +145,7 @@ CONFLICTS = (
         _WHOLE_VECTOR,
     ),
     Conflict("Gossip", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("Gossip", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict("Gossip", None, (SPARSE,), _WHOLE_VECTOR),
     Conflict(
         "Gossip",
@@ -163,8 +168,10 @@ CONFLICTS = (
         "compression needs a fixed, balanced topology (exponential, ring, torus, star or full)",
     ),
     Conflict("Hogwild", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("Hogwild", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict("Hogwild", None, (SPARSE,), "each worker runs the optimizer on all parameters"),
     Conflict("ParameterServer", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("ParameterServer", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict("ParameterServer", SPARSE, (COMPRESSOR, _make_boolean_option("replicate")), _WHOLE_VECTOR),
     Conflict("ParameterServer", SPARSE, (_MUON,), f"the servers split every parameter by rows, but {_WHOLE_MATRIX}"),
     Conflict(
@@ -213,6 +220,7 @@ CONFLICTS = (
         (CLIP_NORM, SKIP),
         "each stage updates its weights without seeing the other stages' gradients",
     ),
+    Conflict("DistBelief", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict("DistBelief", None, (CLIP_NORM, SKIP), "each partition's servers see only that partition's gradient"),
     Conflict(
         "DistBelief",
@@ -221,7 +229,9 @@ CONFLICTS = (
         "each replica pushes one plain gradient after its pipeline has drained",
     ),
     Conflict("MultiSite", None, (VIRTUAL,), _PER_WORKER),
+    Conflict("MultiSite", None, (_EMA,), _NO_SHARED_WEIGHTS),
     Conflict("MultiSite", None, (SPARSE,), _WHOLE_VECTOR),
+    Conflict("LBFGS", None, (_EMA,), "full-batch iterations have no noise to average out"),
     Conflict("LBFGS", None, (VIRTUAL, SPARSE), "it sums one dense full-batch gradient per worker"),
     Conflict(
         "LBFGS",
@@ -247,10 +257,11 @@ def find_conflicts(setup: TrainingSetup) -> Iterator[tuple[Conflict, Option]]:
     for conflict in CONFLICTS:
         if conflict.strategy in names and (conflict.option is None or conflict.option.is_enabled(setup)):
             yield from ((conflict, option) for option in conflict.excludes if option.is_enabled(setup))
-    if names.isdisjoint({"Auto", "TreeAggregate", *(c.strategy for c in CONFLICTS)} - {None}) and VIRTUAL.is_enabled(
-        setup
-    ):
-        yield Conflict(None, None, (VIRTUAL,), "a custom strategy does not reduce in a fixed order"), VIRTUAL
+    if names.isdisjoint({"Auto", "TreeAggregate", *(c.strategy for c in CONFLICTS)} - {None}):
+        if VIRTUAL.is_enabled(setup):
+            yield Conflict(None, None, (VIRTUAL,), "a custom strategy does not reduce in a fixed order"), VIRTUAL
+        if _EMA.is_enabled(setup):
+            yield Conflict(None, None, (_EMA,), "a custom strategy may update the weights in its own way"), _EMA
 
 
 def check_compatibility(

@@ -9,7 +9,7 @@ from typing import Literal
 
 from sparkdl.data import Augmentation, BatchPlan, DataInfo
 from sparkdl.errors import ConfigError, InvalidValueError
-from sparkdl.fields import COUNT, POSITIVE, Interval, OverridableDefaultInt, check_fields
+from sparkdl.fields import COUNT, FRACTION, POSITIVE, Interval, OverridableDefaultInt, check_fields
 from sparkdl.inputs import Inputs
 from sparkdl.limits import MAX_VIRTUAL_WORKERS, check_limit
 from sparkdl.nn import Model
@@ -61,6 +61,8 @@ class Training:
             or False to disable it.
         embedding_updates: "sparse" updates only the rows of large embedding tables that a minibatch uses (as in lazy
             Adam), and "dense" updates all rows. "auto" is sparse if the strategy supports it, and warns otherwise.
+        ema_decay: Decay per update of an exponential moving average of the weights, such as 0.99. Validation and the
+            trained model then use the average. Update t uses at most (1 - 1/t)^4. None or 0 turns averaging off.
 
     Raises:
         ValueError: If a value is out of range.
@@ -85,6 +87,7 @@ class Training:
     profile: bool = False
     dashboard: bool | int | str = True
     embedding_updates: Literal["auto", "sparse", "dense"] = field(default="auto", kw_only=True)
+    ema_decay: float | None = field(default=None, kw_only=True, metadata=FRACTION)
 
     def __post_init__(self) -> None:
         check_fields(self)

@@ -8,7 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
+from sparkdl._typing import Array
 from sparkdl.errors import ConfigError
+from sparkdl.train._averaging import move_to_average, prepare_average
 from sparkdl.train.callbacks.base import Callback, Callbacks
 from sparkdl.train.checkpoint.writer import CheckpointManager
 from sparkdl.train.config import FitSpec
@@ -63,6 +65,8 @@ class TrainingLoop:
         run.marks = (
             None if task.sparse_embeddings is None else DirtyRowTracker(task.model.layout, task.sparse_embeddings)
         )
+        run.ema_decay = task.training.ema_decay
+        prepare_average(run.opt_state, run.params, run.step, run.ema_decay, task.sparse_embeddings is not None)
         watched, metrics = (
             task.schedule.monitored_metric,
             self._list_metric_names(),
@@ -93,6 +97,7 @@ class TrainingLoop:
             if self.checkpoints is not None:
                 self.callbacks.store_callback_states(self.run)
                 self.checkpoints.save_final(self.run)
+            self._adopt_averaged_weights()
             self.callbacks.end(self.run)
 
     def fit(self, steps: StepRunner) -> None:
@@ -140,6 +145,25 @@ class TrainingLoop:
                 if self.run.step_in_epoch
                 else self.checkpoints.save_after_epoch_if_due
             )(self.run, self._last_step_updates)
+
+    def _adopt_averaged_weights(self) -> None:
+        """Make the moving average of the weights, if there is one, the result of the fit."""
+        run = self.run
+        move_to_average(run.opt_state, run.params, run.step, run.ema_decay)
+        run.ema_decay = None
+
+    def _evaluate(self, steps: StepRunner) -> Array:
+        """Return the validation sums of the weights, or of their moving average if there is one."""
+        run = self.run
+        if not run.ema_decay:
+            return steps.evaluate(run.params)
+        raw = run.params.copy()
+        try:
+            # In place, because a strategy that partitions the model evaluates the weights that it trains.
+            move_to_average(run.opt_state, run.params, run.step, run.ema_decay)
+            return steps.evaluate(run.params)
+        finally:
+            run.params[...] = raw
 
     def _list_metric_names(self) -> tuple[str, ...]:
         names = self.task.metrics.names
@@ -201,7 +225,7 @@ class TrainingLoop:
         last = run.epoch + 1 == task.training.epochs
         if task.info.valid_rows and (last or (run.epoch + 1) % task.training.validate_every == 0):
             with self.time_phase("evaluate"):
-                sums = steps.evaluate(run.params)
+                sums = self._evaluate(steps)
             record |= {f"val_{name}": value for name, value in task.metrics.results(sums).items()}
         record["lr"] = learning_rate_at(task, run.step - 1, run.schedule_state)  # rate of the epoch's last update
         record["seconds"] = run.epoch_seconds

@@ -13,6 +13,7 @@ from sparkdl._typing import Array
 from sparkdl.compiled import KernelStatus
 from sparkdl.storage.mapped import spill_to_file_if_large
 from sparkdl.storage.tensors import select_and_strip_prefix
+from sparkdl.train._averaging import move_to_average
 from sparkdl.train.history import History
 from sparkdl.train.profiling.profile import Profile
 from sparkdl.train.profiling.usage import ResourceUsage, ResourceUsageByRank
@@ -45,7 +46,7 @@ class TrainState:
 
     Attributes:
         params: Flat vector of trainable parameters followed by buffers.
-        opt_state: Optimizer state.
+        opt_state: Optimizer state, and that of the moving average of the weights.
         epoch: Number of completed epochs.
         step: Number of updates since the start of training.
         step_in_epoch: Number of updates in the current epoch; 0 between epochs.
@@ -66,6 +67,7 @@ class TrainState:
         workers: Resource usage that the workers have reported.
         profile: Per-layer times of the profiled updates.
         marks: Tracker of changed embedding rows; None without sparse embedding tables.
+        ema_decay: Decay of the moving average of the weights; None if `params` are the model's weights.
     """
 
     params: Array
@@ -90,6 +92,13 @@ class TrainState:
     workers: ResourceUsageByRank | None = None
     profile: Profile | None = None
     marks: DirtyRowTracker | None = None
+    ema_decay: float | None = field(default=None, kw_only=True)
+
+    def copy_model_params(self) -> Array:
+        """Return the weights that the fit would produce now: a copy of `params`, or their average with `ema_decay`."""
+        params = self.params.copy()
+        move_to_average(self.opt_state, params, self.step, self.ema_decay)
+        return params
 
     def move_to_disk(self) -> None:
         """Move parameters and optimizer state to memory-mapped files, to reduce the driver's memory use."""

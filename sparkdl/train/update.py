@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from sparkdl.errors import TrainingError
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.optim.blocks import divide_and_compute_norm
 from sparkdl.optim.clip import norm
+from sparkdl.train._averaging import update_average
 from sparkdl.train.config import FitSpec
 from sparkdl.train.state import TrainState
 from sparkdl.train.step.vector import StepVector
@@ -83,7 +85,7 @@ def apply_update(
     """Update the parameters, optimizer state and step counter of `run`, in place.
 
     The mean gradient is clipped and passed to the optimizer. Buffers are set to their sums divided by the row count. If
-    all sample weights are zero, only the step counter changes.
+    all sample weights are zero, only the step counter and the moving average of the weights advance.
 
     Args:
         task: Model, optimizer and hyperparameters.
@@ -100,13 +102,18 @@ def apply_update(
     """
     lr, grad_norm = learning_rate(task, run), 0.0
     own = own or ParameterShard(slice(0, sums.trainable), task.model.layout.trainable_segments, norm)
+    accepted = False
     if sums.sample_weight_sum > 0:
         known_norm = None
         if mean is None and own.norm is norm:  # saves a pass over the gradient
             mean, known_norm = sums.gradient, divide_and_compute_norm(sums.gradient, sums.sample_weight_sum)
         mean = sums.average_gradient_in_place() if mean is None else mean
         grad_norm = task.training.clip.apply(mean, own.norm, current_norm=known_norm)
-        if check_finite_or_record_skip(task, run, sums.loss, grad_norm):
+        accepted = check_finite_or_record_skip(task, run, sums.loss, grad_norm)
+    # `own.step` averages only the values that it updates.
+    with nullcontext() if own.step else update_average(run.opt_state, run.params, run.step, task.training.ema_decay):
+        if accepted:
+            assert mean is not None
             if own.step is None:
                 task.optimizer.step(run.params[own.where], mean, run.opt_state, lr, own.segments)
             else:

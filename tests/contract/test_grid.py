@@ -69,6 +69,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "virtual-workers": {"training": {"virtual_workers": 5}},
     "sparse-embeddings": {"training": {"embedding_updates": "sparse"}},
     "dense-embeddings": {"training": {"embedding_updates": "dense"}},
+    "averaged-weights": {"training": {"ema_decay": 0.9}},
     "profile": {"training": {"profile": True}},
     "short-epochs": {"training": {"steps_per_epoch": 2, "validate_every": 2}},
     "skip": {"training": {"on_nonfinite": "skip"}},

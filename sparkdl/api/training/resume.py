@@ -30,6 +30,7 @@ from sparkdl.nn.codec import decode_layer
 from sparkdl.storage._location import Location
 from sparkdl.storage.lock import Lock
 from sparkdl.train import CheckpointManager, FitSpec, TrainState
+from sparkdl.train._averaging import prepare_average
 from sparkdl.train.callbacks.monitor import MonitorMode
 from sparkdl.train.checkpoint.reader import Checkpoint, read_latest_checkpoint
 from sparkdl.train.checkpoint.warm_start import SavedWeights, VocabularyGrowth, read_weights
@@ -233,6 +234,8 @@ class StartingPoint:
             )
             if uncentered or run.epoch_metrics.shape != task.metrics.create_accumulator().shape:
                 run.epoch_metrics = task.metrics.create_accumulator()
+        # The average of the weights counts toward the disk space that a checkpoint needs.
+        prepare_average(run.opt_state, params, run.step, task.training.ema_decay, task.sparse_embeddings is not None)
         writer.prepare_folder(run)
         return task, run, writer
 

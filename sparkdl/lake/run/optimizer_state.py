@@ -14,6 +14,7 @@ from sparkdl.nn import Layout
 from sparkdl.storage.files import Files
 from sparkdl.storage.tensors import from_safetensors, read_metadata, select_and_strip_prefix, to_safetensors
 from sparkdl.train import Callback, FitSpec, TrainState
+from sparkdl.train._averaging import without_average
 
 __all__ = ["OptimizerState", "read_optimizer_state"]
 
@@ -28,7 +29,8 @@ class OptimizerState(Callback):
     """Callback that starts a fit from an earlier fit's optimizer state, and captures the final state.
 
     State is matched by parameter name, and entries for new classes and categories start at zero. The earlier state is
-    ignored if it came from a different optimizer, or if the fit resumes from a checkpoint.
+    ignored if it came from a different optimizer, or if the fit resumes from a checkpoint. A moving average of the
+    weights is not transferred: each fit starts its own.
 
     Args:
         before: State from `read_optimizer_state`, or None.
@@ -47,10 +49,11 @@ class OptimizerState(Callback):
         if self._before is None or run.step:
             return
         assert self._layout is not None
-        if {name.partition("/")[0] for name in self._before} != run.opt_state.keys():
+        state = without_average(run.opt_state)
+        if {name.partition("/")[0] for name in self._before} != state.keys():
             log.warning("Resetting the optimizer state, because the previous version used a different optimizer")
             return
-        for name, state_vector in run.opt_state.items():
+        for name, state_vector in state.items():
             if name in self._before:
                 state_vector[...] = self._before[name]
             else:
@@ -61,7 +64,7 @@ class OptimizerState(Callback):
     def end(self, run: TrainState) -> None:
         """Capture the final optimizer state."""
         assert self._layout is not None
-        for name, state_vector in run.opt_state.items():
+        for name, state_vector in without_average(run.opt_state).items():
             if state_vector.shape == (self._layout.num_trainable,):
                 self._final |= {
                     f"{name}/{s.name}": _view_parameter_state(state_vector, s) for s in self._layout.trainable_segments

@@ -96,7 +96,7 @@ class BestEpochTracker:
             return False
         self.value, self.epoch = value, run.epoch
         if keep_weights:
-            self.params = run.params.copy()
+            self.params = run.copy_model_params()
         return True
 
     def restore_best_weights(self, run: TrainState) -> None:

@@ -25,6 +25,7 @@ from sparkdl.storage.files import Files
 from sparkdl.storage.lock import Lock
 from sparkdl.storage.records import encode_checksummed_json
 from sparkdl.storage.tensors import compute_checksum, select_and_strip_prefix, to_safetensors
+from sparkdl.train._averaging import without_average
 from sparkdl.train.callbacks.monitor import MonitorMode, get_metric_direction
 from sparkdl.train.checkpoint.incremental import CheckpointDelta, LastFullCheckpoint, hash_callback_arrays
 from sparkdl.train.checkpoint.reader import (
@@ -222,10 +223,13 @@ class CheckpointManager:
         state, tensors = checkpoint.state, checkpoint.tensors
         check_parameter_shapes(checkpoint.path, state["layout"], self.layout)
         opt_state = select_and_strip_prefix("opt/", tensors)
-        if not require_same_optimizer and opt_state.keys() != run.opt_state.keys():
-            opt_state = run.opt_state
+        initial = without_average(run.opt_state)  # the training loop starts or drops the average of the weights
+        if not require_same_optimizer and without_average(opt_state).keys() != initial.keys():
+            opt_state = initial
         _check_shapes_and_dtypes_match(
-            checkpoint.path, {"params": tensors["params"]} | opt_state, {"params": run.params} | run.opt_state
+            checkpoint.path,
+            {"params": tensors["params"]} | without_average(opt_state),
+            {"params": run.params} | initial,
         )
         _warn_of_library_changes(checkpoint, run.params)
         others = {name: a for name, a in tensors.items() if not name.startswith("opt/")}

@@ -19,6 +19,7 @@ from sparkdl._typing import Array
 from sparkdl.nn import Layout, Model
 from sparkdl.nn.layout import ParameterSegment
 from sparkdl.optim.clip import norm
+from sparkdl.train._averaging import update_average
 from sparkdl.train.config import FitSpec
 from sparkdl.train.sparse.bag_lookups import find_used_embedding_rows, remap_embedding_indices
 from sparkdl.train.sparse.embedding_tables import SparseEmbeddings
@@ -179,7 +180,8 @@ class EmbeddingWorkingSet:
             state = dict(zip(slots, moments, strict=True), t=run.opt_state["t"].copy())
             inside = [s for s in self.layout.segments if local.start <= s.start < local.stop]
             segments = [s._replace(start=s.start - local.start, stop=s.stop - local.start) for s in inside]
-            task.optimizer.step(params, mean_grad[local.start : local.stop], state, lr, segments)
+            with update_average(state, params, run.step, task.training.ema_decay):
+                task.optimizer.step(params, mean_grad[local.start : local.stop], state, lr, segments)
             if rows is not None:
                 for view, piece in zip(views, pieces, strict=True):
                     view[rows] = piece
