@@ -118,7 +118,7 @@ class LocalBackend:
         """Do nothing, since local data shards are not lost when a worker fails. Both arguments are ignored."""
 
     def spread(self, shards: Shards, placement: Placement | int) -> Shards:
-        """Read the training data again and split it into a new set of shards.
+        """Regroup the stored training rows into a new set of shards.
 
         Args:
             shards: The training data, one shard per worker.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import shutil
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -20,6 +21,9 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl import nn, optim, tuning
+from sparkdl.data import Placement
+from sparkdl.data.spark._parallelism import count_reading_tasks
+from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import SparkdlError
 from sparkdl.strategies import STRATEGIES, AllReduce, ParameterServer
 from sparkdl.train import Callback
@@ -93,6 +97,23 @@ class Fails(Callback):
         raise RuntimeError("the callback has failed")
 
 
+def regroup(spark: SparkSession, folder: Path) -> dict[str, Any]:
+    """Regroup shards without their source, and then rebuild them from it. Return the checksums of each stage."""
+    source = folder / "digits.parquet"
+    shutil.copy(DIGITS / "train.parquet", source)
+    df = spark.read.parquet(str(source))
+    results: dict[str, Any] = {"tasks": count_reading_tasks(df, SPEC, 32)}
+    with write_shards(df, SPEC, 1) as first:
+        source.rename(folder / "hidden")
+        regrouped = first.reshard(Placement.from_rank_count(2))
+        (folder / "hidden").rename(source)
+    with regrouped:
+        results["regrouped"] = [handle.train.checksum for handle in regrouped.handles]
+        regrouped.rebuild()
+        results["rebuilt"] = [handle.train.checksum for handle in regrouped.handles]
+    return results
+
+
 def message_of(act: Callable[[], Any]) -> str:
     """Return the type and message of the exception that `act` raises."""
     try:
@@ -127,6 +148,7 @@ def main(folder: Path, master: str = "local[2]") -> None:
     results["callback"] = message_of(lambda: train(train_df, callbacks=[Fails()]))
     results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
     results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
+    results["regroup"] = regroup(spark, folder)
     (folder / "results.json").write_text(json.dumps(results))
     spark.stop()
 

@@ -66,6 +66,12 @@ def test_search_scores_match_threads(results: dict[str, Any]) -> None:
     assert results["search"] == pytest.approx([record.score for record in near.records], rel=1e-6)
 
 
+def test_regrouped_shards_equal_those_of_a_direct_write(results: dict[str, Any]) -> None:
+    assert results["regroup"]["tasks"] == 1
+    assert len(results["regroup"]["regrouped"]) == 2
+    assert results["regroup"]["regrouped"] == results["regroup"]["rebuilt"]
+
+
 def test_failures_are_one_clear_error(results: dict[str, Any]) -> None:
     assert results["callback"] == "RuntimeError: the callback has failed"
     assert results["data"].startswith("DataError: column 'label' holds nothing but nulls. ")

@@ -140,7 +140,7 @@ class BaseSparkBackend(ABC):
                 shards.rebuild()
 
     def spread(self, shards: Shards, placement: Placement | int) -> SparkShards:
-        """Read the training data again and split it into new shards, given a shard count or a rank assignment."""
+        """Regroup the stored training rows into new shards, given a shard count or a rank assignment."""
         assert isinstance(shards, SparkShards)
         with translate_spark_errors():
             return shards.reshard(Placement.from_rank_count(placement) if isinstance(placement, int) else placement)

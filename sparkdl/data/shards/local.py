@@ -6,7 +6,8 @@ import os
 import shutil
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import chain
 
 import pyarrow as pa
@@ -14,12 +15,13 @@ import pyarrow as pa
 from sparkdl.data.info import DataInfo
 from sparkdl.data.labels import LabelMap
 from sparkdl.data.schema import RowStorageSpec, match_training_storage_types, resolve_column_storage
+from sparkdl.data.shards._regroup import read_shard_blocks, regroup_blocks
 from sparkdl.data.shards.pack import ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
 from sparkdl.data.shards.writer import BATCH_BYTES, TrainValidWriter
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.finalize import build_data_info
+from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError
 
@@ -32,8 +34,7 @@ class LocalShards:
     Attributes:
         handles: File locations and statistics of each shard, in rank order.
         info: Description of the data.
-        reshard: Function that rewrites the data for another assignment of rows to ranks. Set by callers that can reread
-            the source.
+        reshard: Function that copies the rows into new shards, for another assignment of rows to ranks.
     """
 
     reshard: Callable[[Placement], LocalShards]
@@ -83,28 +84,53 @@ def write_local_shards(
     parts = shards if isinstance(shards, int) else len(shards.parts)
     spec.check_for_training(parts, valid is not None)
     placement = Placement.from_rank_count(shards) if isinstance(shards, int) else shards
-    directory = os.path.join(folder, f"sparkdl-{uuid.uuid4().hex}")
-    try:
-        with ExitStack() as stack:
-            packing, blocks = _convert_batches_to_shard_format(
-                batches, spec, placement, None if valid is None else False, preprocess
+    with _create_shard_folder(folder) as directory:
+        packing, blocks = _convert_batches_to_shard_format(
+            batches, spec, placement, None if valid is None else False, preprocess
+        )
+        if valid is not None:
+            blocks = chain(
+                blocks, _convert_batches_to_shard_format(valid, spec, placement, True, preprocess, packing)[1]
             )
-            writers = [
-                stack.enter_context(TrainValidWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing))
-                for part in range(parts)
-            ]
-            if valid is not None:
-                blocks = chain(
-                    blocks, _convert_batches_to_shard_format(valid, spec, placement, True, preprocess, packing)[1]
-                )
-            for block in blocks:
-                writers[block.part].add(block)
-            handles = tuple(writer.close() for writer in writers)
-        info = build_data_info(handles, packing, labels, preprocess, placement)
-        return LocalShards(drop_statistics(handles), info, directory)
+        handles = _write_blocks(blocks, parts, directory, packing)
+        return _create_shards(handles, build_data_info(handles, packing, labels, preprocess, placement), directory)
+
+
+def _regroup(shards: LocalShards, folder: str, placement: Placement) -> LocalShards:
+    with _create_shard_folder(folder) as directory:
+        blocks = regroup_blocks(read_shard_blocks(shards.handles), placement)
+        handles = _write_blocks(blocks, len(placement.parts), directory)
+        return _create_shards(handles, update_shard_counts(shards.info, handles, placement), directory)
+
+
+def _create_shards(handles: Iterable[ShardHandle], info: DataInfo, directory: str) -> LocalShards:
+    shards = LocalShards(drop_statistics(handles), info, directory)
+    shards.reshard = partial(_regroup, shards, os.path.dirname(directory))
+    return shards
+
+
+@contextmanager
+def _create_shard_folder(parent: str | os.PathLike[str]) -> Iterator[str]:
+    """Yield the path for a new folder in `parent`, and delete the folder if the `with` block fails."""
+    directory = os.path.join(parent, f"sparkdl-{uuid.uuid4().hex}")
+    try:
+        yield directory
     except BaseException:
         shutil.rmtree(directory, ignore_errors=True)
         raise
+
+
+def _write_blocks(
+    blocks: Iterable[ShardWriterMessage], parts: int, directory: str, packing: RowStorageSpec | None = None
+) -> tuple[ShardHandle, ...]:
+    with ExitStack() as stack:
+        writers = [
+            stack.enter_context(TrainValidWriter(part, directory, max(BATCH_BYTES // parts, 1 << 20), packing))
+            for part in range(parts)
+        ]
+        for block in blocks:
+            writers[block.part].add(block)
+        return tuple(writer.close() for writer in writers)
 
 
 def _convert_batches_to_shard_format(

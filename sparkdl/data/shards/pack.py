@@ -44,6 +44,7 @@ __all__ = [
     "concat_batches",
     "encode_rows_and_group_by_shard",
     "features_to_array",
+    "group_rows_by_shard",
     "labeled_batch_to_arrays",
 ]
 
@@ -101,25 +102,26 @@ def encode_rows_and_group_by_shard(
         h, then one block of statistics.
     """
     packer = _ShardFormatConverter(packing, partition_index, is_validation)
+    yield from group_rows_by_shard(packer.convert_batches(batches), placement)
+    yield ShardWriterMessage(partition_index % len(placement.parts), False, None, packer.stats.to_json())
+
+
+def group_rows_by_shard(
+    batches: Iterable[tuple[pa.RecordBatch, Array]], placement: Placement
+) -> Iterator[ShardWriterMessage]:
+    """Group stored rows into blocks by destination shard. Each batch comes with a mask of its validation rows."""
     pending: list[tuple[pa.RecordBatch, Array]] = []
     pending_bytes = 0
-    for batch in batches:
-        offset = 0
-        while offset < batch.num_rows:
-            piece = batch.slice(offset, packer.max_rows_per_batch)
-            offset += piece.num_rows
-            if (packed := packer.convert_batch(piece)) is not None:
-                rows, in_valid = packed
-                shard = placement.assign_rows_to_ranks(rows.column("h").to_numpy())
-                pending.append((rows, 2 * shard + in_valid))
-                pending_bytes += rows.nbytes
-            if pending_bytes >= FLUSH_BYTES:
-                yield from _split_by_shard(pending)
-                pending.clear()
-                pending_bytes = 0
+    for rows, in_valid in batches:
+        shard = placement.assign_rows_to_ranks(rows.column("h").to_numpy())
+        pending.append((rows, 2 * shard + in_valid))
+        pending_bytes += rows.nbytes
+        if pending_bytes >= FLUSH_BYTES:
+            yield from _split_by_shard(pending)
+            pending.clear()
+            pending_bytes = 0
     if pending:
         yield from _split_by_shard(pending)
-    yield ShardWriterMessage(partition_index % len(placement.parts), False, None, packer.stats.to_json())
 
 
 def features_to_array(batch: pa.RecordBatch, packing: RowStorageSpec, start: int = 0) -> tuple[Array, Array]:
@@ -198,6 +200,16 @@ class _ShardFormatConverter:
             return 1 if self.features.kind == "image" else FIRST_ROWS
         rows = max(1, FLUSH_BYTES // self.features.row_bytes)
         return min(rows, max_batch_rows(self.features.table) or rows)
+
+    def convert_batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[pa.RecordBatch, Array]]:
+        """Apply `convert_batch` to slices of at most `max_rows_per_batch` rows."""
+        for batch in batches:
+            offset = 0
+            while offset < batch.num_rows:
+                piece = batch.slice(offset, self.max_rows_per_batch)
+                offset += piece.num_rows
+                if (packed := self.convert_batch(piece)) is not None:
+                    yield packed
 
     def convert_batch(self, batch: pa.RecordBatch) -> tuple[pa.RecordBatch, Array] | None:
         """Convert a batch to the shard storage format, dropping invalid rows.

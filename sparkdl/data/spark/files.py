@@ -52,6 +52,7 @@ from sparkdl.data.io.text_table import (
 )
 from sparkdl.data.spark._file_options import check_file_options
 from sparkdl.data.spark._location import find_catalog_table, is_in_catalog_namespace, locate
+from sparkdl.data.spark._parallelism import TEXT_PARSER
 from sparkdl.data.spark._tables import get_provider, read_catalog_table, read_table
 from sparkdl.data.spark.columns import quote_column
 from sparkdl.data.spark.errors import SPARK_ERRORS, summarize_error
@@ -283,6 +284,7 @@ def _parse_csv_or_json_lines(
         types = {key: value for key, value in types.items() if key in reader.columns}
     schema = from_arrow_schema(pa.schema(list(types.items())))
     task = partial(_parse_file_splits, table, to_arrow_schema(schema), partitions)
+    vars(task)["__name__"] = TEXT_PARSER
     rows = _filter_lines_by_file(lines, table.layouts, uris).mapInArrow(task, schema)
     # Naive times are features as written. In all other columns they get Spark's usual type, in the session time zone.
     naive = [f.name for f in schema if f.dataType == T.TimestampNTZType() and f.name not in reader.inference.roles]

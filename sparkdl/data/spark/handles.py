@@ -135,6 +135,10 @@ class ShardLocationDataFrame:
         """
         return self._ensure_checkpoint().select("handle")
 
+    def write_from(self, equivalent: DataFrame) -> None:
+        """Write the shards with a cheaper query that gives the same rows. Lost shards are rewritten by `written`."""
+        self._checkpoint = equivalent.localCheckpoint()
+
     def _ensure_checkpoint(self) -> DataFrame:
         if self._checkpoint is None:
             self._checkpoint = self.written.localCheckpoint()

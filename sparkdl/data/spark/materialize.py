@@ -10,17 +10,15 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
-from functools import partial, reduce
+from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
-from pyspark import TaskContext
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame
 from pyspark.sql.types import StructField, StructType
@@ -33,31 +31,25 @@ from sparkdl.data.schema import (
     require_columns_exactly_once,
     resolve_column_storage,
 )
-from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_rows_and_group_by_shard
 from sparkdl.data.shards.placement import Placement
 from sparkdl.data.shards.shard import ShardHandle, drop_statistics
-from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
-from sparkdl.data.shards.writer import TrainValidWriter
-from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, repartition_by_id
+from sparkdl.data.spark._writing import InputTable, ShardJobs, resolve_scratch_folder
 from sparkdl.data.spark.errors import SPARK_ERRORS, convert_ingest_error, summarize_error
 from sparkdl.data.spark.files import get_saved_reader_settings
 from sparkdl.data.spark.handles import (
-    HANDLES,
     CachedShardLocations,
-    ShardLocationRdd,
     exclude_modules_from_gc,
-    persist_shard_locations,
-    shard_handle_to_arrow,
-    shard_handles_from_arrow,
 )
-from sparkdl.data.spark.parquet_scan import is_direct_read_error, try_build_pyarrow_scan
+from sparkdl.data.spark.parquet_scan import is_direct_read_error
 from sparkdl.data.spark.session import use_driver_python
-from sparkdl.data.spark.shuffle import shuffle_batches
 from sparkdl.data.spec import DataSpec
-from sparkdl.data.stats.finalize import build_data_info
+from sparkdl.data.stats.finalize import build_data_info, update_shard_counts
 from sparkdl.data.tabular.encoder import Preparation, match_training_types
 from sparkdl.errors import DataError, TrainingError
 from sparkdl.versions import to_arrow_schema
+
+if TYPE_CHECKING:
+    from pyspark import RDD
 
 __all__ = [
     "SparkShards",
@@ -70,7 +62,6 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-BLOCKS = "part int, valid boolean, rows binary, note string"
 Share = Callable[[Any], Any]  # returns a small reference, whose `value` attribute tasks can read
 
 
@@ -89,7 +80,7 @@ class SparkShards:
         handles: tuple[ShardHandle, ...],
         info: DataInfo,
         folder: str,
-        over: Callable[[Placement, LabelMap | None, Preparation], SparkShards],
+        over: Callable[[SparkShards, Placement], SparkShards],
     ) -> None:
         self.kept, self.handles, self.info = kept, handles, info
         self._folder, self._reshard = folder, over
@@ -118,8 +109,21 @@ class SparkShards:
         self.handles = handles
 
     def reshard(self, placement: Placement) -> SparkShards:
-        """Reshard the data for another assignment of rows to workers, keeping the fitted labels and preprocessing."""
-        return self._reshard(placement, self.info.labels, self.info.preprocess)
+        """Write the same rows as new shards, for another assignment of rows to workers.
+
+        The source is not parsed or encoded again unless stored rows were lost. The new shards stay valid, and can be
+        rebuilt, after these are deleted.
+
+        Args:
+            placement: The new assignment of rows to ranks.
+
+        Returns:
+            The new shards, which the caller must delete.
+
+        Raises:
+            TrainingError: If lost rows were read again and the source has changed.
+        """
+        return self._reshard(self, placement)
 
     def __enter__(self) -> SparkShards:
         return self
@@ -165,18 +169,22 @@ def write_shards(
     use_driver_python(df.sparkSession)
     try:
         packing = match_training_types(resolve_dataframe_storage(df, spec), preprocess)
-        tables = [(df, packing, None if valid_df is None else False)]
+        tables = [InputTable(df, packing, None if valid_df is None else False)]
         if valid_df is not None:
             valid_packing = resolve_dataframe_storage(valid_df, packing.validation_spec)
             valid_packing = match_training_storage_types(match_training_types(valid_packing, preprocess), packing)
-            tables.append((valid_df, valid_packing, True))
+            tables.append(InputTable(valid_df, valid_packing, True))
+        packings = [table.packing for table in tables]
+        jobs = ShardJobs(tables, SimpleNamespace(value=packings) if share is None else share(packings))
         try:
-            kept = _plan_shard_writing(tables, placement, folder, share, allow_direct_read=True)
+            blocks = jobs.shuffle_source(placement, allow_direct_read=True)
+            kept = jobs.plan_writing(blocks, folder)
             handles = kept.write()
         except SPARK_ERRORS as e:
             if not is_direct_read_error(e):
                 raise
-            kept = _plan_shard_writing(tables, placement, folder, share, allow_direct_read=False)
+            blocks = jobs.shuffle_source(placement, allow_direct_read=False)
+            kept = jobs.plan_writing(blocks, folder)
             handles = kept.write()
         info = build_data_info(handles, packing, labels, preprocess, placement)
     except BaseException as e:
@@ -190,11 +198,7 @@ def write_shards(
     megabytes = sum(piece.bytes for h in handles for piece in (h.train, h.valid)) / 1e6
     rows = f"{info.train_rows:,} training and {info.valid_rows:,} validation rows"
     log.info("wrote %s to %d shards (%.1f MB) in %.1f s", rows, parts, megabytes, time.monotonic() - started)
-
-    def reshard(ranks: Placement, labels: LabelMap | None, preprocess: Preparation) -> SparkShards:
-        return write_shards(df, spec, ranks, valid_df=valid_df, labels=labels, preprocess=preprocess, share=share)
-
-    return SparkShards(kept, drop_statistics(handles), info, folder, reshard)
+    return SparkShards(kept, drop_statistics(handles), info, folder, partial(_regroup, jobs, blocks))
 
 
 def resolve_dataframe_storage(df: DataFrame, spec: DataSpec) -> RowStorageSpec:
@@ -222,119 +226,21 @@ def _to_arrow_field(field: StructField, zone: str) -> pa.Field:
     return converted
 
 
-def _plan_shard_writing(
-    datasets: Sequence[tuple[DataFrame, RowStorageSpec, bool | None]],
-    placement: Placement,
-    folder: str,
-    broadcast: Share | None,
-    allow_direct_read: bool,
-) -> CachedShardLocations:
-    """Build the Spark job that writes the shard files and caches their locations.
-
-    Each entry of `datasets` is (DataFrame, storage settings, whether it is validation data). If `allow_direct_read` is
-    true, tasks may read Parquet files with PyArrow, bypassing the JVM.
-    """
-    packings, parts = [packing for _, packing, _ in datasets], len(placement.parts)
-    shared = SimpleNamespace(value=packings) if broadcast is None else broadcast(packings)
-    group = partial(_call_with_storage_settings, _group_partition_rows_by_shard, shared)
-    write = partial(_call_with_storage_settings, partial(_write_partition_to_shard, folder), shared, 0, ())
-    scans = [
-        try_build_pyarrow_scan(df, p.spec.required_columns) if allow_direct_read else None for df, p, _ in datasets
-    ]
-    spark = datasets[0][0].sparkSession
-    if all(scans):
-        sources = [
-            partial(group, i, (scan.read, placement, datasets[i][2]), [pa.record_batch({"id": [partition]})])
-            for i, scan in enumerate(filter(None, scans))
-            for partition in range(len(scan.partitions))
-        ]
-        shuffled = shuffle_batches(spark.sparkContext, sources, parts, "part")
-        return ShardLocationRdd(shuffled.mapPartitions(write).mapPartitions(shard_handles_from_arrow))
-    packed = []
-    for i, ((df, packing, valid), scan) in enumerate(zip(datasets, scans, strict=True)):
-        source, read = (
-            scan.build_partition_ids_and_reader(spark)
-            if scan
-            else prepare_arrow_transfer(df, packing.spec.required_columns)
-        )
-        packed.append(source.mapInArrow(partial(group, i, (read, placement, valid)), BLOCKS))
-    blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), parts, "part")
-    return persist_shard_locations(blocks.mapInArrow(write, HANDLES))
-
-
-def _call_with_storage_settings(
-    task: Callable[..., Iterator[pa.RecordBatch]],
-    packings: Any,
-    dataset_index: int,
-    extra_args: Any,
-    batches: Iterable[pa.RecordBatch],
-) -> Iterator[pa.RecordBatch]:
-    """Call `task` on a partition's Arrow batches, passing the column storage settings that the driver shared.
-
-    `packings.value` lists the settings of the training and validation data, and `dataset_index` selects one of them.
-    The call is `task(settings, *extra_args, batches)`.
-    """
-    return task(packings.value[dataset_index], *extra_args, iter(batches))
-
-
-def _group_partition_rows_by_shard(
-    packing: RowStorageSpec,
-    read_batches: TableReader,
-    placement: Placement,
-    is_validation: bool | None,
-    batches: Iterator[pa.RecordBatch],
-) -> Iterator[pa.RecordBatch]:
-    """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
-    context = TaskContext.get()
-    assert context is not None
-    pending: list[ShardWriterMessage] = []
-    size = 0
-    for block in encode_rows_and_group_by_shard(
-        read_batches(batches), packing, placement, context.partitionId(), is_validation
-    ):
-        pending.append(block)
-        size += 0 if block.rows is None else block.rows.nbytes
-        if size >= FLUSH_BYTES or block.note is not None:
-            yield _serialize_rows_for_shuffle(pending)
-            pending, size = [], 0
-    exclude_modules_from_gc()
-
-
-def _serialize_rows_for_shuffle(blocks: list[ShardWriterMessage]) -> pa.RecordBatch:
-    part, valid, rows, note = zip(*blocks, strict=True)
-    return pa.RecordBatch.from_arrays(
-        [
-            pa.array(part, pa.int32()),
-            pa.array(valid, pa.bool_()),
-            pa.array([None if r is None else serialize_rows(r) for r in rows], pa.binary()),
-            pa.array(note, pa.string()),
-        ],
-        ["part", "valid", "rows", "note"],
-    )
-
-
-def _write_partition_to_shard(
-    folder: str, packing: RowStorageSpec, batches: Iterator[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
-    context = TaskContext.get()
-    assert context is not None
-    with TrainValidWriter(context.partitionId(), resolve_scratch_folder(folder), packing=packing) as writer:
-        for batch in batches:
-            for part, valid, rows, note in zip(*batch.columns, strict=True):
-                assert part.as_py() == writer.part, (part, writer.part)
-                buffer = rows.as_buffer()
-                block = None if buffer is None else deserialize_rows(buffer)
-                writer.add(ShardWriterMessage(writer.part, valid.as_py(), block, note.as_py()))
-        handle = writer.close()
-    exclude_modules_from_gc()
-    yield shard_handle_to_arrow(handle)
-
-
-def resolve_scratch_folder(folder: str) -> str:
-    """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
-    spark_dirs = os.environ.get("SPARK_LOCAL_DIRS", "")
-    return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
+def _regroup(
+    jobs: ShardJobs, blocks: DataFrame | RDD[pa.RecordBatch], shards: SparkShards, placement: Placement
+) -> SparkShards:
+    """Write the rows of `shards` as new shards. `blocks` is the shuffled source from which the first were written."""
+    started = time.monotonic()
+    folder = f"sparkdl-{uuid.uuid4().hex}"
+    kept = jobs.plan_regrouping(blocks, shards.kept, placement, folder)
+    try:
+        handles = kept.collect()
+        info = update_shard_counts(shards.info, handles, placement)
+    except BaseException:
+        _delete_shards(kept, folder)
+        raise
+    log.info("regrouped %d shards into %d in %.1f s", len(shards.handles), len(handles), time.monotonic() - started)
+    return SparkShards(kept, handles, info, folder, partial(_regroup, jobs, blocks))
 
 
 def _delete_shards(persisted_handles: CachedShardLocations, folder: str, handles: tuple[ShardHandle, ...] = ()) -> None:

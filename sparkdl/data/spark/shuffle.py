@@ -6,7 +6,7 @@ workers that later train, which saves starting a second set of processes and gen
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,7 @@ from pyspark.serializers import NoOpSerializer
 if TYPE_CHECKING:
     from pyspark import RDD, SparkContext
 
-__all__ = ["shuffle_batches"]
+__all__ = ["repartition_batches", "shuffle_batches"]
 
 BatchSource = Callable[[], Iterator[pa.RecordBatch]]
 
@@ -26,28 +26,40 @@ def shuffle_batches(
 ) -> RDD[pa.RecordBatch]:
     """Run each source as one Spark task, and send each row to the partition whose ID is in `partition_id_column`.
 
+    See `repartition_batches`.
+    """
+    # Empty tasks make the slots of the next stage start their Python workers during this one.
+    slots = min(num_partitions, context.defaultParallelism)
+    count = max(len(sources), slots)
+    batches = context.parallelize(range(count), count).flatMap(partial(_run_source, sources))
+    return repartition_batches(batches, num_partitions, partition_id_column)
+
+
+def repartition_batches(
+    batches: RDD[pa.RecordBatch], num_partitions: int, partition_id_column: str
+) -> RDD[pa.RecordBatch]:
+    """Send each row to the partition whose ID is in `partition_id_column`.
+
     Rows arrive as one-row batches, so they should be large. `RDD.partitionBy` would buffer ten rows per partition in
     each task and pickle them, so this function calls the JVM classes beneath it.
     """
     from pyspark import RDD  # absent from the Connect-only client package
 
-    jvm: Any = context._jvm
-    # Empty tasks make idle slots start their Python workers during this stage instead of delaying the next one.
-    slots = min(num_partitions, context.defaultParallelism)
-    count = max(len(sources), slots)
-    tasks = context.parallelize(range(count), count)
-    keyed: Any = tasks.flatMap(partial(_serialize_keyed_rows, sources, partition_id_column))
+    jvm: Any = batches.context._jvm
+    keyed: Any = batches.mapPartitions(partial(_serialize_keyed_rows, partition_id_column))
     keyed._bypass_serializer = True
     pairs = jvm.PairwiseRDD(keyed._jrdd.rdd()).asJavaPairRDD()
     shuffled = jvm.PythonRDD.valueOfPair(pairs.partitionBy(jvm.PythonPartitioner(num_partitions, 0)))
-    return RDD(shuffled, context, NoOpSerializer()).map(_deserialize_row)
+    return RDD(shuffled, batches.context, NoOpSerializer()).map(_deserialize_row)
 
 
-def _serialize_keyed_rows(
-    sources: Sequence[BatchSource], partition_id_column: str, source_index: int
-) -> Iterator[bytes]:
+def _run_source(sources: Sequence[BatchSource], index: int) -> Iterable[pa.RecordBatch]:
+    return sources[index]() if index < len(sources) else ()
+
+
+def _serialize_keyed_rows(partition_id_column: str, batches: Iterable[pa.RecordBatch]) -> Iterator[bytes]:
     """Yield each row's partition ID and then its bytes, which is the input format of Spark's PairwiseRDD."""
-    for batch in sources[source_index]() if source_index < len(sources) else ():
+    for batch in batches:
         for row, part in enumerate(batch.column(partition_id_column).to_pylist()):
             sink = pa.BufferOutputStream()
             with pa.ipc.new_stream(sink, batch.schema) as stream:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -21,9 +22,9 @@ from sparkdl.data.stats.dataset import MAX_LABELS, DatasetStats, describe_invali
 from sparkdl.data.stats.grouped_split import check_grouped_split
 from sparkdl.data.tabular.encoder import Preparation, TableEncoder
 from sparkdl.data.tabular.warnings import find_suspicious_columns
-from sparkdl.errors import DataError
+from sparkdl.errors import DataError, TrainingError
 
-__all__ = ["build_data_info"]
+__all__ = ["build_data_info", "update_shard_counts"]
 
 log = logging.getLogger(__name__)
 
@@ -61,14 +62,12 @@ def build_data_info(
     spec = packing.spec
     refused = _check_invalid_rows(stats, packing)
     shape, target_shape = next(iter(stats.shapes))
-    train, valid = (tuple(piece.rows for piece in pieces) for pieces in zip(*(h[1:3] for h in handles), strict=True))
+    train = tuple(handle.train.rows for handle in handles)
+    valid = tuple(handle.valid.rows for handle in handles)
     check_grouped_split(spec, stats.split_extent)
     _check_split_sizes(sum(train), sum(valid), stats, spec)
     if preprocess is None:  # skew matters little for the single pass of an evaluation
-        placement = placement or Placement.from_rank_count(len(handles))
-        _warn_of_uneven_shard_sizes(
-            [t + v for t, v in zip(train, valid, strict=True)], spec, placement.largest_partition_fraction
-        )
+        _warn_of_uneven_shard_sizes(handles, spec, placement or Placement.from_rank_count(len(handles)))
     if preprocess is None and spec.standardize:
         assert stats.moments is not None
         preprocess = Preprocess.fit(spec.dtype, spec.scale, stats.moments, shape)
@@ -86,11 +85,28 @@ def build_data_info(
         valid,
         preprocess or Preprocess(spec.dtype, spec.scale),
         labels,
-        "-".join(f"{sum(checksums) % 2**64:016x}" for checksums in _list_shard_checksums(handles)),
+        _sum_checksums(handles),
         _compute_target_mean_and_std(spec, stats),
         None if labels is None else _count_rows_per_class(stats, labels),
         refused,
     )
+
+
+def update_shard_counts(info: DataInfo, handles: Sequence[ShardHandle], placement: Placement) -> DataInfo:
+    """Return `info` with the row counts of new shards of the same data. Raise TrainingError if their rows differ."""
+    counted = replace(
+        info,
+        train_counts=tuple(handle.train.rows for handle in handles),
+        valid_counts=tuple(handle.valid.rows for handle in handles),
+    )
+    if _sum_checksums(handles) != info.checksum:
+        raise TrainingError(
+            f"The source data has changed since the fit began: it had {info.train_rows:,} training and "
+            f"{info.valid_rows:,} validation rows, and rereading gave different content, with {counted.train_rows:,} "
+            f"and {counted.valid_rows:,} rows. Restart training on a fixed snapshot of the data."
+        )
+    _warn_of_uneven_shard_sizes(handles, info.spec, placement)
+    return counted
 
 
 def _check_split_sizes(train_rows: int, valid_rows: int, stats: DatasetStats, spec: DataSpec) -> None:
@@ -140,9 +156,11 @@ def _fit_tabular_encoder(
     return encoder
 
 
-def _list_shard_checksums(handles: Sequence[ShardHandle]) -> tuple[list[int], list[int]]:
-    """Return the training checksums and the validation checksums of all shards."""
-    return [handle.train.checksum for handle in handles], [handle.valid.checksum for handle in handles]
+def _sum_checksums(handles: Sequence[ShardHandle]) -> str:
+    """Return the checksums of all training rows and all validation rows, as in `DataInfo.checksum`."""
+    train = sum(handle.train.checksum for handle in handles)
+    valid = sum(handle.valid.checksum for handle in handles)
+    return f"{train % 2**64:016x}-{valid % 2**64:016x}"
 
 
 def _build_channel_normalizer(
@@ -214,10 +232,9 @@ def _count_rows_per_class(stats: DatasetStats, labels: LabelMap) -> tuple[int, .
     return tuple(np.bincount(labels.encode(values), rows, len(labels.classes)).astype(int).tolist())
 
 
-def _warn_of_uneven_shard_sizes(
-    rows_per_shard: Sequence[int], spec: DataSpec, largest_expected_fraction: float
-) -> None:
-    share = sum(rows_per_shard) * largest_expected_fraction
+def _warn_of_uneven_shard_sizes(handles: Sequence[ShardHandle], spec: DataSpec, placement: Placement) -> None:
+    rows_per_shard = [handle.train.rows + handle.valid.rows for handle in handles]
+    share = sum(rows_per_shard) * placement.largest_partition_fraction
     part, largest = max(enumerate(rows_per_shard), key=lambda item: item[1])
     if largest > SKEW_FACTOR * share and largest > share + SKEW_SIGMAS * math.sqrt(share):
         log.warning(

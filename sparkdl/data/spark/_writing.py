@@ -1,0 +1,217 @@
+"""The Spark jobs that write shard files: from a DataFrame, or from the rows of existing shards.
+
+Both jobs shuffle blocks of stored rows to their shards. Classic Spark keeps the shuffle files of the first job, and
+recomputes lost ones, so regrouping reads those and does not depend on the old shard files. Spark Connect cannot reuse a
+shuffle, so it copies the shard files, and goes back to the source if one is lost.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial, reduce
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import pyarrow as pa
+from pyspark import TaskContext
+from pyspark.sql import DataFrame
+
+from sparkdl.data.schema import RowStorageSpec
+from sparkdl.data.shards._regroup import read_shard_blocks, regroup_blocks
+from sparkdl.data.shards.pack import FLUSH_BYTES, ShardWriterMessage, encode_rows_and_group_by_shard
+from sparkdl.data.shards.placement import Placement
+from sparkdl.data.shards.wire import deserialize_rows, serialize_rows
+from sparkdl.data.shards.writer import TrainValidWriter
+from sparkdl.data.spark.columns import TableReader, prepare_arrow_transfer, repartition_by_id
+from sparkdl.data.spark.errors import SPARK_ERRORS
+from sparkdl.data.spark.handles import (
+    HANDLES,
+    CachedShardLocations,
+    ShardLocationDataFrame,
+    ShardLocationRdd,
+    exclude_modules_from_gc,
+    persist_shard_locations,
+    shard_handle_to_arrow,
+    shard_handles_from_arrow,
+)
+from sparkdl.data.spark.parquet_scan import try_build_pyarrow_scan
+from sparkdl.data.spark.session import fail_if_no_executors, is_connect_session
+from sparkdl.data.spark.shuffle import repartition_batches, shuffle_batches
+
+if TYPE_CHECKING:
+    from pyspark import RDD
+
+BLOCKS = "part int, valid boolean, rows binary, note string"
+
+
+class InputTable(NamedTuple):
+    """Training or validation data. `is_validation` is None if the spec splits the rows."""
+
+    df: DataFrame
+    packing: RowStorageSpec
+    is_validation: bool | None
+
+
+@dataclass(frozen=True)
+class ShardJobs:
+    """Builds the jobs that write the shards of one data set.
+
+    Attributes:
+        tables: The training data, and any separate validation data.
+        packings: A reference whose `value` lists the storage settings of `tables`, for tasks to read.
+    """
+
+    tables: Sequence[InputTable]
+    packings: Any
+
+    def shuffle_source(self, placement: Placement, allow_direct_read: bool) -> DataFrame | RDD[pa.RecordBatch]:
+        """Convert the source rows to blocks, with one partition per shard.
+
+        If `allow_direct_read` is true, tasks may read Parquet files with PyArrow, bypassing the JVM.
+        """
+        spark = self.tables[0].df.sparkSession
+        scans = [
+            try_build_pyarrow_scan(table.df, table.packing.spec.required_columns) if allow_direct_read else None
+            for table in self.tables
+        ]
+        if all(scans):
+            sources = [
+                partial(self._bind_encoder(i, scan.read, placement), [pa.record_batch({"id": [partition]})])
+                for i, scan in enumerate(filter(None, scans))
+                for partition in range(len(scan.partitions))
+            ]
+            return shuffle_batches(spark.sparkContext, sources, len(placement.parts), "part")
+        packed = []
+        for i, (table, scan) in enumerate(zip(self.tables, scans, strict=True)):
+            source, read = (
+                scan.build_partition_ids_and_reader(spark)
+                if scan
+                else prepare_arrow_transfer(table.df, table.packing.spec.required_columns)
+            )
+            packed.append(source.mapInArrow(self._bind_encoder(i, read, placement), BLOCKS))
+        blocks = repartition_by_id(reduce(DataFrame.unionAll, packed), len(placement.parts), "part")
+        return blocks if is_connect_session(spark) else _pin_shuffle(blocks)
+
+    def plan_writing(self, blocks: DataFrame | RDD[pa.RecordBatch], folder: str) -> CachedShardLocations:
+        """Build the job that writes each partition of `blocks` as a shard in the executors' scratch `folder`."""
+        write = partial(_write_shard, folder, self.packings)
+        if isinstance(blocks, DataFrame):
+            return persist_shard_locations(blocks.mapInArrow(write, HANDLES))
+        return ShardLocationRdd(blocks.mapPartitions(write).mapPartitions(shard_handles_from_arrow))
+
+    def plan_regrouping(
+        self, blocks: DataFrame | RDD[pa.RecordBatch], old: CachedShardLocations, placement: Placement, folder: str
+    ) -> CachedShardLocations:
+        """Build the job that writes the rows of the shards `old` as new shards. `blocks` is from `shuffle_source`."""
+        parts = len(placement.parts)
+        regroup = partial(_regroup_shuffled_blocks, placement)
+        if not isinstance(blocks, DataFrame):
+            return self.plan_writing(repartition_batches(blocks.mapPartitions(regroup), parts, "part"), folder)
+        if not isinstance(old, ShardLocationDataFrame):
+            return self.plan_writing(repartition_by_id(blocks.mapInArrow(regroup, BLOCKS), parts, "part"), folder)
+        new = self.plan_writing(self.shuffle_source(placement, allow_direct_read=False), folder)
+        assert isinstance(new, ShardLocationDataFrame)
+        with suppress(*SPARK_ERRORS):  # `new` then reads the source, which also reports any lasting failure
+            copied = old.frame.mapInArrow(partial(_regroup_shard_files, placement), BLOCKS)
+            write = partial(_write_shard, folder, self.packings)
+            new.write_from(repartition_by_id(copied, parts, "part").mapInArrow(write, HANDLES))
+        return new
+
+    def _bind_encoder(
+        self, table: int, read: TableReader, placement: Placement
+    ) -> Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
+        return partial(_encode_partition, self.packings, table, read, placement, self.tables[table].is_validation)
+
+
+def resolve_scratch_folder(folder: str) -> str:
+    """Return the path of `folder` in this executor's scratch space, which Spark clears when the executor exits."""
+    spark_dirs = os.environ.get("SPARK_LOCAL_DIRS", "")
+    return os.path.join(spark_dirs.split(",")[0] or tempfile.gettempdir(), folder)
+
+
+def _pin_shuffle(df: DataFrame) -> DataFrame:
+    """Return `df` backed by its RDD, so that all later queries read the same shuffle files instead of repeating it."""
+    spark = df.sparkSession
+    frame: Any = df._jdf
+    with fail_if_no_executors(spark.sparkContext):  # adaptive execution runs the shuffle here
+        return DataFrame(spark._jsparkSession.createDataFrame(frame.rdd(), frame.schema()), spark)
+
+
+def _get_partition_index() -> int:
+    context = TaskContext.get()
+    assert context is not None
+    return context.partitionId()
+
+
+def _encode_partition(
+    packings: Any,
+    table: int,
+    read: TableReader,
+    placement: Placement,
+    is_validation: bool | None,
+    batches: Iterable[pa.RecordBatch],
+) -> Iterator[pa.RecordBatch]:
+    """Convert a partition's rows to the storage format and group them by shard, before the shuffle."""
+    rows = read(iter(batches))
+    return _serialize_blocks(
+        encode_rows_and_group_by_shard(rows, packings.value[table], placement, _get_partition_index(), is_validation)
+    )
+
+
+def _regroup_shuffled_blocks(placement: Placement, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    return _serialize_blocks(regroup_blocks(_deserialize_blocks(batches), placement))
+
+
+def _regroup_shard_files(placement: Placement, handles: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    return _serialize_blocks(regroup_blocks(read_shard_blocks(shard_handles_from_arrow(handles)), placement))
+
+
+def _write_shard(folder: str, packings: Any, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Write one shard's rows to the executor's disk, and yield a row with the file paths and statistics."""
+    with TrainValidWriter(_get_partition_index(), resolve_scratch_folder(folder), packing=packings.value[0]) as writer:
+        for block in _deserialize_blocks(batches):
+            assert block.part == writer.part, (block.part, writer.part)
+            writer.add(block)
+        handle = writer.close()
+    exclude_modules_from_gc()
+    yield shard_handle_to_arrow(handle)
+
+
+def _serialize_blocks(blocks: Iterable[ShardWriterMessage]) -> Iterator[pa.RecordBatch]:
+    """Convert blocks to batches of about FLUSH_BYTES, with one row per block."""
+    pending: list[ShardWriterMessage] = []
+    size = 0
+    for block in blocks:
+        pending.append(block)
+        size += 0 if block.rows is None else block.rows.nbytes
+        if size >= FLUSH_BYTES:
+            yield _blocks_to_arrow(pending)
+            pending.clear()
+            size = 0
+    if pending:
+        yield _blocks_to_arrow(pending)
+    exclude_modules_from_gc()
+
+
+def _blocks_to_arrow(blocks: list[ShardWriterMessage]) -> pa.RecordBatch:
+    part, valid, rows, note = zip(*blocks, strict=True)
+    return pa.RecordBatch.from_arrays(
+        [
+            pa.array(part, pa.int32()),
+            pa.array(valid, pa.bool_()),
+            pa.array([None if r is None else serialize_rows(r) for r in rows], pa.binary()),
+            pa.array(note, pa.string()),
+        ],
+        ["part", "valid", "rows", "note"],
+    )
+
+
+def _deserialize_blocks(batches: Iterable[pa.RecordBatch]) -> Iterator[ShardWriterMessage]:
+    for batch in batches:
+        for part, valid, rows, note in zip(*batch.columns, strict=True):
+            buffer = rows.as_buffer()
+            block = None if buffer is None else deserialize_rows(buffer)
+            yield ShardWriterMessage(part.as_py(), valid.as_py(), block, note.as_py())

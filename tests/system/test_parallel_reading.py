@@ -1,0 +1,100 @@
+"""How many tasks read a DataFrame, and the regrouping of their shards."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from sparkdl.data import DataSpec, Placement, write_local_shards
+from sparkdl.data.spark._parallelism import count_reading_tasks
+from sparkdl.data.spark.files import read_files
+from sparkdl.data.spark.materialize import write_shards
+from sparkdl.errors import TrainingError
+from tests.support.spark_processes import ROOT
+
+SPEC = DataSpec(("x", "name"), "y", valid_fraction=0.2)
+
+
+def table(rows=600):
+    """A table with many duplicate rows, which the validation split divides."""
+    rng = np.random.default_rng(0)
+    names = [f"name {k}" for k in rng.integers(0, 5, rows)]
+    return pa.table({"x": rng.integers(0, 40, rows) * 1.0, "name": names, "y": rng.integers(0, 2, rows)})
+
+
+def numbers(spark, rows, partitions=None):
+    return spark.range(rows, numPartitions=partitions).selectExpr("id * 1d as x", "'a' as name", "id % 2 as y")
+
+
+def summarize(shards):
+    return [(h.train.rows, h.train.checksum, h.valid.rows, h.valid.checksum) for h in shards.handles], (
+        shards.info.to_json()
+    )
+
+
+def count_jobs(spark):
+    """Return the number of jobs that the session has started."""
+    return spark.sparkContext._jsc.sc().dagScheduler().numTotalJobs()
+
+
+@pytest.mark.versions
+def test_the_plan_decides_the_reading_tasks_without_a_job(spark):
+    income = read_files(spark, ROOT / "data" / "income" / "train.csv")
+    small = numbers(spark, 100, 32)
+    before = count_jobs(spark)
+    assert count_reading_tasks(income, DataSpec(income.columns[:-1], "income"), 32) == 1
+    assert count_reading_tasks(small, SPEC, 32) == 1
+    assert count_reading_tasks(small.repartition(200, "x").orderBy("y"), SPEC, 32) == 1
+    assert 1 < count_reading_tasks(numbers(spark, 3 * 10**6), SPEC, 32) < 32
+    assert count_reading_tasks(numbers(spark, 10**9), SPEC, 32) == 32
+    assert count_reading_tasks(small, DataSpec("x", "y", image="encoded"), 32) == 32
+    assert count_reading_tasks(small, replace(SPEC, columns={"name": {"kind": "text", "encoder": "e"}}), 32) == 32
+    assert count_reading_tasks(small.mapInArrow(lambda batches: batches, small.schema), SPEC, 32) == 32
+    assert count_jobs(spark) == before
+
+
+@pytest.mark.versions
+def test_an_input_of_unknown_size_is_probed(spark):
+    listed = spark.createDataFrame([(1.0, "a", 0)] * 50, "x double, name string, y int")
+    assert count_reading_tasks(listed, SPEC, 32) == 1
+    assert count_reading_tasks(numbers(spark, 2000).crossJoin(spark.range(2000)), SPEC, 32) == 32
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize("reader", ["pyarrow", "spark"])
+def test_regrouping_needs_neither_the_source_nor_the_old_shards(spark, tmp_path, reader):
+    source = tmp_path / "rows.parquet"
+    pq.write_table(table(), source)
+    df = spark.read.parquet(str(source))
+    placement = Placement.from_rank_count(4, idle=1, ranges=5)
+    with write_shards(df if reader == "pyarrow" else df.where("y >= 0"), SPEC, 2) as first:
+        source.unlink()
+        regrouped = first.reshard(placement)
+    with regrouped, write_local_shards(table().to_batches(), SPEC, placement, tmp_path) as direct:
+        assert summarize(regrouped) == summarize(direct)
+        os.remove(regrouped.handles[1].train.path)
+        regrouped.rebuild()
+        assert os.path.exists(regrouped.handles[1].train.path)
+        with regrouped.reshard(Placement.from_rank_count(2)) as again:
+            assert summarize(again) == summarize(first)
+
+
+def test_regrouped_shards_are_rebuilt_from_the_source_unless_it_has_changed(spark, tmp_path):
+    source = tmp_path / "rows.parquet"
+    pq.write_table(table(), source)
+    with write_shards(spark.read.parquet(str(source)), SPEC, 1) as first:
+        regrouped = first.reshard(Placement.from_rank_count(2))
+    with regrouped:
+        expected = summarize(regrouped)
+        regrouped.kept.rdd.cleanShuffleDependencies(blocking=True)  # as if all executors were lost
+        regrouped.rebuild()
+        assert summarize(regrouped) == expected
+        pq.write_table(table(500), source)
+        regrouped.kept.rdd.cleanShuffleDependencies(blocking=True)
+        with pytest.raises(TrainingError, match="changed"):
+            regrouped.reshard(Placement.from_rank_count(1))
