@@ -1,13 +1,15 @@
-"""Memory and CPUs available to this process, including the limits of containers (cgroup v1 and v2).
+"""Memory, CPUs and descriptors available to this process, within the limits of containers (cgroup v1 and v2).
 
 `sparkdl doctor` sends this module to executors that may lack sparkdl, so it uses only the standard library.
 """
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import resource
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -55,6 +57,23 @@ def available_cpus() -> int:
                 if quota > 0:
                     cpus = min(cpus, math.ceil(quota / period))
     return cpus
+
+
+def _get_descriptor_limits() -> tuple[int, int]:
+    """Return the soft and the hard limit on open files."""
+    soft, hard = (sys.maxsize if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))
+    return soft, hard
+
+
+def _count_open_descriptors() -> int:
+    try:
+        return len(os.listdir("/dev/fd"))
+    except OSError as error:
+        return _get_descriptor_limits()[0] if _is_out_of_descriptors(error) else 0
+
+
+def _is_out_of_descriptors(error: BaseException) -> bool:
+    return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE)
 
 
 def _find_cgroups(controller: str) -> Iterator[Path]:

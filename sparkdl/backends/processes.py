@@ -29,6 +29,7 @@ from sparkdl.backends.errors import WorkerExitError
 from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.threads import LocalBackend
 from sparkdl.comm import AllGather, Transport, TransportOptions
+from sparkdl.comm._descriptors import reserve_descriptors
 from sparkdl.data import ShardHandle
 from sparkdl.errors import ConfigError
 
@@ -39,6 +40,7 @@ T = TypeVar("T")
 UNGUARDED = 64  # exit code of a child whose main script lacks the `__main__` guard
 PRELOADED = ["sparkdl.strategies"]  # imported once, by the server that forks the processes
 IN_FILE_BYTES = 16 << 20  # arrays of at least this size are passed as files
+RANK_DESCRIPTORS = 3  # on the driver: two pipes to the process, and its connection
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")  # BLAS thread limits
 
 
@@ -99,8 +101,12 @@ class ProcessBackend(LocalBackend):
 
         Returns:
             An object with which to wait for the workers or cancel them.
+
+        Raises:
+            ConfigError: If this process may not open enough files and sockets for the workers.
         """
         size = len(shards.handles)
+        reserve_descriptors(f"The driver of {size} workers", RANK_DESCRIPTORS * size)
         members = (_ProcessRank(rank, size, handle, self._driver_host) for rank, handle in enumerate(shards.handles))
         return _WorkerProcesses(members, fn, self._prepare)
 

@@ -29,6 +29,7 @@ def join_process_group(
         attempt=group.attempt,
         options=select_interface_toward_driver(options, driver_host),
         peers=peers,
+        on_demand=peers is None,
     )
 
 

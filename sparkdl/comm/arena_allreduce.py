@@ -23,15 +23,8 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.executor import REDUCERS, compile_schedule, execute_schedule
-from sparkdl.comm.schedules import (
-    CollectiveSchedule,
-    RingAllgather,
-    ScheduleStep,
-    chunk_bounds,
-    rabenseifner_schedule,
-    restrict_schedule_to_ranks,
-    split_range,
-)
+from sparkdl.comm.schedules import CollectiveSchedule, chunk_bounds, rabenseifner_schedule, split_range, tree_schedule
+from sparkdl.comm.schedules.base import _RankSubsetSchedule
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.arena import (
     COPIED,
@@ -108,19 +101,12 @@ def group_ranks_by_shared_memory(t: Transport, tag: int = 0) -> RankPlacement:
     if arena is None:
         return RankPlacement(tuple(range(t.size)))
     if arena.layout is None:
-        rows = np.zeros((t.size, t.size), np.uint8)  # row r marks the ranks that rank r can share memory with
-        rows[t.rank, list(arena.members)] = 1
-        _allgather_rows(t, rows, tag)
-        agreed = all((rows[peer] == rows[t.rank]).all() for peer in arena.members)
-        slot_bytes = _choose_shared_buffer_bytes(int(rows.sum(axis=1).max()))
+        slot_bytes = _choose_shared_buffer_bytes(max(_allgather_number(t, len(arena.members), tag)))
         memory = None
-        if agreed and len(arena.members) > 1:
+        if len(arena.members) > 1:
             memory = map_shared_memory(t, arena.members, compute_arena_bytes(len(arena.members), slot_bytes), tag)
         arena.attach_memory(memory, slot_bytes)
-        firsts = np.zeros((t.size, 1), np.int64)
-        firsts[t.rank] = arena.members[0]
-        _allgather_rows(t, firsts, tag)
-        arena.layout = RankPlacement.from_host_names(firsts[:, 0].tolist())
+        arena.layout = RankPlacement.from_host_names(_allgather_number(t, arena.members[0], tag))
     return arena.layout
 
 
@@ -150,12 +136,11 @@ def matches_recursive_doubling_sum_order(layout: RankPlacement) -> bool:
     return len(layout.ranks_by_host) in (1, size) or (len(sizes) == 1 and consecutive and size & (size - 1) == 0)
 
 
-def _allgather_rows(t: Transport, rows: Array, tag: int) -> None:
-    """Allgather a matrix in which rank r has filled row r."""
-    bounds = tuple(rows.shape[1] * rank for rank in range(t.size + 1))
-    execute_schedule(
-        t, compile_schedule(RingAllgather(bounds), t.rank, t.size, rows.size, 1), rows.reshape(-1), tag=tag
-    )
+def _allgather_number(t: Transport, number: int, tag: int) -> list[int]:
+    numbers = np.zeros(t.size, np.int64)
+    numbers[t.rank] = number
+    execute_schedule(t, compile_schedule(tree_schedule, t.rank, t.size, t.size, t.size), numbers, tag=tag)
+    return [int(each) for each in numbers]
 
 
 def _choose_shared_buffer_bytes(num_ranks: int) -> int:
@@ -291,17 +276,6 @@ class _PipelinedAllreduce:
                 self.between, self.t.rank, self.t.size, local_slice.size, max(1, local_slice.size)
             )
             execute_schedule(self.t, program, local_slice, self.op, self.tag)
-
-
-@dataclass(frozen=True)
-class _RankSubsetSchedule:
-    """A collective algorithm in which only the ranks in `members` take part."""
-
-    members: tuple[int, ...]
-    schedule: CollectiveSchedule
-
-    def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
-        return restrict_schedule_to_ranks(self.members, self.schedule, rank, count, segment)
 
 
 def _reduce_arrays(operands: list[Array], out: Array, op: Op) -> None:

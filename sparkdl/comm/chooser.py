@@ -101,6 +101,17 @@ def available_algorithms(hosts: RankPlacement) -> dict[str, AllreduceName]:
     return available
 
 
+def _list_reproducible_algorithms(hosts: RankPlacement, arenas: RankPlacement) -> tuple[str, ...]:
+    """List algorithms that give identical sums and, if hosts have several ranks, reduce within each host first.
+
+    `arenas` groups the ranks that share memory. A flat butterfly would send each host's data over its network link once
+    per rank, unless the ranks of each host are consecutive.
+    """
+    if arenas.is_hierarchical:
+        return ("shared",)
+    return BUTTERFLIES if matches_recursive_doubling_sum_order(hosts) else ("hierarchical",)
+
+
 def sort_algorithms_by_cost(hosts: RankPlacement, links: NetworkMeasurements, nbytes: int) -> list[AlgorithmCandidate]:
     """Return the allowed allreduce algorithms and their predicted times for a vector of `nbytes`, fastest first."""
     p = len(hosts.groups)
@@ -217,6 +228,7 @@ class AllReducer:
         algorithm: The name of an algorithm to use for all sizes.
         budget_s: Time limit for benchmarking, in seconds.
         reproducible: Only use algorithms with the same summation order, so that results do not depend on the choice.
+            These reduce within each host first, so on several hosts the order follows the placement of the ranks.
         table: Algorithm choices by message size, from an earlier instance's `table`. Skips the measurements.
 
     Raises:
@@ -302,6 +314,10 @@ class AllReducer:
 
     def _benchmark_algorithms(self, budget_s: float, reproducible: bool) -> tuple[AlgorithmChoice, ...]:
         t, hosts = self.transport, self.hosts
+        layout = group_ranks_by_shared_memory(t)
+        names = _list_reproducible_algorithms(hosts, layout) if reproducible else None
+        if names is not None and len(names) == 1:
+            return (AlgorithmChoice(1 << 62, names[0], SEGMENT_BYTES),)
         flat = measure_latency_and_bandwidth(t, [range(t.size)])
         links = NetworkMeasurements(flat, flat if t.size == 2 else measure_latency_and_bandwidth(t, [range(2)]))
         if hosts.is_hierarchical:
@@ -310,13 +326,10 @@ class AllReducer:
                 within=measure_latency_and_bandwidth(t, hosts.ranks_by_host),
                 between=measure_latency_and_bandwidth(t, [heads]),
             )
-        layout = group_ranks_by_shared_memory(t)
         if len(layout.ranks_by_host) < t.size:
             links = links._replace(arenas=layout)
-        if reproducible:
-            links = links._replace(
-                names=frozenset(BUTTERFLIES if matches_recursive_doubling_sum_order(layout) else BUTTERFLIES[:2])
-            )
+        if names is not None:
+            links = links._replace(names=frozenset(names))
         self.links = links
         times = benchmark_allreduce_algorithms(
             t, self.schedules, lambda nbytes: select_benchmark_candidates(hosts, links, nbytes), budget_s

@@ -23,7 +23,6 @@ from sparkdl.comm.schedules import (
     CollectiveSchedule,
     HierarchicalSchedule,
     RerootedSchedule,
-    RingAllgather,
     RingReduceScatter,
     chain_broadcast,
     chain_reduce,
@@ -32,6 +31,7 @@ from sparkdl.comm.schedules import (
     tree_broadcast,
     tree_reduce,
 )
+from sparkdl.comm.schedules._bruck import choose_allgather
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.comm.transport.base import SendHandle, Transport
 from sparkdl.errors import InvalidValueError
@@ -311,7 +311,7 @@ def allgather(t: Transport, vec: Array, bounds: tuple[int, ...] | None = None, t
     Raises:
         CommError: If communication fails.
     """
-    _run_schedule(t, RingAllgather(_resolve_chunk_bounds(t, vec, bounds)), vec, "sum", 1, tag)
+    _run_schedule(t, choose_allgather(vec.nbytes / t.size, _resolve_chunk_bounds(t, vec, bounds)), vec, "sum", 1, tag)
 
 
 def allgatherv(t: Transport, part: Array, tag: int = 0) -> list[Array]:

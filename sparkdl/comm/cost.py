@@ -12,6 +12,7 @@ from collections.abc import Callable
 from math import sqrt
 from typing import NamedTuple
 
+from sparkdl.comm.arena_allreduce import _choose_shared_buffer_bytes
 from sparkdl.comm.schedules.base import CollectiveSchedule, ScheduleStep, list_schedule_steps
 from sparkdl.comm.topology import RankPlacement
 
@@ -141,13 +142,15 @@ def shared_memory_allreduce_cost(
 
     Let k be the ranks per host, alpha the latency, gamma the time to reduce a byte, and c the time to copy a byte
     (measured as 0.8 times the time to send it). A host takes 3 alpha + n ((2 k - 1) / k c + (k - 1) / k gamma), or
-    alpha + n (c + (k - 1) gamma) for a `small_vector`. Between hosts, the time of Rabenseifner's allreduce is added.
+    alpha + n (c + (k - 1) gamma) for a `small_vector`. Between hosts, the time of Rabenseifner's allreduce is added:
+    a host's ranks share one link, and pay its latency once for each staging buffer that the vector fills.
     """
     k = max(map(len, shared_memory_groups.ranks_by_host))
     if len(shared_memory_groups.ranks_by_host) == 1 and small_vector:
         return within.alpha + n * (COPY * within.beta + (k - 1) * within.gamma)
     inner = 3 * within.alpha + n * ((2 - 1 / k) * COPY * within.beta + (1 - 1 / k) * within.gamma)
-    shared = between._replace(gamma=between.gamma / shared_memory_groups.max_leaders_per_host)
+    chunks = max(1, -(-n // _choose_shared_buffer_bytes(k)))
+    shared = LinkCost(chunks * between.alpha, between.beta, between.gamma / shared_memory_groups.max_leaders_per_host)
     return inner + rabenseifner_cost(len(shared_memory_groups.ranks_by_host), n, shared)
 
 

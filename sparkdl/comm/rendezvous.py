@@ -9,18 +9,16 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 
+from sparkdl.comm._descriptors import count_rank_descriptors, reserve_descriptors
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.base import CommError, RendezvousError, Transport
-from sparkdl.comm.transport.channel import Channel
-from sparkdl.comm.transport.connector import Connector
+from sparkdl.comm.transport.connector import BackgroundConnector, Connector
 from sparkdl.comm.transport.memory_sharing import get_host_and_container_id, supports_shared_memory
 from sparkdl.comm.transport.mesh import FullMeshTransport
 from sparkdl.comm.transport.options import TransportOptions
-from sparkdl.comm.transport.stream import Stream
-from sparkdl.comm.transport.tcp import TcpChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
 
 __all__ = ["AllGather", "connect"]
@@ -48,6 +46,11 @@ class _RankInfo:
     streams: int = 1
     peers: list[int] | None = None
 
+    def to_json(self) -> str:
+        """Serialize the fields that differ from their defaults. The driver sends every record to every rank."""
+        changed = {f.name: getattr(self, f.name) for f in fields(self) if getattr(self, f.name) != f.default}
+        return json.dumps(changed, separators=(",", ":"))
+
 
 def connect(
     rank: int,
@@ -59,10 +62,11 @@ def connect(
     attempt: int = 0,
     options: TransportOptions | None = None,
     peers: Collection[int] | None = None,
+    on_demand: bool = False,
 ) -> Transport:
     """Connect this rank to its peers, through shared memory where possible and over TCP otherwise.
 
-    All ranks call this together. All connections are made here, and no port stays open afterwards.
+    All ranks call this together. Without `on_demand`, all connections are made here and no port stays open.
 
     Args:
         rank: Index of this rank.
@@ -74,6 +78,8 @@ def connect(
         attempt: Restart counter. Connections from other attempts are rejected.
         options: Timeouts, addresses and encryption.
         peers: Ranks to connect to, by default all. Two ranks are connected if either lists the other.
+        on_demand: Instead of `peers`, connect to the ranks at distances 1, 2, 4 and so on, which carry the news of a
+            failure to all ranks, and to any other rank at its first message. All ranks must pass the same value.
 
     Returns:
         The connected transport.
@@ -85,38 +91,76 @@ def connect(
     identity = RankCredentials.from_job_credentials(rank, size, job_id, attempt, secret)
     if size == 1:
         return FullMeshTransport(rank, (get_host_and_container_id(),), {}, {}, WakeEvent(), options, 0.0)
-    listener, infos = _exchange_addresses(rank, size, allgather, options, peers)
-    with listener, ExitStack() as cleanup:
-        wake_event = WakeEvent()
-        cleanup.callback(wake_event.close)
-        connector = _create_connector(identity, listener, infos, wake_event, options)
-        cleanup.callback(connector.close)
+    if on_demand:
+        peers = {(rank + sign * (1 << k)) % size for k in range((size - 1).bit_length()) for sign in (1, -1)}
+        if len(peers) == size - 1:
+            on_demand = False
+    listener, infos = _exchange_addresses(rank, size, allgather, options, None if on_demand else peers, on_demand)
+    me = infos[rank]
+    local = [info.rank for info in infos if info is not me and info.memory and me.memory and info.host == me.host]
+    addresses = {
+        info.rank: (info.address, info.port)
+        for info in infos
+        if info is not me and (_wants_connection_to(me, info) or _wants_connection_to(info, me))
+    }
+    options = replace(options, streams=min(info.streams for info in infos))
+    with ExitStack() as cleanup:
+        cleanup.enter_context(listener)
+        background = None
         failure = None
         try:
-            connector.connect_to_peers()
+            if not on_demand:  # again, now with the ranks that list this one
+                _reserve_for_peers(rank, size, options, len(addresses))
+            wake_event = WakeEvent()
+            cleanup.callback(wake_event.close)
+            connector = Connector(identity, listener, addresses, local, wake_event, options)
+            cleanup.callback(connector.close)
+            connector.connect_to_peers(peers if on_demand else None)
+            if on_demand:
+                background = BackgroundConnector(connector, listener)
+                cleanup.callback(background.close)
+            else:
+                listener.close()
         except Exception as error:  # of any kind: the others must know, or they would wait for ever
             failure = error
-        _allgather_rank_info(allgather, _build_connection_status(rank, failure), size)
-        hosts = tuple(info.host for info in infos)
+        _allgather_rank_info(allgather, _build_connection_status(rank, failure), size, failure)
+        connected = connector.take_connected()
         mesh = FullMeshTransport(
             rank,
-            hosts,
-            _build_data_channels_by_peer(connector),
-            _get_heartbeat_connections(connector),
+            tuple(info.host for info in infos),
+            {peer: channel for peer, channel, _ in connected},
+            {peer: control for peer, _, control in connected},
             wake_event,
             options,
             _choose_busy_wait_seconds(rank, infos),
+            local=local,
+            connector=background,
         )
         cleanup.pop_all()
         return mesh
 
 
+def _reserve_for_peers(rank: int, size: int, options: TransportOptions, peers: int | None) -> None:
+    """Check the descriptor limit for `peers` connections or, if None, for connections on demand."""
+    needed = count_rank_descriptors(size, options.streams, peers)
+    wanted = count_rank_descriptors(size, options.streams, size - 1 if peers is None else peers)
+    reserve_descriptors(f"Rank {rank} of {size}, on {socket.gethostname()},", needed, wanted)
+
+
 def _exchange_addresses(
-    rank: int, size: int, allgather: AllGather, options: TransportOptions, peers: Collection[int] | None
+    rank: int,
+    size: int,
+    allgather: AllGather,
+    options: TransportOptions,
+    peers: Collection[int] | None,
+    on_demand: bool,
 ) -> tuple[socket.socket, list[_RankInfo]]:
     """Open a listening socket, and return it together with the addresses and host details of all ranks."""
     listener = None
+    failure = None
     try:
+        listed = size - 1 if peers is None else len({*peers} - {rank})
+        _reserve_for_peers(rank, size, options, None if on_demand else listed)
         listener = listen(options)
         address, port = listener.getsockname()[:2]
         info = _RankInfo(
@@ -130,9 +174,10 @@ def _exchange_addresses(
             peers=None if peers is None else sorted(peers),
         )
     except Exception as error:
+        failure = error
         info = _build_connection_status(rank, error)
     try:
-        infos = _allgather_rank_info(allgather, info, size)
+        infos = _allgather_rank_info(allgather, info, size, failure)
         _reject_loopback_across_hosts(rank, infos)
     except BaseException:
         if listener is not None:
@@ -142,11 +187,14 @@ def _exchange_addresses(
     return listener, infos
 
 
-def _allgather_rank_info(allgather: AllGather, info: _RankInfo, size: int) -> list[_RankInfo]:
-    """Gather every rank's connection details, in rank order. If any rank reports an error, all ranks raise it."""
-    infos = sorted(
-        (_RankInfo(**json.loads(text)) for text in allgather(json.dumps(asdict(info)))), key=lambda c: c.rank
-    )
+def _allgather_rank_info(
+    allgather: AllGather, info: _RankInfo, size: int, failure: Exception | None
+) -> list[_RankInfo]:
+    """Gather every rank's connection details, in rank order. If any rank reports an error, all ranks raise it.
+
+    `failure` is this rank's own error, if any, and becomes the cause.
+    """
+    infos = sorted((_RankInfo(**json.loads(text)) for text in allgather(info.to_json())), key=lambda c: c.rank)
     if [other.rank for other in infos] != list(range(size)):
         raise RendezvousError(
             f"allgather must return one record for each of ranks 0..{size - 1}; got {[c.rank for c in infos]}",
@@ -156,7 +204,9 @@ def _allgather_rank_info(allgather: AllGather, info: _RankInfo, size: int) -> li
         # An unreachable rank blames one peer, but all of its peers blame it, so take the majority.
         culprit = Counter(other.culprit for other in failed).most_common(1)[0][0]
         first = next(other for other in failed if other.culprit == culprit)
-        raise RendezvousError(f"the ranks could not connect: {first.error}", rank=info.rank, culprit=culprit)
+        raise RendezvousError(
+            f"the ranks could not connect: {first.error}", rank=info.rank, culprit=culprit
+        ) from failure
     return infos
 
 
@@ -181,37 +231,8 @@ def _reject_loopback_across_hosts(rank: int, infos: list[_RankInfo]) -> None:
             )
 
 
-def _create_connector(
-    identity: RankCredentials,
-    listener: socket.socket,
-    infos: list[_RankInfo],
-    wake_event: WakeEvent,
-    options: TransportOptions,
-) -> Connector:
-    me = infos[identity.rank]
-    others = [
-        info for info in infos if info is not me and (_wants_connection_to(me, info) or _wants_connection_to(info, me))
-    ]
-    addresses = {info.rank: (info.address, info.port) for info in others}
-    sharing = [info.rank for info in others if info.memory and me.memory and info.host == me.host]
-    options = replace(options, streams=min(info.streams for info in infos))
-    return Connector(identity, listener, addresses, sharing, wake_event, options)
-
-
 def _wants_connection_to(rank_info: _RankInfo, peer_info: _RankInfo) -> bool:
     return rank_info.peers is None or peer_info.rank in rank_info.peers
-
-
-def _build_data_channels_by_peer(connector: Connector) -> dict[int, Channel]:
-    channels: dict[int, Channel] = dict(connector.memory)
-    for peer in {edge.peer for edge in connector.streams if edge.stream}:
-        edges = sorted(edge for edge in connector.streams if edge.peer == peer and edge.stream)
-        channels[peer] = TcpChannel([connector.streams[edge] for edge in edges])
-    return channels
-
-
-def _get_heartbeat_connections(connector: Connector) -> dict[int, Stream]:
-    return {edge.peer: stream for edge, stream in connector.streams.items() if edge.stream == 0}
 
 
 def _choose_busy_wait_seconds(rank: int, infos: list[_RankInfo]) -> float:

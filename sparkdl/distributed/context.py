@@ -6,6 +6,7 @@ The strategy receives the rank's resources as a `WorkerContext`, and implements 
 from __future__ import annotations
 
 import json
+import math
 import time
 from abc import abstractmethod
 from collections.abc import Mapping
@@ -15,7 +16,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, allgather, broadcast
+from sparkdl.comm import Transport, allgather, allgatherv, broadcast
 from sparkdl.distributed.worker.groups import NewGroup
 from sparkdl.train import FitSpec, ShardWorker, StepRunner, TrainState
 from sparkdl.train.profiling.usage import ResourceUsage
@@ -210,13 +211,23 @@ def gather_rank_state(comm: Transport, local_arrays: Mapping[str, Array]) -> dic
     `local_arrays` holds the calling rank's arrays.
     Arrays with the same shape on all ranks are stacked to (ranks, ...). The others are stored under one key per rank.
     """
-    specs = [(name, str(a.dtype), a.shape) for name, a in local_arrays.items()]
+    own_specs = json.dumps([(name, str(a.dtype), a.shape) for name, a in local_arrays.items()])
+    specs_by_rank = [
+        [(name, dtype, tuple(shape)) for name, dtype, shape in json.loads(text.tobytes())]
+        for text in allgatherv(comm, np.frombuffer(own_specs.encode(), np.uint8))
+    ]
+    # The arrays travel up a binomial tree one at a time, so that rank 0 needs no connection to every rank.
     if comm.rank:
-        text = np.frombuffer(json.dumps(specs).encode(), np.uint8)
-        for part in (np.array([len(text)]), text, *local_arrays.values()):
-            comm.isend(0, 0, np.ascontiguousarray(part).reshape(-1)).wait()
+        span = comm.rank & -comm.rank
+        for rank in range(comm.rank, min(comm.rank + span, comm.size)):
+            for name, dtype, shape in specs_by_rank[rank]:
+                if rank == comm.rank:
+                    flat = np.ascontiguousarray(local_arrays[name]).reshape(-1)
+                else:
+                    flat = np.empty(math.prod(shape), dtype)
+                    comm.recv(_find_child_toward(comm.rank, rank), 0, flat)
+                comm.isend(comm.rank - span, 0, flat).wait()
         return {}
-    specs_by_rank = [specs, *(_receive_array_specs(comm, rank) for rank in range(1, comm.size))]
     common = set.intersection(*map(set, specs_by_rank))
     gathered: dict[str, Array] = {}
     for rank, specs in enumerate(specs_by_rank):
@@ -226,7 +237,7 @@ def gather_rank_state(comm: Transport, local_arrays: Mapping[str, Array]) -> dic
             else:
                 target = gathered[f"{OF_RANK}{rank}:{comm.size}/{name}"] = np.empty(shape, dtype)
             if rank:
-                comm.recv(rank, 0, target.reshape(-1))
+                comm.recv(_find_child_toward(0, rank), 0, target.reshape(-1))
             else:
                 target[...] = local_arrays[name]
     return gathered
@@ -252,9 +263,6 @@ def split_rank_state(state: Mapping[str, Any]) -> tuple[dict[str, Array], dict[s
     return own, rest
 
 
-def _receive_array_specs(comm: Transport, rank: int) -> list[tuple[str, str, tuple[int, ...]]]:
-    length = np.empty(1, np.int64)
-    comm.recv(rank, 0, length)
-    text = np.empty(int(length[0]), np.uint8)
-    comm.recv(rank, 0, text)
-    return [(name, dtype, tuple(shape)) for name, dtype, shape in json.loads(text.tobytes())]
+def _find_child_toward(rank: int, descendant: int) -> int:
+    """Return the child of `rank` whose subtree of the binomial tree contains `descendant`."""
+    return rank + (1 << ((descendant - rank).bit_length() - 1))

@@ -13,9 +13,10 @@ from typing_extensions import Self
 from sparkdl import errors
 from sparkdl.backends.errors import DriverUnreachableError, WorkerExitError
 from sparkdl.comm import CommError, PeerAborted, RendezvousError
+from sparkdl.comm._descriptors import find_descriptor_error
 from sparkdl.data import ShardMissing
 from sparkdl.distributed.protocol.messages import Message
-from sparkdl.errors import SparkdlError, TrainingError
+from sparkdl.errors import ConfigError, SparkdlError, TrainingError
 from sparkdl.versions import add_note
 
 __all__ = ["FailureEvidence", "LaunchFailure", "RankFailure"]
@@ -67,6 +68,9 @@ class RankFailure:
     @classmethod
     def from_exception(cls, error: BaseException, size: int) -> Self:
         """Describe an exception raised by one of `size` ranks."""
+        trace = "".join(traceback.format_exception(error))[-TRACEBACK_CHARS:]
+        if (limit_error := find_descriptor_error(error)) is not None:
+            return cls(ConfigError.__name__, str(limit_error), trace)
         culprit = error.culprit if isinstance(error, CommError) else None
         if culprit is not None:
             culprit %= size  # in further process groups, servers have numbers after the ranks
@@ -78,7 +82,7 @@ class RankFailure:
         return cls(
             kind=type(error).__name__,
             text=str(error),
-            traceback="".join(traceback.format_exception(error))[-TRACEBACK_CHARS:],
+            traceback=trace,
             own=own,
             culprit=None if own else culprit,
             missing=missing,

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple
 
+from sparkdl.comm._descriptors import REMEDY, SPARE, count_rank_descriptors
 from sparkdl.doctor.findings import CheckResult
 from sparkdl.doctor.host import PACKAGES
 from sparkdl.doctor.network import NetworkProbeResult
@@ -15,6 +17,7 @@ __all__ = ["HostInfo", "check_hosts", "check_network", "find_min_task_memory"]
 
 MAX_HOSTS_LISTED = 3  # per message
 MIN_MEMORY_BYTES, MIN_SCRATCH_BYTES = 512 << 20, 2 << 30  # a worker needs 200 MB for its libraries alone
+PYTHON_DESCRIPTORS = 16  # open in a Python worker or driver before a fit begins
 MAX_CLOCK_SKEW_S = 1.0  # more skew affects logs, TLS certificates and the detection of new partitions
 MIN_SPEED_RATIO = 0.75  # of the median speed
 INSTALL = "install the packages on every node, or ship them with `sparkdl submit --environment`"
@@ -34,6 +37,7 @@ class HostInfo(NamedTuple):
     blas_threads: int | Unknown
     memory_bytes: int | Unknown
     scratch: tuple[str, int] | Unknown
+    max_open_files: int = sys.maxsize  # the hard limit, up to which a fit raises the soft one
 
 
 def check_hosts(
@@ -55,6 +59,7 @@ def check_hosts(
         _check_blas_thread_count(host_infos, cpus),
         _check_memory(host_infos, container_bytes),
         _check_scratch_folder(host_infos),
+        _check_open_files(host_infos, driver),
     ]
 
 
@@ -159,6 +164,21 @@ def _check_scratch_folder(host_infos: Sequence[HostInfo]) -> CheckResult:
     return (
         CheckResult(check, "ok", value) if free >= MIN_SCRATCH_BYTES else CheckResult(check, "warning", value, remedy)
     )
+
+
+def _check_open_files(host_infos: Sequence[HostInfo], driver: HostInfo) -> CheckResult:
+    """Compare the descriptor limits with the need of an allreduce on one worker per task."""
+    workers = len(host_infos)
+    worst = min(host_infos, key=lambda f: f.max_open_files)
+    base = PYTHON_DESCRIPTORS + SPARE
+    sides = [
+        (f"a worker on {worst.host}", base + count_rank_descriptors(workers), worst.max_open_files),
+        ("the driver", base + workers, driver.max_open_files),
+    ]
+    value = ", ".join(f"{who} needs {needed:,} of {limit:,}" for who, needed, limit in sides)
+    if all(needed <= limit for _, needed, limit in sides):
+        return CheckResult("open files", "ok", value)
+    return CheckResult("open files", "error", f"{value}, with {workers} workers", REMEDY)
 
 
 def _check_driver_reachable(probes: Sequence[NetworkProbeResult]) -> CheckResult:

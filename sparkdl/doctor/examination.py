@@ -28,7 +28,7 @@ from sparkdl.errors import ConfigError, SparkdlError
 
 __all__ = ["check_cluster_readiness"]
 
-MAX_TASKS = 512  # the network probe connects every pair of tasks
+MAX_TASKS = 512  # the driver serves each task of the network probe on a thread
 PREREQUISITES = ("Python", "packages", "sparkdl")  # checks that must pass before the network probe can run
 
 

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from sparkdl.resources import available_memory
+from sparkdl.resources import _get_descriptor_limits, available_memory
 
 __all__ = ["PACKAGES", "inspect_host"]
 
@@ -38,6 +38,7 @@ def inspect_host(numbers: Iterable[int]) -> Iterator[dict[str, Any]]:
         "blas_threads": _call_or_describe_error(_count_blas_threads),
         "memory_bytes": _call_or_describe_error(available_memory),
         "scratch": _call_or_describe_error(_probe_scratch_folder),
+        "max_open_files": _get_descriptor_limits()[1],
     }
 
 

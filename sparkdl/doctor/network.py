@@ -176,7 +176,7 @@ def _measure_latency_and_bandwidth(
     size, allgather = setup.size, partial(_allgather_via_driver, setup, rank)
     options = replace(setup.options, connect_timeout_s=CONNECT_S, timeout_s=CONNECT_S, operation_timeout_s=CONNECT_S)
     try:
-        with connect(rank, size, allgather, setup.secret, job_id="doctor", options=options) as t:
+        with connect(rank, size, allgather, setup.secret, job_id="doctor", options=options, on_demand=True) as t:
             hosts = RankPlacement.from_host_names(t.hosts)
             leaders = [ranks[0] for ranks in hosts.ranks_by_host]
             return result._replace(

@@ -5,8 +5,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from functools import lru_cache
 
-from sparkdl.comm.arena_allreduce import is_small_vector, matches_recursive_doubling_sum_order
-from sparkdl.comm.chooser import BUTTERFLIES, AlgorithmChoice, NetworkMeasurements, choose_algorithms_by_size
+from sparkdl.comm.arena_allreduce import is_small_vector
+from sparkdl.comm.chooser import (
+    AlgorithmChoice,
+    NetworkMeasurements,
+    _list_reproducible_algorithms,
+    choose_algorithms_by_size,
+)
 from sparkdl.comm.topology import RankPlacement
 from sparkdl.simulate.cluster import Cluster
 
@@ -35,6 +40,5 @@ def _build_algorithm_table(name: str, cluster: Cluster) -> tuple[AlgorithmChoice
     if cluster.per_host > 1:
         links = links._replace(arenas=hosts)
     if name == "auto":
-        ordered = BUTTERFLIES if matches_recursive_doubling_sum_order(hosts) else BUTTERFLIES[:2]
-        links = links._replace(names=frozenset(ordered))
+        links = links._replace(names=frozenset(_list_reproducible_algorithms(hosts, hosts)))
     return choose_algorithms_by_size(hosts, links, {})

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from sparkdl.comm.compress import Compressor, Uncompressed
-from sparkdl.comm.schedules import RingAllgather, chunk_bounds
+from sparkdl.comm.schedules import chunk_bounds
+from sparkdl.comm.schedules._bruck import choose_allgather
 from sparkdl.comm.schedules.base import Recv, ScheduleStep, Send
 from sparkdl.simulate.base import RawSimulationResult, SimulationInputs
 from sparkdl.simulate.collective import AllreduceSimulator, CollectiveScheduleSimulator, CollectiveSimulator
@@ -64,9 +65,9 @@ def build_reduction_collectives(
 
 
 def _build_allgather(setting: SimulationInputs, nbytes: float) -> CollectiveScheduleSimulator:
-    """Build a simulated ring allgather of `nbytes` per rank."""
+    """Build a simulated allgather of `nbytes` per rank."""
     return CollectiveScheduleSimulator(
-        RingAllgather(), setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True
+        choose_allgather(nbytes), setting.cluster, setting.cluster.workers, 1, nbytes, rotational=True
     )
 
 

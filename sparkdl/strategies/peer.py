@@ -15,6 +15,7 @@ from typing import Literal, Protocol
 from sparkdl.backends.base import Backend, ProcessGroupCredentials, Shards, TaskSlots
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
+from sparkdl.comm._descriptors import reserve_descriptors
 from sparkdl.comm.transport.auth import RankCredentials
 from sparkdl.comm.transport.tls import load_or_generate_certificate
 from sparkdl.data import Placement
@@ -44,6 +45,7 @@ NETWORK_ADVICE = (
     "strategy.network"
 )
 MARGIN_BYTES = 1 << 20  # allowance in a report beyond the arrays of the training state
+THREAD_DESCRIPTORS = 4  # of a rank inside the driver: both ends of its connection, and its shard files
 OWN_VECTORS = 3  # extra parameter-sized vectors per rank: local weights, and two residuals or gossip copies
 
 
@@ -211,6 +213,7 @@ class PeerStrategy(ABC):
 
         Raises:
             TrainingError: If a failure is permanent or `max_restarts` is exceeded.
+            ConfigError: If the driver or a worker may not open enough files and sockets.
         """
         restart, wanted = 0, len(shards.handles)
         self.check(loop.task, wanted)
@@ -244,6 +247,10 @@ class PeerStrategy(ABC):
                     shards = self._recover_shards(failure, shards, backend, stack, loop.task)
         return None
 
+    def _exchanges_all_to_all(self, task: FitSpec) -> bool:
+        """Return whether every pair of ranks exchanges messages, so that the descriptor check must allow for it."""
+        return False
+
     def _launch_workers(
         self, loop: TrainingLoop, shards: Shards, backend: Backend, attempt: int, requested_workers: int
     ) -> LaunchFailure | None:
@@ -252,6 +259,7 @@ class PeerStrategy(ABC):
         The launch also ends cleanly after an epoch if more of the `requested_workers` can now get a slot.
         """
         run, size = loop.run, len(shards.handles)
+        reserve_descriptors(f"The driver of {size} workers", size, THREAD_DESCRIPTORS * size)
         group = ProcessGroupCredentials(uuid.uuid4().hex, attempt, secrets.token_bytes(32))
         if run.step_in_epoch == 0:
             run.epoch_metrics = loop.task.metrics.create_accumulator()
@@ -273,6 +281,7 @@ class PeerStrategy(ABC):
                 values,
                 None if loop.checkpoints is None else loop.checkpoints.every_steps,
                 () if parts is None else parts.of_rank,
+                all_to_all=self._exchanges_all_to_all(loop.task),
             )
             shared = stack.enter_context(backend.share(job))
             partitions = (

@@ -177,6 +177,17 @@ def restrict_schedule_to_ranks(
 
 
 @dataclass(frozen=True)
+class _RankSubsetSchedule:
+    """A collective algorithm in which only the ranks in `members` take part."""
+
+    members: tuple[int, ...]
+    schedule: CollectiveSchedule
+
+    def __call__(self, rank: int, size: int, count: int, segment: int, /) -> Iterator[ScheduleStep]:
+        return restrict_schedule_to_ranks(self.members, self.schedule, rank, count, segment)
+
+
+@dataclass(frozen=True)
 class RerootedSchedule:
     """Adapts a reduce or broadcast algorithm to a root other than rank 0, by rotating the rank numbers.
 

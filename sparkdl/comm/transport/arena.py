@@ -2,17 +2,16 @@
 
 Each round of an allreduce has three stages (copy, reduce, gather), and each rank has a progress counter per stage. A
 rank writes to its own staging buffers in rotation and reads those of the others. Data is written before the counter
-that announces it. A rank that has to wait records which counter it needs, and sleeps until that counter's owner wakes
-it.
+that announces it. A rank that has to wait sleeps on a futex, and the last rank to finish the stage wakes all sleepers.
+The ranks therefore need no connections with each other.
 """
 
 from __future__ import annotations
 
 import mmap
-import select
 import struct
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -20,6 +19,7 @@ import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm.topology import RankPlacement
+from sparkdl.comm.transport._futex import sleep_while_equal, wake_all
 from sparkdl.comm.transport.channel import UnexpectedMessage
 from sparkdl.comm.transport.errors import CommError
 from sparkdl.comm.transport.frames import HEADER_BYTES, Header
@@ -42,7 +42,8 @@ SLOTS = 3
 
 _LINE = 64  # bytes of a cache line: different members write to different ones
 _STEP = _LINE // 8
-_ASLEEP, _WAITING, _HEADERS, _LINES = 3, 4, 5, 8  # lines of a member, after its three counters
+_WAITING, _HEADERS, _LINES = 4, 5, 8  # lines of a member, after its three counters
+_FUTEXES = 3 * _STEP  # one word per stage, in a spare line of the first member
 # NumPy's own arrays begin 16 bytes after a page does. On some processors a short copy is ten times slower where the
 # target is less than a cache line further into its page than the source: so slots begin in the middle of a page.
 _PAGE, _SHIFT = 4096, 2048
@@ -93,10 +94,13 @@ class SharedMemoryBarrier:
             self._next += 1
         return self._next > before
 
-    def register_for_wakeup(self, poller: select.poll, reading: bool) -> bool:
-        """Request a wake-up from the first rank missing at this barrier. Return False if it has since arrived."""
-        self.arena.request_wakeup(self._next, self.stage)
-        return self.arena.words[self._counters[self._next]] < self._want
+    def sleep(self, timeout_s: float) -> None:
+        """Sleep until all ranks have reached this barrier, for at most `timeout_s` seconds."""
+        futex = _FUTEXES + self.stage
+        before = self.arena.words[futex]  # read first: if the last rank arrives after the poll, the word has changed
+        self.poll_progress()
+        if not self.done:
+            sleep_while_equal(self.arena.address + 8 * futex, before, timeout_s)
 
 
 Complete = Callable[[SharedMemoryBarrier, int, Array], None]
@@ -112,7 +116,7 @@ class SharedMemoryArena:
     Args:
         rank: This process's global rank.
         ranks: Global ranks of the process group.
-        wake: Wake-up function of each global rank that can share memory with this one.
+        local: Global ranks that may be able to share memory with this one.
         complete: Function that blocks until all ranks have reached an `SharedMemoryBarrier`.
         mismatch: Builds the error for a member that is in another collective.
 
@@ -128,19 +132,21 @@ class SharedMemoryArena:
         self,
         rank: int,
         ranks: Sequence[int],
-        wake: Mapping[int, Callable[[], None]],
+        local: Collection[int],
         complete: Complete,
         mismatch: Mismatch,
     ) -> None:
         self.rank = ranks.index(rank)
-        self.members = tuple(i for i, other in enumerate(ranks) if other == rank or other in wake)
+        self.members = tuple(i for i, other in enumerate(ranks) if other == rank or other in local)
         self.peers = tuple(ranks[i] for i in self.members)
         self.index, self.round = self.members.index(self.rank), 0
         self.layout: RankPlacement | None = None
         self.slot_bytes = 0
         self.begun = Header(0, 0, 0, 0)  # header of this rank's most recent collective
         self.words: memoryview = memoryview(b"")
-        self._wake, self._complete, self._mismatch = dict(wake), complete, mismatch
+        self.address = 0  # of `words`
+        self._complete = complete
+        self._mismatch = mismatch
         self._memory: mmap.mmap | None = None
         self._slots: list[list[Array]] = []
         self._vectors: list[list[Array]] = []
@@ -156,6 +162,7 @@ class SharedMemoryArena:
         self._memory = memory
         self.words = memoryview(memory)[:base].cast("Q")
         whole = np.frombuffer(memory, np.uint8)
+        self.address = whole.ctypes.data
         starts = [base + i * (slot_bytes + _PAGE) + _SHIFT for i in range(size * SLOTS)]
         views = [whole[start : start + slot_bytes] for start in starts]
         self._slots = [views[i : i + SLOTS] for i in range(0, size * SLOTS, SLOTS)]
@@ -179,9 +186,9 @@ class SharedMemoryArena:
                 return number, start
         return -1, 0
 
-    def get_progress_counter_indices(self, stage: int) -> list[int]:
+    def get_progress_counter_indices(self, stage: int) -> range:
         """Return the position in shared memory of each rank's progress counter for an allreduce stage."""
-        return [(i * _LINES + stage) * _STEP for i in range(len(self.members))]
+        return range(stage * _STEP, len(self.members) * _LINES * _STEP, _LINES * _STEP)
 
     def get_staging_buffer(self, index: int, number: int, dtype: np.dtype[Any]) -> Array:
         """Return the shared-memory staging buffer that a rank uses in a given allreduce round.
@@ -198,18 +205,17 @@ class SharedMemoryArena:
         self._complete(SharedMemoryBarrier(self, stage, number), tag, vec)
 
     def mark_stage_done(self, stage: int, number: int) -> None:
-        """Record that this rank has finished a stage of an allreduce round, and wake the ranks waiting for that.
+        """Record that this rank has finished a stage of an allreduce round. The last rank wakes the others.
 
         `number` identifies the round.
         """
-        words, index = self.words, self.index
-        words[(index * _LINES + stage) * _STEP] = number + 1
-        awaited = 1 + index * (TAKEN + 1) + stage
+        counters = self.get_progress_counter_indices(stage)
+        self.words[counters[self.index]] = number + 1
         with self._fence:
-            sleepers = [i for i, at in enumerate(self.get_progress_counter_indices(_ASLEEP)) if words[at] == awaited]
-        for sleeper in sleepers:
-            words[(sleeper * _LINES + _ASLEEP) * _STEP] = 0
-            self._wake[self.peers[sleeper]]()
+            slowest = min(self.words[counters.start : counters.stop : counters.step])
+        if slowest > number:
+            self.words[_FUTEXES + stage] = number + 1
+            wake_all(self.address + 8 * (_FUTEXES + stage))
 
     def publish_header(self, number: int, tag: int, vec: Array) -> bool:
         """Write this rank's message tag, dtype and vector length to shared memory for other ranks to verify.
@@ -241,16 +247,6 @@ class SharedMemoryArena:
             readable = None if vector < 0 else self._vectors[vector][index][start : start + vec.nbytes]
             vectors.append(None if readable is None else readable.view(vec.dtype))
         return vectors
-
-    def request_wakeup(self, index: int, stage: int) -> None:
-        """Ask another rank to wake this rank when it finishes an allreduce stage.
-
-        `index` is that rank's position among those that share the memory.
-        To avoid missing the wake-up, the caller must check that rank's counter again before sleeping.
-        """
-        self.words[(self.index * _LINES + _ASLEEP) * _STEP] = 1 + index * (TAKEN + 1) + stage
-        with self._fence:
-            pass
 
     def mark_blocked_in_collective(self) -> None:
         """Publish that this rank is blocked in a collective and will send no messages until it ends."""

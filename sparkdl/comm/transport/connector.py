@@ -1,7 +1,8 @@
 """Establish a rank's connections in a single-threaded event loop.
 
-In each pair, the higher rank connects to the lower one. Duplicate connections, and those with a wrong secret or from
-before a restart, are logged and rejected without disturbing the others.
+In each pair, the higher rank connects to the lower one. A lower rank that needs a connection later asks the higher one
+to call back, so two ranks never open it twice. Duplicate connections, and those with a wrong secret or from before a
+restart, are logged and rejected without disturbing the others.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ import logging
 import os
 import random
 import socket
+import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 
 from sparkdl.comm.transport.addresses import get_address_family
 from sparkdl.comm.transport.auth import (
@@ -24,19 +27,23 @@ from sparkdl.comm.transport.auth import (
     server_handshake,
 )
 from sparkdl.comm.transport.base import RendezvousError
+from sparkdl.comm.transport.channel import Channel
 from sparkdl.comm.transport.handshake import Handshake, HandshakeEventLoop
 from sparkdl.comm.transport.memory_sharing import accept_shared_memory, offer_shared_memory
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.shared_memory import SharedMemoryChannel
 from sparkdl.comm.transport.stream import Stream
+from sparkdl.comm.transport.tcp import TcpChannel
 from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.comm.transport.wake_event import WakeEvent
 
-__all__ = ["Connector"]
+__all__ = ["BackgroundConnector", "Connector"]
 
 log = logging.getLogger(__name__)
 
 FIRST_PAUSE_S, PAUSE_FACTOR, MAX_PAUSE_S = 0.25, 1.3, 3.0  # between attempts to connect to a peer
+CALL_BACK = 0xFFFF  # stream index of a connection that only asks a higher rank to connect
+IDLE_S = 60.0
 
 Connected = tuple[ConnectionId, SharedMemoryChannel | None]
 
@@ -61,54 +68,90 @@ class Connector:
         self.memory: dict[int, SharedMemoryChannel] = {}
         self._identity, self._addresses, self._wake_event, self._options = identity, addresses, wake_event, options
         self._sharing = frozenset(sharing)
-        self._missing = {ConnectionId(peer, 0) for peer in addresses}
+        self._wanted: set[int] = set()  # peers that are connected or being connected
+        self._missing: set[ConnectionId] = set()
+        self._completed: list[int] = []  # peers whose connections are all open, until `take_connected` is called
         self._due: dict[ConnectionId, float] = {}  # when to try next, for those that this rank begins
         self._attempts: dict[ConnectionId, int] = {}
         self._errors: dict[int, str] = {}  # the latest error for each peer
         expected = len(addresses) * (1 + options.streams)
-        self._handshakes: HandshakeEventLoop[Connected] = HandshakeEventLoop(
+        self.handshakes: HandshakeEventLoop[Connected] = HandshakeEventLoop(
             f"rank {identity.rank}", listener, get_tls_factory(options), self._run_server_handshake, expected
         )
 
-    def connect_to_peers(self) -> None:
-        """Connect to all peers within `connect_timeout_s`, or raise RendezvousError listing the missing ones."""
+    def connect_to_peers(self, peers: Iterable[int] | None = None) -> None:
+        """Connect within `connect_timeout_s`, or raise RendezvousError listing the missing peers.
+
+        By default, connect to all ranks and stop accepting connections. Given `peers`, each of which must list this
+        rank too, the others can still be connected later.
+        """
         deadline = time.monotonic() + self._options.connect_timeout_s
-        for peer in self._addresses:
-            if peer not in self._sharing:
-                self._schedule_tcp_data_connections(peer)
-        self._due = {each: 0.0 for each in sorted(self._missing) if each.peer < self._identity.rank}
+        for peer in sorted(self._addresses if peers is None else peers):
+            self._expect_peer(peer)
         try:
             while self._missing:
-                self._advance_handshakes(deadline)
+                if time.monotonic() >= deadline:
+                    raise self.build_timeout_error(sorted({connection.peer for connection in self._missing}))
+                self.advance(deadline)
         except BaseException:
             self.close()
             raise
-        finally:
-            self._handshakes.close()
+        if peers is None:
+            self.handshakes.close()
+
+    def request_peer(self, peer: int) -> None:
+        """Begin to connect to a peer that does not expect it, unless that has begun already."""
+        if peer > self._identity.rank and peer not in self._wanted:
+            self._due[ConnectionId(peer, CALL_BACK)] = 0.0
+        self._expect_peer(peer)
+
+    def take_connected(self) -> list[tuple[int, Channel, Stream]]:
+        """Hand over each newly connected peer, with its data channel and its control connection."""
+        taken: list[tuple[int, Channel, Stream]] = []
+        for peer in self._completed:
+            control = self.streams.pop(ConnectionId(peer, 0))
+            data = [self.streams.pop(each) for each in sorted(self.streams) if each.peer == peer]
+            taken.append((peer, TcpChannel(data) if data else self.memory.pop(peer), control))
+        self._completed = []
+        return taken
 
     def close(self) -> None:
-        """Close all connections made so far."""
+        """Close all connections that have not been handed over."""
+        self.handshakes.close()
         for stream in self.streams.values():
             stream.close()
         for channel in self.memory.values():
             channel.close()
         self.streams, self.memory = {}, {}
 
-    def _advance_handshakes(self, deadline: float) -> None:
+    def advance(self, deadline: float) -> None:
+        """Open the connections that are due, and handle socket events until `deadline` (monotonic) at the latest."""
         now = time.monotonic()
-        if now >= deadline:
-            raise self._build_timeout_error()
         for connection in [each for each, at in self._due.items() if at <= now]:
             del self._due[connection]
             self._open_connection(connection)
-        for handshake in self._handshakes.advance(min([deadline, *self._due.values()])):
+        for handshake in self.handshakes.advance(min([deadline, *self._due.values()])):
             if handshake.error is None:
                 self._register_connection(handshake)
             elif handshake.connection is not None:
                 self._schedule_connection_retry(handshake.connection, handshake.error)
 
-    def _schedule_tcp_data_connections(self, peer: int) -> None:
-        wanted = [ConnectionId(peer, stream) for stream in range(1, 1 + self._options.streams)]
+    def build_timeout_error(self, missing: list[int]) -> RendezvousError:
+        """Explain why the ranks in `missing` are not connected."""
+        reasons = [self._errors.get(peer, f"rank {peer} has not connected") for peer in missing[:3]]
+        return RendezvousError(
+            f"not connected with ranks {missing} within {self._options.connect_timeout_s:.0f} s ({'; '.join(reasons)})",
+            rank=self._identity.rank,
+            culprit=missing[0],
+        )
+
+    def _expect_peer(self, peer: int) -> None:
+        if peer not in self._wanted:
+            self._wanted.add(peer)
+            self._expect_streams(peer, range(1 if peer in self._sharing else 1 + self._options.streams))
+
+    def _expect_streams(self, peer: int, streams: range) -> None:
+        wanted = [ConnectionId(peer, stream) for stream in streams]
         self._missing.update(wanted)
         if peer < self._identity.rank:
             self._due.update(dict.fromkeys(wanted, 0.0))
@@ -119,7 +162,7 @@ class Connector:
         sock.setblocking(False)
         code = sock.connect_ex(address)
         if code in (0, errno.EINPROGRESS):  # how it went shows once the socket is writable
-            self._handshakes.start_outgoing_handshake(
+            self.handshakes.start_outgoing_handshake(
                 sock, address[0], connection, self._run_client_handshake(connection)
             )
         else:
@@ -139,19 +182,29 @@ class Connector:
         ) if shares else None
 
     def _check_new_connection(self, connection: ConnectionId) -> None:
-        if connection.peer < self._identity.rank or connection not in self._missing:
-            problem = "is connected already" if connection in self.streams else "is not expected"
+        peer, stream = connection
+        valid = stream == CALL_BACK if peer < self._identity.rank else stream <= self._options.streams
+        valid = valid and peer in self._addresses
+        if not valid or self._is_duplicate(connection):
+            problem = "is connected already" if valid else "is not expected"
             raise HandshakeRejected(
                 f"rank {connection.peer}, stream {connection.stream}, {problem}. "
                 "A rank accepts each TCP connection only once, and only from a higher-ranked peer."
             )
 
+    def _is_duplicate(self, connection: ConnectionId) -> bool:
+        return connection.stream != CALL_BACK and connection.peer in self._wanted and connection not in self._missing
+
     def _register_connection(self, handshake: Handshake[Connected]) -> None:
         connection, memory = handshake.result
-        if connection in self.streams:  # two concurrent connections authenticated as the same rank
+        self._expect_peer(connection.peer)
+        if connection.stream == CALL_BACK:
+            handshake.close()
+            return
+        if self._is_duplicate(connection):  # two concurrent connections authenticated as the same rank
             if memory is not None:
                 memory.close()
-            self._handshakes.reject_connection(
+            self.handshakes.reject_connection(
                 handshake, HandshakeRejected(f"rank {connection.peer} is connected already")
             )
             return
@@ -161,20 +214,70 @@ class Connector:
             self.memory[connection.peer] = memory
         elif connection.stream == 0 and connection.peer in self._sharing:
             log.info("ranks %d and %d cannot share memory; using TCP", self._identity.rank, connection.peer)
-            self._schedule_tcp_data_connections(connection.peer)
+            self._expect_streams(connection.peer, range(1, 1 + self._options.streams))
+        if all(each.peer != connection.peer for each in self._missing):
+            self._completed.append(connection.peer)
 
     def _schedule_connection_retry(self, connection: ConnectionId, error: Exception) -> None:
+        if all(each.peer != connection.peer for each in self._missing):  # a request to call back was overtaken
+            return
         attempt = self._attempts[connection] = self._attempts.get(connection, 0) + 1
         address, port = self._addresses[connection.peer]
         self._errors[connection.peer] = f"rank {connection.peer} at {address} port {port}: {error}"
         pause = min(FIRST_PAUSE_S * PAUSE_FACTOR ** (attempt - 1), MAX_PAUSE_S) * random.uniform(0.75, 1.25)
         self._due[connection] = time.monotonic() + pause
 
-    def _build_timeout_error(self) -> RendezvousError:
-        missing = sorted({connection.peer for connection in self._missing})
-        reasons = [self._errors.get(peer, f"rank {peer} has not connected") for peer in missing[:3]]
-        return RendezvousError(
-            f"not connected with ranks {missing} within {self._options.connect_timeout_s:.0f} s ({'; '.join(reasons)})",
-            rank=self._identity.rank,
-            culprit=missing[0],
+
+class BackgroundConnector:
+    """Runs a `Connector` on a thread, so that a peer can connect while this rank computes. Owns the listener.
+
+    Attributes:
+        error: The exception that has ended the thread, or None.
+    """
+
+    def __init__(self, connector: Connector, listener: socket.socket) -> None:
+        self.error: Exception | None = None
+        self.build_timeout_error = connector.build_timeout_error
+        self._connector = connector
+        self._listener = listener
+        self._requests: deque[int | None] = deque()  # None ends the thread
+        self._wake = WakeEvent()
+        self._thread: threading.Thread | None = None
+        connector.handshakes.wake_on(self._wake)
+
+    def start(self, on_connected: Callable[[int, Channel, Stream], None], on_error: Callable[[str], None]) -> None:
+        """Start the thread. It passes each new peer to `on_connected`, and the reason for its failure to `on_error`."""
+        self._thread = threading.Thread(
+            target=self._run, args=(on_connected, on_error), name="sparkdl-connector", daemon=True
         )
+        self._thread.start()
+
+    def request_peer(self, peer: int) -> None:
+        """Begin to connect to a peer, without blocking."""
+        self._requests.append(peer)
+        self._wake.set()
+
+    def close(self) -> None:
+        """Stop the thread and stop listening."""
+        self._requests.append(None)
+        self._wake.set()
+        if self._thread is not None:
+            self._thread.join()
+        self._connector.close()
+        self._listener.close()
+        self._wake.close()
+
+    def _run(self, on_connected: Callable[[int, Channel, Stream], None], on_error: Callable[[str], None]) -> None:
+        try:
+            while True:
+                self._wake.clear()
+                while self._requests:
+                    if (peer := self._requests.popleft()) is None:
+                        return
+                    self._connector.request_peer(peer)
+                self._connector.advance(time.monotonic() + IDLE_S)
+                for connected in self._connector.take_connected():
+                    on_connected(*connected)
+        except Exception as error:  # of any kind: peers would wait for this thread
+            self.error = error
+            on_error(f"cannot connect to further ranks: {error}")

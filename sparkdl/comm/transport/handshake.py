@@ -13,6 +13,8 @@ from typing import Generic, TypeVar
 
 from sparkdl.comm.transport.auth import AUTHENTICATED, ConnectionId, Frames, HandshakeRejected
 from sparkdl.comm.transport.stream import Stream, Tls, wrap_socket
+from sparkdl.comm.transport.wake_event import WakeEvent
+from sparkdl.resources import _is_out_of_descriptors
 
 __all__ = ["HANDSHAKE_S", "Handshake", "HandshakeEventLoop"]
 
@@ -119,6 +121,10 @@ class HandshakeEventLoop(Generic[T]):
         self._selector = selectors.DefaultSelector()
         self._selector.register(listener, selectors.EVENT_READ)
 
+    def wake_on(self, event: WakeEvent) -> None:
+        """Make `advance` return whenever `event` is set. The caller clears it."""
+        self._selector.register(event, selectors.EVENT_READ, event)
+
     def start_outgoing_handshake(
         self, sock: socket.socket, host: str, connection: ConnectionId, frames: Frames[T]
     ) -> None:
@@ -131,6 +137,7 @@ class HandshakeEventLoop(Generic[T]):
         """Wait for socket events until `deadline` (monotonic) at the latest, and advance the ready handshakes.
 
         Return the completed handshakes, whose streams now belong to the caller, and the failed outgoing ones.
+        Raise OSError if the process has no descriptor left for a connection, and none to free.
         """
         finished_handshakes: list[Handshake[T]] = []
         oldest = next(iter(self._open), None)
@@ -153,7 +160,7 @@ class HandshakeEventLoop(Generic[T]):
         self._log_rejection(f"{handshake.address[0]} port {handshake.address[1]}", error)
 
     def close(self) -> None:
-        """Abort all unfinished handshakes. The listening socket stays open."""
+        """Abort all unfinished handshakes. The listening socket stays open. Idempotent."""
         for handshake in self._open:
             self._selector.unregister(handshake.stream)
             handshake.close()
@@ -161,6 +168,7 @@ class HandshakeEventLoop(Generic[T]):
         self._selector.close()
         if self._refused > MAX_REFUSALS:
             log.warning("%s refused %d connections in all", self._name, self._refused)
+        self._refused = 0
 
     def _accept_connections(self, finished_handshakes: list[Handshake[T]]) -> None:
         for _ in range(MAX_ACCEPTED):
@@ -170,9 +178,11 @@ class HandshakeEventLoop(Generic[T]):
                 return
             except OSError as error:  # no descriptors left, a connection that has ended already, or a closed listener
                 if error.errno in NO_DESCRIPTORS:
-                    self._log_rejection("an unknown address", error)
                     if not self._evict_pending_connections(finished_handshakes):
+                        if _is_out_of_descriptors(error) and not self._open and not finished_handshakes:
+                            raise
                         time.sleep(PAUSE_S)
+                    self._log_rejection("an unknown address", error)
                 return
             if len(self._open) >= self._limit:
                 self._evict_pending_connections(finished_handshakes)

@@ -3,7 +3,7 @@
 Every rank sends several heartbeats within timeout_s, however busy its main thread is. A peer is lost when its
 connection ends without a disconnect message, or when nothing has arrived from it for timeout_s (a hung process still
 answers the kernel's keepalives, but sends no heartbeats). Time during which this process itself did not run is not
-counted.
+counted. A rank passes a failure on to its own peers, so the news also reaches ranks without a direct connection.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ import logging
 import selectors
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 
 from sparkdl.comm.transport.base import CommError, PeerAborted, PeerLost
 from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, ControlFrameParser, FrameError
@@ -67,18 +69,23 @@ class HeartbeatMonitor:
         self.failure: CommError | None = None
         self.left: set[int] = set()
         self._rank, self._timeout_s, self._on_change = rank, timeout_s, on_change
-        self._peers = {peer: _PeerControlConnection(peer, stream) for peer, stream in streams.items()}
+        self._peers: dict[int, _PeerControlConnection] = {}
+        self._new_peers = deque(_PeerControlConnection(peer, stream) for peer, stream in streams.items())
         self._last: ControlFrame | None = None  # sent before the thread ends
-        self._stop = WakeEvent()
+        self._wake = WakeEvent()
         self._changed = threading.Event()
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._stop, selectors.EVENT_READ)
-        for peer in self._peers.values():
-            self._selector.register(peer.stream, selectors.EVENT_READ, peer)
+        self._selector.register(self._wake, selectors.EVENT_READ)
+        self._watch_new_peers()
         self._thread = threading.Thread(
             target=self._run_heartbeat_thread, name=f"sparkdl-heartbeat-{rank}", daemon=True
         )
         self._thread.start()
+
+    def add_peer(self, peer: int, stream: Stream) -> None:
+        """Take over the control connection of a peer that has connected since the start. Thread-safe."""
+        self._new_peers.append(_PeerControlConnection(peer, stream))
+        self._wake.set()
 
     def wait_for_failure_report(self, peer: int, timeout_s: float) -> CommError | None:
         """Return the error that explains why a peer's data connection closed.
@@ -94,7 +101,7 @@ class HeartbeatMonitor:
     def report_failure_to_peers(self, error: CommError, reason: str) -> None:
         """Record that this rank failed with `error`, and send all peers an abort message with `reason`. Thread-safe."""
         self._record_first_failure(error, ControlFrame(ControlFrameKind.ABORT, self._rank, reason))
-        self._stop.set()
+        self._wake.set()
 
     def send_final_frame_and_stop(self, final_frame: ControlFrame) -> None:
         """Send a final control message to all peers, close the connections and stop the heartbeat thread.
@@ -103,10 +110,14 @@ class HeartbeatMonitor:
         """
         if self._last is None:
             self._last = final_frame
-        self._stop.set()
+        self._wake.set()
         self._thread.join()
+        for peer in self._new_peers:
+            with suppress(OSError):
+                peer.send(memoryview(self._last.pack()))
+            peer.stream.close()
         self._selector.close()
-        self._stop.close()
+        self._wake.close()
 
     def _run_heartbeat_thread(self) -> None:
         try:
@@ -131,13 +142,22 @@ class HeartbeatMonitor:
             self._extend_deadlines_after_pause(now - before - 2 * interval)
             before = now
             for key, _ in ready:
-                if key.data is not None:
+                if key.data is None:
+                    self._wake.clear()
+                else:
                     self._receive_control_frames(key.data)
+            self._watch_new_peers()
             if now >= beat:
                 beat = now + interval
                 self._send_to_all_peers(ControlFrame(ControlFrameKind.HEARTBEAT))
             self._check_timeouts(now)
         self._send_to_all_peers(self._last)
+
+    def _watch_new_peers(self) -> None:
+        while self._new_peers:
+            peer = self._new_peers.popleft()
+            self._peers[peer.rank] = peer
+            self._selector.register(peer.stream, selectors.EVENT_READ, peer)
 
     def _extend_deadlines_after_pause(self, pause_s: float) -> None:
         if pause_s > 0:

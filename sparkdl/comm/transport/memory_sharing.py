@@ -21,6 +21,9 @@ from pathlib import Path
 import numpy as np
 
 from sparkdl._typing import Array
+from sparkdl.comm.executor import compile_schedule, execute_schedule
+from sparkdl.comm.schedules import CollectiveSchedule, tree_broadcast, tree_schedule
+from sparkdl.comm.schedules.base import _RankSubsetSchedule
 from sparkdl.comm.transport.base import Transport
 from sparkdl.comm.transport.shared_memory import CONTROL_BYTES, SharedMemoryChannel
 from sparkdl.comm.transport.wake_event import WakeEvent
@@ -120,31 +123,25 @@ def map_shared_memory(
     These ranks must call this together. If any of them fails, all get None. If `on_disk` is true, the mapping is
     backed by a file instead of anonymous memory.
     """
-    first, *others = members
+
+    def run_on_members(schedule: CollectiveSchedule, vec: Array) -> None:
+        subset = _RankSubsetSchedule(tuple(members), schedule)
+        execute_schedule(t, compile_schedule(subset, t.rank, t.size, vec.size, vec.size), vec, "max", tag)
+
     record = struct.Struct(f"<{4096 if on_disk else 32}s{_TOKEN_BYTES}s")  # path of the file, token
-    success = np.ones(1, np.uint8)
-    if t.rank == first:
-        token = secrets.token_bytes(_TOKEN_BYTES)
-        with ExitStack() as stack:
+    invitation = np.empty(record.size, np.uint8)
+    with ExitStack() as stack:
+        if t.rank == members[0]:
+            token = secrets.token_bytes(_TOKEN_BYTES)
             path, memory = _create_memory_mapped_file(stack, size, token, on_disk)
-            invitation = np.frombuffer(record.pack(os.fsencode(path), token), np.uint8)
-            for send in [t.isend(peer, tag, invitation) for peer in others]:
-                send.wait()
-            answers = np.empty(len(others), np.uint8)
-            for i, peer in enumerate(others):
-                t.recv(peer, tag, answers[i : i + 1])
-        success[0] = memory is not None and answers.all()
-        for send in [t.isend(peer, tag, success) for peer in others]:
-            send.wait()
-    else:
-        invitation = np.empty(record.size, np.uint8)
-        t.recv(first, tag, invitation)
-        name, token = record.unpack(invitation.tobytes())
-        memory = _map_peer_file(os.fsdecode(name.rstrip(b"\0")), token, size)
-        success[0] = memory is not None
-        t.isend(first, tag, success).wait()
-        t.recv(first, tag, success)
-    return memory if success[0] else None
+            record.pack_into(invitation.data, 0, os.fsencode(path), token)
+        run_on_members(tree_broadcast, invitation)
+        if t.rank != members[0]:
+            name, token = record.unpack(invitation.tobytes())
+            memory = _map_peer_file(os.fsdecode(name.rstrip(b"\0")), token, size)
+        failed = np.array([memory is None], np.uint8)
+        run_on_members(tree_schedule, failed)
+    return None if failed[0] else memory
 
 
 def _create_memory_mapped_file(

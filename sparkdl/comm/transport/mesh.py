@@ -1,4 +1,4 @@
-"""Point-to-point messaging between processes, with a direct TCP or shared-memory connection to each peer."""
+"""Point-to-point messaging between processes, over a direct TCP or shared-memory connection per peer."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import os
 import select
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from sparkdl._typing import Array
@@ -19,10 +19,12 @@ from sparkdl.comm.transport.base import (
     Op,
     OperationTimeout,
     PeerLost,
+    RendezvousError,
     SendHandle,
     Transport,
 )
 from sparkdl.comm.transport.channel import COMPLETED_SEND, Channel, ChannelClosed, Transfer, UnexpectedMessage
+from sparkdl.comm.transport.connector import BackgroundConnector
 from sparkdl.comm.transport.frames import ControlFrame, ControlFrameKind, Header, check_buffer, describe_operation
 from sparkdl.comm.transport.heartbeat import HeartbeatMonitor
 from sparkdl.comm.transport.options import TransportOptions
@@ -34,6 +36,7 @@ from sparkdl.errors import InvalidValueError
 __all__ = ["FullMeshTransport"]
 
 MAX_SLEEP_S = 0.25  # poll at least this often, in case a wake-up was lost
+SENDING_SLEEP_S = 1e-3  # a rank asleep at a shared-memory barrier does not notice that it can send again
 REASON_S = 1.0  # how long the reason for a closed data channel may take to arrive
 
 
@@ -42,6 +45,9 @@ class FullMeshTransport(Transport):
 
     Data is transferred on the calling thread. A waiting rank polls for `spin_s` seconds before it sleeps. The transport
     takes ownership of the connections and the wake-up event passed to it.
+
+    `local` lists the ranks that may share memory with this one. With a `connector`, any peer that is missing from
+    `channels` is connected at its first message.
     """
 
     def __init__(
@@ -53,6 +59,9 @@ class FullMeshTransport(Transport):
         wake_event: WakeEvent,
         options: TransportOptions,
         spin_s: float,
+        *,
+        local: Collection[int] = (),
+        connector: BackgroundConnector | None = None,
     ) -> None:
         self.rank, self.size, self.hosts, self.timeout_s = rank, len(hosts), hosts, options.timeout_s
         self._operation_timeout_s, self._spin_s = options.operation_timeout_s, spin_s
@@ -65,7 +74,12 @@ class FullMeshTransport(Transport):
             peer: channel for peer, channel in channels.items() if isinstance(channel, SharedMemoryChannel)
         }
         self._arenas: dict[tuple[int, ...], SharedMemoryArena] = {}  # by the ranks of their process groups
+        self._local = frozenset(local)
         self.arena = self.get_subgroup_shared_memory(range(self.size))
+        self._connect_timeout_s = options.connect_timeout_s
+        self._connector = connector
+        if connector is not None:
+            connector.start(self._add_peer, self.interrupt)
 
     def isend(self, peer: int, tag: int, buf: Array) -> SendHandle:
         channel = self._get_checked_channel("isend", peer, tag, buf)
@@ -90,6 +104,9 @@ class FullMeshTransport(Transport):
     def wait_any(self, peers: Sequence[int], timeout_s: float | None = None) -> int | None:
         self._raise_if_disconnected()
         wait = _BlockingOperation("wait_any", peers[0], 0, NO_DATA)
+        for peer in peers:
+            if peer not in self._channels:
+                self._connect(_BlockingOperation("wait_any", peer, 0, NO_DATA))
         deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:
             self._raise_if_failure_reported(wait)
@@ -98,16 +115,13 @@ class FullMeshTransport(Transport):
             if ready is not None or remaining_s <= 0:
                 return ready
             if not (self._senders and self._advance_pending_sends(wait)):
-                self._sleep_until_ready(
-                    {channel: True for peer, channel in self._channels.items() if peer in peers}, remaining_s
-                )
+                self._sleep_until_ready({self._channels[peer]: True for peer in peers}, remaining_s)
 
     def get_subgroup_shared_memory(self, ranks: Sequence[int]) -> SharedMemoryArena:
         group = tuple(ranks)
         if group not in self._arenas:
-            wake = {peer: channel.wake_peer for peer, channel in self._local_channels.items()}
             self._arenas[group] = SharedMemoryArena(
-                self.rank, group, wake, self._wait_at_shared_memory_barrier, self._handle_message_mismatch
+                self.rank, group, self._local, self._wait_at_shared_memory_barrier, self._handle_message_mismatch
             )
         return self._arenas[group]
 
@@ -160,12 +174,35 @@ class FullMeshTransport(Transport):
         self._raise_if_disconnected()
         check_buffer(self.rank, self.size, peer, buf, write=operation_name != "isend")
         if peer not in self._channels:
-            raise InvalidValueError(
-                f"rank {self.rank} is not connected with rank {peer}; include that rank in connect(peers=...)"
-            )
+            self._connect(_BlockingOperation(operation_name, peer, tag, buf))
         if self._heartbeat.failure is not None:
             self._raise_if_failure_reported(_BlockingOperation(operation_name, peer, tag, buf))
         return self._channels[peer]
+
+    def _connect(self, wait: _BlockingOperation) -> None:
+        """Connect to the peer of an operation. This needs only the peer's connector thread, so it cannot deadlock."""
+        if self._connector is None:
+            raise InvalidValueError(
+                f"rank {self.rank} is not connected with rank {wait.peer}; include that rank in connect(peers=...)"
+            )
+        wait.start = time.monotonic()
+        self._connector.request_peer(wait.peer)
+        while wait.peer not in self._channels:
+            self._raise_if_failure_reported(wait)
+            remaining_s = wait.start + self._connect_timeout_s - time.monotonic()
+            if remaining_s <= 0:
+                reason = self._connector.build_timeout_error([wait.peer]).reason
+                raise self._abort_and_build_error(RendezvousError, wait, reason)
+            if not self._advance_pending_sends(wait):
+                self._sleep_until_ready({}, remaining_s)
+
+    def _add_peer(self, peer: int, channel: Channel, control: Stream) -> None:
+        """Take over the connections of a new peer. Called on the connector's thread."""
+        self._heartbeat.add_peer(peer, control)
+        if isinstance(channel, SharedMemoryChannel):
+            self._local_channels[peer] = channel
+        self._channels[peer] = channel
+        self._wake_event.set()
 
     def wait_for_transfer(self, transfer: Transfer, wait: _BlockingOperation) -> None:
         """Block until a send or receive is complete. Other pending sends keep progressing meanwhile.
@@ -211,17 +248,19 @@ class FullMeshTransport(Transport):
             raise self._abort_and_build_error(
                 OperationTimeout, blocking_op, f"timed out without progress, although rank {blocking_op.peer} is alive"
             )
-        awaited = blocking_op.arrival or self._channels[blocking_op.peer]
-        self._sleep_until_ready({awaited: blocking_op.verb != "isend"}, remaining_s)
+        if blocking_op.arrival is None:
+            self._sleep_until_ready({self._channels[blocking_op.peer]: blocking_op.verb != "isend"}, remaining_s)
+        else:
+            blocking_op.arrival.sleep(min(remaining_s, SENDING_SLEEP_S if self._senders else MAX_SLEEP_S))
 
-    def _sleep_until_ready(self, awaited: Mapping[SharedMemoryBarrier | Channel, bool], remaining_s: float) -> None:
-        """Sleep until a connection or barrier can make progress, for at most `remaining_s` seconds.
+    def _sleep_until_ready(self, awaited: Mapping[Channel, bool], remaining_s: float) -> None:
+        """Sleep until a connection can make progress, for at most `remaining_s` seconds.
 
-        `awaited` maps each connection or barrier to whether incoming data should end the sleep.
+        `awaited` maps each connection to whether incoming data should end the sleep.
         """
         poller = select.poll()
         poller.register(self._wake_event, select.POLLIN)
-        watched: dict[SharedMemoryBarrier | Channel, bool] = dict.fromkeys(self._senders.values(), False)
+        watched: dict[Channel, bool] = dict.fromkeys(self._senders.values(), False)
         watched.update(awaited)
         asleep = [each.register_for_wakeup(poller, reading) for each, reading in watched.items()]
         if all(asleep):
@@ -247,7 +286,8 @@ class FullMeshTransport(Transport):
         if not self._senders:
             blocking_op.arrival.arena.mark_blocked_in_collective()
         peer = blocking_op.peer = blocking_op.arrival.first_missing_rank
-        unexpected = self._local_channels[peer].peek_unexpected_message()
+        channel = self._local_channels.get(peer)
+        unexpected = None if channel is None else channel.peek_unexpected_message()
         if unexpected is None and peer not in self._heartbeat.left:
             return False
         if transfer.poll_progress():
@@ -265,7 +305,8 @@ class FullMeshTransport(Transport):
     def _raise_if_failure_reported(self, blocking_op: _BlockingOperation) -> None:
         failure = self._heartbeat.failure
         if failure is not None:
-            raise self._abort_and_build_error(type(failure), blocking_op, failure.reason, failure.culprit) from failure
+            cause = (self._connector and self._connector.error) or failure
+            raise self._abort_and_build_error(type(failure), blocking_op, failure.reason, failure.culprit) from cause
 
     def _handle_closed_channel(self, blocking_op: _BlockingOperation, peer: int, error: ChannelClosed) -> CommError:
         failure = self._heartbeat.wait_for_failure_report(peer, REASON_S)
@@ -290,6 +331,8 @@ class FullMeshTransport(Transport):
     def _disconnect(self, error: CommError, final_frame: ControlFrame) -> None:
         if self._broken is None:
             self._broken = copy.copy(error)  # without a traceback, whose frames hold this transport and its memory
+            if self._connector is not None:
+                self._connector.close()
             self._heartbeat.send_final_frame_and_stop(final_frame)
             for channel in self._channels.values():
                 channel.close()

@@ -13,6 +13,7 @@ import pyarrow as pa
 from sparkdl._typing import Array
 from sparkdl.data.shards.records import RecordLayout, parse_record_layout
 from sparkdl.errors import SparkdlError
+from sparkdl.resources import _is_out_of_descriptors
 
 __all__ = [
     "RawRowArrays",
@@ -197,6 +198,8 @@ class Shard:
                 hashes.append(self._batches[i]["h"].copy())
                 self._release_memory_pages(i)
         except (OSError, ValueError, pa.ArrowInvalid) as e:
+            if _is_out_of_descriptors(e):  # the file is intact, so rewriting it would not help
+                raise
             raise ShardMissing(f"Cannot open the shard file {self._path}: {e}") from e
         return np.concatenate(hashes)
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import queue
+import selectors
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import TracebackType
@@ -15,11 +17,13 @@ from typing import Any, NamedTuple
 from typing_extensions import Self
 
 from sparkdl._typing import Array
+from sparkdl.comm._descriptors import find_descriptor_error
 from sparkdl.comm.transport.addresses import listen
 from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, RankCredentials, server_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake, HandshakeEventLoop
 from sparkdl.comm.transport.options import TransportOptions
 from sparkdl.comm.transport.tls import get_tls_factory
+from sparkdl.comm.transport.wake_event import WakeEvent
 from sparkdl.distributed.protocol.messages import ABORT, ALIVE, GATHER, Message, build_rank_message_schemas
 from sparkdl.distributed.protocol.wire import MessageConnection
 from sparkdl.distributed.worker.link import DRIVER_HEARTBEATS
@@ -30,6 +34,8 @@ log = logging.getLogger(__name__)
 
 GONE = "gone"  # message kind that the coordinator generates when a connection ends
 IDLE_S = 60.0
+TICKS = 10  # checks for silent ranks per timeout_s
+READS_PER_TURN = 64  # from one rank, so that a long message does not hold up the others
 
 
 class RankMessage(NamedTuple):
@@ -42,7 +48,8 @@ class RankMessage(NamedTuple):
 class Coordinator:
     """Accept one authenticated connection per rank, queue the ranks' reports and relay their allgathers.
 
-    One thread per rank reads messages, and another sends heartbeats even while the driver's main thread is busy.
+    Three threads accept connections, read all ranks' messages and send heartbeats, even while the driver's main thread
+    is busy.
 
     Args:
         identity: The driver's identity, which is the last of size + 1 ranks.
@@ -61,7 +68,7 @@ class Coordinator:
         self.size = identity.rank
         self._identity, self._options, self._max_bytes = identity, options, max_bytes
         self._schemas = build_rank_message_schemas(state or {})
-        self._reports: queue.SimpleQueue[RankMessage] = queue.SimpleQueue()
+        self._reports: queue.SimpleQueue[RankMessage | Exception] = queue.SimpleQueue()
         self._wires: dict[int, tuple[MessageConnection, threading.Lock]] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -69,19 +76,27 @@ class Coordinator:
         self._aborted: tuple[int | None, str] | None = None
         self._listener = listen(options)
         self.port: int = self._listener.getsockname()[1]
-        self._threads: list[threading.Thread] = []
-        self._start_thread(self._accept_connections, "accept")
-        self._start_thread(self._send_heartbeats, "beat")
+        self._unread: deque[tuple[int, tuple[int | None, str] | None]] = deque()  # new ranks, each with a due abort
+        self._wake_reader = WakeEvent()
+        self._threads = [
+            self._start_thread(self._accept_connections, "accept"),
+            self._start_thread(self._read_reports, "read"),
+            self._start_thread(self._send_heartbeats, "beat"),
+        ]
 
     def receive_next_report(self, timeout_s: float) -> RankMessage | None:
         """Return the next message from any worker, or None after `timeout_s` seconds.
 
-        A connection that closes or times out produces a message of kind `GONE`.
+        A connection that closes or times out produces a message of kind `GONE`. If one of the coordinator's threads
+        has failed, its exception is raised here.
         """
         try:
-            return self._reports.get(timeout=timeout_s)
+            report = self._reports.get(timeout=timeout_s)
         except queue.Empty:
             return None
+        if isinstance(report, Exception):
+            raise report
+        return report
 
     def send(self, rank: int, kind: str, data: Mapping[str, Any] | None = None) -> bool:
         """Send a message to a rank. Return False if the rank is not connected."""
@@ -108,11 +123,18 @@ class Coordinator:
         with self._lock:
             with suppress(OSError):  # it is closed already
                 self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
-            wires, threads = list(self._wires.values()), list(self._threads)
+            wires = list(self._wires.values())
+            threads = self._threads
+            self._threads = []
+        self._wake_reader.set()
         for wire, _ in wires:
             wire.shutdown()
         for thread in threads:
             thread.join()
+        if threads:
+            self._wake_reader.close()
+            for wire, _ in wires:
+                wire.close()
 
     def __enter__(self) -> Self:
         return self
@@ -120,10 +142,16 @@ class Coordinator:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self.close()
 
-    def _start_thread(self, target: Callable[..., None], name: str, *args: Any) -> None:
-        thread = threading.Thread(target=target, args=args, name=f"sparkdl-coordinator-{name}", daemon=True)
-        self._threads.append(thread)
+    def _start_thread(self, target: Callable[[], None], name: str) -> threading.Thread:
+        def run() -> None:
+            try:
+                target()
+            except Exception as error:  # of any kind: the fit cannot go on without this thread
+                self._reports.put(find_descriptor_error(error) or error)
+
+        thread = threading.Thread(target=run, name=f"sparkdl-coordinator-{name}", daemon=True)
         thread.start()
+        return thread
 
     def _accept_connections(self) -> None:
         """Authenticate incoming connections until every rank is connected, then stop listening."""
@@ -153,7 +181,7 @@ class Coordinator:
             )
 
     def _register_worker_connection(self, handshake: Handshake[ConnectionId]) -> None:
-        """Register an authenticated rank, start its reader thread and send it a first heartbeat."""
+        """Register an authenticated rank, pass it to the reader thread and send it a first heartbeat."""
         rank = handshake.result.peer
         self._check_new_connection(handshake.result)
         wire, sending = (
@@ -164,30 +192,67 @@ class Coordinator:
             with self._lock:
                 if self._closed.is_set():
                     raise HandshakeRejected(f"rank {rank} cannot connect: the driver has stopped accepting workers")
-                self._wires[rank], aborted = (wire, sending), self._aborted
-                self._start_thread(self._read_rank_reports, f"rank-{rank}", rank, wire, aborted)
+                self._wires[rank] = (wire, sending)
+                self._unread.append((rank, self._aborted))
+            self._wake_reader.set()
             with suppress(OSError):  # the thread that reads reports it
                 wire.send(Message(ALIVE), HANDSHAKE_S)
 
-    def _read_rank_reports(
-        self, rank: int, wire: MessageConnection, pending_abort: tuple[int | None, str] | None
-    ) -> None:
-        """Queue a worker's messages until its connection ends, then queue a disconnection notice (`GONE`)."""
-        if pending_abort is not None:
-            self._send_abort(rank, *pending_abort)
-        try:
-            while True:
-                message = wire.receive(self._options.timeout_s)
-                if message.kind == GATHER:
-                    self._relay_allgather(rank, message.data["text"])
-                elif message.kind != ALIVE:
-                    self._reports.put(RankMessage(rank, message))
-        except OSError as e:
-            silent = f"no heartbeat for {self._options.timeout_s:g} s"
-            reason = silent if isinstance(e, TimeoutError) else str(e)
+    def _read_reports(self) -> None:
+        """Queue each worker's messages until its connection ends, then queue a disconnection notice (`GONE`)."""
+        timeout_s = self._options.timeout_s
+        silent_ticks: dict[int, int] = {}  # by connected rank; a pause of this thread counts as one tick
+        next_tick = 0.0
+        busy: set[int] = set()  # ranks with more to read, which TLS may hide from the selector
+
+        def disconnect(rank: int, reason: str) -> None:
+            wire, _ = self._wires[rank]
+            del silent_ticks[rank]
+            selector.unregister(wire)
+            wire.shutdown()
             self._reports.put(RankMessage(rank, Message(GONE, {"reason": reason})))
-        finally:
-            wire.close()
+
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._wake_reader, selectors.EVENT_READ)
+            while not self._closed.is_set():
+                while self._unread:
+                    rank, abort = self._unread.popleft()
+                    selector.register(self._wires[rank][0], selectors.EVENT_READ, rank)
+                    silent_ticks[rank] = 0
+                    if abort is not None:
+                        self._send_abort(rank, *abort)
+                events = selector.select(0 if busy else max(0.0, next_tick - time.monotonic()))
+                self._wake_reader.clear()
+                ready = busy.union(key.data for key, _ in events if key.data is not None)
+                busy = set()
+                for rank in ready:
+                    silent_ticks[rank] = 0
+                    try:
+                        if self._read_from_rank(rank):
+                            busy.add(rank)
+                    except OSError as e:
+                        disconnect(rank, str(e))
+                if time.monotonic() >= next_tick:
+                    next_tick = time.monotonic() + timeout_s / TICKS
+                    for rank in list(silent_ticks):
+                        silent_ticks[rank] += 1
+                        if silent_ticks[rank] > TICKS:
+                            disconnect(rank, f"no heartbeat for {timeout_s:g} s")
+
+    def _read_from_rank(self, rank: int) -> bool:
+        """Handle what a rank has sent, without waiting for more. Return whether more may have arrived already."""
+        wire = self._wires[rank][0]
+        for _ in range(READS_PER_TURN):
+            count, message = wire.read_some()
+            if not count:
+                return False
+            if message is None or message.kind == ALIVE:
+                continue
+            if message.kind == GATHER:
+                self._relay_allgather(rank, message.data["text"])
+            else:
+                self._reports.put(RankMessage(rank, message))
+        return True
 
     def _send_abort(self, rank: int, culprit: int | None, reason: str) -> None:
         if rank != culprit:

@@ -11,7 +11,7 @@ import math
 import selectors
 import struct
 import threading
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from typing import Any
 
 import numpy as np
@@ -50,6 +50,8 @@ class MessageConnection:
     def __init__(self, stream: Stream, peer: str, schema: Mapping[str, MessageSchema], max_bytes: int) -> None:
         self._stream, self._peer, self._schema, self._max_bytes = stream, peer, schema, max_bytes
         self._lock = threading.Lock()  # TLS does not allow a read during a write
+        self._parser = self._parse_message()
+        self._unfilled = next(self._parser)
 
     def send(self, message: Message, timeout_s: float) -> None:
         """Send a complete message. After an OSError (including TimeoutError), the connection is unusable."""
@@ -67,29 +69,29 @@ class MessageConnection:
 
     def receive(self, timeout_s: float) -> Message:
         """Return the next message, or raise an OSError such as TimeoutError or WireError."""
-        magic, text_bytes, array_bytes = _HEAD.unpack(self._read_exactly(_HEAD.size, timeout_s))
-        if magic != _MAGIC or text_bytes > MAX_TEXT_BYTES or array_bytes > self._max_bytes:
-            raise WireError(
-                f"a message from {self._peer} begins with {magic!r} and announces {text_bytes:,} + {array_bytes:,} "
-                f"bytes (header + arrays). Messages must begin with {_MAGIC!r}, and "
-                f"at most {MAX_TEXT_BYTES:,} + {self._max_bytes:,} are accepted"
-            )
-        text = self._read_exactly(text_bytes, timeout_s)
+        while True:
+            count, message = self.read_some()
+            if message is not None:
+                return message
+            if not count:
+                self._stream.wait(selectors.EVENT_READ, timeout_s)
+
+    def read_some(self) -> tuple[int, Message | None]:
+        """Read once without blocking. Return the number of bytes, and the message if they complete one."""
+        with self._lock:
+            count = self._stream.read(self._unfilled)
+        self._unfilled = self._unfilled[count:]
         try:
-            kind, data, specs = _parse_header(text)
-        except (ValueError, TypeError, RecursionError) as e:
-            raise WireError(f"a message from {self._peer} cannot be read: {e}") from e
-        if sum(nbytes for *_, nbytes in specs) != array_bytes:
-            raise WireError(
-                f"a message from {self._peer} announces {array_bytes:,} bytes, which does not match its array shapes"
-            )
-        arrays = {name: allocate_spillable_zeros(shape, dtype) for name, dtype, shape, _ in specs}
-        for array in arrays.values():
-            self._read_into(_as_bytes(array), timeout_s)
-        message = Message(kind, data, arrays)
-        if problem := find_schema_violation(message, self._schema):
-            raise WireError(f"a message from {self._peer} is malformed: {problem}")
-        return message
+            while not self._unfilled:
+                self._unfilled = next(self._parser)
+        except StopIteration as end:
+            self._parser = self._parse_message()
+            self._unfilled = next(self._parser)
+            return count, end.value
+        return count, None
+
+    def fileno(self) -> int:
+        return self._stream.fileno()
 
     def has_pending_data(self) -> bool:
         """Return whether data is waiting to be received."""
@@ -104,18 +106,34 @@ class MessageConnection:
         self._stream.shutdown()
         self._stream.close()
 
-    def _read_exactly(self, count: int, timeout_s: float) -> bytearray:
-        data = bytearray(count)
-        self._read_into(memoryview(data), timeout_s)
-        return data
-
-    def _read_into(self, view: memoryview, timeout_s: float) -> None:
-        while view:
-            with self._lock:
-                count = self._stream.read(view)
-            view = view[count:]
-            if not count:
-                self._stream.wait(selectors.EVENT_READ, timeout_s)
+    def _parse_message(self) -> Generator[memoryview, None, Message]:
+        """Yield the buffers that the bytes of one message must fill, in order, and return the message."""
+        head = bytearray(_HEAD.size)
+        yield memoryview(head)
+        magic, text_bytes, array_bytes = _HEAD.unpack(head)
+        if magic != _MAGIC or text_bytes > MAX_TEXT_BYTES or array_bytes > self._max_bytes:
+            raise WireError(
+                f"a message from {self._peer} begins with {magic!r} and announces {text_bytes:,} + {array_bytes:,} "
+                f"bytes (header + arrays). Messages must begin with {_MAGIC!r}, and "
+                f"at most {MAX_TEXT_BYTES:,} + {self._max_bytes:,} are accepted"
+            )
+        text = bytearray(text_bytes)
+        yield memoryview(text)
+        try:
+            kind, data, specs = _parse_header(text)
+        except (ValueError, TypeError, RecursionError) as e:
+            raise WireError(f"a message from {self._peer} cannot be read: {e}") from e
+        if sum(nbytes for *_, nbytes in specs) != array_bytes:
+            raise WireError(
+                f"a message from {self._peer} announces {array_bytes:,} bytes, which does not match its array shapes"
+            )
+        arrays = {name: allocate_spillable_zeros(shape, dtype) for name, dtype, shape, _ in specs}
+        for array in arrays.values():
+            yield _as_bytes(array)
+        message = Message(kind, data, arrays)
+        if problem := find_schema_violation(message, self._schema):
+            raise WireError(f"a message from {self._peer} is malformed: {problem}")
+        return message
 
 
 def _parse_header(text: bytearray) -> tuple[str, dict[str, Any], list[tuple[str, str, list[int], int]]]:

@@ -19,6 +19,7 @@ from sparkdl.comm import (
     broadcast,
     reduce,
 )
+from sparkdl.comm._descriptors import find_descriptor_error
 from sparkdl.comm.transport.subgroup import Subgroup
 
 __all__ = ["NewGroup", "WorkerGroup", "create_group_factory"]
@@ -45,7 +46,7 @@ def create_group_factory(
             for future in futures:
                 if future.exception() is None:
                     future.result().close()
-            raise next((e for e in failed if not isinstance(e, threading.BrokenBarrierError)), failed[0])
+            raise min(failed, key=lambda e: (not find_descriptor_error(e), isinstance(e, threading.BrokenBarrierError)))
         return [future.result() for future in futures]
 
     return new_group

@@ -14,6 +14,7 @@ from typing_extensions import Self
 from sparkdl._typing import Array
 from sparkdl.backends.errors import DriverUnreachableError
 from sparkdl.comm import PeerAborted
+from sparkdl.comm._descriptors import find_descriptor_error
 from sparkdl.comm.transport.auth import ConnectionId, HandshakeRejected, RankCredentials, client_handshake
 from sparkdl.comm.transport.handshake import HANDSHAKE_S, Handshake
 from sparkdl.comm.transport.options import TransportOptions
@@ -21,7 +22,7 @@ from sparkdl.comm.transport.stream import Tls, wrap_socket
 from sparkdl.comm.transport.tls import get_tls_factory
 from sparkdl.distributed.protocol.messages import ABORT, ALIVE, ANSWERS, GATHER, Message, MessageKind
 from sparkdl.distributed.protocol.wire import MessageConnection
-from sparkdl.errors import TrainingError
+from sparkdl.errors import ConfigError, TrainingError
 
 __all__ = ["DRIVER_HEARTBEATS", "DriverConnection"]
 
@@ -60,12 +61,15 @@ class DriverConnection:
 
         Raises:
             DriverUnreachableError: If that does not succeed within `options.connect_timeout_s`.
+            ConfigError: If this process has no descriptor left.
         """
         deadline, tls = time.monotonic() + options.connect_timeout_s, get_tls_factory(options)
         while True:
             try:
                 return cls(_connect(address, identity, tls), identity.rank, identity.size, options.timeout_s)
             except (OSError, HandshakeRejected) as e:
+                if (limit_error := find_descriptor_error(e)) is not None:
+                    raise ConfigError(str(limit_error)) from e
                 if time.monotonic() + RETRY_S >= deadline or isinstance(e, HandshakeRejected):
                     raise DriverUnreachableError(
                         f"rank {identity.rank} cannot reach the driver at {address[0]} port {address[1]}: {e}. "

@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -69,6 +69,7 @@ class WorkerJob:
         values: Non-array values of the initial `StateSnapshot`.
         every_steps: Steps between state reports, or None to report only after each epoch.
         parts: Index of each rank's model partition. Empty if every rank holds the full model.
+        all_to_all: Whether every rank exchanges messages with every other, so that all pairs connect at the start.
     """
 
     mode: WorkerStepsFactory
@@ -76,6 +77,7 @@ class WorkerJob:
     values: Mapping[str, Any]
     every_steps: int | None = None
     parts: tuple[int, ...] = ()
+    all_to_all: bool = field(default=False, kw_only=True)
 
     def should_send_partition_to_driver(self, rank: int) -> bool:
         """Return whether a rank must send its share of a split model to the driver.
@@ -104,7 +106,10 @@ def run_rank(
         try:
             link.send(MessageKind.HELLO, {"host": socket.gethostname(), "pid": os.getpid()})
             worker_job, handle = job.value, member.handle
-            with member.connect(group, network, link.allgather) as comm:
+            peers = tuple(range(member.size)) if worker_job.all_to_all else None
+            with member.connect(
+                group, network, link.allgather, GroupMembership(member.rank, member.size, peers)
+            ) as comm:
                 new_group = create_group_factory(member, group, network, link.allgather)
                 _train(
                     worker_job,

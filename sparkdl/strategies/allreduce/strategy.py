@@ -172,6 +172,9 @@ class AllReduce(PeerStrategy):
         bucket_bytes = None if self.bucket_mb is None else self.bucket_mb * MIB
         return simulate.SimulatedAllReduce(self.algorithm, bucket_bytes, self.compressor)
 
+    def _exchanges_all_to_all(self, task: FitSpec) -> bool:
+        return task.training.virtual_workers is not None or self.compressor.route == "two_phase"
+
 
 class _AllReduceTrainer(WorkerSteps):
     """Runs data-parallel training steps on one rank, exchanging the gradients of all parameters.

@@ -33,6 +33,7 @@ TRIAL = NetworkProbeResult("a", "", 0.0, 50.0, between=LinkCost(5e-5, 8e-10, 1e-
         ("memory", {"memory_bytes": GB // 10}, "warning", "0.1 GB"),
         ("scratch space", {"scratch": ("/full", GB)}, "warning", "1.0 GB free in /full"),
         ("scratch space", {"scratch": ("PermissionError: no",)}, "error", "PermissionError: no"),
+        ("open files", {"max_open_files": 32}, "error", "needs 43 of 32"),
     ],
 )
 def test_host_problem_fails_exactly_one_check(check: str, changes: dict[str, Any], status: str, expected: str) -> None:
