@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pyarrow as pa
@@ -21,12 +22,16 @@ from pyspark.sql import SparkSession
 
 import sparkdl
 from sparkdl import nn, optim, tuning
+from sparkdl.api.sources import create_backend
+from sparkdl.backends.spark.connect import jobs
+from sparkdl.comm import TransportOptions
 from sparkdl.data import Placement
 from sparkdl.data.spark._parallelism import count_reading_tasks
 from sparkdl.data.spark.materialize import write_shards
 from sparkdl.errors import SparkdlError
 from sparkdl.strategies import STRATEGIES, AllReduce, ParameterServer
 from sparkdl.train import Callback
+from tests.support.waits import BusySlots
 
 DIGITS = Path(__file__).resolve().parents[2] / "data" / "digits"
 SPEC = sparkdl.DataSpec(features=("pixels",), label="label", scale=1 / 16, valid_fraction=0.1)
@@ -149,6 +154,13 @@ def main(folder: Path, master: str = "local[2]") -> None:
     results["data"] = message_of(lambda: train(train_df.selectExpr("pixels", "null as label")))
     results["slots"] = message_of(lambda: train(train_df, strategy=AllReduce(), workers=3))
     results["regroup"] = regroup(spark, folder)
+    with BusySlots(spark, "count the task slots") as busy:
+        busy.hold(2)
+        results["queued"] = [create_backend(train_df).slots().tasks, *busy.warnings]
+    with BusySlots(spark, "never logged") as busy, mock.patch.object(jobs, "START_S", 1.0):
+        strategy = AllReduce(min_workers=1, network=TransportOptions(start_timeout_s=5))
+        model = train(train_df, epochs=1, strategy=strategy, workers=2, on_start=lambda _: busy.hold(1))
+        results["granted"] = len(model.history[-1]["compute_s"])
     (folder / "results.json").write_text(json.dumps(results))
     spark.stop()
 

@@ -82,3 +82,13 @@ def test_failures_are_one_clear_error(results: dict[str, Any]) -> None:
 def test_lost_shards_are_rebuilt(folder: Path) -> None:
     """The client deletes the shards during its fit by tree aggregation."""
     assert "rewriting all of them" in (folder / "client.log").read_text()
+
+
+def test_queued_job_is_reported(results: dict[str, Any]) -> None:
+    slots, _, second_warning, *_ = results["queued"]
+    assert slots == 2
+    assert "server has no executor, or too few" in second_warning
+
+
+def test_fit_goes_on_with_the_slots_that_it_gets(results: dict[str, Any]) -> None:
+    assert results["granted"] == 1

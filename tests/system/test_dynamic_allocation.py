@@ -29,27 +29,20 @@ from pyspark.sql import SparkSession
 
 from sparkdl import Callback, DataSpec, TrainedModel, Training, fit, nn
 from sparkdl.comm import TransportOptions
-from sparkdl.data.spark import session
+from sparkdl.data.spark import _waits
 from sparkdl.errors import TrainingError
 from sparkdl.strategies import AllReduce, ModelAveraging, ParameterServer
 from sparkdl.versions import create_dataframe
 from tests.support.callbacks import Does
 from tests.support.reference import blobs
 from tests.support.spark_processes import JVM, environment
+from tests.support.waits import impatient_monitor, wait_until
 
 pytestmark = pytest.mark.long
 
 SPEC = DataSpec(features=("features",), label="label")
 IMPATIENT = TransportOptions(start_timeout_s=3)
 SCENARIOS: dict[str, Callable[[Driver], None]] = {}
-
-
-def wait_until(condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + 200
-    while not (value := condition()):
-        assert time.monotonic() < deadline, "the condition never became true"
-        time.sleep(0.1)
-    return value
 
 
 def train(data: Any, action: Callable[[nn.Ctx], None] = lambda ctx: None, **options: Any) -> TrainedModel:
@@ -127,10 +120,11 @@ def scenario(function: Callable[[Driver], None]) -> None:
 @scenario
 def wait_for_the_first_executor_is_bounded(driver: Driver) -> None:
     """This scenario comes first and runs before the cluster has any worker."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(session, "NO_EXECUTORS_S", 1)
+    with pytest.MonkeyPatch.context() as patch, impatient_monitor():
+        patch.setattr(_waits, "NO_EXECUTORS_S", 2)
         with pytest.raises(TrainingError, match="granted no executor"):
             train(driver.df)
+    assert "The application has no executor" in driver.log.getvalue()
 
 
 @scenario

@@ -16,6 +16,7 @@ import pytest
 
 from sparkdl.cli import job
 from sparkdl.config import load
+from tests.support import waits
 from tests.support.spark_processes import JVM, ROOT, environment
 from tests.support.standalone import Host, Process, StandaloneCluster
 
@@ -85,3 +86,9 @@ def test_more_workers_than_slots_are_rejected(cluster: StandaloneCluster, tmp_pa
     out = submit(cluster, *overrides(tmp_path, training__workers=3)).finish(code=2)
     assert "3 workers" in out
     assert "has 2" in out
+
+
+def test_fits_avoid_an_excluded_executor(cluster: StandaloneCluster) -> None:
+    out = cluster.start(cluster.master, sys.executable, waits.__file__, cluster.url).finish()
+    assert "slots for only 1 of 2 workers" in out
+    assert "workers: [1, 1]" in out

@@ -16,6 +16,7 @@ from sparkdl.backends.spark.broadcast import SharedValue
 from sparkdl.backends.spark.errors import is_missing_shard, translate_spark_error, translate_spark_errors
 from sparkdl.backends.spark.watchdog import JobTracker, JobWatchdog
 from sparkdl.data import Placement, ShardHandle
+from sparkdl.data.spark._waits import WaitMonitor
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.hadoop_fs import get_session_filesystem
 from sparkdl.data.spark.handles import exclude_modules_from_gc
@@ -104,9 +105,10 @@ class BaseSparkBackend(ABC):
         assert isinstance(shards, SparkShards)
         pace, rebuilds, retries = pace or AdaptiveTimeout(), 0, 0
         while True:
-            watch = JobWatchdog(self.create_job_tracker(), pace, pace.timeout_s if retries else pace.get_timeout_s())
+            jobs = self.create_job_tracker()
+            watch = JobWatchdog(jobs, pace, pace.timeout_s if retries else pace.get_timeout_s())
             try:
-                with watch:
+                with watch, WaitMonitor(jobs, "run a job over the data shards", long_tasks=True):
                     return self.run_aggregation_job(shards, functools.partial(_call_then_freeze_gc, fn), plus, depth)
             except SPARK_ERRORS as e:
                 if watch.frozen is not None and retries < RETRIES:

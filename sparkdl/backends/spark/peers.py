@@ -25,10 +25,13 @@ from sparkdl.backends.rendezvous import join_process_group
 from sparkdl.backends.spark.errors import translate_spark_error
 from sparkdl.comm import AllGather, Transport, TransportOptions
 from sparkdl.data import ShardHandle
+from sparkdl.data.spark._waits import WaitMonitor, WatchedJobs
 from sparkdl.errors import TrainingError
 
 __all__ = ["RankTask", "SparkTrainingJob", "get_shard_fingerprint"]
 
+CANCELLED = "The fit was cancelled before its workers started."
+POLL_S = 0.5
 STANDBY_S = 7 * 24 * 3600.0  # upper bound only: Spark kills a duplicate attempt as soon as its job ends
 
 _turn = threading.Condition()  # guards the two sets below
@@ -90,6 +93,8 @@ class SparkTrainingJob(ABC):
 
     def __init__(self, task: RankTask, writes_shards: bool, thread: type[threading.Thread] = threading.Thread) -> None:
         self._barrier, self._writes_shards = task.barrier, writes_shards
+        self._size = len(task.fingerprints)
+        self._monitor: WaitMonitor | None = None
         self._error: Exception | None = None
         self._cancelled = self._submitted = False
         self._owner = threading.get_ident()
@@ -113,14 +118,29 @@ class SparkTrainingJob(ABC):
         """Submit the workers' Spark job from a background thread, and return immediately."""
         self._thread.start()
 
+    def _count_usable_slots(self) -> int | None:
+        """Return the cluster's task slots, whether free or not, or None if they cannot be counted."""
+        return None
+
+    def _watch_startup(self, jobs: WatchedJobs) -> WaitMonitor:
+        """Return a context that reports why the workers do not start, until all of them have connected."""
+        advice = f"The fit needs {self._size} task slots at once; a lower training.workers needs fewer."
+        self._monitor = WaitMonitor(jobs, "start the workers", advice=advice if self._size > 1 else "")
+        return self._monitor
+
     def get_startup_progress(self) -> WorkerStartupProgress | None:
+        started, finished = self.count_started_and_finished_tasks()
+        if self._barrier and not started and (slots := self._count_usable_slots()) is not None and slots < self._size:
+            # The stage cannot start even if all other jobs end, so the start timeout applies as to a partial start.
+            return WorkerStartupProgress(slots)
         if self._barrier and not self._writes_shards:
             return None
-        started, finished = self.count_started_and_finished_tasks()
         queued = not started if self._barrier else not self._submitted
         return WorkerStartupProgress(started, finished, queued, self._writes_shards)
 
     def mark_connected(self) -> None:
+        if self._monitor is not None:
+            self._monitor.stop()
         with _turn:
             if self in _starting:
                 _starting.remove(self)
@@ -151,7 +171,9 @@ class SparkTrainingJob(ABC):
 
     def _run_job_and_record_error(self) -> None:
         try:
-            if not self._barrier:
+            if self._barrier:
+                self._wait_for_usable_slots()
+            else:
                 self._acquire_startup_turn()
             self._submitted = True
             self._error = max(self.run_job(), key=lambda e: isinstance(e, DriverUnreachableError), default=None)
@@ -164,12 +186,19 @@ class SparkTrainingJob(ABC):
                 _training.discard(self)
                 _turn.notify_all()
 
+    def _wait_for_usable_slots(self) -> None:
+        """Wait until the cluster is large enough. Spark would retry the job for ten minutes, ignoring cancellation."""
+        while (slots := self._count_usable_slots()) is not None and slots < self._size:
+            with _turn:
+                if _turn.wait_for(lambda: self._cancelled, POLL_S):
+                    raise TrainingError(CANCELLED)
+
     def _acquire_startup_turn(self) -> None:
         """Wait until no other training run on this driver is starting its workers."""
         with _turn:
             _turn.wait_for(lambda: self._cancelled or not _starting)
             if self._cancelled:
-                raise TrainingError("The fit was cancelled before its workers started.")
+                raise TrainingError(CANCELLED)
             _starting.add(self)
 
 

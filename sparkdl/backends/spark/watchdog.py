@@ -14,6 +14,7 @@ from typing import Protocol
 from typing_extensions import Self
 
 from sparkdl.backends.base import AdaptiveTimeout
+from sparkdl.data.spark._waits import WatchedJobs
 from sparkdl.data.spark.errors import SPARK_ENDED
 
 __all__ = ["BLOCKED", "SCALE_UP_S", "JobTracker", "JobWatchdog"]
@@ -29,7 +30,7 @@ BLOCKED = (
 )
 
 
-class JobTracker(Protocol):
+class JobTracker(WatchedJobs, Protocol):
     """A tracker for the Spark jobs that a thread starts while the context is open.
 
     Other threads may call its methods. They raise a Spark or connection error (see `SPARK_ENDED`) if Spark has exited.

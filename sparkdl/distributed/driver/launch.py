@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from sparkdl.backends.base import LaunchHandle, ScheduledLaunchHandle
+from sparkdl.backends.base import LaunchHandle, ScheduledLaunchHandle, WorkerStartupProgress
 from sparkdl.backends.errors import InsufficientSlotsError
 from sparkdl.comm import TransportOptions
 from sparkdl.compiled import KernelStatus
@@ -36,6 +36,7 @@ TICK_S = 0.05
 EXIT_TICK_S = 0.005  # once every rank has disconnected, no message is in flight and the job is about to end
 POLL_INTERVAL_S = 2.0  # interval for asking the backend whether the ranks have started
 NOTICE_S = 20.0  # waiting this long for task slots is logged
+REPEAT_S = 60.0  # interval at which that warning is repeated
 MAX_TICK_S = 1.0  # cap on the time that one iteration of the event loop adds to the clock
 
 
@@ -62,7 +63,9 @@ class LaunchMonitor:
             coordinator.size, options.timeout_s, options.connect_timeout_s, start_timeout_s=options.start_timeout_s
         )
         self._scheduled = peers if isinstance(peers, ScheduledLaunchHandle) else None
-        self._cancelled = self._had_competitor = self._wait_logged = False
+        self._cancelled = self._had_competitor = False
+        self._start_timeout_s = options.start_timeout_s
+        self._next_notice_s = NOTICE_S
         self._saved_counters = loop.run.get_progress_counters()  # from the last full state that rank 0 sent
         self._pause = pause
         self._pause_reason: str | None = None  # reason for ending this launch but not the fit
@@ -123,16 +126,28 @@ class LaunchMonitor:
             self._peers.cancel()  # again, in case the job had not been submitted yet
         elif self._supervisor.all_connected:
             return
-        elif self._scheduled is not None and (progress := self._scheduled.get_startup_progress()) is not None:
+        else:
+            progress = None if self._scheduled is None else self._scheduled.get_startup_progress()
             self._supervisor.record_startup_progress(progress)
-            self._had_competitor = self._had_competitor or self._scheduled.another_run_holds_task_slots()
-            if self._seconds > NOTICE_S and progress.started < self._coordinator.size and not self._wait_logged:
-                self._wait_logged = True
-                log.warning(
-                    "waiting for task slots: %d of %d workers have started", progress.started, self._coordinator.size
-                )
-        elif self._supervisor.is_waiting_for_start and self._peers.running():
-            self._supervisor.record_ranks_started()
+            if self._scheduled is not None and progress is not None:
+                self._had_competitor = self._had_competitor or self._scheduled.another_run_holds_task_slots()
+                self._warn_of_partial_start(progress)
+            elif self._supervisor.is_waiting_for_start and self._peers.running():
+                self._supervisor.record_ranks_started()
+
+    def _warn_of_partial_start(self, progress: WorkerStartupProgress) -> None:
+        """Log periodically that some workers lack a task slot. The backend reports a job that is queued as a whole."""
+        if self._seconds < self._next_notice_s or progress.queued or progress.started >= self._coordinator.size:
+            return
+        self._next_notice_s = self._seconds + REPEAT_S
+        log.warning(
+            "waiting for task slots: there are slots for only %d of %d workers, because executors are busy, lost, "
+            "excluded or not yet granted. The wait ends after %g s without another slot "
+            "(strategy.network.start_timeout_s). Add executors or lower training.workers.",
+            progress.started,
+            self._coordinator.size,
+            self._start_timeout_s,
+        )
 
     def _advance_timeout_clock(self) -> float:
         """Advance and return the clock used for worker timeouts, in seconds.

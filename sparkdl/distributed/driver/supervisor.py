@@ -133,8 +133,11 @@ class Supervisor:
         """Whether every rank has connected, even if some have left since."""
         return len(self._evidence.hosts) == self._size
 
-    def record_startup_progress(self, progress: WorkerStartupProgress) -> None:
-        """Record how many worker tasks Spark has started so far. Any change resets the startup timeout."""
+    def record_startup_progress(self, progress: WorkerStartupProgress | None) -> None:
+        """Record how many worker tasks Spark has started, or None if they start together.
+
+        Any change resets the startup timeout.
+        """
         if progress != self._progress:
             self._progress, self._since.started = progress, None
 

@@ -21,6 +21,8 @@ from sparkdl.backends.spark.classic.peers import ClassicTrainingJob
 from sparkdl.backends.spark.classic.task_input import avoid_task_input_delay
 from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.data import ShardHandle
+from sparkdl.data.spark._jobs import list_excluded_executors
+from sparkdl.data.spark._waits import watch_jobs
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS, summarize_error
 from sparkdl.data.spark.handles import ShardLocationRdd
 from sparkdl.data.spark.materialize import SparkShards
@@ -62,7 +64,8 @@ class SparkBackend(BaseSparkBackend):
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         self._context.setJobDescription(description)
-        return self._context.parallelize(range(count), count).map(fn).collect()
+        with watch_jobs(self._spark, "run a task", long_tasks=True):
+            return self._context.parallelize(range(count), count).map(fn).collect()
 
     @property
     def is_running(self) -> bool:
@@ -116,13 +119,15 @@ class SparkBackend(BaseSparkBackend):
     def _rebuild_shards_and_detect_overload(self, shards: Shards, rdd: RDD[ShardHandle]) -> bool:
         """Return whether each training task must write its data shard again from Spark's shuffle files.
 
-        That is necessary if an executor holds more shards than it has task slots, because some tasks then run on
-        executors that lack their shard. Lost shards are rebuilt first.
+        That is necessary if an executor holds more shards than it has task slots, or is excluded, because some tasks
+        then run on executors that lack their shard. Lost shards are rebuilt first.
         """
         try:
             if None in (counts := self._count_shards_by_executor(rdd)):  # an idle executor was released
                 self.rebuild_shards(shards, missing=False)
                 counts = self._count_shards_by_executor(rdd)
+            if not counts.keys().isdisjoint(list_excluded_executors(self._context)):
+                return True
             store = self._context._jsc.sc().statusStore()
             return any(name is None or count > store.executorSummary(name).maxTasks() for name, count in counts.items())
         except SPARK_ERRORS as error:  # these are internal APIs, which a vendor's Spark may change

@@ -11,6 +11,7 @@ from sparkdl.backends.spark.classic.jobs import SparkJobTracker
 from sparkdl.backends.spark.peers import RankTask, SparkTrainingJob
 from sparkdl.data import ShardHandle
 from sparkdl.data.spark.errors import SPARK_ENDED
+from sparkdl.data.spark.session import count_task_slots
 from sparkdl.errors import TrainingError
 
 __all__ = ["ClassicTrainingJob"]
@@ -21,7 +22,8 @@ class ClassicTrainingJob(SparkTrainingJob):
 
     def __init__(self, rdd: RDD[ShardHandle], task: RankTask, writes_shards: bool) -> None:
         super().__init__(task, writes_shards, InheritableThread)
-        self._context, self._jobs, self._size = rdd.context, SparkJobTracker(rdd.context), len(task.fingerprints)
+        self._context = rdd.context
+        self._jobs = SparkJobTracker(rdd.context)
         self._job = rdd.barrier().mapPartitions(task) if task.barrier else rdd.mapPartitions(task)
         self.start()
         # After start(), so that the job of the ranks does not inherit the tag for callback jobs.
@@ -40,6 +42,11 @@ class ClassicTrainingJob(SparkTrainingJob):
                 return min(self._size, active + ranks.numCompletedTasks()), finished
         return 0, 0
 
+    def _count_usable_slots(self) -> int | None:
+        with suppress(*SPARK_ENDED):
+            return count_task_slots(self._context)
+        return None
+
     def cancel_job(self) -> None:
         with suppress(*SPARK_ENDED):
             self._jobs.cancel()
@@ -48,7 +55,7 @@ class ClassicTrainingJob(SparkTrainingJob):
         try:
             self._context.setJobDescription("sparkdl: training")
             self._context.setInterruptOnCancel(True)
-            with self._jobs:
+            with self._jobs, self._watch_startup(self._jobs):
                 return self._job.collect()
         finally:
             if self._cancelled:

@@ -35,6 +35,7 @@ from sparkdl.backends.spark.peers import RankTask, get_shard_fingerprint
 from sparkdl.comm import TransportOptions
 from sparkdl.comm.transport.addresses import listen, local_address
 from sparkdl.data import ShardHandle
+from sparkdl.data.spark._waits import WaitMonitor, watch_jobs
 from sparkdl.data.spark.columns import repartition_by_id
 from sparkdl.data.spark.errors import SPARK_ENDED, SPARK_ERRORS
 from sparkdl.data.spark.handles import ShardLocationDataFrame, shard_handles_from_arrow
@@ -108,7 +109,8 @@ class ConnectBackend(BaseSparkBackend):
 
     def run_tasks(self, fn: Callable[[int], T], count: int, description: str = "") -> list[T]:
         results = self._spark.range(0, count, 1, count).mapInArrow(partial(_call_for_each_task_index, fn), VALUES)
-        return [value for _, value in unpickle_from_arrow_batches(results.toArrow().to_batches())]
+        with watch_jobs(self._spark, "run a task", long_tasks=True):
+            return [value for _, value in unpickle_from_arrow_batches(results.toArrow().to_batches())]
 
     @property
     def is_running(self) -> bool:
@@ -133,7 +135,7 @@ class ConnectBackend(BaseSparkBackend):
         """Run a small Spark job to find how many tasks can run concurrently and whether they can reach this client."""
         conf = self._spark.conf
         host = self.driver_host
-        with listen(TransportOptions(route_to=host)) as listener:
+        with listen(TransportOptions(route_to=host)) as listener, watch_jobs(self._spark, "count the task slots"):
             address = host, int(listener.getsockname()[1])
             probes = (
                 self._spark.range(PROBE_ROWS)
@@ -156,7 +158,7 @@ class ConnectBackend(BaseSparkBackend):
         assert isinstance(shards.kept, ShardLocationDataFrame)
         jobs = self.create_job_tracker()
         try:
-            with jobs:
+            with jobs, WaitMonitor(jobs, "locate the data shards"):
                 shards.kept.collect()
         except SPARK_ERRORS as e:  # an executor was lost
             if not is_missing_shard(e):
