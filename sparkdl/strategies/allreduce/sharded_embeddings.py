@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import reduce
+from itertools import pairwise
 
 import numpy as np
 
 from sparkdl._typing import Array
-from sparkdl.comm import Transport, alltoallv
+from sparkdl.comm import Transport
+from sparkdl.comm._row_routes import RowRoutes
 from sparkdl.distributed.state_parts import ModelPartition, ParameterSlice, StatePartitioning
 from sparkdl.nn import Model
 from sparkdl.train import StepVector
@@ -54,12 +56,10 @@ class RoundRobinEmbeddingSharding:
 
         Yield two arrays per rank: the positions in `rows`, and the same rows' indices within that rank's shard.
         """
-        table = np.searchsorted(self.tables.table_row_boundaries, rows, side="right") - 1
-        place, holder = np.divmod(rows - self.tables.table_row_boundaries[table], self.size)
+        owners = self._find_owners(rows)
         for rank in range(self.size):
-            at = np.flatnonzero(holder == rank)
-            firsts = np.cumsum([0, *self._count_rows_per_embedding(rank)])
-            yield at, firsts[table[at]] + place[at]
+            at = np.flatnonzero(owners == rank)
+            yield at, self._renumber_for_owner(rows[at], rank)
 
     def get_dense_partition(self, rank: int) -> ModelPartition:
         """Return the partition of the dense (non-embedding) parameters that `rank` holds."""
@@ -67,6 +67,20 @@ class RoundRobinEmbeddingSharding:
         return ModelPartition(
             self.create_empty_row_selection(rank).layout, nothing.layout, self._get_parameter_slices(rank)
         )
+
+    def _find_owners(self, rows: Array) -> Array:
+        """Return the rank that stores each of the rows (n,)."""
+        firsts = self.tables.table_row_boundaries
+        owners: Array = (rows - firsts[np.searchsorted(firsts, rows, side="right") - 1]) % self.size
+        return owners
+
+    def _renumber_for_owner(self, rows: Array, rank: int) -> Array:
+        """Convert the indices of rows that `rank` stores to their indices within its shard."""
+        firsts = self.tables.table_row_boundaries
+        table = np.searchsorted(firsts, rows, side="right") - 1
+        own_firsts = np.cumsum([0, *self._count_rows_per_embedding(rank)])
+        numbers: Array = own_firsts[table] + (rows - firsts[table]) // self.size
+        return numbers
 
     def _build_rank_partition(self, rank: int) -> ModelPartition:
         layout = self.model.layout
@@ -95,7 +109,9 @@ class RoundRobinEmbeddingSharding:
 
 
 class ShardedEmbeddingLookup:
-    """An all-to-all exchange in which each rank fetches the embedding rows it needs from the ranks that store them.
+    """An exchange in which each rank fetches the embedding rows it needs from the ranks that store them.
+
+    The `held` argument selects no rows, and describes this rank's parameters: either its shard or the full model.
 
     Attributes:
         held: The embedding rows stored on this rank that any rank has requested.
@@ -108,37 +124,62 @@ class ShardedEmbeddingLookup:
         held: EmbeddingWorkingSet,
         asked: EmbeddingWorkingSet,
     ) -> None:
-        self._comm, self._asked = comm, asked
-        self._places, numbers = zip(*shards.split_rows_by_rank(asked.rows), strict=True)
-        wanted = alltoallv(comm, numbers)
-        self.held = held.union_with_rows([reduce(np.union1d, wanted)])
-        self._wanted = [np.searchsorted(self.held.rows, rows) for rows in wanted]
+        self._asked = asked
+        self._routes = RowRoutes(comm, asked.rows, shards._find_owners)
+        rows = self._routes.requested
+        if held.tables != shards.tables:
+            rows = shards._renumber_for_owner(rows, comm.rank)
+        self.held = EmbeddingWorkingSet(held.whole, held.tables, rows)
 
     def fetch_batch_parameters(self, held: Array) -> Array:
         """Exchange embedding rows with the other ranks, and return the parameters needed for the local batch.
 
         `held` is the flat vector of the parameters that this rank stores.
         """
-        asked, counts = self._asked, [self._asked.count_values_in_rows(at) for at in self._places]
-        params = np.zeros(asked.layout.size, held.dtype)
-        asked.set_dense_entries(params, self.held.copy_dense_entries(held))
-        received = alltoallv(self._comm, [self.held.gather_row_values(held, at) for at in self._wanted], counts)
-        for at, values in zip(self._places, received, strict=True):
-            asked.add_row_values(params, at, values)
+        params = np.empty(self._asked.layout.size, held.dtype)
+        self._asked.set_dense_entries(params, self.held.copy_dense_entries(held))
+        _write_rows(self._asked, params, self._routes.fetch(_read_rows(self.held, held)))
         return params
 
     def reduce_gradients(self, own: StepVector, allreduce: Callable[[Array], None]) -> StepVector:
         """Send each embedding row's gradient to the rank that stores the row, and allreduce all other gradients.
 
         `own` holds the gradient sums of this rank's batch. Return the summed gradients of the dense parameters and of
-        the requested rows that this rank stores. Row gradients are added in rank order.
+        the requested rows that this rank stores.
         """
-        asked, held, counts = self._asked, self.held, [self.held.count_values_in_rows(at) for at in self._wanted]
-        received = alltoallv(self._comm, [asked.gather_row_values(own.values, at) for at in self._places], counts)
-        total = np.zeros(StepVector.compute_buffer_length(held.layout), own.values.dtype)
-        for at, values in zip(self._wanted, received, strict=True):
-            held.add_row_values(total, at, values)
+        asked = self._asked
+        held = self.held
+        total = np.empty(StepVector.compute_buffer_length(held.layout), own.values.dtype)
+        _write_rows(held, total, self._routes.sum_at_owners(_read_rows(asked, own.values)))
         common = asked.copy_dense_entries(own.values)
         allreduce(common)
         held.set_dense_entries(total, common)
         return StepVector.wrap_array(held.layout, total)
+
+
+def _read_rows(selection: EmbeddingWorkingSet, vec: Array) -> Array:
+    """Copy the embedding rows out of a working set's flat vector, into a matrix that is as wide as the widest row."""
+    blocks = list(_iter_row_blocks(selection, vec))
+    matrix = np.zeros((len(selection.rows), max(columns.stop for _, columns, _ in blocks)), vec.dtype)
+    for rows, columns, view in blocks:
+        matrix[rows, columns] = view
+    return matrix
+
+
+def _write_rows(selection: EmbeddingWorkingSet, vec: Array, matrix: Array) -> None:
+    """Do the reverse of `_read_rows`, in place."""
+    for rows, columns, view in _iter_row_blocks(selection, vec):
+        view[...] = matrix[rows, columns]
+
+
+def _iter_row_blocks(selection: EmbeddingWorkingSet, vec: Array) -> Iterator[tuple[slice, slice, Array]]:
+    """For each embedding parameter, yield its rows and columns in the matrix of `_read_rows`, and its view in `vec`."""
+    segments = {segment.name: segment for segment in selection.layout.segments}
+    starts = np.searchsorted(selection.rows, selection.tables.table_row_boundaries).tolist()
+    for table, (start, stop) in zip(selection.tables.tables, pairwise(starts), strict=True):
+        column = 0
+        for segment in map(segments.__getitem__, table.names):
+            width = math.prod(segment.shape[1:])
+            view = vec[segment.start : segment.stop].reshape(stop - start, width)
+            yield slice(start, stop), slice(column, column + width), view
+            column += width

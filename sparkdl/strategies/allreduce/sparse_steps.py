@@ -2,29 +2,51 @@
 
 Embedding tables are either replicated or sharded. Sharding gives the hybrid parallelism of DLRM (Naumov et al. 2019,
 arXiv:1906.00091), with model-parallel embeddings and a data-parallel dense network.
+
+With replicated tables, every rank exchanges and updates the rows of the whole global minibatch, and more ranks do not
+shorten that work. From `MIN_RANKS_FOR_OWNERS` ranks on, each row is therefore updated by one owner, as with sharding.
 """
 
 from __future__ import annotations
 
 import math
 import time
+from abc import abstractmethod
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 
 from sparkdl._typing import Array
 from sparkdl.comm import allgatherv, recursive_doubling_allreduce
-from sparkdl.distributed.context import WorkerContext, WorkerSteps
+from sparkdl.distributed.context import WorkerContext, WorkerSteps, gather_rank_state, split_rank_state
 from sparkdl.distributed.reduce.reduction import create_reducer
 from sparkdl.nn import CommunicationHooks
 from sparkdl.optim.clip import norm
-from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding, ShardedEmbeddingLookup
+from sparkdl.strategies.allreduce.sharded_embeddings import (
+    RoundRobinEmbeddingSharding,
+    ShardedEmbeddingLookup,
+    _read_rows,
+    _write_rows,
+)
 from sparkdl.train import StepResult, StepVector
 from sparkdl.train.read_ahead import read_ahead
 from sparkdl.train.sparse.dirty_rows import EmbeddingRowSelection
 from sparkdl.train.sparse.working_set import EmbeddingWorkingSet
 
 __all__ = ["ReplicatedEmbeddingTrainer", "ShardedEmbeddingTrainer"]
+
+MIN_RANKS_FOR_OWNERS = 8
+
+
+def _create_embedding_trainer(
+    algorithm: str, sync_batch_norm: bool, shard_tables: bool, context: WorkerContext
+) -> WorkerSteps:
+    if shard_tables:
+        return ShardedEmbeddingTrainer(algorithm, sync_batch_norm, context)
+    if context.comm.size >= MIN_RANKS_FOR_OWNERS:
+        return _OwnedRowsTrainer(algorithm, sync_batch_norm, context)
+    return ReplicatedEmbeddingTrainer(algorithm, sync_batch_norm, context)
 
 
 class _BaseEmbeddingTrainer(WorkerSteps):
@@ -54,7 +76,7 @@ class ReplicatedEmbeddingTrainer(_BaseEmbeddingTrainer):
         own = context.worker.prefetch_minibatches(epoch, index)
         assert own is not None
         asked = time.perf_counter()
-        working = own.union_with_rows(allgatherv(context.comm, own.rows))
+        working = own.union_with_rows([np.concatenate(allgatherv(context.comm, own.rows))])
         exposed_s = time.perf_counter() - asked
         sums = StepVector.empty(working.layout, run.params.dtype)
         part = context.worker.gradient(
@@ -73,15 +95,20 @@ class ReplicatedEmbeddingTrainer(_BaseEmbeddingTrainer):
         return self.context.run.changed_rows()
 
 
-class ShardedEmbeddingTrainer(_BaseEmbeddingTrainer):
-    """Runs training steps in which each rank stores only some embedding rows and their optimizer state."""
+class _RoutedEmbeddingTrainer(_BaseEmbeddingTrainer):
+    """Base class of training steps in which each embedding row has one owner, which serves and updates it."""
+
+    _held: EmbeddingWorkingSet  # describes this rank's parameter vector, and selects no rows
 
     def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
         super().__init__(algorithm, sync_batch_norm, context)
-        task, comm = context.task, context.comm
+        task = context.task
         assert task.sparse_embeddings is not None
-        self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, comm.size)
-        self._held = self._shards.create_empty_row_selection(comm.rank)
+        self._shards = RoundRobinEmbeddingSharding(task.model, task.sparse_embeddings, context.comm.size)
+
+    @abstractmethod
+    def _record_update(self, rows: Array) -> Array | None:
+        """Note that a step has changed these rows of this rank's tables, and return its `StepResult.changed`."""
 
     def step(self, epoch: int, index: int) -> StepResult:
         context, run, started = self.context, self.context.run, time.perf_counter()
@@ -105,7 +132,7 @@ class ShardedEmbeddingTrainer(_BaseEmbeddingTrainer):
         )
         context.record_time_breakdown(started, read_s + part.data_s, exposed_s)
         context.stop_if_requested(stop_requests)
-        return StepResult(summary, part.metrics, part.profile)
+        return StepResult(summary, part.metrics, part.profile, changed=self._record_update(lookup.held.rows))
 
     def evaluate(self, params: Array) -> Array:
         """Compute validation metrics. A rank that runs out of data keeps sending embedding rows to the others."""
@@ -150,3 +177,55 @@ class ShardedEmbeddingTrainer(_BaseEmbeddingTrainer):
             return math.sqrt(squares[0])
 
         return compute_global_norm
+
+
+class ShardedEmbeddingTrainer(_RoutedEmbeddingTrainer):
+    """Runs training steps in which each rank stores only some embedding rows and their optimizer state."""
+
+    def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
+        super().__init__(algorithm, sync_batch_norm, context)
+        self._held = self._shards.create_empty_row_selection(context.comm.rank)
+
+    def _record_update(self, rows: Array) -> None:
+        return None  # the driver receives whole shards
+
+
+class _OwnedRowsTrainer(_RoutedEmbeddingTrainer):
+    """Runs training steps in which every rank stores the full tables, but keeps only its own rows up to date.
+
+    Rank 0 collects the changed rows before it reports a state. The driver therefore handles one copy of the model.
+    """
+
+    def __init__(self, algorithm: str, sync_batch_norm: bool, context: WorkerContext) -> None:
+        super().__init__(algorithm, sync_batch_norm, context)
+        self._held = EmbeddingWorkingSet(context.task.model, self._shards.tables, np.empty(0, np.int64))
+        self._unreported = np.zeros(self._shards.tables.table_row_boundaries[-1], np.bool_)
+
+    def parameters(self) -> Array:
+        """Bring the parameters and the optimizer state of rank 0 up to date, and return this rank's parameters."""
+        run = self.context.run
+        own = replace(self._held, rows=np.flatnonzero(self._unreported))
+        rows = self._gather_on_root(own.rows)
+        order = np.argsort(rows)
+        changed = replace(self._held, rows=rows[order])
+        for vec in (run.params, *(run.opt_state[name] for name in sorted(run.opt_state) if name != "t")):
+            values = self._gather_on_root(_read_rows(own, own.gather_from_full_vector(vec)))
+            if self.context.comm.rank == 0:
+                reduced = changed.gather_from_full_vector(vec)
+                _write_rows(changed, reduced, values[order])
+                changed.scatter_into_full_vector(reduced, vec)
+        run.mark_rows_changed(changed.rows)
+        self._unreported.fill(False)
+        return run.params
+
+    def changed_embedding_rows(self) -> EmbeddingRowSelection | None:
+        return self.context.run.changed_rows()  # complete only on rank 0, but the others have no state to select from
+
+    def _record_update(self, rows: Array) -> Array:
+        self._unreported[rows] = True
+        return rows
+
+    def _gather_on_root(self, own: Array) -> Array:
+        """Concatenate the arrays of all ranks on rank 0. The other ranks get their own array back."""
+        by_rank, _ = split_rank_state(gather_rank_state(self.context.comm, {"own": own}))
+        return np.concatenate(list(by_rank["own"])) if by_rank else own

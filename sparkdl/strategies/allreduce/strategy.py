@@ -31,7 +31,7 @@ from sparkdl.fields import NON_NEGATIVE
 from sparkdl.nn import CommunicationHooks
 from sparkdl.strategies.allreduce.deterministic_steps import VirtualWorkerTrainer
 from sparkdl.strategies.allreduce.sharded_embeddings import RoundRobinEmbeddingSharding
-from sparkdl.strategies.allreduce.sparse_steps import ReplicatedEmbeddingTrainer, ShardedEmbeddingTrainer
+from sparkdl.strategies.allreduce.sparse_steps import _create_embedding_trainer
 from sparkdl.strategies.base import Strategy
 from sparkdl.strategies.compatibility import check_compatibility, check_fit_compatibility
 from sparkdl.strategies.peer import PeerStrategy
@@ -51,6 +51,7 @@ class AllReduce(PeerStrategy):
 
     Args:
         algorithm: "auto" benchmarks the algorithms that give bitwise identical sums and picks one per message size.
+            On several hosts it reduces within each host first.
             "fastest" considers all algorithms, so two runs may differ by rounding. A name from
             `sparkdl.comm.collectives.ALLREDUCE_ALGORITHMS` selects that algorithm.
         bucket_mb: Size in MiB of the gradient buckets that are reduced during the backward pass. 0 disables the
@@ -153,9 +154,7 @@ class AllReduce(PeerStrategy):
             and self.compressor == Uncompressed()
             and not self.shard_optimizer
         ):
-            return (ShardedEmbeddingTrainer if self.shard_tables else ReplicatedEmbeddingTrainer)(
-                self.algorithm, self.sync_batch_norm, context
-            )
+            return _create_embedding_trainer(self.algorithm, self.sync_batch_norm, self.shard_tables, context)
         return _AllReduceTrainer(self, context)
 
     def simulated(self, workers: int) -> simulate.SimulatedStrategy:

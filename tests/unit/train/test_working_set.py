@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -194,6 +195,32 @@ def test_sharded_tables_clip_evaluate_and_resume_like_replicated_tables(rows: pa
     np.testing.assert_allclose(actual.params, expected.params, rtol=0, atol=1e-12)
     for name in ("loss", "val_loss"):
         np.testing.assert_allclose(actual.history[name], expected.history[name], rtol=1e-9)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ema_decay", [None, 0.9])
+def test_owned_rows_clip_evaluate_and_resume_like_one_worker(
+    rows: pa.Table, tmp_path: Path, ema_decay: float | None
+) -> None:
+    """Nine workers each update their own rows. Two others resume from their last checkpoint within an epoch."""
+
+    def trained(workers: int, folder: str) -> Any:
+        training = Training(
+            epochs=2, batch_size=100, dtype="float64", clip=Clip(norm=0.05), ema_decay=ema_decay, dashboard=False
+        )
+        plan = sparkdl.CheckpointPlan(str(tmp_path / folder), every_steps=3, keep_last=99)
+        model, sparse = fit(rows, Adam(), AllReduce(), workers, training=training, checkpoints=plan, spec=spec)
+        assert sparse
+        return model
+
+    spec = replace(SPEC, valid_fraction=0.2)
+    expected = trained(1, "one")
+    nine = trained(9, "nine")
+    for folder in sorted((tmp_path / "nine").glob("step-*"))[-2:]:
+        shutil.rmtree(folder)
+    for actual in (nine, trained(2, "nine")):
+        np.testing.assert_allclose(actual.params, expected.params, rtol=0, atol=1e-9)
+        np.testing.assert_allclose(actual.history["val_loss"], expected.history["val_loss"], rtol=1e-9)
 
 
 @pytest.mark.long
