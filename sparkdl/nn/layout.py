@@ -95,7 +95,8 @@ class Layout:
             largest = max(segments, key=lambda s: s.stop - s.start)
             raise ConfigError(
                 f"A model may have at most {MAX_PARAMETERS:,} parameters; got {offset:,}. Largest: {largest.name} "
-                f"with shape {largest.shape}. Reduce that layer's size (such as model.hidden or model.dim)."
+                f"with shape {largest.shape}. Reduce that layer's size (such as model.hidden, model.members or "
+                "model.dim), or the hash, size or dim of its column in data.columns."
             )
         self.segments = tuple(segments)
         self.size = offset

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -17,12 +18,14 @@ from sparkdl.compiled import are_kernels_enabled
 from sparkdl.compiled.tiles import has_avx512
 from sparkdl.errors import InvalidValueError
 from sparkdl.inputs import Inputs
+from sparkdl.nn._memory import MIN_CHECKED_BYTES, require_memory
 from sparkdl.nn.containers.sequential import Sequential, run_backward, run_forward
 from sparkdl.nn.gradients import Gradients, zero_untouched_gradients
 from sparkdl.nn.layer import Ctx, Layer
 from sparkdl.nn.layers.activation import Sigmoid, Softmax
 from sparkdl.nn.layout import FrozenParameters, Layout
 from sparkdl.nn.losses.basic import Loss
+from sparkdl.resources import available_memory
 
 __all__ = ["BatchLossTotals", "Model", "Objective"]
 
@@ -124,7 +127,15 @@ class Model:
 
         Returns:
             A flat parameter vector of shape (layout.size,).
+
+        Raises:
+            ConfigError: If the vector is larger than the available memory.
         """
+        itemsize = np.dtype(dtype).itemsize
+        if self.layout.size * itemsize >= MIN_CHECKED_BYTES:
+            with suppress(OSError):  # the platform does not report free memory
+                free = available_memory()
+                require_memory(self, lambda m: {"weights": m.layout.size * itemsize}, free, where="in this process")
         return self.layout.init(rng, dtype)
 
     def choose_inference_batch_size(self, dtype: DTypeLike) -> int:
